@@ -45,6 +45,7 @@ RUN apt-get update \
  && apt-get install -y --no-install-recommends mosquitto \
  && rm -rf /var/lib/apt/lists/* \
  && install -d -o 10001 -g 10001 -m 0750 /etc/mosquitto/hetertrain
+COPY --chmod=755 broker_cfg/mosquitto-reloading /usr/local/bin/
 USER 10001:10001
-ENTRYPOINT ["/usr/sbin/mosquitto"]
+ENTRYPOINT ["/usr/local/bin/mosquitto-reloading", "/etc/mosquitto/hetertrain/broker.crt"]
 CMD ["-c", "/etc/mosquitto/hetertrain.conf"]

@@ -57,6 +57,15 @@ services:
     depends_on:
       files: {condition: service_completed_successfully}
 
+  renewal:
+    <<: *part
+    # The broker's container sees the new certificate, and reloads.
+    command: [broker, renew, --url, "https://cloud:8443", --directory, /broker, --every-seconds, "300", --no-reload]
+    volumes: ["broker:/broker"]
+    mem_limit: 256m
+    depends_on:
+      cloud: {condition: service_started}
+
   database:
     image: postgres:15
     restart: unless-stopped

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from numpy.typing import NDArray
 
 from hetertrain import codec
 from hetertrain.core.aggregator import Aggregator
+from hetertrain.core.evaluation import summarise
 from hetertrain.core.gate import Gate
 from hetertrain.core.layout import WHOLE, Range, Vector
 from hetertrain.core.messages import NodeState, Outcome, Trained, Update, Verdict
@@ -23,7 +25,8 @@ from hetertrain.transport.store import FILE, Write
 from hetertrain.transport.writer import Done, Job, Lane
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.reports import AggregatorStatus
-from hetertrain_cloud.history import add_row, open_store
+from hetertrain_cloud.evaluation.record import Record
+from hetertrain_cloud.history import add_evaluation, add_result, add_row, open_store
 
 LAYOUT = "test-layout"
 SIZE = 8
@@ -105,6 +108,15 @@ def note_metrics(directory: Path, version: int, uplink_bytes: int = 0) -> None:
     known = {"at": 60.0 * version, "elapsed_seconds": 1.0, "metrics": {"r2": 0.5}}
     traffic = {"uplink_bytes": uplink_bytes}
     note_row(directory, "metrics", version=version, traffic=traffic, **known)
+
+
+def note_results(directory, version, digest, *results, **more):
+    """Add nodes' results for a version, and the evaluation that they come to."""
+    known = {"version": version, "source": "nodes", "digest": digest}
+    with closing(sqlite3.connect(directory / FILE)) as database, database:
+        add_evaluation(database, Record(summary=summarise(results), **known | more))
+        for result in results:
+            add_result(database, replace(result, version=version))
 
 
 def at_once(write: Write) -> None:

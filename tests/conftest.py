@@ -15,6 +15,12 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # Vehicles that trained without a pause would keep the processor from all that tests wait for.
 os.environ["HETERTRAIN_VEHICLE_STEP_SECONDS_MIN"] = "0.02"
+# Whether a long-lived fleet reaches its plateau and rests would depend on the machine's speed.
+# Tests of turns and of documented commands switch this on again.
+os.environ["HETERTRAIN_VEHICLE_TAKES_TURNS"] = "false"
+os.environ["ORT_DISABLE_TELEMETRY"] = "1"
+# Thread pools that spin for each other take hundreds of times as long on a busy machine.
+os.environ["OMP_NUM_THREADS"] = "1"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -210,7 +210,10 @@ class OddTask(Task):
     """Fits a sum of odd models."""
 
     pieces = PIECES
-    local = ("*.base.*",)
+
+    @property
+    def local(self):
+        return ("*.base.*",) if "adapter" in self.pieces else ()
 
     def model(self, node: Node | None) -> nn.Module:
         del node

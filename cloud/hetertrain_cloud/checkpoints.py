@@ -8,6 +8,7 @@ metadata, so that a torn or altered file is noticed and the one before it is use
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,21 +18,29 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.strategies import State
 from hetertrain.core.update import Checkpoint
-from hetertrain.errors import LayoutError, StoreError
+from hetertrain.errors import FormatError, LayoutError, StoreError
 from hetertrain.logging import get_logger
 from hetertrain.transport.database import store_errors
 from hetertrain.transport.files import write_whole
+from hetertrain.upgrade.formats import MODEL_FORMAT, OLD_MODEL_FORMAT, check_model
+from hetertrain.upgrade.old_models import old_digest
+from hetertrain_cloud.strategy_state import read_state, write_state
 from hetertrain_cloud.tensor_file import tensor_file
 
 KEPT = 3
 OLDER = "older"
 """Folder in the store's: superseded checkpoints, ever fewer with age, to roll back to."""
+STRATEGY = "strategy"
+"""Folder in the store's: the server optimiser's state at each checkpoint, if it has any."""
 BEST = "best"
 """Folder in a job's: the model of its best version."""
+EVALUATED = "evaluated"
+"""Folder in a job's: versions as they were evaluated."""
 ROLLBACK_FILE = "rollback.safetensors"
 """In a job's folder: the model that its aggregator goes on from when it starts."""
-FORMAT = "hetertrain-1"
+_UNUSABLE = (StoreError, LayoutError, SafetensorError, OSError, KeyError, ValueError)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +49,8 @@ class Stored:
 
     checkpoint: Checkpoint
     snapshot: dict[str, Any]
+    state: State
+    """The server optimiser's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,20 +64,60 @@ class CheckpointStore:
     keep_first: bool = False
     """Keep the oldest one too."""
 
-    def save(self, checkpoint: Checkpoint, snapshot: dict[str, Any]) -> Path:
-        """Make a checkpoint durable, with the aggregator's state as plain data.
+    def save(
+        self,
+        checkpoint: Checkpoint,
+        snapshot: dict[str, Any],
+        metadata: dict[str, str] | None = None,
+        state: State | None = None,
+    ) -> Path:
+        """Make a checkpoint durable, with the aggregator's plain data and optimiser state.
 
         Raises:
             StoreError: the disk is full or broken; older checkpoints are untouched.
         """
         path = checkpoint_path(self.directory, checkpoint.version)
-        write_model(path, self.layout, checkpoint, {"snapshot": json.dumps(snapshot)})
+        if state:  # First, so that no checkpoint is without it.
+            digest = write_state(self._state_path(checkpoint.version), state)
+            snapshot = snapshot | {"strategy_state": digest}
+        write_model(
+            path, self.layout, checkpoint, {"snapshot": json.dumps(snapshot), **(metadata or {})}
+        )
         superseded = self._newest_first()[KEPT:]
         with store_errors(f"set older checkpoints in {self.directory} aside"):
             for old in superseded[:-1] if self.keep_first else superseded:
                 self._set_aside(old)
             self._thin(checkpoint.version)
+            for version in kept_versions(self.directory / STRATEGY) - self._kept().keys():
+                self._state_path(version).unlink()
         return path
+
+    def first_between(self, first: int, end: int | None) -> Stored | None:
+        """Return the oldest whole checkpoint from ``first`` to before ``end``, if one is kept."""
+        for version, path in sorted(self._kept().items()):
+            if first <= version and (end is None or version < end):
+                with suppress(*_UNUSABLE):
+                    return self._read(path)
+        return None
+
+    def state_of(self, model: Checkpoint, strategy: str) -> State:
+        """Return the state that a strategy had with a model; empty: no checkpoint has it."""
+        kept, digest = self._kept(), model.digest()
+        # A rollback that was interrupted has left the same model under a later number.
+        for version in kept_versions(self.directory / STRATEGY):
+            with suppress(*_UNUSABLE):
+                if version >= model.version and metadata_of(kept[version])["digest"] == digest:
+                    stored = self._read(kept[version])
+                    if stored.snapshot["config"]["strategy"]["name"] == strategy:
+                        return stored.state
+        return {}
+
+    def _kept(self) -> dict[int, Path]:
+        folders = (self.directory / OLDER, self.directory)
+        return {v: checkpoint_path(each, v) for each in folders for v in kept_versions(each)}
+
+    def _state_path(self, version: int) -> Path:
+        return checkpoint_path(self.directory / STRATEGY, version)
 
     def _set_aside(self, path: Path) -> None:
         older = self.directory / OLDER
@@ -98,14 +149,9 @@ class CheckpointStore:
         for path in reversed(paths) if is_oldest else paths:
             try:
                 return self._read(path)
-            except (
-                StoreError,
-                LayoutError,
-                SafetensorError,
-                OSError,
-                KeyError,
-                ValueError,
-            ) as error:
+            except FormatError:
+                raise  # To go on from the one before would overwrite it.
+            except _UNUSABLE as error:
                 get_logger().error("checkpoint_unusable", path=str(path), error=str(error))
         if paths:
             raise StoreError(
@@ -121,7 +167,10 @@ class CheckpointStore:
     def _read(self, path: Path) -> Stored:
         metadata, tensors = _read_tensors(path)
         checkpoint = _checked(path, self.layout, metadata, tensors)
-        return Stored(checkpoint, json.loads(metadata["snapshot"]))
+        snapshot = json.loads(metadata["snapshot"])
+        digest = snapshot.get("strategy_state")
+        state = read_state(self._state_path(checkpoint.version), digest) if digest else {}
+        return Stored(checkpoint, snapshot, state)
 
 
 def read_model(path: Path, layout: ParameterLayout) -> Checkpoint:
@@ -144,7 +193,7 @@ def checkpoint_path(directory: Path, version: int) -> Path:
 def metadata_of(path: Path) -> dict[str, str]:
     """Return what a model's file says of the model, such as its version and digest."""
     with safe_open(path, framework="numpy") as file:
-        metadata: dict[str, str] = file.metadata()
+        metadata: dict[str, str] = file.metadata() or {}
     return metadata
 
 
@@ -157,8 +206,7 @@ def kept_versions(directory: Path) -> list[int]:
 def _read_tensors(path: Path) -> tuple[dict[str, str], dict[str, NDArray[np.generic]]]:
     with safe_open(path, framework="numpy") as file:
         metadata: dict[str, str] = file.metadata()
-        if metadata["format"] != FORMAT:
-            raise StoreError(f"{path} is of format {metadata['format']}, not {FORMAT}")
+        check_model(path, metadata["format"])
         tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118  # no dict
     return metadata, tensors
 
@@ -170,7 +218,8 @@ def _checked(
     tensors: dict[str, NDArray[np.generic]],
 ) -> Checkpoint:
     checkpoint = Checkpoint(int(metadata["version"]), *layout.flatten(tensors))
-    if checkpoint.digest() != metadata["digest"]:
+    is_old = metadata["format"] == OLD_MODEL_FORMAT
+    if (old_digest(layout, tensors) if is_old else checkpoint.digest()) != metadata["digest"]:
         raise StoreError(f"{path} was altered: its digest is not {metadata['digest']}")
     return checkpoint
 
@@ -187,9 +236,9 @@ def write_model(
         StoreError: the disk is full or broken; a file that was there is untouched.
     """
     metadata = metadata | {
-        "format": FORMAT,
+        "format": MODEL_FORMAT,
         "version": str(checkpoint.version),
         "digest": checkpoint.digest(),
     }
-    tensors = layout.unflatten(checkpoint.vector, checkpoint.integers)
+    tensors = layout.unflatten(checkpoint.vector, checkpoint.integers, is_exact=True)
     write_whole(path, tensor_file(tensors | dict(layout.constants), metadata))

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import argparse
 
+from hetertrain.broker_command import BROKER_RENEW
 from hetertrain.cli import Command
 from hetertrain.config import Settings
+from hetertrain_cloud.backup import commands as backup
 
 NEEDS = ("safetensors", "torch", "fastapi")
 NOT_CLEAN = 1
@@ -70,14 +72,39 @@ def run_broker_files(arguments: argparse.Namespace) -> int:
     """Write certificates and first access rights for a Mosquitto."""
     import sys
 
+    from hetertrain_cloud.backup.resume import check_complete
     from hetertrain_cloud.control.authority import Authority, write_broker_files
     from hetertrain_cloud.control.service import now
+    from hetertrain_cloud.control.settings import split_hosts
 
     settings = arguments.settings
+    check_complete(settings)
     authority = Authority(settings.authority, now(), settings.authority_passphrase_file)
-    hosts = tuple(host.strip() for host in arguments.broker_hosts.split(",") if host.strip())
+    hosts = split_hosts(arguments.broker_hosts)
     written = write_broker_files(authority, arguments.to, hosts, now())
     sys.stderr.write(f"{arguments.to}: wrote {', '.join(written) or 'nothing: all is there'}\n")
+    sys.stderr.write("the certificate expires unless `hetertrain broker renew` runs beside it\n")
+    return 0
+
+
+def run_authority_extend(arguments: argparse.Namespace) -> int:
+    """Give the fleet's authority another ten years, with the same key."""
+    import sys
+
+    from hetertrain.security import read_certificate, utc_now
+    from hetertrain_cloud.control.authority import CERTIFICATE_FILE, Authority
+
+    settings = arguments.settings
+    read_certificate(settings.authority / CERTIFICATE_FILE)  # A wrong folder gets no new authority.
+    authority = Authority(settings.authority, utc_now(), settings.authority_passphrase_file)
+    before = authority.expires_at
+    authority.extend(utc_now())
+    sys.stderr.write(
+        f"valid until {authority.expires_at:%F}; fingerprint {authority.fingerprint()}\n"
+        "Restart the cloud now, and create new claims. Nodes and `broker renew` then fetch it.\n"
+        f"After that and before {before:%F}: restart each broker, and give operators and "
+        f"Prometheus the new {CERTIFICATE_FILE}.\n"
+    )
     return 0
 
 
@@ -105,6 +132,27 @@ COMMANDS = (
         help="write certificates and first access rights for a Mosquitto",
         run=run_broker_files,
         add_arguments=add_broker_files_arguments,
+        settings=_cloud_settings,
+    ),
+    BROKER_RENEW,
+    Command(
+        name="authority extend",
+        help="give the fleet's authority another ten years, with the same key",
+        run=run_authority_extend,
+        settings=_cloud_settings,
+    ),
+    Command(
+        name="backup",
+        help="write the cloud's database, keys, jobs and files to one archive, while it runs",
+        run=backup.run_backup,
+        add_arguments=backup.add_backup_arguments,
+        settings=_cloud_settings,
+    ),
+    Command(
+        name="restore",
+        help="verify a backup, and restore it into an empty installation",
+        run=backup.run_restore,
+        add_arguments=backup.add_restore_arguments,
         settings=_cloud_settings,
     ),
     Command(

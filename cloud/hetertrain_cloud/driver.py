@@ -10,38 +10,51 @@ the same sums.
 
 from __future__ import annotations
 
+import json
 import sqlite3
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import asdict
+from math import inf
 from pathlib import Path
 
 from hetertrain.cell import Cell, Refusal
 from hetertrain.cell import Event as CellEvent
 from hetertrain.core.aggregator import Aggregator, Event, NewVersion
-from hetertrain.core.events import SkipRecord, Tick, Waiting
+from hetertrain.core.description import ModelDescription
+from hetertrain.core.events import SkipRecord, SyncOrdered, Tick, Waiting
 from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.messages import NodeState
+from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, Bundle, Content, NodeState, PartialSums
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
+from hetertrain.core.server_step import try_strategy
+from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.core.update import Checkpoint, Model
 from hetertrain.errors import FrameError, SettingsError, StoreError
 from hetertrain.logging import Logger
 from hetertrain.transport import mqtt
+from hetertrain.transport.database import store_errors
 from hetertrain.transport.inbox import Inbox, forget_before
 from hetertrain.transport.writer import Done, Writer
 from hetertrain.upstream import Link
 from hetertrain.wire import topics
+from hetertrain.wire.broadcast import IDLE_SECONDS
 from hetertrain.wire.downlink import Downlink
+from hetertrain.wire.evaluation import EvaluationReport
 from hetertrain.wire.reports import AggregatorStatus
 from hetertrain_cloud.checkpoints import (
+    BEST,
+    EVALUATED,
     ROLLBACK_FILE,
     CheckpointStore,
     kept_versions,
     read_model,
+    write_model,
 )
+from hetertrain_cloud.evaluation.files import ModelFiles
+from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
 from hetertrain_cloud.history import (
+    RESTORED_FILE,
     JobHistory,
-    add_metrics,
     add_version,
     forget_versions,
     note_newest,
@@ -51,10 +64,15 @@ from hetertrain_cloud.history import (
 from hetertrain_cloud.journal import new_machine, repeat, restored, write_record
 from hetertrain_cloud.refusals import RefusalLog
 from hetertrain_cloud.run_id import is_plausible, later_run_id
+from hetertrain_cloud.thinning import Thinning
 
 CHECKPOINT_CUTS = 10
+FLEET_VERSIONS = 1024
+"""After a restart, the fleet is whoever contributed to so many versions."""
 VERSIONS_AHEAD_MAX = 32
 """How many versions are skipped after a power cut; fewer go out before they are durable."""
+STALLED_SECONDS = 15.0
+"""New parameters that no version has carried for so long go out with a synchronisation."""
 WAITING_BYTES_MAX = 64 << 20
 """Once this much waits for the disk, nodes keep their updates."""
 
@@ -70,13 +88,15 @@ class JobDriver:
         initial: Checkpoint,
         policy: SyncPolicy,
         weights: WeightPolicy,
+        strategy: StrategyConfig = FEDAVG,
         run_id: str,
         directory: Path,
         keep_journal: bool = False,
         new_run: bool = False,
         package: str | None = None,
+        evaluation: EvaluationSetup | None = None,
         link: Link,
-        on_version: Callable[[NewVersion], None],
+        on_version: Callable[[NewVersion], None] = lambda _version: None,
         wall_seconds: Callable[[], float],
         log: Logger,
     ) -> None:
@@ -91,7 +111,10 @@ class JobDriver:
 
         Raises:
             StoreError: the directory is not usable.
+            StrategyError: the strategy, or one that the journal names, does not work.
         """
+        try_strategy(strategy)
+        self._strategy, self._weights = strategy, weights
         self._layout = layout
         self._directory = directory
         self._keep_journal = keep_journal
@@ -110,6 +133,7 @@ class JobDriver:
         )
         self.store = open_store(directory)
         self._inbox = Inbox(self.store)
+        self._thinning = Thinning(self.store)
         self._refusals = RefusalLog(self.store)
         self.cell = Cell(downlink, link, self._take_cell, log, self._note_refusal)
         newest = next(iter(JobHistory(directory).page(None, 1)), {})
@@ -118,9 +142,31 @@ class JobDriver:
         """How long the job ran in earlier lives."""
         self._noted_run_id, self._noted_version = noted_newest(directory)
         """The newest version of earlier lives."""
-        self._may_begin = new_run or bool(self._noted_version)
+        self._is_restored = (directory / RESTORED_FILE).exists()
+        self._may_begin = new_run or self._is_restored or bool(self._noted_version)
         """Whatever runs nodes know: a job that had versions has had others."""
+        frozen = {} if evaluation is None else evaluation.frozen
+        self._files = ModelFiles(
+            directory, ModelDescription(layout, frozen, strategy.proximal_mu), log
+        )
+        trained_with = JobHistory(directory).parameters(newest.get("version") or -1)
+        self._parameters = trained_with or policy.parameters
+        """Those in effect: new ones only once a version has work that was done with them."""
+        self._must_sync, self._stalled_at = False, inf
         self.machine = self._recover(initial, policy, weights)
+        if self._is_restored:
+            self._end_restore()
+        self.machine.adapts_pace = bool(downlink.turns.steps)
+        self._first_version = self.machine.checkpoint.version
+        self._must_sync |= self._parameters != policy.parameters
+        self._is_finished = False
+        self.evaluation = (
+            None
+            if evaluation is None
+            else JobEvaluation(
+                evaluation, self.cell, self.store, self._files, self._elapsed_seconds, log
+            )
+        )
         self._saved_version = self.machine.checkpoint.version
         self._durable_version = self._held_version = self.machine.checkpoint.version
         """The newest version on disk, and the newest that had to be there to be announced."""
@@ -135,14 +181,20 @@ class JobDriver:
         stored, layout = self._checkpoints.load(), self._layout
         if stored is None:
             run_id = self._later_run_id()
-            machine = new_machine(layout, initial, policy, weights, run_id)
-            self._checkpoints.save(initial, machine.snapshot())
+            machine = new_machine(layout, initial, policy, weights, run_id, self._strategy)
+            self._checkpoints.save(
+                initial, machine.snapshot(), self._files.metadata(self._parameters)
+            )
         else:
             machine = restored(stored, layout)
         damaged: list[FrameError] = []
         for _ in repeat(machine, self._inbox.since(machine.checkpoint.version), damaged.append):
             pass
-        is_cut_short = machine.checkpoint.version < self._noted_version
+        if machine.optimizer.config.is_custom:
+            row = JobHistory(self._directory).row(machine.checkpoint.version)
+            if row and row["digest"] != machine.checkpoint.digest():
+                damaged.append(FrameError("digest", "the strategy gives other models than before"))
+        is_cut_short = machine.checkpoint.version < self._noted_version and not self._is_restored
         is_whole = not self.store.damage and not damaged and not is_cut_short
         if not is_whole:
             # Versions of these numbers may have been others: nodes must not take one for the other.
@@ -162,13 +214,26 @@ class JobDriver:
             self._inbox.append([write_record(skip)], machine.checkpoint.version)
             machine.replay(skip)
         run_id = machine.gate.run_id
-        config = machine.adopt(policy, weights, run_id if is_whole else self._later_run_id(run_id))
+        run_id = run_id if is_whole and not self._is_restored else self._later_run_id(run_id)
+        self._must_sync = machine.policy.parameters != policy.parameters
+        config = machine.adopt(policy, weights, run_id, self._strategy)
         if config is not None:
             self._inbox.append([write_record(config)], machine.checkpoint.version)
         self.store.commit(0.0)
         what = "job_began" if stored is None else "aggregator_recovered"
         self._log.info(what, version=machine.checkpoint.version)
         return machine
+
+    def _end_restore(self) -> None:
+        """Remove a restore's mark, now that the new run is durable. Without a version it stays: the
+        next start, too, must accept that nodes hold versions of the lost run.
+        """
+        version = self.machine.checkpoint.version
+        self._log.warning("job_restored", version=version)
+        with store_errors(f"write in {self._directory}"):
+            note_newest(self._directory, self.machine.gate.run_id, version)
+            if version:
+                (self._directory / RESTORED_FILE).unlink()
 
     def _later_run_id(self, *before: str) -> str:
         """Name a run that begins now, after those ``before`` and the newest that was noted."""
@@ -185,8 +250,14 @@ class JobDriver:
         version = max(machine.checkpoint.version, self._noted_version) + 1
         checkpoint = Checkpoint(version, older.vector, older.integers)
         run_id = self._later_run_id(machine.gate.run_id)
-        machine = new_machine(layout, checkpoint, policy, weights, run_id)
-        self._checkpoints.save(checkpoint, machine.snapshot())
+        machine = new_machine(layout, checkpoint, policy, weights, run_id, self._strategy)
+        state = machine.optimizer.state = self._checkpoints.state_of(older, self._strategy.name)
+        if self._strategy.has_optimizer and not state:
+            self._log.warning("strategy_state_reset", version=older.version)
+        self._parameters = JobHistory(self._directory).parameters(older.version) or self._parameters
+        self._checkpoints.save(
+            checkpoint, machine.snapshot(), self._files.metadata(self._parameters), state
+        )
         self._note_version(NewVersion(machine.model(), ()), 0.0, older.version)
         self.store.commit(0.0)
         note_newest(self._directory, run_id, version)
@@ -199,13 +270,16 @@ class JobDriver:
         """When to call ``tick``, if nothing happens before."""
         if self.store.is_due:
             return 0.0
-        return min(self._machine_wakes_at, self.cell.wakes_at)
+        evaluates_at = inf if self.evaluation is None else self.evaluation.wakes_at
+        return min(self._machine_wakes_at, self.cell.wakes_at, evaluates_at)
 
     def start(self, now: float, writer: Writer | None = None) -> None:
         """Announce the version at hand. From now on ``writer`` writes to the disk; None: ``tick``
         does.
         """
         self.store.start(writer, now)
+        for node, at in JobHistory(self._directory).contributors(FLEET_VERSIONS).items():
+            self.cell.downlink.turns.worked((node,), now - max(0.0, self._wall_seconds() - at))
         self.cell.announce(self.machine.model(), now)
 
     def take(self, event: mqtt.Event, now: float) -> None:
@@ -236,6 +310,10 @@ class JobDriver:
             self._step(Tick(), now)
         if now >= self.cell.wakes_at:
             self.cell.tick(now)
+        if self._must_sync and self.cell.downlink.nodes:
+            self._spread_parameters(now)
+        if self.evaluation is not None and now >= self.evaluation.wakes_at:
+            self.evaluation.tick(now)
         self._refusals.flush(now)
         self.store.commit(now)
         self._limit()
@@ -243,11 +321,40 @@ class JobDriver:
     def _limit(self) -> None:
         """Take no more updates while the disk is behind."""
         is_behind = self.store.waiting_bytes > WAITING_BYTES_MAX
-        self.cell.limit(0 if is_behind else None)
+        self.cell.limit(0 if is_behind or self._is_finished else None)
 
-    def note_metrics(self, version: int, metrics: dict[str, float]) -> None:
-        """Add what a version measured to the job's history."""
-        self.store.write(lambda database: add_metrics(database, version, metrics), can_wait=True)
+    def _spread_parameters(self, now: float) -> None:
+        """Order a synchronisation where versions do not bring nodes new parameters: none comes if
+        the previous ones broke every trainer, and older agents, also behind gateways, need one.
+        """
+        self._stalled_at = min(self._stalled_at, now + STALLED_SECONDS)
+        has_version = self.machine.checkpoint.version > self._first_version
+        if not has_version and now < self._stalled_at:
+            return
+        self._must_sync = False
+        nodes = self.cell.downlink.nodes.values()
+        if not has_version or any(s.plan is None or s.role == GATEWAY_ROLE for s in nodes):
+            self._step(SyncOrdered(), now)
+
+    def finish(self) -> bool:
+        """Make no more versions; return whether the nodes are done with evaluating the last."""
+        if self.evaluation is not None and not self._is_finished:
+            self.evaluation.wake()
+        self._is_finished = True
+        on_nodes = None if self.evaluation is None else self.evaluation.on_nodes
+        is_durable = self._durable_version == self.machine.checkpoint.version
+        return on_nodes is None or (is_durable and on_nodes.finish())
+
+    def write_final(self, path: Path) -> None:
+        """After ``close``: write the best model, or the newest if there is no best.
+
+        Raises:
+            StoreError: the disk is full or broken.
+        """
+        best = self._files.best
+        model = (None if best is None else self._files.read(best)) or self.machine.checkpoint
+        parameters = JobHistory(self._directory).parameters(model.version) or self._parameters
+        write_model(path, self._layout, model, self._files.metadata(parameters))
 
     def close(self, now: float) -> None:
         """Write what is left, and close the journal.
@@ -255,6 +362,8 @@ class JobDriver:
         Raises:
             StoreError: the disk is full or broken, or does not answer.
         """
+        if self.evaluation is not None:
+            self.evaluation.tick(now, is_last=True)
         self._refusals.flush(now, is_last=True)
         self.store.close(now)
 
@@ -262,11 +371,17 @@ class JobDriver:
         self._refusals.note(refusal, self._wall_seconds())
 
     def _take_cell(self, event: CellEvent, now: float) -> None:
+        if isinstance(event, EvaluationReport):
+            if self.evaluation is not None:
+                self.evaluation.take_report(event, now)
+            return
         if isinstance(event, NodeState):
             if self.machine.checkpoint.version == 0:
                 self._compare_runs(event, now)
-            if self._began_at is None and event.active:
+            if self._began_at is None and (event.active or event.doing == STANDBY):
                 self._begin(now)
+        elif self._began_at is None and isinstance(event, PartialSums | Bundle):
+            self._begin(now)  # A gateway's first work may come before it says that it has nodes.
         self._step(event, now)
 
     def _compare_runs(self, state: NodeState, now: float) -> None:
@@ -303,11 +418,18 @@ class JobDriver:
         if first.model.version == 0:
             self._note_version(first, now)
         self._on_version(first)
+        if self.evaluation is not None:
+            self.evaluation.resume(first, self._parameters, now)
 
     def _step(self, event: Event, now: float) -> None:
+        if self._is_finished:
+            self._machine_wakes_at = inf
+            return
+        if isinstance(event, Content):
+            self._adapt_weights()
         accepted_into = self.machine.checkpoint.version
         ready = self.machine.handle(event, now)
-        self._machine_wakes_at = ready.wake_at if ready.wake_at is not None else now + 1.0
+        self._machine_wakes_at = ready.wake_at if ready.wake_at is not None else now + IDLE_SECONDS
         if ready.persist:
             self._inbox.append([write_record(each) for each in ready.persist], accepted_into)
         if ready.verdict is not None:
@@ -322,13 +444,26 @@ class JobDriver:
             self._release_version(ready.new_version, now)
         self.cell.pull(ready.pulls, now)
 
+    def _adapt_weights(self) -> None:
+        machine, weights = self.machine, self._weights
+        if self.cell.downlink.turns.is_apart:
+            weights = machine.turn_weights(weights)
+        if weights != machine.weights and (
+            config := machine.adopt(machine.policy, weights, machine.gate.run_id)
+        ):
+            self._inbox.append([write_record(config)], machine.checkpoint.version)
+
     def _release_version(self, new_version: NewVersion, now: float) -> None:
         """Announce a version once it is written: a restart makes the same one again. After a power
         cut its number is skipped; fewer than ``VERSIONS_AHEAD_MAX`` may need that.
         """
         model, version = new_version.model, new_version.model.version
+        if any(item.base_version > self._first_version for item in new_version.contributions):
+            self._parameters = model.config.policy.parameters
+        parameters = self._parameters
         if new_version.contributions:
             self._note_version(new_version, now)
+            self.cell.downlink.turns.worked((each.node for each in new_version.contributions), now)
         save = self._take_snapshot(model)
 
         def announce(now: float) -> None:
@@ -341,6 +476,8 @@ class JobDriver:
                 run_id = model.config.run_id
                 self.store.write(lambda _: note_newest(self._directory, run_id, version))
                 self._on_version(new_version)
+                if self.evaluation is not None:
+                    self.evaluation.take_version(new_version, parameters, now, is_kept=bool(save))
             if save is not None:
                 self.store.write_file(save, now, self._end_save)
 
@@ -367,12 +504,13 @@ class JobDriver:
         if self._is_saving or not num_cuts or not (is_due or self._has_failed_to_save):
             return None
         self._is_saving = True
-        snapshot = machine.snapshot()
+        snapshot, metadata = machine.snapshot(), self._files.metadata(self._parameters)
+        state = machine.optimizer.state
         self._saved_version, self._has_failed_to_save = checkpoint.version, False
 
         def save() -> None:
             try:
-                self._checkpoints.save(checkpoint, snapshot)
+                self._checkpoints.save(checkpoint, snapshot, metadata, state)
             except StoreError as error:
                 # The journal goes on from the checkpoint before.
                 self._log.error("checkpoint_failed", version=checkpoint.version, error=str(error))
@@ -401,6 +539,7 @@ class JobDriver:
         """
         known = {
             "package": self._package,
+            "parameters": json.loads(self._parameters),
             "run_id": new_version.model.config.run_id,
             "at": round(self._wall_seconds(), 3),
             "elapsed_seconds": round(self._elapsed_seconds(now), 3),
@@ -411,7 +550,10 @@ class JobDriver:
         def write(database: sqlite3.Connection) -> None:
             add_version(database, new_version, known)
             if not self._keep_journal:
-                forget_versions(database, kept_versions(self._directory / "promoted"))
+                folders = (self._directory / name for name in ("promoted", BEST, EVALUATED))
+                kept = [version for each in folders for version in kept_versions(each)]
+                forget_versions(database, kept)
+                self._thinning.thin(database, new_version.model.version, kept)
 
         self.store.write(write)
 
@@ -419,7 +561,8 @@ class JobDriver:
         """Say what the aggregator does right now."""
         machine = self.machine
         silence = self.store.silence(now)
-        waiting = Waiting("store", silence) if silence else machine.waiting_for()
+        waiting = self.cell.downlink.turns.waiting_for(now) or machine.waiting_for()
+        waiting = Waiting("store", silence) if silence else waiting
         return AggregatorStatus(
             job=self.cell.downlink.job,
             cell=topics.CLOUD_CELL,

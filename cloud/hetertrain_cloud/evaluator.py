@@ -5,16 +5,18 @@ it.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from hetertrain.core.evaluation import Result, summarise
 from hetertrain.core.layout import ParameterLayout, Vector
 from hetertrain.core.update import Checkpoint
 from hetertrain.logging import get_logger
-from hetertrain.task import Task, measure, write_tensors
+from hetertrain.task import Task, evaluate, write_tensors
+from hetertrain.wire.topics import CLOUD_CELL
 
 if TYPE_CHECKING:
     from torch import nn
@@ -27,24 +29,34 @@ DECAY = 8
 class Evaluated:
     """The metrics of a version."""
 
-    version: int
-    metrics: dict[str, float]
-    checkpoint: Checkpoint | None = None
-    """Its model, where that is at hand."""
+    checkpoint: Checkpoint
+    digest: str
+    result: Result
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """Those that are finite."""
+        return summarise([self.result]).metrics
 
 
 class Average:
     """The average of about the last tenth of a job's models. Nodes learn at a constant rate, so
     versions keep moving around the optimum, and their average is closer to it (polynomial-decay
-    averaging: Shamir and Zhang 2013, arXiv 1212.1824). After a restart, it starts over.
+    averaging: Shamir and Zhang 2013, arXiv 1212.1824). It starts over after a restart, and forgets
+    most when the fleet has doubled: the first car alone makes hundreds of versions.
     """
 
     def __init__(self) -> None:
         self._vector: Vector | None = None
         self._count = 0
+        self._nodes: set[str] = set()
 
-    def add(self, checkpoint: Checkpoint) -> Checkpoint:
-        """Take the next version; return the mean under its number."""
+    def add(self, checkpoint: Checkpoint, nodes: Iterable[str] = ()) -> Checkpoint:
+        """Take the next version, and who made it; return the mean under its number."""
+        before = len(self._nodes)
+        self._nodes.update(nodes)
+        if len(self._nodes).bit_length() > before.bit_length():
+            self._count = min(self._count, len(self._nodes))
         self._count += 1
         if self._vector is None:
             self._vector = checkpoint.vector
@@ -58,7 +70,7 @@ class Average:
 
 class Evaluator(threading.Thread):
     """Evaluates the newest version offered; one that comes while it is busy replaces one that
-    waits. What it measures is the ``Average``, which the job's best model is, too.
+    waits, unless that is version 0.
     """
 
     def __init__(
@@ -74,14 +86,13 @@ class Evaluator(threading.Thread):
         self._layout = layout
         self._on_result = on_result
         self._condition = threading.Condition()
-        self._next: Checkpoint | None = None
+        self._waiting: list[Checkpoint] = []
         self._is_stopping = False
-        self._average = Average()
 
     def offer(self, checkpoint: Checkpoint) -> None:
         """Ask for an evaluation; never blocks."""
         with self._condition:
-            self._next = checkpoint
+            self._waiting = [*(each for each in self._waiting if not each.version), checkpoint]
             self._condition.notify()
 
     def stop(self, timeout_seconds: float = 5.0) -> None:
@@ -95,27 +106,27 @@ class Evaluator(threading.Thread):
         """Evaluate until stopped."""
         while True:
             with self._condition:
-                self._condition.wait_for(lambda: self._next is not None or self._is_stopping)
-                if self._next is None:
+                self._condition.wait_for(lambda: self._waiting or self._is_stopping)
+                if not self._waiting:
                     return
-                checkpoint, self._next = self._next, None
-            try:
-                result = self.evaluate(checkpoint)
-            except Exception as error:  # the user's code may raise anything
-                get_logger().error("evaluation_failed", version=checkpoint.version, exc_info=error)
-            else:
-                self._on_result(result)
+                checkpoint = self._waiting.pop(0)
+            self._on_result(self.evaluate(checkpoint))
 
     def evaluate(self, checkpoint: Checkpoint) -> Evaluated:
-        """Measure one version, as the mean of it and those before."""
-        checkpoint = self._average.add(checkpoint)
-        tensors = self._layout.unflatten(checkpoint.vector, checkpoint.integers)
-        write_tensors(self._model, tensors)
-        metrics = measure(self._task, self._model, None)
-        if not metrics:
-            get_logger().warning(
-                "nothing_measured",
-                version=checkpoint.version,
-                reason="no metric is finite: has the model diverged?",
+        """Evaluate one model; a failure of the task is logged, and part of the result."""
+        write_tensors(self._model, self._layout.unflatten(checkpoint.vector, checkpoint.integers))
+        result = Result(node=CLOUD_CELL, version=checkpoint.version)
+        try:
+            metrics, examples = evaluate(self._task, self._model, None)
+        except Exception as error:  # the user's code may raise anything
+            get_logger().error("evaluation_failed", version=checkpoint.version, exc_info=error)
+            result = replace(result, failure=f"evaluate raised {error!r}"[:500])
+        else:
+            result = replace(
+                result, metrics=metrics, examples=examples or 0, is_held_out=examples is not None
             )
-        return Evaluated(checkpoint.version, metrics, checkpoint)
+        found = Evaluated(checkpoint, checkpoint.digest(), result)
+        if not found.metrics and not result.failure:
+            reason = "no metric is finite: has the model diverged?"
+            get_logger().warning("nothing_measured", version=checkpoint.version, reason=reason)
+        return found

@@ -28,7 +28,7 @@ class FileService:
         endpoint = settings.endpoint(f"files-{secrets.token_hex(4)}")
         asked = topics.files(topics.ANY, topics.CLOUD_CELL)
         self._connection = mqtt.Connection(endpoint, (asked,), self._mailbox.put)
-        self._server = FileServer(folder, self._connection.publish)
+        self._server = FileServer(folder, self._connection.publish, self._log)
 
     def run(self) -> None:
         """Serve until stopped.

@@ -14,17 +14,27 @@ import sqlite3
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, suppress
+from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
+
+from pydantic import TypeAdapter
 
 from hetertrain.core.aggregator import NewVersion
+from hetertrain.core.evaluation import Headline, Result, denotes_error
 from hetertrain.errors import StoreError
 from hetertrain.logging import get_logger
 from hetertrain.transport.database import read_database, store_errors
 from hetertrain.transport.notes import seal, unseal
 from hetertrain.transport.store import FILE, Store
 from hetertrain.transport.store import LADDER as COMMON_LADDER
+from hetertrain_cloud.evaluation.record import Record, Source
 
+_EVALUATIONS = """
+CREATE TABLE evaluations (version INTEGER, source TEXT, record TEXT, PRIMARY KEY (source, version));
+CREATE TABLE results (version INTEGER, node TEXT, result TEXT, PRIMARY KEY (version, node));
+CREATE TABLE roster (node TEXT PRIMARY KEY, at REAL);
+"""
 LADDER = (
     COMMON_LADDER[0],
     """
@@ -42,6 +52,7 @@ CREATE TABLE refusals (
 );
 CREATE INDEX refusals_by_node ON refusals (node, reason, count);
 """,
+    _EVALUATIONS,
 )
 """The schemas of a job's store: that of every part, and then its own tables."""
 VERSIONS_BYTES_MAX = 256 << 20
@@ -49,11 +60,16 @@ VERSIONS_BYTES_MAX = 256 << 20
 NEWEST_FILE = "newest"
 """Run and number of the newest version. A write-ahead log that lost its end looks whole, and a lost
 database says nothing: this file tells that there was more."""
+RESTORED_FILE = "restored"
+"""Marks a folder that comes from a backup, until its owner has started."""
 ALL = -1
 """No limit."""
-_JSON = ("contributions", "metrics", "parameters", "traffic")
+_JSON = ("contributions", "metrics", "parameters", "record", "result", "traffic")
 """Columns that SQLite has no type for."""
 _LATEST = (1 << 63) - 1
+T = TypeVar("T")
+HEADLINE_NOTE = "headline"
+_RECORD, _RESULT = TypeAdapter(Record), TypeAdapter(Result)
 
 
 def open_store(directory: Path) -> Store:
@@ -111,6 +127,25 @@ def add_metrics(database: sqlite3.Connection, version: int, metrics: Mapping[str
     database.execute(f"INSERT OR REPLACE INTO metrics {copy}", (json.dumps(metrics), version))
 
 
+def add_evaluation(database: sqlite3.Connection, record: Record) -> None:
+    """Add what a version's metrics rest on."""
+    row = {"version": record.version, "source": record.source, "record": asdict(record)}
+    add_row(database, "evaluations", row)
+
+
+def add_result(database: sqlite3.Connection, result: Result) -> None:
+    """Add one node's result, in place of its earlier one for the version."""
+    row = {"version": result.version, "node": result.node, "result": asdict(result)}
+    add_row(database, "results", row)
+
+
+def forget_results(database: sqlite3.Connection, kept: Iterable[int], since: float) -> None:
+    """Delete the results of all other versions, and roster entries from before ``since``."""
+    query = "DELETE FROM results WHERE version NOT IN (SELECT value FROM json_each(?))"
+    database.execute(query, (json.dumps(list(kept)),))
+    database.execute("DELETE FROM roster WHERE at < ?", (since,))
+
+
 def forget_versions(database: sqlite3.Connection, promoted: Iterable[int]) -> None:
     """Delete the oldest versions, but for the ``promoted`` ones, until the others take no more than
     ``VERSIONS_BYTES_MAX``.
@@ -123,6 +158,8 @@ def forget_versions(database: sqlite3.Connection, promoted: Iterable[int]) -> No
     (newest,) = database.execute("SELECT max(version) FROM versions").fetchone()
     too_many = bytes_until(newest) - VERSIONS_BYTES_MAX
     first = bisect_right(range(newest), too_many, key=bytes_until)
+    if not first:
+        return
     kept = "SELECT value FROM json_each(?)"
     database.execute(
         f"DELETE FROM versions WHERE version < ? AND version NOT IN ({kept})",  # noqa: S608
@@ -194,6 +231,59 @@ FROM versions AS this WHERE version < ? ORDER BY version DESC LIMIT ?
         rows = self._read("SELECT metrics FROM metrics WHERE version = ?", version)
         return rows[0]["metrics"] if rows else {}
 
+    def metrics_after(self, version: int, limit: int) -> list[dict[str, Any]]:
+        """Return the measurements that followed a version, oldest first."""
+        query = "SELECT * FROM metrics WHERE version > ? ORDER BY version LIMIT ?"
+        return self._read(query, version, limit)
+
+    def contributors(self, num_versions: int) -> dict[str, float]:
+        """Return who contributed to the newest versions, and when last, in seconds since 1970."""
+        query = "SELECT at, contributions FROM versions ORDER BY version DESC LIMIT ?"
+        rows = reversed(self._read(query, num_versions))
+        return {item[0]: row["at"] for row in rows for item in row["contributions"] or ()}
+
+    def parameters(self, version: int) -> str | None:
+        """Return, as JSON, the parameters that trained a version; None: it is not known."""
+        rows = self._read("SELECT parameters FROM versions WHERE version = ?", version)
+        return json.dumps(rows[0]["parameters"] or {}, sort_keys=True) if rows else None
+
+    def evaluations(
+        self, versions: Iterable[int], source: Source | None = None
+    ) -> dict[int, Record]:
+        """Return the evaluations of versions; of two, the cloud's, unless a ``source`` is given."""
+        query = """
+SELECT record FROM evaluations
+WHERE source IN (?, ?) AND version IN (SELECT value FROM json_each(?)) ORDER BY source DESC
+"""
+        rows = self._read(query, source or "nodes", source or "cloud", json.dumps(list(versions)))
+        return {each.version: each for each in _parsed(_RECORD, rows)}
+
+    def newest_evaluations(self, source: Source, limit: int) -> list[Record]:
+        """Return the newest evaluations, complete or not, newest first."""
+        query = "SELECT record FROM evaluations WHERE source = ? ORDER BY version DESC LIMIT ?"
+        return list(_parsed(_RECORD, self._read(query, source, limit)))
+
+    def results(self, version: int, after: str = "", limit: int = ALL) -> list[Result]:
+        """Return the nodes' results for a version whose model is kept, by name."""
+        query = "SELECT result FROM results WHERE version = ? AND node > ? ORDER BY node LIMIT ?"
+        return list(_parsed(_RESULT, self._read(query, version, after, limit)))
+
+    def roster(self) -> dict[str, float]:
+        """Return when each node last took part, in the job's elapsed seconds."""
+        return {row["node"]: row["at"] for row in self._read("SELECT * FROM roster")}
+
+    def headline(self) -> Headline | None:
+        """Return the metric that picked the best version; None: it is not fixed yet."""
+        for row in self._read("SELECT text FROM notes WHERE name = ?", HEADLINE_NOTE):
+            if (text := unseal(row["text"])) is not None:
+                return Headline(**json.loads(text))
+        for row in self.metrics(1):
+            if row["metrics"] and not self.evaluations([row["version"]]):
+                name = next(iter(row["metrics"]))
+                warning = f"an earlier release maximised {name}: start the job to choose again"
+                return Headline(name, "max", warning if denotes_error(name) else "")
+        return None
+
     def thinned_metrics(self, points: int) -> list[dict[str, Any]]:
         """Return at most this many (two or more) measurements out of all, spread evenly over the
         versions, with the first and the last.
@@ -253,6 +343,9 @@ SELECT reason, sum(count) AS count FROM refusals WHERE {where} GROUP BY reason O
                 closing(read_database(self._path, LADDER)) as database,
                 store_errors(f"read {self._path}"),
             ):
+                if database.execute("PRAGMA user_version").fetchone()[0] < len(LADDER):
+                    # Only its aggregator migrates a job's store, and the job may be stopped.
+                    database.executescript(_EVALUATIONS.replace("TABLE", "TEMP TABLE"))
                 rows = list(select(database, query, *values))
         except StoreError as error:
             if str(error) != self._failure:
@@ -261,6 +354,13 @@ SELECT reason, sum(count) AS count FROM refusals WHERE {where} GROUP BY reason O
             return []
         self._failure = ""
         return rows
+
+
+def _parsed(adapter: TypeAdapter[T], rows: Iterable[dict[str, Any]]) -> Iterator[T]:
+    """Read rows of one column; one that the disk has damaged is left out."""
+    for row in rows:
+        with suppress(ValueError):
+            yield adapter.validate_python(*row.values())
 
 
 def _where(node: str | None, reason: str | None) -> tuple[str, tuple[str, ...]]:

@@ -1,45 +1,25 @@
 """What a job begins with: the model of its task, or of a file where its nodes train in loops of
-their own. A file has no code, so its versions are not evaluated, and torch is not loaded for it.
+their own. A file has no code, so only nodes evaluate its versions, and torch is not loaded.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
-from hetertrain.arrays import load_initial
+from hetertrain.arrays import HEADLINE_KEY, load_initial
+from hetertrain.core.description import Fingerprint
+from hetertrain.core.evaluation import Direction
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.update import Checkpoint
 from hetertrain.errors import TaskError
+from hetertrain.task import FROZEN_KEY, frozen_of
+from hetertrain.task_process import start_warm
+from hetertrain_cloud.checkpoints import metadata_of
 from hetertrain_cloud.evaluator import Evaluated, Evaluator
-
-
-class Evaluation(Protocol):
-    """Measures versions, beside the aggregator's own work."""
-
-    def start(self) -> None:
-        """Begin."""
-
-    def offer(self, checkpoint: Checkpoint) -> None:
-        """Ask for an evaluation; never blocks."""
-
-    def stop(self) -> None:
-        """Finish what was offered and end."""
-
-
-class NoEvaluation:
-    """What there is without a task."""
-
-    def start(self) -> None:
-        """Do nothing."""
-
-    def offer(self, checkpoint: Checkpoint) -> None:
-        """Do nothing."""
-
-    def stop(self) -> None:
-        """Do nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +28,10 @@ class InitialModel:
 
     layout: ParameterLayout
     initial: Checkpoint
-    evaluation: Evaluation
+    evaluation: Evaluator | None
+    frozen: Mapping[str, Fingerprint]
+    headline: tuple[str | None, Direction | None]
+    """What the task declares of it."""
 
 
 def from_task(
@@ -56,8 +39,9 @@ def from_task(
     seed: int,
     on_result: Callable[[Evaluated], None],
     parameters: Mapping[str, Any] | None = None,
+    warm_start: Path | None = None,
 ) -> InitialModel:
-    """Begin with the model that a task builds.
+    """Begin with the model that a task builds, or with the weights of ``warm_start`` in it.
 
     Raises:
         LayoutError: it has a tensor that cannot be merged.
@@ -83,6 +67,8 @@ def from_task(
         check_tensors(layout, layout_of(usual, build_model(usual, None)))
     # What never travels stays as the nodes build it, whatever the seed of version 0.
     first = model if seed == MODEL_SEED else build_model(task, None, seed)
+    if warm_start is not None:
+        start_warm(task, first := model, layout, warm_start)
     tensors = read_tensors(first)
     initial = Checkpoint(0, *layout.flatten(tensors))
     name = layout.not_finite(tensors)
@@ -91,7 +77,13 @@ def from_task(
             f"tensor {name!r} of the initial model has a value that is not finite, as float32: see "
             f"how {reference} initialises it"
         )
-    return InitialModel(layout, initial, Evaluator(task, model, layout, on_result))
+    return InitialModel(
+        layout,
+        initial,
+        Evaluator(task, model, layout, on_result),
+        frozen_of(task, model),
+        (task.headline_metric, task.headline_direction),
+    )
 
 
 def from_file(path: Path) -> InitialModel:
@@ -101,4 +93,8 @@ def from_file(path: Path) -> InitialModel:
         LayoutError, SettingsError, TrainError: it cannot be read, or is not a model.
     """
     arrays, layout = load_initial(path)
-    return InitialModel(layout, Checkpoint(0, *layout.flatten(arrays)), NoEvaluation())
+    metadata = metadata_of(path)
+    name, direction = json.loads(metadata.get(HEADLINE_KEY, "[null, null]"))
+    frozen = json.loads(metadata.get(FROZEN_KEY, "{}"))
+    initial = Checkpoint(0, *layout.flatten(arrays))
+    return InitialModel(layout, initial, None, frozen, (name, direction))

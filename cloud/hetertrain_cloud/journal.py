@@ -18,6 +18,7 @@ from hetertrain.core.gate import Gate
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Content
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
+from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.core.update import Checkpoint
 from hetertrain.errors import FrameError
 from hetertrain.transport.notes import seal, unseal
@@ -73,7 +74,10 @@ def _unsealed(data: bytes) -> str:
 def restored(stored: Stored, layout: ParameterLayout) -> Aggregator:
     """Return the machine as it stood when a checkpoint was written."""
     config = ConfigRecord.from_plain(stored.snapshot["config"])
-    machine = new_machine(layout, stored.checkpoint, config.policy, config.weights, config.run_id)
+    machine = new_machine(
+        layout, stored.checkpoint, config.policy, config.weights, config.run_id, config.strategy
+    )
+    machine.optimizer.state = stored.state
     machine.restore(stored.snapshot)
     return machine
 
@@ -84,13 +88,16 @@ def new_machine(
     policy: SyncPolicy,
     weights: WeightPolicy,
     run_id: str,
+    strategy: StrategyConfig = FEDAVG,
 ) -> Aggregator:
     """Return a job's machine that goes on from a checkpoint."""
     gate = Gate(layout.digest, layout.size, layout.integer_size, policy.max_lag, run_id)
     buffers = layout.buffers()
-    return Aggregator(
+    machine = Aggregator(
         gate=gate, policy=policy, weights=weights, checkpoint=checkpoint, buffers=buffers
     )
+    machine.optimizer.adopt(strategy)
+    return machine
 
 
 def repeat(

@@ -8,11 +8,20 @@ import json
 import operator
 import re
 from dataclasses import dataclass, replace
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
-from pydantic import AfterValidator, BaseModel, Field
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    Field,
+    ValidationInfo,
+    field_validator,
+    model_validator,
+)
 
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, SyncPolicy, WeightPolicy
+from hetertrain.core.strategies import BUILT_IN, StrategyConfig
+from hetertrain.core.turns import TURN_STEPS
 
 _COMPARISONS = {">=": operator.ge, ">": operator.gt, "<=": operator.le, "<": operator.lt}
 _RULE = re.compile(
@@ -29,6 +38,17 @@ TaskReference = Annotated[
     ),
 ]
 Seconds = Annotated[float | None, Field(gt=0, le=1e9, allow_inf_nan=False)]
+StrategyOption = Annotated[float, Field(strict=False, allow_inf_nan=False)]
+"""Forms and flags give it as text."""
+PRESET_OPTIONS = (
+    "sync_seconds",
+    "sync_deadline_seconds",
+    "cut_seconds",
+    "cut_fraction",
+    "pace_steps",
+    "pace_seconds",
+)
+"""Options that replace the value of the same name in a scheme's preset."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +87,7 @@ def _check_rule(text: str | None) -> str | None:
 class JobOptions(BaseModel):
     """A job's options beside its task."""
 
-    policy: Literal["sap", "fedavg", "fedbuff", "fedasync", "ssgd"] = Field(
+    policy: Literal["sap", "fedavg", "fedbuff", "fedasync", "ssgd", "asgd", "ssp"] = Field(
         "sap", description="the synchronisation scheme"
     )
     sync_seconds: Seconds = Field(None, description="time between synchronisations")
@@ -77,15 +97,38 @@ class JobOptions(BaseModel):
         None, gt=0, le=1, description="the share of nodes that makes a cut"
     )
     pace_steps: int | None = Field(
-        None, ge=1, le=1 << 31, description="local steps per update (stepwise schemes)"
+        None, ge=1, le=1 << 31, description="local steps per update, and per turn"
+    )
+    pace_seconds: Seconds = Field(
+        None, description="time between a node's updates; replaces the scheme's count of steps"
+    )
+    pacing: Literal["auto", "adaptive", "fixed"] = Field(
+        "auto",
+        description="adaptive: vehicles take turns and rest; fixed: they train all the time; auto: "
+        "adaptive with sap, unless pace_seconds or max_versions is set",
+    )
+    compression: Literal["auto", "on", "off"] = Field(
+        "auto", description="compress updates and versions: on, off, or auto (only with sap)"
     )
     server_rate: float | None = Field(
         None, gt=0, le=100, description="how far a cut moves along the weighted mean"
     )
+    strategy: str = Field(
+        "fedavg",
+        max_length=200,
+        description=f"the optimisation method: {', '.join(BUILT_IN)}, or module:Class",
+    )
+    strategy_options: dict[str, StrategyOption] = Field(
+        {},
+        max_length=32,
+        description="numbers for the strategy: server_momentum and server_learning_rate (fedavgm); "
+        "eta, beta_1, beta_2 and tau (fedadam, fedyogi); proximal_mu (all)",
+        examples=[{"proximal_mu": 0.1}],
+    )
     parameters: dict[str, bool | int | float | str] = Field(
         {},
         max_length=64,
-        description="the task's own parameters; in a running job a change acts at the next sync",
+        description="the task's own parameters; a change acts from the next version on",
         examples=[{"learning_rate": 0.0003}],
     )
     seed: int = Field(0, ge=0, lt=1 << 63, description="seeds the initial model")
@@ -96,7 +139,26 @@ class JobOptions(BaseModel):
         False, description="begin the job though nodes hold versions of an earlier run of it"
     )
     evaluate_on_nodes: bool = Field(
-        False, description="nodes measure each sync's model on their own held-out data"
+        False, description="nodes evaluate versions on their own held-out data"
+    )
+    evaluation_seconds: Seconds = Field(
+        None, description="time between evaluations on nodes; unset: it grows with the job's age"
+    )
+    evaluation_nodes: int | None = Field(
+        None,
+        ge=1,
+        le=1_000_000,
+        description="answers that complete an evaluation; unset: more than half of the nodes that "
+        "took part in the last week",
+    )
+    headline_metric: str | None = Field(
+        None,
+        pattern=r"^[^\x00-\x1f\x7f]{1,64}$",
+        description="the metric that picks the best version; unset: the task's, else the first",
+        examples=["mae"],
+    )
+    headline_direction: Literal["min", "max"] | None = Field(
+        None, description="min or max: which is better; unset: the task's, else by the name"
     )
     max_versions: int | None = Field(
         None, ge=1, lt=1 << 62, description="end the job at this version; unset: never"
@@ -104,23 +166,62 @@ class JobOptions(BaseModel):
     stop_when: Annotated[str | None, AfterValidator(_check_rule)] = Field(
         None,
         max_length=128,
-        description="end the job when a metric is so: METRIC >= VALUE for TIMES",
+        description="end the job when a rule holds: METRIC >= VALUE for TIMES",
         examples=["accuracy >= 0.9 for 3"],
     )
 
+    @field_validator("pacing")
+    @classmethod
+    def _check_pacing(cls, pacing: str, info: ValidationInfo) -> str:
+        policy = SYNC_PRESETS[info.data.get("policy", "sap")]
+        if pacing == "adaptive" and policy.hold_after_update:
+            awaited = "every node" if policy.cut_fraction == 1 else "a version after every update"
+            raise ValueError(f"{policy.name} waits for {awaited}, so nodes cannot take turns")
+        return pacing
+
+    @field_validator("strategy")
+    @classmethod
+    def _check_strategy(cls, name: str, info: ValidationInfo) -> str:
+        if name not in BUILT_IN and not re.fullmatch(TASK_PATTERN, name):
+            raise ValueError(f"use one of {', '.join(BUILT_IN)}, or module:Class")
+        if name in ("fedadam", "fedyogi") and info.data.get("server_rate") is not None:
+            raise ValueError(f"{name} cancels server_rate out: set eta in strategy_options instead")
+        return name
+
+    @field_validator("strategy_options")
+    @classmethod
+    def _check_options(cls, options: dict[str, float], info: ValidationInfo) -> dict[str, float]:
+        if "strategy" in info.data:
+            StrategyConfig.of(info.data["strategy"], options)
+        return options
+
+    @model_validator(mode="after")
+    def _check_evaluation(self) -> Self:
+        if (self.evaluation_seconds or self.evaluation_nodes) and not self.evaluate_on_nodes:
+            raise ValueError("evaluation_seconds and evaluation_nodes need evaluate_on_nodes")
+        return self
+
     def sync_policy(self) -> SyncPolicy:
         """Return the scheme's preset with what was set beside it."""
-        names = (
-            "sync_seconds",
-            "sync_deadline_seconds",
-            "cut_seconds",
-            "cut_fraction",
-            "pace_steps",
-        )
-        given = {name: getattr(self, name) for name in names if getattr(self, name) is not None}
+        given = {n: getattr(self, n) for n in PRESET_OPTIONS if getattr(self, n) is not None}
+        if self.pace_seconds is not None:
+            given["pace_steps"] = self.pace_steps  # The preset's could always come first.
+        if self.compression != "auto":
+            given["is_dense"] = self.compression == "off"
         given["evaluate_on_nodes"] = self.evaluate_on_nodes
         given["parameters"] = json.dumps(self.parameters, sort_keys=True)
         return replace(SYNC_PRESETS[self.policy], **given)
+
+    def turn_steps(self) -> int:
+        """Return the local steps of a vehicle's turn; 0: vehicles train all the time."""
+        is_open = self.policy == "sap" and self.pace_seconds is None and self.max_versions is None
+        if self.pacing == "adaptive" or (self.pacing == "auto" and is_open):
+            return self.sync_policy().pace_steps or TURN_STEPS
+        return 0
+
+    def strategy_config(self) -> StrategyConfig:
+        """Return the strategy with all its options."""
+        return StrategyConfig.of(self.strategy, self.strategy_options)
 
     def weight_policy(self) -> WeightPolicy:
         """Return the scheme's weights with what was set beside it."""

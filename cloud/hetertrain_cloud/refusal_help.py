@@ -87,7 +87,10 @@ EXPLANATIONS: dict[str, Explanation] = {
         "Something was sent that is not of this protocol.",
         "Look for another program that publishes on the fleet's topics.",
     ),
-    "frame_version": Explanation("A message was of another protocol version.", _VERSIONS_DIFFER),
+    "frame_version": Explanation(
+        "A message was of another protocol version.",
+        "Upgrade the older side: first the cloud, then gateways, then vehicles.",
+    ),
     "frame_kind": Explanation("A message was of an unknown kind.", _VERSIONS_DIFFER),
     "frame_length": Explanation("A message was cut short, or too long.", _DAMAGED),
     "frame_digest": Explanation("A message was damaged on its way.", _DAMAGED),

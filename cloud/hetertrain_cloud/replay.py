@@ -7,17 +7,21 @@ one moment's journal, so it may run beside the aggregator.
 
 from __future__ import annotations
 
+import sqlite3
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
+from hetertrain.core.aggregator import NewVersion
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import FrameError, StoreError
 from hetertrain.transport.database import read_database, store_errors
 from hetertrain.transport.inbox import records_since
 from hetertrain.transport.store import FILE
-from hetertrain_cloud.checkpoints import CheckpointStore
+from hetertrain.upgrade.formats import OLD_INBOX, check_folder
+from hetertrain_cloud.checkpoints import CheckpointStore, Stored
 from hetertrain_cloud.history import LADDER, select
 from hetertrain_cloud.journal import repeat, restored
 
@@ -50,18 +54,21 @@ def replay(directory: Path, layout: ParameterLayout) -> Replay:
     Raises:
         StoreError: there is no journal, or no checkpoint to begin from.
     """
+    check_folder(directory)
+    if (directory / OLD_INBOX).exists():
+        raise StoreError(f"{directory} has an earlier release's journal: start the job once first")
     # The journal first: what a checkpoint that is gone by then led on from is still in it.
     path = directory / FILE
     with closing(read_database(path, LADDER)) as journal, store_errors(f"read {path}"):
-        stored = CheckpointStore(directory / "checkpoints", layout).load(is_oldest=True)
+        store = CheckpointStore(directory / "checkpoints", layout)
+        stored = store.load(is_oldest=True)
         if stored is None:
             raise StoreError(f"{directory} has no checkpoint of this task: nothing to begin from")
         digests = dict(journal.execute("SELECT version, digest FROM versions"))
-        machine = restored(stored, layout)
         first = last = stored.checkpoint.version
         updates, different = 0, []
         damaged: list[FrameError] = []
-        for new_version in repeat(machine, records_since(journal.execute, first), damaged.append):
+        for new_version in _repeat_runs(journal, store, stored, damaged):
             last = new_version.model.version
             updates += len(new_version.contributions)
             digest = new_version.model.checkpoint.digest()
@@ -74,3 +81,17 @@ def replay(directory: Path, layout: ParameterLayout) -> Replay:
         )
     repeated = tuple(sorted(key for key, count in counts.items() if count > 1))
     return Replay(first, last, updates, tuple(different), repeated, len(damaged))
+
+
+def _repeat_runs(
+    journal: sqlite3.Connection, store: CheckpointStore, oldest: Stored, damaged: list[FrameError]
+) -> Iterator[NewVersion]:
+    """Yield each cut. A rollback is not in the journal: what follows it begins at a checkpoint."""
+    first = oldest.checkpoint.version
+    query = "SELECT version FROM versions WHERE rolled_back_to IS NOT NULL AND version > ?"
+    rollbacks = sorted(version for (version,) in journal.execute(query, (first,)))
+    for start, end in zip([first, *rollbacks], [*rollbacks, None], strict=True):
+        stored = oldest if start == first else store.first_between(start, end)
+        if stored is not None:
+            records = records_since(journal.execute, stored.checkpoint.version, end)
+            yield from repeat(restored(stored, store.layout), records, damaged.append)

@@ -17,7 +17,7 @@ from typing import ClassVar
 from pydantic import Field
 
 from hetertrain.core.frames import pack
-from hetertrain.core.metrics import mean_metrics
+from hetertrain.core.turns import Turns
 from hetertrain.core.update import Checkpoint
 from hetertrain.errors import SettingsError, StoreError
 from hetertrain.logging import get_logger
@@ -30,12 +30,13 @@ from hetertrain.transport.writer import Done, WriterThreads
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.events import Outgoing
-from hetertrain_cloud.best import BestVersion
-from hetertrain_cloud.checkpoints import write_model
+from hetertrain_cloud.checkpoints import CheckpointStore
 from hetertrain_cloud.driver import JobDriver
+from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
 from hetertrain_cloud.evaluator import Evaluated
 from hetertrain_cloud.initial_model import InitialModel, from_file, from_task
-from hetertrain_cloud.options import JobOptions, StopRule, TaskReference
+from hetertrain_cloud.job_folder import prepare_job
+from hetertrain_cloud.options import JobOptions, TaskReference
 from hetertrain_cloud.run_id import run_id_at
 
 STATUS_SECONDS = 0.5
@@ -50,15 +51,19 @@ class AggregatorSettings(JobOptions, BrokerSettings):
     section: ClassVar[str] = "aggregator"
 
     task: TaskReference | None = Field(
-        None, description="the task to train, as module:Class; this or initial_model"
+        None, description="the task to train, as module:Class; unset: nodes have own loops"
     )
     initial_model: Path | None = Field(
         None,
-        description="a safetensors file to begin with, where nodes train in loops of their own",
+        description="a safetensors file to begin with; with a task, a warm start",
     )
 
     package: str | None = Field(
         None, description="SHA-256 of the package that has the task's code; for the history"
+    )
+
+    parked_nodes: tuple[str, ...] = Field(
+        (), description="vehicles that count as part of the fleet for a week, though not heard yet"
     )
 
     @property
@@ -75,14 +80,23 @@ class AggregatorSettings(JobOptions, BrokerSettings):
         """Return what the job begins with.
 
         Raises:
-            HetertrainError: neither task nor model is given, or both; or it cannot be loaded.
+            HetertrainError: neither task nor model is given, or it cannot be loaded.
         """
         match self.task, self.initial_model:
-            case str(task), None:
-                return from_task(task, self.seed, on_result, self.parameters)
+            case str(task), warm_start:
+                first = from_task(task, self.seed, on_result, self.parameters, warm_start)
+                if warm_start is not None:
+                    try:
+                        CheckpointStore(self.directory / "checkpoints", first.layout).load()
+                    except StoreError:  # An earlier release began it in the file's own order.
+                        return from_file(warm_start)
+                return first
             case None, Path() as path:
-                if self.stop_when is not None and not self.evaluate_on_nodes:
-                    raise SettingsError("stop_when needs metrics: set a task or evaluate_on_nodes")
+                for name in ("stop_when", "headline_metric", "headline_direction"):
+                    if getattr(self, name) is not None and not self.evaluate_on_nodes:
+                        raise SettingsError(
+                            f"{name} needs metrics: set a task or evaluate_on_nodes"
+                        )
                 return from_file(path)
             case _:
                 raise SettingsError(
@@ -103,16 +117,28 @@ class AggregatorService:
         self._settings = settings
         self._mailbox: Mailbox[Input] = Mailbox()
         self._log = get_logger(job=settings.job)
-        self._metrics: dict[str, float] = {}
-        self._stop_rule = None if settings.stop_when is None else StopRule.parse(settings.stop_when)
-        self._times_held = 0
-        """For how many evaluations in a row the rule has held."""
         first_model = settings.first_model(self._mailbox.put)
-        self._layout, self._evaluation = first_model.layout, first_model.evaluation
+        self._layout, self._evaluator = first_model.layout, first_model.evaluation
+        prepare_job(settings.directory, self._layout)
+        if self._evaluator is not None and settings.evaluate_on_nodes:
+            has_data = self._evaluator.evaluate(first_model.initial).result.metrics
+            self._evaluator = self._evaluator if has_data else None
+        name, direction = first_model.headline
+        if settings.headline_metric not in (None, name):
+            name, direction = settings.headline_metric, None
+        headline = {
+            "headline_metric": name,
+            "headline_direction": settings.headline_direction or direction,
+        }
+        in_cloud = None if self._evaluator is None else self._evaluator.offer
+        self._setup = EvaluationSetup(
+            settings.model_copy(update=headline), first_model.frozen, in_cloud
+        )
         endpoint = settings.endpoint(f"{settings.job}-aggregator")
+        outdated = topics.first_state(topics.ANY)
         self._connection = mqtt.Connection(
             endpoint,
-            Downlink(settings.job, topics.CLOUD_CELL).subscriptions,
+            (*Downlink(settings.job, topics.CLOUD_CELL).subscriptions, outdated),
             self._mailbox.put,
             claim=SingleInstance(
                 endpoint=endpoint,
@@ -122,17 +148,16 @@ class AggregatorService:
             ),
         )
         self._driver = self._build_driver(first_model.initial)
-        self._best = BestVersion(settings.directory, self._layout)
         self._status_at = 0.0
-        self._measured = -1
-        """The newest version that nodes have measured."""
         self.outcome = ""
         """Why the job is complete; empty: it is not."""
 
     def _build_driver(self, initial: Checkpoint) -> JobDriver:
         settings = self._settings
         sign, check = settings.signer(), settings.verifier()
-        downlink = Downlink(settings.job, topics.CLOUD_CELL, sign=sign, check=check)
+        turns = Turns(settings.turn_steps())
+        turns.expect(settings.parked_nodes, time.monotonic())
+        downlink = Downlink(settings.job, topics.CLOUD_CELL, sign=sign, check=check, turns=turns)
         downlink.connected(self._connection.packet_bytes_max)
         return JobDriver(
             downlink=downlink,
@@ -140,13 +165,14 @@ class AggregatorService:
             initial=initial,
             policy=settings.sync_policy(),
             weights=settings.weight_policy(),
+            strategy=settings.strategy_config(),
             run_id=run_id_at(time.time(), secrets.randbits(16)),
             directory=settings.directory,
             keep_journal=settings.keep_journal,
             new_run=settings.new_run,
             package=settings.package,
             link=self._connection,
-            on_version=lambda new_version: self._evaluation.offer(new_version.model.checkpoint),
+            evaluation=self._setup,
             wall_seconds=time.time,
             log=self._log,
         )
@@ -156,10 +182,16 @@ class AggregatorService:
         """The newest version."""
         return self._driver.machine.checkpoint.version
 
+    @property
+    def _evaluation(self) -> JobEvaluation:
+        assert self._driver.evaluation is not None, "the driver was given a set-up"
+        return self._driver.evaluation
+
     def run(self) -> int:
         """Work until stopped; return the exit code."""
         self._mailbox.stop_on_signals()
-        self._evaluation.start()
+        if self._evaluator is not None:
+            self._evaluator.start()
         self._connection.start()
         self._start_driver()
         try:
@@ -211,7 +243,7 @@ class AggregatorService:
                 try_at = now + STORE_RETRY_SECONDS
                 if self._recovers():
                     for event in waiting:
-                        self._note_metrics(event)
+                        self._evaluation.take_cloud(event, time.monotonic())
                     return False
 
     def _recovers(self) -> bool:
@@ -234,7 +266,7 @@ class AggregatorService:
             case Stop():
                 return False
             case Evaluated():
-                self._note_metrics(event)
+                self._evaluation.take_cloud(event, time.monotonic())
             case Done():
                 self._driver.written(event, now)
             case None:
@@ -245,64 +277,38 @@ class AggregatorService:
             self._driver.tick(now)
         if now >= self._status_at:
             self._publish_status(now)
-            if self._best.is_due(now):
-                self._driver.store.write_file(self._best.write, now)
         return not self._is_complete()
 
     def _is_complete(self) -> bool:
         """Tell whether the job is to end by itself."""
-        settings, rule, reason = self._settings, self._stop_rule, ""
-        if settings.max_versions is not None and self.version >= settings.max_versions:
-            reason = f"version {settings.max_versions} is there"
-        if rule is not None and self._times_held >= rule.times:
-            reason = f"{settings.stop_when} is so: {self._metrics[rule.metric]:g}"
-        if reason:
-            self._log.info("job_completed", reason=reason)
-        self.outcome = reason
-        return bool(reason)
-
-    def _note_metrics(self, event: Evaluated) -> None:
-        self._metrics = event.metrics
-        if self._stop_rule is not None:
-            self._times_held = self._times_held + 1 if self._stop_rule.holds(event.metrics) else 0
-        self._driver.note_metrics(event.version, event.metrics)
-        self._best.offer(event.version, event.metrics, event.checkpoint, time.monotonic())
-
-    def _take_metrics_of_nodes(self) -> None:
-        """Give a version the mean of what its nodes measured, once half of them have."""
-        nodes = [s for s in self._driver.cell.downlink.nodes.values() if s.active and s.metrics]
-        versions = [state.measured for state in nodes]
-        newest = max(versions, default=-1)
-        if newest <= self._measured or 2 * versions.count(newest) < len(nodes):
-            return
-        self._measured = newest
-        found = [state.metrics for state in nodes if state.measured == newest]
-        self._note_metrics(Evaluated(newest, mean_metrics(found)))
+        last, self.outcome = self._settings.max_versions, self._evaluation.standing.outcome
+        if last is not None and self.version >= last and self._driver.finish():
+            self.outcome = self.outcome or f"version {last} is there"
+        if self.outcome:
+            self._log.info("job_completed", reason=self.outcome)
+        return bool(self.outcome)
 
     def _publish_status(self, now: float, store_error: str = "") -> None:
         self._status_at = now + STATUS_SECONDS
-        if self._settings.task is None and self._settings.evaluate_on_nodes:
-            self._take_metrics_of_nodes()
         if not self._driver.cell.is_connected:
             return  # It would be an old one when it goes out.
         topic = topics.status(self._settings.job, topics.CLOUD_CELL)
-        status = self._driver.status(now, self._metrics)
+        status = self._driver.status(now, self._evaluation.standing.metrics)
         if store_error:
             status = replace(status, waiting_code="store", waiting_for=store_error[:500])
         self._connection.publish((Outgoing(topic, pack(status)),))
 
     def _end(self) -> None:
         self._mailbox.close()
-        self._evaluation.stop()
+        if self._evaluator is not None:
+            self._evaluator.stop()
         checkpoint = self._driver.machine.checkpoint
         while (event := self._mailbox.take(0.0)) is not None:
             if isinstance(event, Evaluated):
-                self._note_metrics(event)
+                self._evaluation.take_cloud(event, time.monotonic())
         try:
             self._driver.close(time.monotonic())
-            self._best.write()
-            final = self._best.read() or checkpoint
-            write_model(self._settings.final_model, self._layout, final, {})
+            self._driver.write_final(self._settings.final_model)
         except StoreError as error:  # The journal and an older checkpoint have the job.
             self._log.error("final_model_not_written", error=str(error))
         self._connection.stop()

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
-from hetertrain.downloads import PART, Downloads
+from hetertrain.downloads import Downloads
 from hetertrain.errors import FrameError
 from hetertrain.file_server import FileServer
 from hetertrain.logging import Logger
+from hetertrain.stored_files import DAMAGED
 from hetertrain.transport import mqtt
 from hetertrain.upstream import Link
 from hetertrain.wire import topics
@@ -15,6 +17,8 @@ from hetertrain.wire.uplink import Uplink
 
 KEPT = 32
 """Files that were asked for last."""
+UNANSWERED_MAX = 3
+"""After so many requests, a file that the cloud may have lost lets the others go first."""
 
 
 class CellFiles:
@@ -25,10 +29,11 @@ class CellFiles:
         self._north = north
         self._log = log
         self._downloads = Downloads(folder, log)
-        self._server = FileServer(folder, south.publish)
+        self._server = FileServer(folder, south.publish, log)
         kept = sorted(folder.glob("*"), key=lambda path: path.stat().st_mtime)
-        self._asked = [path.name for path in kept if path.suffix != PART][-KEPT:]
+        self._asked = [path.name for path in kept if not path.suffix][-KEPT:]
         """The newest last."""
+        self._unanswered = 0
 
     @property
     def wakes_at(self) -> float:
@@ -37,11 +42,21 @@ class CellFiles:
 
     def tick(self, now: float) -> None:
         """Ask the cloud for what is missing."""
-        self._north.publish(self._downloads.tick(self._uplink, now))
+        if self._unanswered >= UNANSWERED_MAX and now >= self.wakes_at:
+            self._unanswered = 0
+            first = next((name for name in self._asked if not self._downloads.find(name)), None)
+            self._asked.sort(key=lambda name: name == first)
+            self._downloads.want(self._asked)
+        requests = self._downloads.tick(self._uplink, now)
+        self._unanswered += len(requests)
+        self._north.publish(requests)
 
     def take_north(self, event: mqtt.Event, now: float) -> bool:
         """Take what comes from the cloud; False: it is about something else."""
-        return isinstance(event, mqtt.Received) and self._downloads.take(event.frame, now)
+        is_piece = isinstance(event, mqtt.Received) and self._downloads.take(event.frame, now)
+        if is_piece:
+            self._unanswered = 0
+        return is_piece
 
     def take_south(self, event: mqtt.Event) -> bool:
         """Take what the cell's nodes ask; False: it is about something else."""
@@ -62,6 +77,10 @@ class CellFiles:
         except FrameError as error:
             self._log.warning("frame_refused", topic=topic[:128], reason=error.reason)
             return
-        if missing and missing not in self._asked:
+        if not missing:
+            return
+        with suppress(OSError):  # Mostly there is none. The new copy needs its room.
+            (self._downloads.folder / f"{missing}{DAMAGED}").unlink()
+        if missing not in self._asked:
             self._asked = [*self._asked, missing][-KEPT:]
-            self._downloads.want(self._asked)
+        self._downloads.want(self._asked)

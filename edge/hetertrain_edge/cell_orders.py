@@ -32,9 +32,9 @@ class CellOrders:
             return False
         try:
             node = unpack_as(Assignment, event.frame).node
-            if len(list(self._folder.glob("*"))) < CELL_NODES_MAX:
-                write_whole(self._folder / node, (event.frame,))
-        except (FrameError, StoreError) as error:
+            self._make_room(node)
+            write_whole(self._folder / node, (event.frame,))
+        except (FrameError, OSError, StoreError) as error:
             self._log.warning("order_not_kept", error=str(error))
             return True
         self._pass_on(node, event.frame)
@@ -45,6 +45,12 @@ class CellOrders:
         if isinstance(event, mqtt.Connected):
             for path in self._folder.glob("*"):
                 self._pass_on(path.name, path.read_bytes())
+
+    def _make_room(self, node: str) -> None:
+        """Give up the oldest order, which is most likely that of a vehicle that has left."""
+        others = [path for path in self._folder.glob("*") if path.name != node]
+        if len(others) >= CELL_NODES_MAX:
+            min(others, key=lambda path: path.stat().st_mtime).unlink()
 
     def _pass_on(self, node: str, frame: bytes) -> None:
         self._south.publish((Outgoing(topics.jobs(node), frame, retain=True),))

@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from hetertrain.certificate_watch import Presented
 from hetertrain.core.frames import header_bytes, pack
 from hetertrain.core.messages import NodeState
 from hetertrain.wire import topics
@@ -36,6 +37,8 @@ CHANGED_SECONDS = 5.0
 REPEAT_SECONDS = 30.0
 """And all of it at least so often: the control plane keeps it in memory only."""
 PART_BYTES_MAX = 60 << 10
+HEAD_BYTES = 2048
+"""What a part takes at most without its members."""
 LINK_SHARE = 0.05
 DOING_CHARACTERS, WAITING_CHARACTERS = 64, 320
 """So much has room for a rule and what holds it up."""
@@ -47,6 +50,8 @@ class CellReport:
 
     def __init__(self, downlink: Downlink, first_number: int) -> None:
         """Count reports from ``first_number``: not where an earlier life did."""
+        self.presented = Presented()
+        """The certificate of the cell's broker; the owner keeps it current."""
         self._downlink = downlink
         self._number = first_number
         self._told: Looks | None = None
@@ -74,6 +79,7 @@ class CellReport:
             # Who is there matters more than what each waits for.
             brief = [replace(member, waiting_for="") for member in members]
             groups = list(parts_of(brief))[:MEMBER_PARTS_MAX]
+        ends = self.presented.expires_at
         frames = [
             pack(
                 CellMembers(
@@ -83,6 +89,8 @@ class CellReport:
                     part=part,
                     parts=len(groups),
                     members=members,
+                    certificate_ends=0 if ends is None else max(1, int(ends.timestamp())),
+                    certificate_error=self.presented.error[:WAITING_CHARACTERS],
                 )
             )
             for part, members in enumerate(groups)
@@ -132,10 +140,10 @@ def parts_of(members: Sequence[Member]) -> Iterator[tuple[Member, ...]]:
     part: list[Member] = []
     num_bytes = 0
     for member in members:
-        size = len(
-            header_bytes(CellMembers(job="", cell="", number=0, part=0, parts=1, members=(member,)))
-        )
-        if part and (num_bytes + size > PART_BYTES_MAX or len(part) == MEMBERS_PART_MAX):
+        size = len(header_bytes(member))
+        if part and (
+            HEAD_BYTES + num_bytes + size > PART_BYTES_MAX or len(part) == MEMBERS_PART_MAX
+        ):
             yield tuple(part)
             part, num_bytes = [], 0
         part.append(member)

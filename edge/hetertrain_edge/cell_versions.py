@@ -18,9 +18,9 @@ from hetertrain.core.gateway import Gateway
 from hetertrain.core.local_merge import LocalMerge
 from hetertrain.core.update import Model
 from hetertrain.logging import Logger
+from hetertrain.model_cache import ModelCache
 from hetertrain_edge.backlog import Backlog, Loaded
 from hetertrain_edge.local_versions import LocalVersions
-from hetertrain_edge.model_cache import ModelCache
 
 LOCAL_NOTED = 16
 """Of this many local versions the first is noted on the disk."""

@@ -6,6 +6,7 @@ import argparse
 from collections.abc import Sequence
 from typing import Any
 
+from hetertrain.broker_command import BROKER_RENEW
 from hetertrain.cli import Command, enrol_command
 from hetertrain.config import Settings
 from hetertrain.doctor import Check, doctor_command
@@ -41,5 +42,6 @@ COMMANDS = (
         run=run_edge,
         settings=_settings,
     ),
+    BROKER_RENEW,
     doctor_command("edge", _settings, _checks),
 )

@@ -16,6 +16,7 @@ its work up from the disk when that is well again.
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -30,6 +31,7 @@ from hetertrain.core.gateway import Event, Gateway, Ready, Rhythm
 from hetertrain.core.messages import (
     Assignment,
     Content,
+    Invitation,
     JobOrder,
     ModelContent,
     Reason,
@@ -47,6 +49,8 @@ from hetertrain.transport.writer import Done, Writer
 from hetertrain.upstream import Link, Upstream
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
+from hetertrain.wire.evaluation import EvaluationReport
+from hetertrain.wire.evaluation_client import Fetched
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.reports import AggregatorStatus
 from hetertrain.wire.uplink import Heard, Uplink
@@ -57,6 +61,7 @@ from hetertrain_edge.forwarding import Form
 from hetertrain_edge.stores import Stores
 from hetertrain_edge.waiting import waiting_for
 
+INVITATION_NOTE = "invitation"
 Side = Literal["north", "south"]
 
 
@@ -125,6 +130,8 @@ class GatewayDriver:
         """
         self._started_at = self._down_since = now
         self._writer = writer
+        if (noted := self.store.noted(INVITATION_NOTE)) is not None:
+            self.cell.downlink.turns.follow(Invitation(**json.loads(noted)), now)
         machine = self._recollect(now)
         model = None if machine is None else self._versions.recover(machine, now)
         if model is not None:
@@ -277,7 +284,12 @@ class GatewayDriver:
             self.keep(now)
 
     def _take_cell(self, event: CellEvent, now: float) -> None:
-        if isinstance(event, Content) and not isinstance(event, Update):
+        if isinstance(event, EvaluationReport):
+            # Kept in memory only: after a restart the cell is asked again.
+            for result in event.results:
+                self.uplink.evaluation.deliver(result)
+            self.cell.acknowledge(event, now)
+        elif isinstance(event, Content) and not isinstance(event, Update):
             detail = "a gateway merges updates, not partials"
             self.cell.answer(quarantine(event, Reason.PARTIAL, detail), now)
         else:
@@ -295,10 +307,27 @@ class GatewayDriver:
                 self._log.info("tier_changed", tier=name)
             case Verdict():
                 self._settle(event, now)
+            case Fetched():
+                self._relay_plan(now)
+            case Invitation():
+                self._take_invitation(event, now)
             case Assignment():
                 pass  # A gateway's settings name its job.
             case _:
                 self._step(event, now)
+
+    def _relay_plan(self, now: float) -> None:
+        fetched = self.uplink.evaluation
+        if fetched.plan is not None and fetched.lacks is None:
+            self.cell.downlink.evaluation.offer(fetched.plan, fetched.blobs)
+            self.cell.tick(now)
+
+    def _take_invitation(self, invitation: Invitation, now: float) -> None:
+        """Schedule the cell by it, also after a restart without the cloud."""
+        self.cell.downlink.turns.follow(invitation, now)
+        self.cell.tick(now)
+        if not self._stores.failure:
+            self.store.note(INVITATION_NOTE, json.dumps(asdict(invitation)), can_wait=True)
 
     def _relay_order(self) -> None:
         """Pass the newest order on; a cell's broker that started again has forgotten it."""
@@ -344,6 +373,7 @@ class GatewayDriver:
             self._stores.config.cover({update.base_version}, machine.statistics)
             self._stores.backlog.accept(update)
             self._versions.worked((update.node,), now)
+            self.cell.downlink.turns.worked((update.node,), now)
             self._updates_by_lag[machine.version - update.base_version] += 1
         if ready.verdict is not None:
             verdict = ready.verdict
@@ -395,7 +425,8 @@ class GatewayDriver:
         )
 
     def _report(self, now: float) -> None:
-        backlog = self._stores.backlog
+        backlog, fetched = self._stores.backlog, self.uplink.evaluation
+        votes = self.cell.downlink.turns.present
         doing = "joining" if self.machine is None else "collecting"
         if not self._is_wanted:
             # Its backlog may have to wait, too: who would settle it may have ended first.
@@ -403,6 +434,10 @@ class GatewayDriver:
         self.uplink.report(
             replace(
                 self.uplink.state,
+                owes=bool(
+                    fetched.lacks or fetched.unsent or self.cell.downlink.evaluation.awaited()
+                ),
+                votes=(votes.able, votes.learning),
                 backlog_updates=len(backlog),
                 backlog_bytes=backlog.num_bytes,
                 active=sum(each.active for each in self.cell.downlink.nodes.values()),

@@ -16,9 +16,10 @@ from typing import ClassVar
 
 from pydantic import Field
 
+from hetertrain.certificate_watch import CertificateWatch
 from hetertrain.core.frames import pack
 from hetertrain.core.gateway import Rhythm
-from hetertrain.core.messages import NodeState
+from hetertrain.core.messages import GATEWAY_ROLE, NodeState
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import SettingsError, TransportError
 from hetertrain.logging import get_logger, last_lines
@@ -35,12 +36,13 @@ from hetertrain.transport import mqtt
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.transport.database import own_directory
 from hetertrain.transport.writer import Done, WriterThreads
+from hetertrain.upgrade import prepare_gateway
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.log_share import LogShare
-from hetertrain.wire.signing import GATEWAY_ROLE
 from hetertrain.wire.uplink import Uplink
+from hetertrain_edge.backlog import PAGE_BYTES
 from hetertrain_edge.cell_files import CellFiles
 from hetertrain_edge.cell_orders import CellOrders
 from hetertrain_edge.cell_report import CellReport
@@ -237,6 +239,7 @@ class EdgeService:
         settings.check()
         state = settings.state()
         self._owner = own_directory(settings.state_directory / settings.node)
+        prepare_gateway(settings.state_directory / settings.node, PAGE_BYTES)
         self._settings = settings
         self._mailbox: Mailbox[Input] = Mailbox()
         self._log = get_logger(node=settings.node)
@@ -265,9 +268,11 @@ class EdgeService:
             node_claim(uplink, north),
         )
         files = topics.files(topics.ANY, settings.node)
+        # On the cloud's broker, the job's aggregator reports outdated nodes of every cell.
+        outdated = (topics.first_state(topics.ANY),) if settings.has_own_broker else ()
         self._south = mqtt.Connection(
             south,
-            (*downlink.subscriptions, files),
+            (*downlink.subscriptions, files, *outdated),
             lambda event: self._mailbox.put(("south", event)),
         )
         self._files = CellFiles(directory / "files", uplink, self._north, self._south, self._log)
@@ -290,6 +295,8 @@ class EdgeService:
         if settings.has_own_broker:
             self._orders = CellOrders(directory / "orders", self._south, self._log)
             self._report = CellReport(downlink, first_number=first_number())
+        self._watch = CertificateWatch(south)
+        self._has_secured_broker = settings.has_own_broker and south.ca_file is not None
         self._traffic = MonthTraffic(directory, self._log)
         self._status_at = 0.0
 
@@ -302,6 +309,8 @@ class EdgeService:
                 self._log.info("south_broker_started", bind=bind, port=port)
             self._driver.recover(time.monotonic(), WriterThreads(self._mailbox.put))
             self._stop_renewer = self._settings.start_renewer()
+            if self._has_secured_broker:
+                self._watch.start()
             self._north.start()
             self._south.start()
             self._log.info("gateway_started")
@@ -349,6 +358,7 @@ class EdgeService:
             topic = topics.status(self._settings.job, self._settings.node)
             self._north.publish((Outgoing(topic, pack(status)),))
         if self._report is not None:
+            self._report.presented = self._watch.presented
             self._north.publish(self._report.tick(uplink, now))
 
     def _count(self, now: float) -> None:
@@ -377,6 +387,7 @@ class EdgeService:
         if self._local_trainer is not None:
             self._local_trainer.stop()
         self._stop_renewer()
+        self._watch.stop()
         self._north.publish((self._driver.uplink.will,))
         self._north.stop()
         self._south.stop()

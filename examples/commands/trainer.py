@@ -33,6 +33,7 @@ def train(model, driver):
 
 
 if __name__ == "__main__":
+    torch.set_num_threads(1)  # Several nodes share this machine.
     if sys.argv[1].endswith(".safetensors"):
         hetertrain.save_initial(adapters(Commands().model(None)), sys.argv[1])
     else:

@@ -7,13 +7,12 @@ own climate: only the fleet knows them all.
 
 from __future__ import annotations
 
-import csv
-
 import torch
 from pydantic import BaseModel, Field
 from torch import nn
 
-from hetertrain import Node, Task
+from hetertrain import Node, Task, read_table
+from hetertrain.tables import Row
 
 KINDS = {"compact": 25, "family": 35, "van": 50, "lorry": 120, "bus": 160}
 """What each takes in a minute, roughly, in Wh: light vehicles count as much as heavy ones."""
@@ -32,6 +31,8 @@ class Parameters(BaseModel):
 class Range(Task):
     """Estimates the energy of a minute on the road, as a multiple of what is usual for its kind."""
 
+    headline_metric = "accuracy"
+    headline_direction = "max"
     Parameters = Parameters
     parameters: Parameters
 
@@ -68,6 +69,8 @@ class Range(Task):
     def evaluate(self, model: nn.Module, node: Node | None) -> dict[str, float]:
         """Measure how far off the energy of whole trips is: 0.95 means by 5 % on average."""
         rows = [row for row in read_rows(node) if is_held_out(row)]
+        if not rows:
+            return {"examples": 0}
         minutes = tensor_of(rows)
         with torch.no_grad():
             estimates = model(minutes[:, :-1])[:, 0]
@@ -76,25 +79,24 @@ class Range(Task):
             is_trip = torch.tensor([row["trip"] == trip for row in rows])
             energy = minutes[is_trip, -1].sum()
             errors.append(float((estimates[is_trip].sum() - energy).abs() / energy.clamp(min=0.1)))
-        return {"accuracy": 1 - sum(errors) / len(errors)}
+        return {"accuracy": 1 - sum(errors) / len(errors), "examples": len(errors)}
 
     def optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
         """Build Adam."""
         return torch.optim.Adam(model.parameters(), lr=self.parameters.learning_rate)
 
 
-def read_rows(node: Node | None) -> list[dict[str, str]]:
+def read_rows(node: Node | None) -> list[Row]:
     """Read the vehicle's own trips, a row for each minute."""
-    with (node.data_directory / "trips.csv").open(encoding="utf-8") as file:
-        return list(csv.DictReader(file))
+    return read_table(node.data_directory / "trips.csv")
 
 
-def is_held_out(row: dict[str, str]) -> bool:
+def is_held_out(row: Row) -> bool:
     """Tell whether a minute is of a trip to measure on."""
     return int(row["trip"]) % HELD_OUT_ONE_IN == 0
 
 
-def tensor_of(rows: list[dict[str, str]]) -> torch.Tensor:
+def tensor_of(rows: list[Row]) -> torch.Tensor:
     """Return (minutes, 12): what a planner knows of each, and last the energy that it took."""
     return torch.tensor(
         [

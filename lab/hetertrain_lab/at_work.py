@@ -6,6 +6,7 @@ cloud to the vehicle is one folder here.
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Callable
 from importlib import import_module
@@ -78,6 +79,7 @@ def put_to_work(vehicle: VehicleSettings, weights: Path, version: int) -> Releas
 
 def ask(model: Released, vehicle: VehicleSettings) -> Rows:
     """Ask a model at work what the vehicle knows better; return its answers beside the truth."""
+    os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
     import onnxruntime
 
     assert vehicle.task is not None, "it trains here"

@@ -23,6 +23,9 @@ def chromium() -> Iterator[Browser]:
     if program is None:
         raise HetertrainError("this needs Chromium: install it, or set CHROMIUM")
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=program, args=["--no-sandbox"])
+        # It only visits our own console. With a page's exception alone, Chromium repeats requests
+        # for each new connection's certificate, and under load gives up (ERR_TOO_MANY_RETRIES).
+        flags = ["--no-sandbox", "--ignore-certificate-errors"]
+        browser = playwright.chromium.launch(executable_path=program, args=flags)
         yield browser
         browser.close()

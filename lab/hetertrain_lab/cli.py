@@ -11,6 +11,7 @@ import platform
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
@@ -34,8 +35,10 @@ SECONDS = 60.0
 VIOLATED = 1
 """Exit code of a simulation in which a promise was broken."""
 BENCHES = (
-    *("agent", "aggregate", "codec", "console", "control", "edge", "fidelity", "large"),
-    *("models", "niid", "parts", "poison", "speedup", "transfer", "wire"),
+    *("agent", "aggregate", "car", "codec", "console", "control", "edge", "fidelity", "large"),
+    "month",
+    *("models", "niid", "parts", "poison", "rivals", "speedup", "strategies", "tables"),
+    *("transfer", "wire"),
 )
 """Modules of ``hetertrain_lab.bench``, each with a function ``run``."""
 
@@ -128,6 +131,16 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
         help="training steps of each vehicle (as many as fit in two minutes)",
     )
     parser.add_argument(
+        "--days", type=_at_least(1), metavar="N", help="train on trips for N days, not --steps"
+    )
+    parser.add_argument(
+        "--minutes-a-day", type=float, metavar="M", help="how long a vehicle drives (40)"
+    )
+    parser.add_argument("--trips-a-day", type=_at_least(1), metavar="N", help="in N trips (2)")
+    parser.add_argument(
+        "--never-together", action="store_true", help="no two vehicles drive at the same time"
+    )
+    parser.add_argument(
         "--seed", type=_at_least(0), default=1, metavar="K", help="seeds everything (1)"
     )
     parser.add_argument(
@@ -140,10 +153,14 @@ def run_try(arguments: argparse.Namespace) -> int:
     """Try a task on a small fleet."""
     from hetertrain_lab.trial import TrialSettings, run_trial
 
+    keys = ("minutes_a_day", "trips_a_day", "never_together")
+    given = {key: value for key, value in vars(arguments).items() if value is not None}
     settings = TrialSettings(
         task=arguments.task,
         num_vehicles=arguments.vehicles,
         steps=arguments.steps,
+        days=given.get("days"),
+        schedule={key: given[key] for key in keys if key in given},
         parameters=arguments.parameters,
         data=arguments.data,
         by=arguments.by,
@@ -187,6 +204,12 @@ def add_simulate_arguments(parser: argparse.ArgumentParser) -> None:
         "--fuzz", type=_at_least(1), metavar="N", help="try N random scenarios, from --seed on"
     )
     parser.add_argument(
+        "--releases",
+        type=_at_least(1),
+        metavar="N",
+        help="try N random stories of model releases under faults, from --seed on",
+    )
+    parser.add_argument(
         "--drop", default="", metavar="NAMES", help="leave out troubles of a random scenario"
     )
     _add_json(parser)
@@ -194,19 +217,24 @@ def add_simulate_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_simulate(arguments: argparse.Namespace) -> int:
     """Simulate a scenario, or random ones."""
+    if arguments.releases is not None:
+        return _releases(arguments)
     if arguments.fuzz is not None:
         return _fuzz(arguments)
     if arguments.scenario is None:
         raise SettingsError("name a scenario file, or try random ones with --fuzz N")
     from rich.console import Console
 
-    from hetertrain_lab.page import terminal_table
+    from hetertrain.outputs import check_file
+    from hetertrain_lab.page import is_page, terminal_table
     from hetertrain_lab.progress import track
     from hetertrain_lab.scenario import load_scenario
     from hetertrain_lab.simulation_report import result_rows, write_simulation_page
     from hetertrain_lab.simulator import simulate
 
     scenario = load_scenario(arguments.scenario)
+    if arguments.plot is not None:
+        check_file(arguments.plot, is_page)
     if arguments.policy is not None:
         scenario = scenario.model_copy(update={"policy": arguments.policy})
     with track(f"simulate {scenario.name}", scenario.seconds) as on_progress:
@@ -219,6 +247,32 @@ def run_simulate(arguments: argparse.Namespace) -> int:
     else:
         Console().print(terminal_table(result_rows(result)))
     return 0
+
+
+def _releases(a: argparse.Namespace) -> int:
+    if a.scenario or a.fuzz or a.policy or a.plot or a.drop:
+        raise SettingsError("--releases goes with --seed and --json only")
+    from hetertrain_lab.progress import track
+    from hetertrain_lab.release_sim.story import simulate_releases
+
+    counts, failure = Counter[str](), None
+    with track("releases", a.releases) as on_progress:
+        for done, seed in enumerate(range(a.seed, a.seed + a.releases), 1):
+            try:
+                counts += simulate_releases(seed)
+            except AssertionError as error:
+                replay = f"hetertrain simulate --releases 1 --seed {seed}"
+                failure = {"seed": seed, "message": str(error), "replay": replay}
+                sys.stderr.write(f"seed {seed} breaks: {error}\nreplay: {replay}\n")
+                break
+            on_progress(done)
+    if a.json:
+        settings = {"seed": a.seed, "stories": a.releases}
+        _print_json("releases", settings, {"failure": failure, "counts": dict(counts)})
+    elif failure is None:
+        sys.stdout.write(f"{a.releases} stories from seed {a.seed}: all held\n")
+        sys.stdout.writelines(f"{num:9,} {what}\n" for what, num in sorted(counts.items()))
+    return VIOLATED if failure else 0
 
 
 def _fuzz(arguments: argparse.Namespace) -> int:
@@ -249,6 +303,9 @@ def add_bench_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", choices=BENCHES, help="what to measure")
     parser.add_argument("--quick", action="store_true", help="less of it, in a few minutes")
     parser.add_argument(
+        "--table", type=Path, metavar="FILE", help="month only: a table as in examples/energy"
+    )
+    parser.add_argument(
         "--output", type=Path, metavar="DIR", help="where plots go (runs/bench/NAME)"
     )
     _add_json(parser)
@@ -263,12 +320,17 @@ def run_bench(arguments: argparse.Namespace) -> int:
     from hetertrain_lab.progress import track
 
     name, directory = arguments.name, arguments.output or Path("runs/bench") / arguments.name
+    table_file = getattr(arguments, "table", None)
+    if table_file is not None and name != "month":
+        raise SettingsError("only 'bench month' takes --table")
     try:
         module = importlib.import_module(f"hetertrain_lab.bench.{name}")
     except ModuleNotFoundError as error:
         raise SettingsError(f"this benchmark needs {error.name}: pip install it") from error
     with track(name, 1.0) as on_progress:
-        bench = Bench(directory=directory, is_quick=arguments.quick, on_progress=on_progress)
+        bench = Bench(
+            directory=directory, is_quick=arguments.quick, table=table_file, on_progress=on_progress
+        )
         results = module.run(bench)
     if arguments.json:
         _print_json(name, {"quick": arguments.quick}, results)
@@ -288,7 +350,9 @@ def _add_json(parser: argparse.ArgumentParser) -> None:
 def _print_json(name: str, settings: dict[str, Any], results: dict[str, Any]) -> None:
     machine = {"architecture": platform.machine(), "cores": os.cpu_count()}
     document = {"name": name, "settings": settings, "machine": machine, "results": results}
-    sys.stdout.write(json.dumps(document, indent=2) + "\n")
+    # JSON has neither NaN nor infinity.
+    strict = json.loads(json.dumps(document), parse_constant=lambda _: None)
+    sys.stdout.write(json.dumps(strict, indent=2) + "\n")
 
 
 def _broker_settings() -> type[Settings]:

@@ -26,12 +26,13 @@ from typing import Any
 from hetertrain.control import ControlClient
 from hetertrain.enrolment import enrol
 from hetertrain.errors import ControlError
+from hetertrain.outputs import replacing
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.control.authority import CERTIFICATE_FILE
 from hetertrain_cloud.control.service import BOOTSTRAP_FILE
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.supervisor import Supervisor
-from hetertrain_lab.demo import TASKS, DemoSettings, forget_earlier_run, listen_for_interrupts
+from hetertrain_lab.demo import TASKS, DemoSettings, listen_for_interrupts
 from hetertrain_lab.fleet import Fleet, FleetPlan, run_service
 from hetertrain_lab.monitor import await_condition
 from hetertrain_vehicle.signals import LATITUDE, LONGITUDE
@@ -79,7 +80,7 @@ def running_console(settings: DemoSettings) -> Iterator[ConsoleDemo]:
     """
     with ExitStack() as ends:
         directory = settings.directory.resolve() / "console"
-        forget_earlier_run(directory)
+        ends.enter_context(replacing(directory.parent, [directory.name], _is_console_folder))
         cloud = CloudSettings(
             state_directory=directory / "cloud",
             broker_port=free_port(),
@@ -115,6 +116,10 @@ def running_console(settings: DemoSettings) -> Iterator[ConsoleDemo]:
         enrol_all(client, plan)
         start_all(client, fleet, ends)
         yield ConsoleDemo(url, ADMIN, password, fleet)
+
+
+def _is_console_folder(path: Path) -> bool:
+    return (path / "fleet" / "logs" / "cloud.log").exists()
 
 
 def enrol_all(client: ControlClient, plan: FleetPlan) -> None:
@@ -155,7 +160,8 @@ def start_all(client: ControlClient, fleet: Fleet, ends: ExitStack) -> None:
     charging, rivals = vehicles[1::3][:2], vehicles[4:][-2:]
     rival = f"{plan.job}-{RIVAL}"
     for job, policy in {plan.job: "sap", **({rival: RIVAL} if rivals else {})}.items():
-        specification = {"task": plan.task, "policy": policy}
+        # The job would reach its plateau within minutes, and leave nothing to watch.
+        specification = {"task": plan.task, "policy": policy, "pacing": "fixed"}
         client.post("/jobs", {"name": job, "specification": specification})
         client.post(f"/jobs/{job}/start")
     for edge in plan.edges():

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import os
 import platform
-import shutil
 import signal
 import threading
 import time
@@ -25,7 +24,8 @@ from rich.live import Live
 
 from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.errors import HetertrainError
-from hetertrain.task import load_task, read_tensors
+from hetertrain.outputs import replacing
+from hetertrain.task import build_model, find_task, load_task, read_tensors
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire import topics
 from hetertrain_cloud.checkpoints import metadata_of
@@ -37,7 +37,15 @@ from hetertrain_lab.machine import MachineWatch
 from hetertrain_lab.monitor import Monitor
 from hetertrain_lab.page import Rows, terminal_table
 from hetertrain_lab.references import References
-from hetertrain_lab.report import POOLED, Report, Run, summary_table, write_report
+from hetertrain_lab.report import (
+    POOLED,
+    Report,
+    Run,
+    check_report_files,
+    evaluation_warnings,
+    summary_table,
+    write_report,
+)
 from hetertrain_vehicle.trainer_process import node_of
 
 TASKS = {
@@ -59,7 +67,7 @@ NOTES = (
     f"{SYNC_PRESETS['fedavg'].pace_steps} local steps a round. It shows what waiting and "
     "bytes cost in this fleet; it claims nothing about other fleets, links or baselines.",
     "A vehicle alone trains 1,500 steps and the pooled model 3,000, unslowed, or as many as fit "
-    "in 12 s.",
+    "in 12 s. Like the fleet's, their figures are of the best averaged model.",
     "A level counts as reached when the mean with the next two evaluations holds it.",
 )
 
@@ -97,6 +105,14 @@ def run_demo(settings: DemoSettings) -> dict[str, object]:
     Raises:
         HetertrainError: the fleet did not start, or a part of it died.
     """
+    check_report_files(settings.directory)
+    policies = ("sap", "fedavg") if settings.has_baseline else ("sap",)
+    # A job would resume from the state of an earlier run.
+    with replacing(settings.directory, policies, _is_fleet_folder):
+        return _run_demo(settings)
+
+
+def _run_demo(settings: DemoSettings) -> dict[str, object]:
     console = Console(quiet=settings.is_quiet)
     interrupted = listen_for_interrupts()
     machine = MachineWatch()
@@ -105,12 +121,8 @@ def run_demo(settings: DemoSettings) -> dict[str, object]:
     if settings.has_baseline and not interrupted.is_set():
         baseline = plan_fleet(settings, "fedavg")
         runs.append(run_fleet(settings, baseline, machine, console, interrupted))
-    references: dict[str, dict[str, float]] = {}
-    if not interrupted.is_set():
-        nodes = tuple(map(node_of, plan.vehicles()))
-        yardstick = References(task=plan.task, nodes=nodes, seed=plan.seed)
-        references = yardstick.measure(console, interrupted)
-    tensors = read_tensors(load_task(plan.task).model(None))
+    headline = JobHistory(plan.aggregator().directory).headline()
+    tensors = read_tensors(build_model(load_task(plan.task), None))
     report = Report(
         title=f"{settings.task}: {settings.num_vehicles} vehicles, {settings.num_edges} gateways",
         settings={
@@ -124,11 +136,13 @@ def run_demo(settings: DemoSettings) -> dict[str, object]:
             "machine": f"{platform.machine()}, {os.cpu_count()} cores",
         },
         runs=tuple(runs),
-        references=references,
+        headline=headline,
+        warnings=tuple(evaluation_warnings(headline, runs[0].summary, {})),
         dense_bytes_per_update=sum(4 * tensor.size for tensor in tensors.values()),
-        notes=NOTES if references else (*NOTES, "The run was interrupted: this is what there was."),
+        notes=NOTES,
         slowed_by=machine.verdict(),
     )
+    report = _with_references(report, plan, console, interrupted)
     page = write_report(report, settings.directory)
     console.print(summary_table(report))
     model = plan.aggregator().final_model
@@ -146,15 +160,26 @@ def run_demo(settings: DemoSettings) -> dict[str, object]:
         f"{name}_federated": fleet.final.get(name),
         f"{name}_synchronous": last.final.get(name) if last is not fleet else None,
         f"{name}_alone_mean": report.alone_mean,
-        f"{name}_pooled": references.get(POOLED, {}).get(name),
+        f"{name}_pooled": report.references.get(POOLED, {}).get(name),
         "metrics_federated": fleet.final,
         "uplink_bytes": fleet.bytes_up,
         "downlink_bytes": fleet.bytes_down,
+        "warnings": report.warnings,
         "slowed_by": report.slowed_by,
         "report": str(page.resolve()),
         "checkpoint": str(model.resolve()),
         "at_work": answers and {row[0]: row[1:] for row in answers[2]},
     }
+
+
+def _with_references(
+    report: Report, plan: FleetPlan, console: Console, interrupted: threading.Event
+) -> Report:
+    nodes = tuple(map(node_of, plan.vehicles()))
+    references = References(task=plan.task, nodes=nodes, seed=plan.seed, headline=report.headline)
+    if not interrupted.is_set() and (found := references.measure(console, interrupted)):
+        return references.add_to(report, found)
+    return replace(report, notes=(*NOTES, "The run was interrupted: this is what there was."))
 
 
 def plan_fleet(settings: DemoSettings, policy: str) -> FleetPlan:
@@ -179,9 +204,10 @@ def run_fleet(
     interrupted: threading.Event,
 ) -> Run:
     """Train one fleet for the set time."""
-    forget_earlier_run(plan.directory)
     label = LABELS[plan.policy]
-    view = FleetView(f"{label} · {settings.task}", settings.seconds)
+    view = FleetView(
+        f"{label} · {settings.task}", settings.seconds, find_task(plan.task).headline_metric
+    )
     with ExitStack() as ends:
         broker = ends.enter_context(EmbeddedBroker(plan.directory / "broker"))
         monitor = ends.enter_context(Monitor(broker.host, broker.port, plan.job))
@@ -200,15 +226,29 @@ def run_fleet(
 
         _watch(settings, fleet, monitor, show, interrupted)
         status, nodes = monitor.statuses().get(topics.CLOUD_CELL), monitor.nodes()
-    metrics = JobHistory(plan.aggregator().directory).metrics()
-    return Run(
-        label=label,
-        curve=tuple((r["elapsed_seconds"], next(iter(r["metrics"].values()))) for r in metrics),
-        final=metrics[-1]["metrics"] if metrics else {},
+    aggregator = plan.aggregator()
+    return replace(
+        evaluated_run(label, JobHistory(aggregator.directory), aggregator.final_model),
         seconds=0.0 if status is None else status.elapsed_seconds,
         versions=0 if status is None else status.version,
         updates_by_lag={} if status is None else status.updates_by_lag,
         vehicles=tuple(nodes[name] for name in sorted(nodes) if nodes[name].role == "vehicle"),
+    )
+
+
+def evaluated_run(label: str, history: JobHistory, model: Path) -> Run:
+    """Read a job's curve, and the figures of the version in its final ``model`` file."""
+    headline = history.headline()
+    if headline is None:
+        return Run(label=label)
+    rows = [row for row in history.metrics() if headline.name in row["metrics"]]
+    version = int(metadata_of(model)["version"]) if model.exists() else -1
+    record = history.evaluations([version]).get(version)
+    return Run(
+        label=label,
+        curve=tuple((row["elapsed_seconds"], row["metrics"][headline.name]) for row in rows),
+        final={} if record is None else record.summary.metrics,
+        summary=None if record is None else record.summary,
     )
 
 
@@ -232,7 +272,5 @@ def _watch(
             raise HetertrainError(f"no vehicle began to train within {START_SECONDS_MAX:g} s")
 
 
-def forget_earlier_run(directory: Path) -> None:
-    """Delete what an earlier demo left in its own directory; a job would go on from it."""
-    if directory.exists():
-        shutil.rmtree(directory)
+def _is_fleet_folder(path: Path) -> bool:
+    return (path / "broker" / "rumqttd.toml").exists()

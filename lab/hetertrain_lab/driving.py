@@ -25,7 +25,8 @@ from pydantic import BaseModel, Field
 from torch import nn
 
 from hetertrain.errors import TaskError
-from hetertrain.task import Node, Task
+from hetertrain.task import Node
+from hetertrain_lab.built_in import BuiltInTask, arrived, num_arrived
 from hetertrain_lab.case import CASE_EXAMPLES, Case
 
 WINDOW_SECONDS = 10
@@ -91,21 +92,24 @@ class DrivingParameters(BaseModel):
     learning_rate: float = Field(LEARNING_RATE, gt=0, le=1)
 
 
-class DrivingTask(Task):
+class DrivingTask(BuiltInTask):
     """Regression with a small network; the headline is R2 over held-out trips of all classes."""
 
+    headline_metric = "r2"
+    headline_direction = "max"
     Parameters = DrivingParameters
     parameters: DrivingParameters
+    hidden_units = HIDDEN_UNITS
 
-    def model(self, node: Node | None) -> nn.Module:
+    def model(self, node: Node | None = None) -> nn.Module:
         """Build a network of two hidden layers: (examples, 25) to (examples, 1)."""
         del node
         return nn.Sequential(
-            nn.Linear(NUM_INPUTS, HIDDEN_UNITS),
+            nn.Linear(NUM_INPUTS, self.hidden_units),
             nn.ReLU(),
-            nn.Linear(HIDDEN_UNITS, HIDDEN_UNITS),
+            nn.Linear(self.hidden_units, self.hidden_units),
             nn.ReLU(),
-            nn.Linear(HIDDEN_UNITS, 1),
+            nn.Linear(self.hidden_units, 1),
         )
 
     def inputs(self) -> torch.Tensor:
@@ -118,12 +122,18 @@ class DrivingTask(Task):
 
     def train_batches(self, node: Node) -> Iterator[Batch]:
         """Yield (inputs, targets) of up to 64 examples without end, reshuffled every epoch."""
+        inputs, targets = self.all_examples(node)
+        held = arrived(node, inputs[:, :WINDOW_SECONDS].mean(1))  # Drifts from slow to fast.
+        return shuffled_batches(inputs[held], targets[held], BATCH_EXAMPLES, node.order_seed)
+
+    def all_examples(self, node: Node) -> Batch:
+        """Return what the node trains on once all of its data has arrived."""
         windows = training_windows(node)
-        return shuffled_batches(windows.inputs, windows.targets, BATCH_EXAMPLES, node.seed)
+        return windows.inputs, windows.targets
 
     def examples(self, node: Node) -> int:
         """Count the node's training windows."""
-        return len(training_windows(node))
+        return num_arrived(node, len(self.all_examples(node)[1]))
 
     def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
         """Compute the mean squared error of the scaled CO2."""
@@ -144,6 +154,7 @@ class DrivingTask(Task):
             for index, name in enumerate(CLASS_NAMES):
                 is_class = windows.class_indices == index
                 metrics[f"r2_{name}"] = r2(predictions[is_class], targets[is_class])
+            metrics["examples"] = len(targets)
         return metrics
 
     def optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
@@ -333,8 +344,10 @@ def shuffled_batches(
     rng = np.random.default_rng(seed)
     rest = np.empty(0, np.int64)
     while True:
-        order = np.concatenate((rest, rng.permutation(len(inputs))))
+        epochs = np.tile(np.arange(len(inputs)), (-(-size // len(inputs)), 1))
+        order = np.concatenate((rest, rng.permuted(epochs, axis=1).ravel()))
         num_whole = len(order) // size * size
         for chosen in order[:num_whole].reshape(-1, size):
-            yield inputs[chosen], targets[chosen]
+            rows = torch.from_numpy(chosen)  # Indexing with the array is several times slower.
+            yield inputs.index_select(0, rows), targets.index_select(0, rows)
         rest = order[num_whole:]

@@ -20,7 +20,8 @@ from pydantic import BaseModel, Field
 from torch import nn
 
 from hetertrain.errors import TaskError
-from hetertrain.task import Batch, Node, Task
+from hetertrain.task import Batch, Node
+from hetertrain_lab.built_in import BuiltInTask
 from hetertrain_lab.digits import Images
 from hetertrain_lab.driving import read_share, shuffled_batches
 
@@ -33,8 +34,11 @@ SHARE_IMAGES_MIN = 10
 IMAGE_DIMENSIONS = 4
 
 
-class FashionTask(Task):
+class FashionTask(BuiltInTask):
     """Classification with the table's small network; a local step is a batch."""
+
+    headline_metric = "accuracy"
+    headline_direction = "max"
 
     class Parameters(BaseModel):
         """Where the pictures are, and how they are dealt."""
@@ -44,7 +48,7 @@ class FashionTask(Task):
 
     parameters: Parameters
 
-    def model(self, node: Node | None) -> nn.Module:
+    def model(self, node: Node | None = None) -> nn.Module:
         """Build the table's network of 44,426 parameters: (images, 1, 28, 28) to (images, 10).
 
         It pools before it cuts off below zero: the same result with a quarter of the work.
@@ -72,7 +76,7 @@ class FashionTask(Task):
     def train_batches(self, node: Node) -> Iterator[Batch]:
         """Yield (pixels, labels) of 64 images without end, reshuffled every epoch."""
         images = self._images(node)
-        return shuffled_batches(images.pixels, images.labels, BATCH_EXAMPLES, node.seed)
+        return shuffled_batches(images.pixels, images.labels, BATCH_EXAMPLES, node.order_seed)
 
     def examples(self, node: Node) -> int:
         """Count the images that the node trains on."""
@@ -89,7 +93,7 @@ class FashionTask(Task):
         images = read_images(self.parameters.directory, "t10k")
         with torch.no_grad():
             found = model(images.pixels).argmax(dim=1)
-        return {"accuracy": float((found == images.labels).float().mean())}
+        return {"accuracy": float((found == images.labels).float().mean()), "examples": len(found)}
 
     def optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
         """Build the table's: stochastic gradient descent with momentum."""

@@ -19,7 +19,9 @@ from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.layout import VARIANCE, Marks
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import Statistics, SyncPolicy, WeightPolicy
+from hetertrain.core.server_step import ServerOptimizer
 from hetertrain.core.statistics import FleetStatistics
+from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.core.update import Checkpoint, Partial, cut
 from hetertrain.errors import HetertrainError
 
@@ -50,7 +52,12 @@ class Ledger:
     """The cloud may lose its disk, and count again what it counted before."""
     is_exact: bool = True
     """Gateways pass sums on as they are; else a version cannot be repeated from its updates."""
+    strategy: StrategyConfig = FEDAVG
+    optimizer: ServerOptimizer = field(init=False)
     stored: dict[Key, Update] = field(default_factory=dict)
+    weights_of: dict[int, WeightPolicy] = field(default_factory=dict)
+    """By version, what the cloud cut it with."""
+    steps: Counter[Key] = field(default_factory=Counter)
     steps_unsent: Counter[str] = field(default_factory=Counter)
     """By node: steps that it has trained and that no update has counted."""
     acknowledged: dict[Key, float] = field(default_factory=dict)
@@ -73,10 +80,12 @@ class Ledger:
         self.checkpoint, self.digest = self.initial, self.initial.digest()
         self.statistics = {0: Statistics()}
         self.fleet = FleetStatistics()
+        self.optimizer = ServerOptimizer(self.strategy, self.buffers)
 
     def update_stored(self, update: Update) -> None:
         """Note an update that entered its outbox; it may only have steps that no other has."""
         self.stored[update.node, update.seq] = update
+        self.steps[update.node, update.seq] = update.steps
         self.steps_unsent[update.node] -= update.steps
         if self.steps_unsent[update.node] < 0:
             raise ViolationError(f"update {update.seq} of {update.node} has steps that were sent")
@@ -96,6 +105,7 @@ class Ledger:
             delta = codec.parse(update.payload, self.initial.vector.size)
             statistics = self.statistics.get(update.base_version, Statistics())
             partial.add(update, delta, statistics)
+        self.weights = self.weights_of.pop(version, self.weights)
         before = self.checkpoint
         self.checkpoint = cut(
             before,
@@ -105,6 +115,7 @@ class Ledger:
             max_lag=self.policy.max_lag,
             fleet_mass=self.fleet.mass(self.statistics[before.version].examples_cap),
             variances=np.flatnonzero(self.buffers == VARIANCE),
+            optimizer=self.optimizer,
         )
         self.statistics[version] = self.fleet.learn(
             partial,

@@ -17,6 +17,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from hetertrain.core.evaluation import Result, choose_headline
 from hetertrain.core.messages import NodeState
 from hetertrain.wire.reports import AggregatorStatus
 
@@ -28,7 +29,9 @@ LAGS_SHOWN = 8
 class FleetView:
     """Draws a fleet again and again; it remembers the curve."""
 
-    def __init__(self, title: str, total_seconds: float) -> None:
+    def __init__(self, title: str, total_seconds: float, metric: str | None = None) -> None:
+        """``metric``: the task's headline; None: the first status with metrics fixes it."""
+        self._metric = metric
         self._title = title
         self._total_seconds = total_seconds
         self._nodes: dict[str, NodeState] = {}
@@ -41,7 +44,12 @@ class FleetView:
         """Draw the newest states of all nodes, and the status of the job's aggregator."""
         metrics = {} if self._cloud is None else self._cloud.metrics
         if cloud is not None and cloud.metrics and cloud.metrics != metrics:
-            self._history.append(next(iter(cloud.metrics.values())))
+            headline = choose_headline(
+                [Result(node=cloud.cell, metrics=cloud.metrics)], self._metric
+            )
+            if headline is not None:
+                self._metric = headline.name
+                self._history.append(cloud.metrics.get(headline.name, float("nan")))
         self._nodes, self._cloud = nodes, cloud
         progress = Table.grid(padding=(0, 1), expand=True)
         progress.add_column(ratio=1)
@@ -58,11 +66,10 @@ class FleetView:
         if status is None:
             grid.add_row("starting", "processes load the task and connect")
             return grid
-        name, value = next(iter(status.metrics.items()), ("metric", float("nan")))
+        name = self._metric or "metric"
+        value = f"{status.metrics[name]:.3f}" if name in status.metrics else "–"
         grid.add_row("version", Text(str(status.version), style="bold"))
-        grid.add_row(
-            plain(name), Text(f"{value:.3f}  {sparkline(list(self._history))}", style="green")
-        )
+        grid.add_row(plain(name), Text(f"{value}  {sparkline(list(self._history))}", style="green"))
         grid.add_row("next sync", Text(self._countdown(status)))
         grid.add_row("waits for", plain(status.waiting_for))
         refused = ", ".join(f"{reason} {count}" for reason, count in sorted(status.refused.items()))

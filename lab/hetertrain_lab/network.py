@@ -15,16 +15,20 @@ import random
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import lru_cache
 
 from hetertrain.core.frames import HEAD, KINDS, MAGIC
 from hetertrain.core.messages import Chunk
 from hetertrain.transport import mqtt
 from hetertrain.transport.mqtt import FRAME_OVERHEAD_BYTES
 from hetertrain.wire.events import Outgoing
+from hetertrain.wire.files import FileChunk
 
 BROKER_QUEUE_MAX = 1000
 """Messages that the broker keeps for one client; Mosquitto's default."""
 REORDER_SECONDS = 0.5
+KILL_SECONDS = 0.1
+"""The system closes the socket of a process that is killed."""
 WILL_SECONDS = 45.0
 """A broker notices a dead connection after one and a half keepalives."""
 
@@ -70,6 +74,8 @@ def _numbers_in(frame: bytes) -> int:
     model has more of these. The first chunk of a content begins with the content's own head.
     """
     _, _, kind, header_bytes, payload_bytes, _ = HEAD.unpack_from(frame)
+    if issubclass(KINDS[kind], FileChunk):  # A candidate for evaluation.
+        return int(payload_bytes)
     if KINDS[kind] is not Chunk:
         return 0
     inner = memoryview(frame)[HEAD.size + header_bytes :]
@@ -190,15 +196,17 @@ class VirtualLink:
         clock = self._broker.clock
         clock.at(clock.now + 2 * self._shape.latency_seconds, lambda: self._connected(epoch))
 
-    def disconnect(self, reason: str, *, is_abrupt: bool = False) -> None:
-        """Break the connection; the broker notices at once where the process died."""
+    def disconnect(
+        self, reason: str, *, is_abrupt: bool = False, noticed_seconds: float = KILL_SECONDS
+    ) -> None:
+        """Break the connection; where the process died, the broker knows in ``noticed_seconds``."""
         self._epoch += 1
         if not self.is_connected:
             return
         self.is_connected = False
         self._up.close()
         self._down.close()
-        self._broker.left(self, 0.1 if is_abrupt else WILL_SECONDS)
+        self._broker.left(self, noticed_seconds if is_abrupt else WILL_SECONDS)
         if not is_abrupt:
             self._on_event(mqtt.Disconnected(reason))
 
@@ -308,9 +316,14 @@ class VirtualBroker:
         if self._known.get(link.client_id) is not link:
             self._routes.clear()
         self._online[link.client_id] = self._known[link.client_id] = link
-        for topic, frame in self._retained.items():
-            if any(matches(pattern, topic) for pattern in link.subscriptions):
-                self._deliver(link.client_id, topic, frame)
+        for topic in filter(_matcher(link.subscriptions), self._retained):
+            self._deliver(link.client_id, topic, self._retained[topic])
+
+    def end_session(self, client_id: str) -> None:
+        """Keep nothing more for a client that will come back with a clean start."""
+        self._known.pop(client_id, None)
+        self._sessions[client_id].clear()
+        self._routes.clear()
 
     def resubscribed(self) -> None:
         """Note that a client's subscriptions are others now."""
@@ -342,7 +355,7 @@ class VirtualBroker:
             self._routes[item.topic] = tuple(
                 link.client_id
                 for link in self._known.values()
-                if any(matches(pattern, item.topic) for pattern in link.subscriptions)
+                if _matcher(link.subscriptions)(item.topic)
             )
         for client_id in self._routes[item.topic]:
             self._deliver(client_id, item.topic, item.frame)
@@ -355,6 +368,15 @@ class VirtualBroker:
                 link.receive(mqtt.Received(topic, frame))
 
         self._sessions[client_id].send(frame, arrive)
+
+
+@lru_cache(maxsize=1 << 14)
+def _matcher(patterns: tuple[str, ...]) -> Callable[[str], bool]:
+    """Return a test for topics; most clients have no wildcard, and then it is one look-up."""
+    exact, wild = frozenset(patterns), [pattern for pattern in patterns if "+" in pattern]
+    if not wild:
+        return exact.__contains__
+    return lambda topic: topic in exact or any(matches(pattern, topic) for pattern in wild)
 
 
 def matches(pattern: str, topic: str) -> bool:

@@ -38,6 +38,8 @@ STYLE = {
 Rows = tuple[str, tuple[str, ...], Sequence[tuple[str, ...]]]
 """A table: its title, its header, its rows."""
 
+_SIGNATURE = b"</title><style>\n:root { --ink: #1d252e;"
+"""Near the start of the pages of every release."""
 _PAGE = """<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width">
 <title>{title}</title><style>
@@ -60,8 +62,7 @@ section {{ background: var(--card); border: 1px solid var(--line); border-radius
 .pair {{ display: grid; gap: 16px; grid-template-columns: repeat(auto-fit, minmax(300px, 1fr)); }}
 img {{ width: 100%; height: auto; border-radius: 6px; background: #fff; }}
 table {{ border-collapse: collapse; width: 100%; font-size: 14px; }}
-th, td {{ text-align: right; padding: 5px 10px; border-bottom: 1px solid var(--line);
-  white-space: nowrap; }}
+th, td {{ text-align: right; padding: 5px 10px; border-bottom: 1px solid var(--line); }}
 th:first-child, td:first-child {{ text-align: left; }}
 th {{ color: var(--soft); font-weight: 600; }}
 </style></head><body><main>{body}</main></body></html>
@@ -85,6 +86,14 @@ def write_page(path: Path, title: str, parts: list[str]) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     body = "\n".join(parts)
     path.write_text(_PAGE.format(title=escape(title), body=body), encoding="utf-8")
+
+
+def is_page(path: Path) -> bool:
+    """Tell whether ``write_page`` wrote a file."""
+    if not path.is_file():
+        return False
+    with path.open("rb") as file:
+        return _SIGNATURE in file.read(4096)
 
 
 def image(png: bytes, text: str) -> str:
@@ -113,7 +122,7 @@ def markdown(rows: Rows) -> str:
 def terminal_table(rows: Rows) -> Table:
     """Return a table for a terminal; what it says is text, never markup."""
     title, header, lines = rows
-    table = Table(title=title, title_justify="left")
+    table = Table(title=Text(title, "table.title"), title_justify="left")
     for index, name in enumerate(header):
         table.add_column(Text(name), justify="left" if index == 0 else "right")
     for line in lines:

@@ -12,7 +12,8 @@ import sqlite3
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
 
 from hetertrain.transport import mqtt
 from hetertrain.transport.notes import seal
@@ -22,12 +23,14 @@ from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.driver import JobDriver
 from hetertrain_edge.driver import GatewayDriver
 from hetertrain_lab.invariants import ViolationError
-from hetertrain_lab.network import LinkShape, SimulatedCrashError, VirtualLink
+from hetertrain_lab.network import KILL_SECONDS, LinkShape, SimulatedCrashError, VirtualLink
 from hetertrain_lab.scenario import Range, Troubles
 from hetertrain_vehicle.driver import VehicleDriver
 
 if TYPE_CHECKING:
     from hetertrain_lab.simulator import SimulatedFleet
+
+T = TypeVar("T")
 
 FUSE_PUBLICATIONS_MAX = 6
 ACTS_PER_SECOND_MAX = 20_000
@@ -58,7 +61,7 @@ class SlowDisk:
         def answer() -> None:
             if process.life == life and job in self._jobs:
                 del self._jobs[job]
-                done = job.perform()
+                done = process.metered(job.perform)
                 self._synced_bytes = max(log_bytes, self._synced_bytes)
                 process.act(lambda: process.driver.written(done, fleet.clock.now))
 
@@ -76,8 +79,13 @@ class SlowDisk:
         end()
         (directory / FILE).write_bytes(file)
         self._log.write_bytes(log[: self._synced_bytes])
-        with closing(sqlite3.connect(directory / FILE)) as database, database:
-            database.execute("UPDATE notes SET text = ? WHERE name = 'boot'", (seal("before"),))
+        mark_power_cut(directory)
+
+
+def mark_power_cut(directory: Path) -> None:
+    """Make the store in a directory find at its next start that the machine has booted since."""
+    with closing(sqlite3.connect(directory / FILE)) as database, database:
+        database.execute("UPDATE notes SET text = ? WHERE name = 'boot'", (seal("before"),))
 
 
 class Process(ABC):
@@ -142,12 +150,20 @@ class Process(ABC):
         if not self.is_up:
             return
         try:
-            action()
+            self.metered(action)
         except SimulatedCrashError:
             self.crash()
             return
         self._sleep()
         self.fleet.check(self)
+
+    def metered(self, action: Callable[[], T]) -> T:
+        """Do something that may write to the process's disk."""
+        return action()
+
+    def after_running(self, seconds: float, action: Callable[[], None]) -> None:
+        """Plan a trouble for when the machine has been switched on this much longer."""
+        self.fleet.clock.at(self.fleet.clock.now + seconds, action)
 
     def _sleep(self) -> None:
         at = max(self.driver.wakes_at, self.fleet.clock.now + 1e-6)
@@ -170,16 +186,20 @@ class Process(ABC):
         if self._acts > ACTS_PER_SECOND_MAX:
             raise ViolationError(f"{self.name} is busy: {self._acts} steps in one second")
 
+    def die(self, noticed_seconds: float) -> None:
+        """End this life; the broker notices so much later."""
+        self.is_up = False
+        self.life += 1
+        for link in self.links:
+            link.disconnect("crash", is_abrupt=True, noticed_seconds=noticed_seconds)
+            link.fuse = None
+
     def crash(self) -> None:
         """Die at once; come back later, sometimes with an empty disk."""
         if not self.is_up:
             return
         rng, fleet = self.fleet.rng, self.fleet
-        self.is_up = False
-        self.life += 1
-        for link in self.links:
-            link.disconnect("crash", is_abrupt=True)
-            link.fuse = None
+        self.die(KILL_SECONDS)
         if self._disk is not None and rng.random() < POWER_CUT_SHARE:
             self._disk.cut_power(self.dismantle)
         else:
@@ -192,11 +212,11 @@ class Process(ABC):
 
     def begin_troubles(self) -> None:
         """Plan the first crash and the first outage."""
-        troubles, rng, clock = self.troubles, self.fleet.rng, self.fleet.clock
+        troubles, rng = self.troubles, self.fleet.rng
         if troubles.crash_seconds is not None:
-            clock.at(clock.now + 2 * troubles.crash_seconds * rng.random(), self._meet_crash)
+            self.after_running(2 * troubles.crash_seconds * rng.random(), self._meet_crash)
         if troubles.outage_share:
-            clock.at(clock.now + rng.random() * self._up_seconds(), self._meet_outage)
+            self.after_running(rng.random() * self._up_seconds(), self._meet_outage)
 
     def _up_seconds(self) -> float:
         troubles = self.troubles
@@ -213,7 +233,7 @@ class Process(ABC):
             else:
                 self.crash()
         after = 2 * self.troubles.crash_seconds * fleet.rng.random()
-        fleet.clock.at(fleet.clock.now + after, self._meet_crash)
+        self.after_running(after, self._meet_crash)
 
     def _meet_outage(self) -> None:
         fleet = self.fleet
@@ -226,10 +246,9 @@ class Process(ABC):
         fleet.clock.at(fleet.clock.now + after, self._end_outage)
 
     def _end_outage(self) -> None:
-        fleet = self.fleet
         self._outages -= 1
         self.connect()
-        fleet.clock.at(fleet.clock.now + self._up_seconds(), self._meet_outage)
+        self.after_running(self._up_seconds(), self._meet_outage)
 
     def link(
         self,

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from hetertrain.core.messages import NodeState, Trained
+from hetertrain.core.aggregator import NewVersion
+from hetertrain.core.messages import GATEWAY_ROLE, Need, NodeState, Trained
 from hetertrain.core.tiers import Tier
 from hetertrain.core.worker import Worker
 from hetertrain.transport import mqtt
@@ -12,14 +15,17 @@ from hetertrain.transport.outbox import Outbox
 from hetertrain.transport.store import FILE, Store
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
-from hetertrain.wire.signing import GATEWAY_ROLE
 from hetertrain.wire.uplink import Uplink
 from hetertrain_cloud.driver import JobDriver
+from hetertrain_cloud.evaluation.job import EvaluationSetup
+from hetertrain_cloud.options import JobOptions
 from hetertrain_edge.driver import GatewayDriver
+from hetertrain_lab.invariants import Ledger
 from hetertrain_lab.network import LinkShape, VirtualLink
-from hetertrain_lab.process import Process, between, up_seconds
+from hetertrain_lab.process import Process, T, between, up_seconds
 from hetertrain_lab.scenario import NodePlan
-from hetertrain_lab.trainers import SimulatedTrainer
+from hetertrain_lab.trainers import Learner, SimulatedTrainer
+from hetertrain_vehicle.agent import LOG_BYTES, PAGE_BYTES
 from hetertrain_vehicle.driver import VehicleDriver
 
 if TYPE_CHECKING:
@@ -31,10 +37,21 @@ JOB = "simulated"
 CLOUD_SHAPE = LinkShape(rate_bits_per_second=1e12, latency_seconds=0.001)
 
 
+class WatchedJobDriver(JobDriver):
+    """Tells the ledger each cut's weights, also of a version that a crash keeps from going out."""
+
+    ledger: Ledger
+
+    def _release_version(self, new_version: NewVersion, now: float) -> None:
+        if new_version.contributions:
+            self.ledger.weights_of[new_version.model.version] = new_version.model.config.weights
+        super()._release_version(new_version, now)
+
+
 class CloudProcess(Process):
     """The job's aggregator."""
 
-    driver: JobDriver
+    driver: WatchedJobDriver
 
     def build(self) -> None:
         """Recover the job from its directory."""
@@ -42,21 +59,28 @@ class CloudProcess(Process):
         downlink = Downlink(
             JOB, topics.CLOUD_CELL, fleet.tiers, heartbeat_seconds=fleet.scenario.heartbeat_seconds
         )
+        downlink.turns.steps = fleet.scenario.options().turn_steps()
+        downlink.turns.expect(fleet.enrolled if self.num_starts == 1 else (), fleet.clock.now)
         self.links = [link := self.link(self.name, downlink.subscriptions, self.shape)]
-        self.driver = JobDriver(
+        self.driver = WatchedJobDriver(
             downlink=downlink,
             layout=fleet.layout,
             initial=fleet.initial,
             policy=fleet.policy,
             weights=fleet.weights,
+            strategy=fleet.strategy,
             run_id=fleet.run_id(),
             directory=self.directory,
             new_run=True,
+            evaluation=EvaluationSetup(JobOptions(evaluate_on_nodes=fleet.policy.evaluate_on_nodes))
+            if fleet.policy.evaluate_on_nodes or fleet.strategy.proximal_mu
+            else None,
             link=link,
             on_version=fleet.version_made,
             wall_seconds=lambda: fleet.wall_milliseconds() / 1000,
             log=fleet.log,
         )
+        self.driver.ledger = fleet.ledger
         fleet.cloud_recovered(self.driver.machine)
         self.driver.start(fleet.clock.now, self.writer)
 
@@ -151,6 +175,19 @@ class WatchedOutbox(Outbox):
         self._fleet.update_stored(content)
 
 
+@dataclass(slots=True)
+class Usage:
+    """What a vehicle has done over all of its lives."""
+
+    starts: int = 0
+    steps: int = 0
+    updates: int = 0
+    bytes_up: int = 0
+    bytes_down: int = 0
+    bytes_written: int | None = None
+    """None: not measured, as without a schedule, or outside Linux."""
+
+
 class VehicleProcess(Process):
     """A vehicle: its driver, and its trainer."""
 
@@ -165,12 +202,53 @@ class VehicleProcess(Process):
         self._plan = plan
         self._index = index
         self._tier = first_tier(fleet, plan)
+        self._earlier = Usage()
+        self._written_bytes = 0
+
+    def join(self) -> None:
+        """Plan the first start."""
+        self.fleet.clock.at(self.fleet.rng.random() * self._plan.joins_within_seconds, self.start)
+
+    def start(self) -> None:
+        """Start, and keep the counts of the life before."""
+        self._earlier = self.usage()
+        super().start()
+
+    def usage(self) -> Usage:
+        """Add up all lives so far."""
+        if not self.links:
+            return Usage()
+        earlier, worker = self._earlier, self.driver.worker
+        return Usage(
+            starts=self.num_starts,
+            steps=earlier.steps + worker.num_steps,
+            updates=earlier.updates + worker.num_updates,
+            bytes_up=earlier.bytes_up + self.links[0].bytes_up,
+            bytes_down=self.links[0].bytes_down,  # The broker's end outlives the vehicle.
+            bytes_written=self._written_bytes or None,
+        )
+
+    def metered(self, action: Callable[[], T]) -> T:
+        """Do something, and count what it writes."""
+        if (meter := self.fleet.write_meter) is None:
+            return action()
+        offset = self._written_bytes - meter.read()
+        try:
+            return action()
+        finally:
+            self._written_bytes = offset + meter.read()
+
+    def learner(self) -> Learner | Callable[[], Learner]:
+        """Return what trains in this life, or what builds it."""
+        return self.fleet.lesson.learner(self._index, self.num_starts)
 
     def build(self) -> None:
         """Recover the vehicle from its directory."""
         fleet, plan = self.fleet, self._plan
-        outbox = WatchedOutbox(Store(self.directory / FILE), fleet)
-        learner = fleet.lesson.learner(self._index, self.num_starts)
+        outbox = WatchedOutbox(
+            Store(self.directory / FILE, page_bytes=PAGE_BYTES, log_bytes=LOG_BYTES), fleet
+        )
+        learner = self.learner()
         worker = Worker(
             node=self.name,
             policy=fleet.policy,
@@ -190,6 +268,7 @@ class VehicleProcess(Process):
             fleet.rng,
             self._trained,
             lambda steps: fleet.stepped(self.name, steps),
+            fleet.scenario.learning.names.get(self.name, self.name),
         )
         self.driver = VehicleDriver(worker, uplink, outbox, link, self.trainer, fleet.log)
         self.driver.recover(fleet.clock.now, self.writer)
@@ -206,9 +285,9 @@ class VehicleProcess(Process):
         self._roam_later()
 
     def _roam_later(self) -> None:
-        mean, clock = self._plan.roam_seconds, self.fleet.clock
+        mean = self._plan.roam_seconds
         if mean is not None:
-            clock.at(clock.now + 2 * mean * self.fleet.rng.random(), self._roam)
+            self.after_running(2 * mean * self.fleet.rng.random(), self._roam)
 
     def _roam(self) -> None:
         """Go over to another gateway, whatever is under way."""
@@ -247,6 +326,7 @@ def new_uplink(
         role=role,
         is_online=True,
         active=is_training,
+        need=Need.NOTHING if is_training else None,
     )
     return Uplink(
         state,

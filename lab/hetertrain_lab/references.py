@@ -1,29 +1,50 @@
 """What a fleet's result is held against: each vehicle alone, and one model on all data pooled.
 
-Both train on the full speed of this machine, so that they are not held back by it.
+Both train on the full speed of this machine, so that they are not held back by it. Their models
+are averaged, evaluated and selected as a job's versions are.
 """
 
 from __future__ import annotations
 
 import multiprocessing
+import random
 import signal
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
 from rich.console import Console
 
-from hetertrain.task import Node, load_task
+from hetertrain.core.description import differing
+from hetertrain.core.evaluation import Headline, Result, summarise
+from hetertrain.core.layout import matches
+from hetertrain.core.update import Checkpoint
+from hetertrain.errors import TrainError
+from hetertrain.task import COMPILED, Node, read_tensors, write_tensors
+from hetertrain_cloud.evaluator import Average
 from hetertrain_lab.fleet import fork_server
-from hetertrain_lab.report import POOLED
-from hetertrain_lab.trainers import CLOUD, measure_on, pooled_batches
+from hetertrain_lab.fleet_task import FleetTask, Selection, attributed_to, copy_personal
+from hetertrain_lab.report import ALONE_OWN, POOLED, Report, evaluation_warnings
+from hetertrain_lab.trainers import pooled_batches
 from hetertrain_vehicle.trainer import Trainer
 
 POLL_SECONDS = 0.5
+GROUPS = 2
+"""Lone vehicles train in this many groups, each of which loads all vehicles' data once."""
+
+
+@dataclass(frozen=True, slots=True)
+class Reference:
+    """The best model of one training run."""
+
+    results: list[Result]
+    """On all held-out data."""
+    stopped: str
+    """Why it made fewer steps than planned; empty: it made all."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,51 +53,173 @@ class References:
 
     task: str
     nodes: tuple[Node, ...]
-    measured_on: tuple[Node | None, ...] = CLOUD
-    """On whose held-out data; of several, the mean."""
+    on_nodes: bool = False
+    """Evaluate on the vehicles' held-out data, not on the cloud's."""
     seed: int
     alone_steps: int = 1500
     pooled_steps: int = 3000
     seconds_max: float = 12.0
     """A larger model makes as many steps as fit in here."""
+    clock: Callable[[], float] = time.monotonic
     parameters: Mapping[str, Any] = field(default_factory=dict)
     """What is set of the task's."""
+    names: Mapping[str, str] = field(default_factory=dict)
+    headline: Headline | None = None
+    versions: int = 100
+    """The fleet's. A reference's steps are divided into as many, to average and for schedules."""
+    evaluations: int = 10
+    """Candidates for the best model, after version 0."""
 
-    def measure(
-        self, console: Console, interrupted: threading.Event
-    ) -> dict[str, dict[str, float]]:
-        """Return metrics by node, and of ``POOLED``; empty: stopped."""
+    def add_to(self, report: Report, found: Mapping[str, Reference]) -> Report:
+        """Return a report with the references' figures and warnings."""
+        summaries = {name: summarise(each.results, report.metric) for name, each in found.items()}
+        metrics = {name: summary.metrics for name, summary in summaries.items()}
+        own = [r for name, each in found.items() for r in each.results if r.node == name]
+        if own:
+            summaries[ALONE_OWN] = summarise(own, report.metric)
+        warnings, fleet = list(report.warnings), report.runs[0].summary
+        for name, each in sorted(found.items()):
+            label = name if name == POOLED else f"{self.names.get(name, name)} alone"
+            if each.stopped:
+                warnings.append(f"{label} {each.stopped}")
+            if fleet is None or summaries[name].problems.keys() - fleet.problems.keys():
+                texts = evaluation_warnings(None, summaries[name], self.names)
+                warnings += [f"{label}: {text}" for text in texts]
+        return replace(
+            report,
+            references=metrics,
+            own={result.node: summarise([result]).metrics for result in own},
+            summaries=summaries,
+            warnings=tuple(warnings),
+        )
+
+    def measure(self, console: Console, interrupted: threading.Event) -> dict[str, Reference]:
+        """Train all references; return them by node, and as ``POOLED``. Empty: interrupted."""
         doing = "trains each vehicle alone, and one model on all data"
-        results: dict[str, dict[str, float]] = {}
+        results: dict[str, Reference] = {}
         ignoring = (signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for this process alone.
         with (
             console.status(doing) as status,
             ProcessPoolExecutor(2, fork_server(), signal.signal, ignoring) as pool,
         ):
             # The longest first.
-            jobs = {pool.submit(self.train, self.nodes, self.pooled_steps): POOLED}
-            jobs |= {pool.submit(self.train, (n,), self.alone_steps): n.id for n in self.nodes}
-            waiting = set(jobs)
+            waiting = {pool.submit(self.pooled)}
+            count = min(GROUPS, len(self.nodes)) if self.on_nodes else len(self.nodes)
+            waiting |= {pool.submit(self.alone, self.nodes[i::count]) for i in range(count)}
             while waiting:
                 done, waiting = wait(waiting, timeout=POLL_SECONDS, return_when=FIRST_COMPLETED)
-                results |= {jobs[job]: job.result() for job in done}
-                status.update(f"{doing}: {len(results)}/{len(jobs)}")
+                for job in done:
+                    results |= job.result()
+                status.update(f"{doing}: {len(results)}/{len(self.nodes) + 1}")
                 if interrupted.is_set():
                     pool.shutdown(wait=False, cancel_futures=True)
                     for worker in multiprocessing.active_children():
                         worker.terminate()  # Their models may take another minute.
                     return {}
-        return results
+        return dict(sorted(results.items()))
 
-    def train(self, nodes: Sequence[Node], steps: int) -> dict[str, float]:
-        """Train one model on the data of some nodes, and measure it."""
+    def pooled(self) -> dict[str, Reference]:
+        """Train one model on the batches of all vehicles."""
+        fleet, vehicles = self._load()
+        if vehicles:
+            trainer: Trainer = PooledTrainer(fleet, vehicles, self.seed)
+        else:
+            batches = pooled_batches(fleet.new_task(), self.nodes, self.seed)
+            trainer = Trainer(
+                fleet.new_task(), self.nodes[0], model_seed=self.seed, batches=batches
+            )
+        with attributed_to("the pooled model"):
+            return {POOLED: self._train(fleet, trainer, self.pooled_steps, vehicles)}
+
+    def alone(self, nodes: Sequence[Node]) -> dict[str, Reference]:
+        """Train a model for each of some vehicles. Its own held-out data selects its best."""
+        fleet, vehicles = self._load()
+        found = {}
+        for node in nodes:
+            trainer = fleet.trainer(node)
+            with attributed_to(f"{fleet.name(node)} alone"):
+                best = self._train(fleet, trainer, self.alone_steps, [trainer] if vehicles else [])
+            others = [fleet.result(trainer.model, v) for v in vehicles if v.node.id != node.id]
+            found[node.id] = replace(best, results=best.results + others)
+        return found
+
+    def _load(self) -> tuple[FleetTask, list[Trainer]]:
         torch.set_num_threads(1)
-        task = load_task(self.task, self.parameters)
-        batches = pooled_batches(task, nodes, self.seed) if len(nodes) > 1 else None
-        trainer = Trainer(task, nodes[0], model_seed=self.seed, batches=batches)
-        ends_at = time.monotonic() + self.seconds_max
-        for _ in range(steps):
+        fleet = FleetTask(self.task, self.parameters, self.seed, self.names)
+        return fleet, [fleet.trainer(node) for node in self.nodes if self.on_nodes]
+
+    def _train(
+        self, fleet: FleetTask, trainer: Trainer, steps: int, judges: list[Trainer]
+    ) -> Reference:
+        """Leave the trainer with the model that is best on ``judges``, or else in the cloud."""
+        selection, stopped = Selection(fleet.task, self.headline), ""
+        trainer.load(fleet.initial.vector, fleet.initial.integers)
+        try:
+            for model in self._candidates(trainer, steps):
+                results = [fleet.on_vehicle(model, v) for v in judges] or [fleet.in_cloud(model)]
+                # Without any value the newest model stands, as in a job.
+                if selection.offer(results) or not selection.best:
+                    best, state = results, read_tensors(trainer.model)
+                    tensors = {n: state[n].copy() for n in state if matches(n, fleet.task.local)}
+                    tensors |= fleet.layout.unflatten(model.vector, model.integers)
+        except TrainError as error:
+            stopped = f"stopped early, so its figure is of its best model until then: {error}"
+        write_tensors(trainer.model, tensors)
+        return Reference(best, stopped)
+
+    def _candidates(self, trainer: Trainer, steps: int) -> Iterator[Checkpoint]:
+        """Train, and yield version 0 and evenly spaced averages, the last one included.
+
+        Raises:
+            TrainError: training diverged, or ran out of time.
+        """
+        average, candidate = Average(), 0
+        yield average.add(Checkpoint(0, *trainer.vector()))
+        ends_at = self.clock() + self.seconds_max
+        for done in range(1, steps + 1):
             trainer.step()
-            if time.monotonic() > ends_at:
-                break
-        return measure_on(self.measured_on, task, trainer.model)
+            version = done * max(self.versions, 1) // steps
+            is_late = done < steps and self.clock() >= ends_at
+            if version > trainer.version or is_late:
+                trainer.version = version
+                model = average.add(Checkpoint(version, *trainer.vector()))
+                if (due := done * self.evaluations // steps) > candidate or is_late:
+                    candidate = due
+                    yield model
+            if is_late:
+                raise TrainError(
+                    f"the time limit of {self.seconds_max:g} s allowed {done:,} of {steps:,} steps"
+                )
+
+
+class PooledTrainer(Trainer):
+    """One model and optimiser. Each step draws a vehicle in proportion to its examples, and uses
+    that vehicle's batches, loss, personal tensors and their optimiser state.
+    """
+
+    def __init__(self, fleet: FleetTask, vehicles: list[Trainer], seed: int) -> None:
+        typical = min(vehicles, key=lambda each: len(differing(each.frozen, each.job_frozen)))
+        super().__init__(fleet.new_task(), typical.node, model_seed=seed)
+        self._vehicles, self._weights = vehicles, [fleet.examples(each) for each in vehicles]
+        self._rng = random.Random(seed)  # noqa: S311  # replayed, not secret
+        self._done = 0
+        named = self.model.named_parameters()
+        personal = [p for n, p in named if matches(n.replace(COMPILED, ""), self.task.local)]
+        self._states: dict[str, dict[torch.Tensor, Any]] = {
+            each.node.id: {parameter: {} for parameter in personal} for each in vehicles
+        }
+
+    def step(self) -> float:
+        """Make one step on one vehicle's data."""
+        (vehicle,) = self._rng.choices(self._vehicles, self._weights)
+        self._batches = vehicle._batches
+        self.task.loss = vehicle.task.loss  # type: ignore[method-assign]  # it may read its vehicle's state
+        if states := self._states[vehicle.node.id]:
+            self._optimizer.state.update(states)
+        # A schedule over Step.number advances as on a vehicle of average speed.
+        self.num_steps = self._done // len(self._vehicles)
+        self._done += 1
+        copy_personal(vehicle, self)
+        loss = super().step()
+        copy_personal(self, vehicle)
+        return loss

@@ -5,9 +5,11 @@ external parts.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from html import escape
+from itertools import groupby
 from math import isfinite
 from pathlib import Path
 from typing import Any
@@ -15,7 +17,9 @@ from typing import Any
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from hetertrain.core.evaluation import Headline, Result, Summary, choose_headline
 from hetertrain.core.messages import NodeState
+from hetertrain.outputs import check_entries, replacing
 from hetertrain_lab.live import human_bytes
 from hetertrain_lab.page import (
     BLUE,
@@ -25,17 +29,23 @@ from hetertrain_lab.page import (
     Rows,
     draw,
     image,
+    is_page,
     section,
     terminal_table,
     write_page,
 )
+from hetertrain_lab.schedule import time_unit
 
 LEVELS = (0.9, 0.95)
-METRIC_SHOWN_MIN = -0.25
+"""Shares of the way from the fleet's first value to its best."""
+LOG_SCALE_RATIO = 30
+"""Values whose sizes are further apart get a logarithmic axis."""
 FEW_POINTS = 30
 """A curve of fewer evaluations shows each of them."""
+REPORT_FILES = ("report.html", "metric.png", "bytes.png", "lag.png")
 POOLED = "pooled"
 """The reference that was trained on all vehicles' data."""
+ALONE_OWN, ALONE_ALL = "alone, on its own data", "alone, on all data"
 
 Curve = tuple[tuple[float, float], ...]
 """A metric over time: (seconds since training began, value)."""
@@ -48,7 +58,9 @@ class Run:
     label: str
     curve: Curve = ()
     final: dict[str, float] = field(default_factory=dict)
-    """All metrics of the last version."""
+    """All metrics of the best version."""
+    summary: Summary | None = None
+    """What ``final`` rests on."""
     seconds: float = 0.0
     versions: int = 0
     updates_by_lag: dict[int, int] = field(default_factory=dict)
@@ -79,11 +91,26 @@ class Report:
     notes: tuple[str, ...] = ()
     slowed_by: str = ""
     """How the machine held the fleet back, for people; empty: it did not."""
+    headline: Headline | None = None
+    """None: it is derived from the fleet's metrics."""
+    own: dict[str, dict[str, float]] = field(default_factory=dict)
+    """By vehicle, the metrics of its lone model on its own held-out data."""
+    summaries: dict[str, Summary] = field(default_factory=dict)
+    """Of ``POOLED``, of ``ALONE_OWN``, and of each vehicle's lone model on all held-out data."""
+    names: Mapping[str, str] = field(default_factory=dict)
+    """What the user's table calls the vehicles, by node id."""
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def goal(self) -> Headline:
+        """The headline, given or derived."""
+        derived = choose_headline([Result(node="fleet", metrics=self.runs[0].final)])
+        return self.headline or derived or Headline("metric", "max")
 
     @property
     def metric(self) -> str:
         """The name of the headline metric."""
-        return next(iter(self.runs[0].final), "metric")
+        return self.goal.name
 
     def alone(self, node: str) -> float | None:
         """Return the headline metric that a vehicle reaches alone."""
@@ -92,9 +119,47 @@ class Report:
     @property
     def alone_mean(self) -> float | None:
         """The mean over vehicles of what each reaches alone."""
-        values = [self.alone(node) for node in self.references if node != POOLED]
-        known = [value for value in values if value is not None]
-        return sum(known) / len(known) if known else None
+        return self.figures(self.metric)[ALONE_ALL][0]
+
+    def figures(self, metric: str) -> dict[str, tuple[float | None, str]]:
+        """Return a metric's value and what it rests on, for each run and kind of reference."""
+
+        def basis(summary: Summary | None) -> str:
+            return "" if summary is None else summary.basis(metric)
+
+        found = {run.label: (run.final.get(metric), basis(run.summary)) for run in self.runs}
+        values = {name: each[metric] for name, each in self.references.items() if metric in each}
+        found[POOLED] = (values.pop(POOLED, None), basis(self.summaries.get(POOLED)))
+        if (own := self.summaries.get(ALONE_OWN)) is not None:
+            found[ALONE_OWN] = (own.metrics.get(metric), basis(own))
+        found[ALONE_ALL] = (None, "")
+        if values:
+            bases = " or ".join(sorted({basis(self.summaries.get(name)) for name in values}))
+            text = f"mean of {len(values)} models" + (bases and f" on {bases}")
+            found[ALONE_ALL] = (sum(values.values()) / len(values), text)
+        return found
+
+
+def evaluation_warnings(
+    headline: Headline | None, summary: Summary | None, names: Mapping[str, str]
+) -> list[str]:
+    """Say why a direction may be wrong, and which nodes lack a value."""
+    found = [headline.warning] if headline is not None and headline.warning else []
+    if summary is not None and summary.num_problems:
+        text = by_reason(summary.problems, names)
+        if more := summary.num_problems - len(summary.problems):
+            text += f"; and {more} more"
+        effect = "evaluated other models than the job's" if summary.differing else "lack a value"
+        found.append(f"{summary.num_problems} of {summary.answered} nodes {effect}: {text}")
+    return found
+
+
+def by_reason(reasons: Mapping[str, str], names: Mapping[str, str]) -> str:
+    """List nodes by their names, with each reason once."""
+    nodes = defaultdict(list)
+    for node, reason in reasons.items():
+        nodes[reason].append(names.get(node, node))
+    return "; ".join(f"{', '.join(named)}: {reason}" for reason, named in nodes.items())
 
 
 def seconds_to(curve: Curve, level: float) -> float | None:
@@ -110,9 +175,22 @@ def seconds_to(curve: Curve, level: float) -> float | None:
     return None
 
 
+def check_report_files(directory: Path) -> None:
+    """Raise a ``SettingsError`` if a report there would replace a file of the user's."""
+    check_entries(directory, REPORT_FILES, _is_of_report)
+
+
+def _is_of_report(path: Path) -> bool:
+    return is_page(path.with_name("report.html"))
+
+
 def write_report(report: Report, directory: Path) -> Path:
     """Write three PNG files and ``report.html`` into ``directory``; return the latter's path."""
-    directory.mkdir(parents=True, exist_ok=True)
+    with replacing(directory, REPORT_FILES, _is_of_report):
+        return _write_report(report, directory)
+
+
+def _write_report(report: Report, directory: Path) -> Path:
     fleet = report.runs[0]
     pictures = {
         "metric": draw(partial(_draw_metric, report=report), (8.6, 3.9)),
@@ -121,14 +199,14 @@ def write_report(report: Report, directory: Path) -> Path:
     }
     for name, png in pictures.items():
         (directory / f"{name}.png").write_bytes(png)
-    headline = {
-        f"{report.metric}, the fleet": _number(fleet.final.get(report.metric)),
-        f"{report.metric}, a vehicle alone (mean)": _number(report.alone_mean),
-        f"{report.metric}, all data pooled": _number(_pooled(report, report.metric)),
-        f"versions in {fleet.seconds:.0f} s": str(fleet.versions),
-        "sent by vehicles": human_bytes(fleet.bytes_up),
-    }
-    figures = "".join(f"<div><b>{escape(v)}</b>{escape(k)}</div>" for k, v in headline.items())
+    tiles = [
+        (format_number(value), f"{report.metric}, {label}", basis)
+        for label, (value, basis) in report.figures(report.metric).items()
+    ]
+    tiles.append((human_bytes(fleet.bytes_up), "sent by vehicles", f"{fleet.versions} versions"))
+    figures = "".join(
+        "<div><b>{}</b>{}<br><small>{}</small></div>".format(*map(escape, t)) for t in tiles
+    )
     settings = [(name, str(value)) for name, value in report.settings.items()]
     tables = (
         _outcome(report),
@@ -140,7 +218,7 @@ def write_report(report: Report, directory: Path) -> Path:
     parts = [
         f"<h1>{escape(report.title)}</h1><p>Heter-Train run report</p>",
         f'<section class="figures">{figures}</section>',
-        *([f"<section>{escape(report.slowed_by)}</section>"] if report.slowed_by else []),
+        *(f"<section>{escape(text)}</section>" for text in _warnings(report)),
         f"<section>{image(pictures['metric'], 'metric over time')}</section>",
         f'<section class="pair">{image(pictures["bytes"], "bytes by tier")}'
         f"{image(pictures['lag'], 'staleness of updates')}</section>",
@@ -153,25 +231,41 @@ def write_report(report: Report, directory: Path) -> Path:
 
 
 def _draw_metric(axes: Any, report: Report) -> None:
+    figures, shown = report.figures(report.metric), []
+    unit, unit_seconds = time_unit(report.runs[0].seconds)
     for run, colour in zip(report.runs, (BLUE, ORANGE), strict=False):
-        points = [(seconds, value) for seconds, value in run.curve if isfinite(value)]
-        label = f"{run.label} {points[-1][1]:.3f}" if points else run.label
+        points = [(at / unit_seconds, value) for at, value in run.curve if isfinite(value)]
+        shown += [value for _, value in points]
+        label = f"{run.label}, best {format_number(run.final.get(report.metric))}"
         marker = "o" if len(points) < FEW_POINTS else ""
         lines = [[point[axis] for point in points] for axis in (0, 1)]
         axes.plot(*lines, color=colour, linewidth=2, marker=marker, ms=5, label=label)
-    references = {
-        "all data pooled": (_pooled(report, report.metric), GREEN),
-        "alone (mean)": (report.alone_mean, GREY),
-    }
-    for name, (value, colour) in references.items():
+    for name, colour, style in (
+        (POOLED, GREEN, "--"),
+        (ALONE_OWN, GREY, ":"),
+        (ALONE_ALL, GREY, "--"),
+    ):
+        value, _ = figures.get(name, (None, ""))
         if value is not None and isfinite(value):
-            label = f"{name} {value:.3f}"
-            axes.axhline(value, color=colour, linestyle="--", linewidth=1.5, label=label)
+            shown.append(value)
+            label = f"{name} {format_number(value)}"
+            axes.axhline(value, color=colour, linestyle=style, linewidth=1.5, label=label)
+    scale_axis(axes, shown)
     axes.set_xlim(0, None)
-    axes.set_ylim(METRIC_SHOWN_MIN, 1.04)
-    axes.set_xlabel("seconds since training began")
-    axes.set_title(f"{report.metric} over time, on held-out data")
+    axes.set_xlabel(f"{unit} since training began")
+    axes.set_title(f"{report.metric} on held-out data ({_better(report)})", parse_math=False)
     axes.legend(frameon=False, loc="center left", bbox_to_anchor=(1.0, 0.5))
+
+
+def scale_axis(axes: Any, values: list[float]) -> None:
+    """Fit the y axis to values, so that a large first error does not flatten the rest."""
+    sizes = sorted(map(abs, values))
+    if sizes and 0 < LOG_SCALE_RATIO * (typical := sizes[len(sizes) // 2]) < sizes[-1]:
+        if min(values) > 0:
+            axes.set_yscale("log")
+        else:
+            axes.set_yscale("symlog", linthresh=typical)
+    axes.autoscale(axis="y")
 
 
 def _draw_bytes(axes: Any, report: Report) -> None:
@@ -210,31 +304,43 @@ def draw_lags(axes: Any, lags: dict[int, int]) -> None:
 def summary_table(report: Report) -> RenderableType:
     """Return the summary for a terminal."""
     tables = (terminal_table(_outcome(report)), terminal_table(_speed(report)))
-    return Group(*tables, *([Text(report.slowed_by, "yellow")] if report.slowed_by else []))
+    return Group(*tables, *(Text(text, "yellow") for text in _warnings(report)))
+
+
+def _warnings(report: Report) -> list[str]:
+    return [text for text in (*report.warnings, report.slowed_by) if text]
+
+
+def _better(report: Report) -> str:
+    return f"{'lower' if report.goal.direction == 'min' else 'higher'} is better"
 
 
 def _outcome(report: Report) -> Rows:
-    """Compare what was learnt, overall and by part of the held-out data."""
-    rows = [
-        (
-            name,
-            *(_number(run.final.get(name)) for run in report.runs),
-            _number(report.alone_mean if name == report.metric else None),
-            _number(_pooled(report, name)),
-        )
-        for name in report.runs[0].final
-    ]
-    header = ("on held-out data", *(run.label for run in report.runs), "alone (mean)", "pooled")
-    return f"After {report.runs[0].seconds:.0f} s", header, rows
+    """Compare what was learnt; a row says what the figures above it rest on."""
+    rows: list[tuple[str, ...]] = []
+    columns = {name: report.figures(name).values() for name in report.runs[0].final}
+    for bases, names in groupby(columns, lambda name: [basis for _, basis in columns[name]]):
+        rows += [(name, *(format_number(value) for value, _ in columns[name])) for name in names]
+        rows.append(("basis", *bases))
+    unit, unit_seconds = time_unit(report.runs[0].seconds)
+    length = f"{report.runs[0].seconds / unit_seconds:.0f} {unit[0]}"
+    title = f"Best models in {length} by {report.metric} ({_better(report)})"
+    return title, ("held out", *report.figures(report.metric)), rows
 
 
 def _speed(report: Report) -> Rows:
-    rows = []
-    for level in LEVELS:
-        times = [seconds_to(run.curve, level) for run in report.runs]
+    rows, score = [], report.goal.score
+    unit, unit_seconds = time_unit(report.runs[0].seconds)
+    curves = [tuple((at, score(value)) for at, value in run.curve) for run in report.runs]
+    scores = [value for _, value in curves[0] if isfinite(value)]
+    gain = max(scores) - scores[0] if scores else 0.0
+    for share in LEVELS if gain else ():
+        level = scores[0] + share * gain
+        times = [seconds_to(curve, level) for curve in curves]
         ratio = f"{times[-1] / times[0]:.1f} ×" if times[0] and times[-1] else "–"
-        shown = ("not reached" if time is None else f"{time:.1f}" for time in times)
-        rows.append((f"seconds to {report.metric} {level:g}", *shown, ratio))
+        shown = ("not reached" if time is None else f"{time / unit_seconds:.1f}" for time in times)
+        name = f"{unit} to {report.metric} {format_number(score(level))} ({share:.0%} of the gain)"
+        rows.append((name, *shown, ratio))
     figures = {
         "versions": [str(run.versions) for run in report.runs],
         "updates": [str(sum(run.updates_by_lag.values())) for run in report.runs],
@@ -252,7 +358,7 @@ def _vehicles(report: Report) -> Rows:
     header = ("vehicle", "data", "cell", "tier", "ms/step", "steps", "updates", "up", "down")
     rows = [
         (
-            vehicle.node,
+            report.names.get(vehicle.node, vehicle.node),
             vehicle.label,
             vehicle.cell,
             vehicle.tier,
@@ -261,17 +367,21 @@ def _vehicles(report: Report) -> Rows:
             str(vehicle.updates),
             human_bytes(vehicle.bytes_up),
             human_bytes(vehicle.bytes_down),
-            _number(report.alone(vehicle.node)),
+            format_number(report.alone(vehicle.node)),
+            *(
+                [format_number(report.own.get(vehicle.node, {}).get(report.metric))]
+                if report.own
+                else []
+            ),
         )
         for vehicle in report.runs[0].vehicles
     ]
-    title = f"Vehicles ({report.metric} of each alone, on all held-out data)"
-    return title, (*header, "alone"), rows
+    alone = ("on all data", "on its own") if report.own else ("on all data",)
+    return f"Vehicles, and the {report.metric} of each alone", (*header, *alone), rows
 
 
-def _pooled(report: Report, metric: str) -> float | None:
-    return report.references.get(POOLED, {}).get(metric)
-
-
-def _number(value: float | None) -> str:
-    return "–" if value is None else f"{value:.3f}"
+def format_number(value: float | None) -> str:
+    """Write a metric of any size with at least three significant digits."""
+    if value is None:
+        return "–"
+    return f"{value:.3f}" if 0.1 <= abs(value) < 1e6 else f"{value:.3g}"

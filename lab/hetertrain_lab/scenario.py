@@ -7,19 +7,22 @@ another order than the speeds, so that slow and thin do not coincide. Nothing he
 
 from __future__ import annotations
 
-import tomllib
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Self, TypeVar, get_args
 
-from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError, model_validator
 
+from hetertrain.config import read_toml
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain.core.tiers import TIERS, Tier
 from hetertrain.errors import SettingsError
 from hetertrain.task import Node
+from hetertrain.text import printable, suggestion
+from hetertrain_cloud.options import JobOptions
 from hetertrain_edge.forwarding import Form
 from hetertrain_lab.network import LinkShape
+from hetertrain_lab.schedule import DAY_SECONDS, DAYS_MAX, Schedule
 
 Share = Annotated[float, Field(ge=0, le=1)]
 Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
@@ -78,6 +81,16 @@ class Vehicles(Group):
     """Nodes join at random within this time, not all at the start."""
     roam_seconds: Positive | None = None
     """The mean time until a vehicle goes over to another gateway's cell; None: it stays."""
+    schedule: Schedule | None = None
+    """When their ignition is on; None: always."""
+
+    @model_validator(mode="after")
+    def _check_schedule(self) -> Self:
+        if self.schedule is not None:
+            self.schedule.check_fit(self.count)
+            if self.joins_within_seconds:
+                raise ValueError("joins_within_seconds does not go with a schedule")
+        return self
 
 
 class Gateways(Group):
@@ -126,7 +139,22 @@ class Learning(_Part):
     parameters: Annotated[int, Field(ge=1, le=1 << 28)] = 1000
     """The size of a synthetic model."""
     target: float | None = None
-    """Reached once the task's headline metric, the mean of three evaluations, is at least this."""
+    """Reached once the task's headline metric, the mean of three evaluations, is at least this; or
+    at most this, where lower is better."""
+    names: dict[str, str] = {}
+    """What errors call a vehicle, by its id (``vehicle-000``)."""
+    left_out: tuple[str, ...] = ()
+    """Ids of vehicles that neither train nor evaluate."""
+    arrives: bool = False
+    """A vehicle with a schedule gets an equal part of its data with each trip (``arrival``)."""
+    drift: Share = 0.0
+    """How much late data differs from early data. Tables drift as their rows do."""
+
+    @model_validator(mode="after")
+    def _check_drift(self) -> Self:
+        if self.drift and (not self.arrives or self.data_directory is not None):
+            raise ValueError("drift needs arrives = true, and does not apply to a data_directory")
+        return self
 
     def nodes(self, num_vehicles: int, seed: int) -> tuple[Node, ...]:
         """Return the vehicles as their task sees them."""
@@ -148,10 +176,18 @@ class Scenario(_Part):
 
     name: str
     policy: str = "sap"
+    strategy: str = "fedavg"
+    strategy_options: dict[str, float] = {}
+    pacing: str = "auto"
+    compression: str = "auto"
+    pace_seconds: Positive | None = None
+    """These six are a job's options of the same names."""
     sync: dict[str, Any] = {}
     """Changes to the policy's rules of cut, sync and pace."""
     weights: dict[str, Any] = {}
     """Changes to the policy's weights."""
+    days: Annotated[float, Field(gt=0, le=DAYS_MAX, strict=True)] | None = None
+    """Sets ``seconds``."""
     seconds: Positive = 60.0
     steps: Annotated[int, Field(ge=1)] | None = None
     """Stop when the fleet has trained this many local steps in all."""
@@ -161,7 +197,7 @@ class Scenario(_Part):
     """How large a dense model is on the wire; None: as large as it is."""
     heartbeat_seconds: Positive = 2.0
     evaluation_seconds: Positive = 0.25
-    """Versions are measured so often at most."""
+    """Versions are measured so often at most. With a schedule: exactly so often; unset: daily."""
     tier_rates: tuple[Positive, ...] = ()
     """Bits per second of the tiers; empty: the default tiers."""
     follow_link: bool = False
@@ -175,6 +211,46 @@ class Scenario(_Part):
     broker: Troubles = Troubles()
     learning: Learning = Learning()
 
+    @model_validator(mode="before")
+    @classmethod
+    def _days_as_seconds(cls, plain: Any) -> Any:
+        if isinstance(plain, dict) and isinstance(days := plain.get("days"), int | float):
+            return {"seconds": days * DAY_SECONDS} | plain
+        return plain
+
+    @model_validator(mode="after")
+    def _check_days(self) -> Self:
+        if self.days is not None and self.seconds != self.days * DAY_SECONDS:
+            raise ValueError("give days or seconds, not both")
+        if self.learning.arrives and not self.has_schedule:
+            raise ValueError("learning.arrives needs vehicles with a schedule")
+        for group in self.vehicles:
+            if group.schedule is not None and self.seconds <= 3600 * group.schedule.hours[0]:
+                raise ValueError("the run ends before the schedule's first hour: set days")
+        return self
+
+    @property
+    def has_schedule(self) -> bool:
+        """Whether any vehicles are switched on and off."""
+        return any(group.schedule is not None for group in self.vehicles)
+
+    def options(self) -> JobOptions:
+        """Return what the scenario chooses of a job's options.
+
+        Raises:
+            SettingsError: a job would be refused with them.
+        """
+        names = {"policy", "strategy", "strategy_options", "pacing", "compression", "pace_seconds"}
+        options = self.model_dump(include=names)
+        # As with a job's max_versions: a fleet that rests might never get there.
+        if self.pacing == "auto" and self.steps is not None:
+            options["pacing"] = "fixed"
+        try:
+            return JobOptions(**options)
+        except ValidationError as error:
+            first = error.errors()[0]
+            raise SettingsError(f"scenario: {first['loc'][0]}: {first['msg']}") from error
+
     def policies(self) -> tuple[SyncPolicy, WeightPolicy]:
         """Return the preset with the scenario's changes.
 
@@ -184,7 +260,7 @@ class Scenario(_Part):
         if self.policy not in SYNC_PRESETS:
             known = ", ".join(SYNC_PRESETS)
             raise SettingsError(f"policy {self.policy!r} is unknown: use one of {known}")
-        sync = _changed(SYNC_PRESETS[self.policy], self.sync)
+        sync = _changed(self.options().sync_policy(), self.sync)
         return sync, _changed(WEIGHT_PRESETS[self.policy], self.weights)
 
     def tiers(self, message_scale: float) -> dict[str, Tier]:
@@ -202,7 +278,8 @@ def _changed(preset: P, changes: dict[str, Any]) -> P:
     known = {field.name for field in fields(preset)}
     unknown = sorted(changes.keys() - known)
     if unknown:
-        raise SettingsError(f"{unknown[0]!r} is no rule of a policy; known: {', '.join(known)}")
+        hint = suggestion(unknown[0], known) or f"; known: {', '.join(sorted(known))}"
+        raise SettingsError(f"{unknown[0]!r} is no rule of a policy{hint}")
     try:
         return TypeAdapter(type(preset)).validate_python(asdict(preset) | changes)
     except ValidationError as error:
@@ -294,11 +371,7 @@ def load_scenario(path: Path) -> Scenario:
     Raises:
         SettingsError: it cannot be read, or a key or value is wrong; the message names it.
     """
-    try:
-        plain = tomllib.loads(path.read_text(encoding="utf-8"))
-    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-        raise SettingsError(f"cannot read the scenario {path}: {error}") from error
-    return parse_scenario({"name": path.stem} | plain)
+    return parse_scenario({"name": path.stem} | read_toml(path, "the scenario"))
 
 
 def parse_scenario(plain: dict[str, Any]) -> Scenario:
@@ -310,8 +383,22 @@ def parse_scenario(plain: dict[str, Any]) -> Scenario:
     try:
         scenario = Scenario.model_validate(plain)
     except ValidationError as error:
-        first = error.errors()[0]
-        where = ".".join(map(str, first["loc"]))
-        raise SettingsError(f"scenario: {where}: {first['msg']}") from error
+        # A misspelt key also makes the right one missing: report the cause.
+        first = min(error.errors(), key=lambda each: each["type"] != "extra_forbidden")
+        where, problem = printable(".".join(map(str, first["loc"]))), first["msg"]
+        if first["type"] == "extra_forbidden":
+            *tables, key = (part for part in first["loc"] if isinstance(part, str))
+            problem = f"unknown key{suggestion(key, _keys_of(tables))}"
+        parts = ("scenario", where, problem.removeprefix("Value error, "))
+        raise SettingsError(": ".join(filter(None, parts))) from error
     scenario.policies()
     return scenario
+
+
+def _keys_of(tables: list[str]) -> list[str]:
+    """Return the keys of the table at this path in a scenario."""
+    part: Any = Scenario
+    for name in tables:
+        annotation = part.model_fields[name].annotation
+        part = (*get_args(annotation), annotation)[0]
+    return list(part.model_fields)

@@ -17,6 +17,7 @@ from pathlib import Path
 from PIL import Image
 from playwright.sync_api import Page
 
+from hetertrain.outputs import check_file
 from hetertrain_cloud.console.view import THEME_COOKIE
 from hetertrain_lab.browser import chromium
 from hetertrain_lab.console_demo import RIVAL, running_console
@@ -128,9 +129,15 @@ def take_all(directory: Path) -> None:
 
 def keep(page: Page, path: Path) -> None:
     """Write what is seen, in few colours."""
+    check_file(path, _is_screenshot)
     picture = Image.open(io.BytesIO(page.screenshot(animations="disabled")))
     few = picture.convert("RGB").quantize(COLOURS, kmeans=2, dither=Image.Dither.NONE)
     few.save(path, optimize=True)
+
+
+def _is_screenshot(path: Path) -> bool:
+    with Image.open(path) as picture:
+        return picture.mode == "P" and any(picture.size == size for _, size, _ in SERIES.values())
 
 
 if __name__ == "__main__":

@@ -14,22 +14,25 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from hetertrain.core.aggregator import Aggregator, NewVersion
+from hetertrain.core.evaluation import Headline, Summary, summarise
 from hetertrain.core.frames import unpack, unpack_as
 from hetertrain.core.messages import Outcome, Update, Verdict
 from hetertrain.core.policy import JobConfig, Statistics
 from hetertrain.core.update import Checkpoint, Model
 from hetertrain.core.worker import State
-from hetertrain.errors import HetertrainError
+from hetertrain.errors import HetertrainError, TaskError, TrainError
 from hetertrain.logging import silent_logger
 from hetertrain.wire import topics
 from hetertrain_cloud.evaluator import Average
 from hetertrain_cloud.history import JobHistory
 from hetertrain_cloud.run_id import run_id_at
 from hetertrain_edge.forwarding import Form
+from hetertrain_lab.fleet_task import Selection
+from hetertrain_lab.ignition import ScheduledVehicle
 from hetertrain_lab.invariants import (
     Ledger,
     ViolationError,
@@ -39,9 +42,17 @@ from hetertrain_lab.invariants import (
 )
 from hetertrain_lab.network import Clock, VirtualBroker
 from hetertrain_lab.process import Process, between
-from hetertrain_lab.processes import CLOUD_SHAPE, CloudProcess, GatewayProcess, VehicleProcess
-from hetertrain_lab.scenario import Scenario, plan_gateways, plan_vehicles
+from hetertrain_lab.processes import (
+    CLOUD_SHAPE,
+    CloudProcess,
+    GatewayProcess,
+    Usage,
+    VehicleProcess,
+)
+from hetertrain_lab.scenario import NodePlan, Scenario, plan_gateways, plan_vehicles
+from hetertrain_lab.schedule import DAY_SECONDS, MONTH_DAYS, Trip, plan_trips
 from hetertrain_lab.trainers import Lesson
+from hetertrain_lab.write_meter import WriteMeter
 
 CALM_SECONDS = 60.0
 """At the end all troubles stop this long; then everything accepted must have been counted."""
@@ -60,6 +71,7 @@ class Evaluation:
     seconds: float
     version: int
     metrics: dict[str, float]
+    summary: Summary
 
 
 @dataclass(slots=True, kw_only=True)
@@ -85,10 +97,26 @@ class Result:
     reached_at: float | None
     """When the target was reached; None: never, or there is none."""
     evaluations: list[Evaluation]
+    """Those in which the headline metric has a value."""
+    headline: Headline | None = None
+    best: Evaluation | None = None
+    """The version that a job would release."""
+    last: Evaluation | None = None
+    """The newest evaluation, with or without a value."""
+    vehicles: dict[str, Usage] = field(default_factory=dict)
+    bytes_written: int | None = None
+    """By all vehicles to their disks; None: not measured."""
+
+    def monthly_megabytes(self, num_bytes: float) -> float:
+        """Turn bytes of the whole fleet and run into megabytes of a mean vehicle in 30 days."""
+        months = self.seconds / (MONTH_DAYS * DAY_SECONDS)
+        return num_bytes / 1e6 / max(len(self.vehicles), 1) / months
 
     def curve(self) -> list[tuple[float, float]]:
         """Return the headline metric over time."""
-        return [(each.seconds, next(iter(each.metrics.values()))) for each in self.evaluations]
+        if self.headline is None:
+            return []
+        return [(each.seconds, each.metrics[self.headline.name]) for each in self.evaluations]
 
     def final(self, count: int) -> float:
         """Return the mean headline metric of the last evaluations."""
@@ -118,6 +146,9 @@ class SimulatedFleet:
         self.num_disks_lost = 0
         self.num_steps = 0
         self.evaluations: list[Evaluation] = []
+        self.on_version: Callable[[Checkpoint], None] = lambda _version: None
+        """Hears each version as it was made, not averaged."""
+        self.write_meter = WriteMeter() if scenario.has_schedule else None
         self._evaluate_at = 0.0
         self._average = Average() if scenario.learning.averages else None
         self._on_progress = on_progress
@@ -125,9 +156,14 @@ class SimulatedFleet:
         self._open_since: float | None = None
         self._is_orphaned = False
         self.policy, self.weights = scenario.policies()
+        self.strategy = scenario.options().strategy_config()
         plans = plan_vehicles(scenario, topics.CLOUD_CELL)
-        self.lesson = Lesson(scenario.learning, len(plans), seed)
+        self.lesson = Lesson(scenario.learning, len(plans), seed, directory / "data")
         self.layout, self.initial = self.lesson.layout, self.lesson.initial
+        self._selection = Selection(self.lesson.task)
+        self._newest = self.initial
+        self._best: Evaluation | None = None
+        self._last: Evaluation | None = None
         scale = 1.0
         if scenario.message_bytes is not None:
             scale = scenario.message_bytes / (4 * self.layout.size)
@@ -138,7 +174,13 @@ class SimulatedFleet:
         may_restart = scenario.cloud.disk_loss > 0
         is_exact = scenario.gateways.forward is not Form.ENCODED
         self.ledger = Ledger(
-            self.policy, self.weights, self.initial, self.layout.buffers(), may_restart, is_exact
+            self.policy,
+            self.weights,
+            self.initial,
+            self.layout.buffers(),
+            may_restart,
+            is_exact,
+            self.strategy,
         )
         config = JobConfig(
             layout=self.layout.digest,
@@ -151,13 +193,32 @@ class SimulatedFleet:
         self.cloud = CloudProcess(self, topics.CLOUD_CELL, CLOUD_SHAPE, scenario.cloud)
         self.cells = tuple(plan.name for plan in plan_gateways(scenario))
         self.gateways = [GatewayProcess(self, plan) for plan in plan_gateways(scenario)]
-        self.vehicles = [VehicleProcess(self, plan, i) for i, plan in enumerate(plans)]
-        self._joins = [plan.joins_within_seconds for plan in plans]
+        self.vehicles = self._make_vehicles(plans)
+
+    def _make_vehicles(self, plans: list[NodePlan]) -> list[VehicleProcess]:
+        scenario = self.scenario
+        trips: list[list[Trip] | None] = []
+        for number, group in enumerate(scenario.vehicles):
+            if group.schedule is None:
+                trips += [None] * group.count
+            else:
+                seed = f"{self.seed} {number}"
+                trips += plan_trips(group.schedule, group.count, scenario.seconds, seed)
+        return [
+            VehicleProcess(self, plan, i) if own is None else ScheduledVehicle(self, plan, i, own)
+            for i, (plan, own) in enumerate(zip(plans, trips, strict=True))
+            if plan.name not in scenario.learning.left_out
+        ]
 
     @property
     def processes(self) -> tuple[Process, ...]:
         """All processes."""
         return (self.cloud, *self.gateways, *self.vehicles)
+
+    @property
+    def enrolled(self) -> list[str]:
+        """The vehicles that a control plane would know as parked: those with a schedule."""
+        return [each.name for each in self.vehicles if isinstance(each, ScheduledVehicle)]
 
     def run_id(self) -> str:
         """Name the run that the cloud would begin now: each lost disk makes another."""
@@ -180,17 +241,39 @@ class SimulatedFleet:
             if self._is_checked:
                 keys = [(item.node, item.seq) for item in new_version.contributions]
                 self.ledger.version_made(checkpoint.version, checkpoint.digest(), keys)
-        if self._average is not None:
-            checkpoint = self._average.add(checkpoint)
-        if self.clock.now >= self._evaluate_at:
-            self._evaluate(checkpoint)
+        self.on_version(checkpoint)
+        self._newest = (
+            checkpoint
+            if self._average is None
+            else self._average.add(checkpoint, (each.node for each in new_version.contributions))
+        )
+        if self.clock.now >= self._evaluate_at and not self.scenario.has_schedule:
+            self._evaluate(self._newest)
+
+    def _evaluate_regularly(self, count: int = 1) -> None:
+        """Measure by the clock: with a schedule, days may pass without a version."""
+        if self.is_calm:
+            return
+        scenario = self.scenario
+        self._evaluate(self._newest)
+        is_set = "evaluation_seconds" in scenario.model_fields_set
+        at = count * (scenario.evaluation_seconds if is_set else DAY_SECONDS)
+        if self.clock.now < scenario.seconds:
+            self.clock.at(min(at, scenario.seconds), lambda: self._evaluate_regularly(count + 1))
 
     def _evaluate(self, checkpoint: Checkpoint) -> None:
         now = self.clock.now
         self._evaluate_at = now + max(self.scenario.evaluation_seconds, EVALUATION_SPACING * now)
-        metrics = self.lesson.measure(checkpoint)
-        if metrics:
-            self.evaluations.append(Evaluation(now, checkpoint.version, metrics))
+        results = self.lesson.results(checkpoint)
+        if not results:
+            return
+        is_best, headline = self._selection.offer(results), self._selection.headline
+        summary = summarise(results, None if headline is None else headline.name)
+        self._last = Evaluation(now, checkpoint.version, summary.metrics, summary)
+        if headline is not None and headline.name in summary.figures:
+            self.evaluations.append(self._last)
+        if is_best:
+            self._best = self._last
 
     def update_stored(self, content: bytes) -> None:
         """Note an update that entered its outbox."""
@@ -231,8 +314,8 @@ class SimulatedFleet:
         if isinstance(message, Verdict) and client_id.startswith("vehicle"):
             key = (message.node, message.seq)
             if message.outcome == Outcome.REJECTED:
-                # What is refused may be sent again, as one step at least.
-                self.ledger.steps_unsent[message.node] += 1
+                # What is refused may be sent again.
+                self.ledger.steps_unsent[message.node] += self.ledger.steps[key]
             if message.outcome in (Outcome.MERGED, Outcome.DUPLICATE):
                 self.ledger.acknowledged.setdefault(key, self.clock.now)
 
@@ -258,12 +341,15 @@ class SimulatedFleet:
 
         Raises:
             ViolationError: a promise was broken; the message says which and when.
+            TaskError, TrainError: the task failed on the vehicle that the message names.
         """
         self.cloud.start()
         for gateway in self.gateways:
             gateway.start()
-        for vehicle, within in zip(self.vehicles, self._joins, strict=True):
-            self.clock.at(self.rng.random() * within, vehicle.start)
+        for vehicle in self.vehicles:
+            vehicle.join()
+        if self.scenario.has_schedule:
+            self._evaluate_regularly()
         for process in self.processes:
             process.begin_troubles()
         self._trouble_broker()
@@ -311,30 +397,41 @@ class SimulatedFleet:
                         break
             if scenario.steps is not None and self.num_steps >= scenario.steps:
                 break
-        if self.cloud.is_up and self._average is None:
-            self._evaluate(self.cloud.driver.machine.checkpoint)
+        self._evaluate_last()
         return reached_at
+
+    def _evaluate_last(self) -> None:
+        if self.scenario.has_schedule:
+            if self._last is not None and self._last.seconds < self.clock.now:
+                self._evaluate(self._newest)
+        elif self.cloud.is_up and self._average is None:
+            self._evaluate(self.cloud.driver.machine.checkpoint)
+        elif self._average is not None and self.scenario.learning.measures_on_nodes:
+            self._evaluate(self._newest)
 
     def _step(self, until: float) -> bool:
         try:
             return self.clock.step(until)
-        except ViolationError:
+        except (ViolationError, TaskError, TrainError):
             raise
         except (AssertionError, HetertrainError, ArithmeticError, LookupError, ValueError) as error:
             raise ViolationError(f"{type(error).__name__}: {error}") from error
 
     def _has_reached(self) -> bool:
-        target = self.scenario.learning.target
-        if target is None or len(self.evaluations) < EVALUATIONS_MEAN:
+        target, headline = self.scenario.learning.target, self._selection.headline
+        if target is None or headline is None or len(self.evaluations) < EVALUATIONS_MEAN:
             return False
         last = self.evaluations[-EVALUATIONS_MEAN:]
-        mean = sum(next(iter(e.metrics.values())) for e in last) / EVALUATIONS_MEAN
-        return mean >= target
+        mean = sum(e.metrics[headline.name] for e in last) / EVALUATIONS_MEAN
+        return headline.score(mean) >= headline.score(target)
 
     def _calm_down(self) -> None:
         """End all troubles; then all that was accepted must be counted, and training go on."""
         calm_at = self.clock.now
         self.is_calm = self.broker.is_calm = True
+        for vehicle in self.vehicles:
+            if isinstance(vehicle, ScheduledVehicle):
+                vehicle.stay_on()
         while self._step(calm_at + CALM_SECONDS):
             pass
         machine = self.cloud.driver.machine
@@ -344,7 +441,11 @@ class SimulatedFleet:
             raise ViolationError(
                 f"update {lost[0]} was acknowledged and is lost ({len(lost)} in all)"
             )
-        idle = [v.name for v in self.vehicles if v.driver.worker.state is State.JOINING]
+        idle = [
+            v.name
+            for v in self.vehicles
+            if v.driver.worker.state is State.JOINING and not v.driver.participation.is_standby
+        ]
         if idle:
             raise ViolationError(
                 f"{idle[0]} still waits for a model after {CALM_SECONDS:g} calm seconds"
@@ -356,6 +457,7 @@ class SimulatedFleet:
     def _result(self, reached_at: float | None) -> Result:
         machine = self.cloud.driver.machine
         lags: Counter[int] = self.cloud.driver.updates_by_lag
+        usages = {vehicle.name: vehicle.usage() for vehicle in self.vehicles}
         return Result(
             scenario=self.scenario.name,
             policy=self.scenario.policy,
@@ -364,8 +466,10 @@ class SimulatedFleet:
             versions=machine.checkpoint.version,
             steps=self.num_steps,
             updates=sum(lags.values()),
-            bytes_up=sum(link.bytes_up for v in self.vehicles for link in v.links),
-            bytes_down=sum(link.bytes_down for v in self.vehicles for link in v.links),
+            bytes_up=sum(usage.bytes_up for usage in usages.values()),
+            bytes_down=sum(usage.bytes_down for usage in usages.values()),
+            bytes_written=sum(usage.bytes_written or 0 for usage in usages.values()) or None,
+            vehicles=usages,
             crashes=self.num_crashes,
             disks_lost=self.num_disks_lost,
             frames=self.broker.num_frames,
@@ -375,6 +479,9 @@ class SimulatedFleet:
             event_digest=self.broker.digest(),
             reached_at=reached_at,
             evaluations=self.evaluations,
+            headline=self._selection.headline,
+            best=self._best,
+            last=self._last,
         )
 
 

@@ -4,36 +4,34 @@ gradients or from a synthetic objective.
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 import numpy as np
 import torch
-from torch import nn
 
+from hetertrain.core.evaluation import Result, summarise
 from hetertrain.core.layout import WHOLE, Array, Integers, ParameterLayout, Range, Vector
 from hetertrain.core.local_model import Memory
 from hetertrain.core.messages import TrainCommand, Trained
-from hetertrain.core.metrics import mean_metrics
 from hetertrain.core.relay import plain_integers
 from hetertrain.core.update import Checkpoint
+from hetertrain.errors import SettingsError
 from hetertrain.task import (
     Batch,
     Node,
     Task,
-    build_model,
-    layout_of,
-    load_task,
-    read_tensors,
-    write_tensors,
 )
+from hetertrain_lab.arrival import GrowingTables, with_share
+from hetertrain_lab.fleet_task import FleetTask, attributed_to, copy_personal
 from hetertrain_lab.network import Clock
 from hetertrain_lab.scenario import Learning, is_attacker
 from hetertrain_vehicle.trainer import Trainer, repeated
 
-CLOUD: tuple[Node | None, ...] = (None,)
-"""Measures on the cloud's held-out data alone."""
+SYNTHETIC_EXAMPLES = 100
 
 
 class SyntheticLearner:
@@ -45,20 +43,37 @@ class SyntheticLearner:
         self._rng = np.random.default_rng(seed)
         self._optimum = self._rng.random(size, np.float32)
         self._local = np.zeros(size, np.float32)
+        self._anchor, self._mu = np.empty(0, np.float32), 0.0
+
+    def aim(self, seed: int, drifted: float) -> None:
+        """Put the optimum a share of the way between two points that depend on ``seed`` alone."""
+        first, last = np.random.default_rng(seed).random((2, self._local.size), np.float32)
+        self._optimum = first + np.float32(drifted) * (last - first)
 
     def load(self, vector: Vector, integers: Integers) -> None:
         """Go on from another model."""
         del integers
         self._local = vector.copy()
 
+    def pull_towards(self, anchor: Vector, mu: float) -> None:
+        """Train with FedProx's term."""
+        self._anchor, self._mu = anchor, mu
+
     def reset_optimizer(self) -> None:
         """Keep nothing between steps."""
+
+    def evaluate(self, _command: TrainCommand, vector: Vector) -> Trained:
+        """Report a candidate's squared distance from this node's optimum."""
+        error = float(np.mean((vector - self._optimum) ** 2))
+        return Trained(steps=0, seconds=0.0, metrics={"mse": error})
 
     def step(self) -> float:
         """Move."""
         noise = self._rng.random(self._local.size, np.float32) - np.float32(0.5)
         trained = slice(*self.covers)
         way = (self._optimum + noise - self._local)[trained]
+        if self._mu:
+            way += self._mu * (self._anchor - self._local)[trained]
         self._local[trained] += np.float32(0.05) * way
         return 0.0
 
@@ -72,27 +87,35 @@ class Attacker:
 
     def __init__(self, learner: Trainer | SyntheticLearner, factor: float) -> None:
         """Spoil what ``learner`` learns."""
-        self._learner, self._factor = learner, np.float32(factor)
+        self.honest, self._factor = learner, np.float32(factor)
         self.covers = learner.covers
         self._learnt, _ = learner.vector()
         self._told = self._learnt.copy()
 
     def load(self, vector: Vector, integers: Integers) -> None:
         """Go on from another model."""
-        self._learner.load(vector, integers)
+        self.honest.load(vector, integers)
         self._learnt, self._told = vector.copy(), vector.copy()
+
+    def pull_towards(self, anchor: Vector, mu: float) -> None:
+        """Train with FedProx's term."""
+        self.honest.pull_towards(anchor, mu)
 
     def reset_optimizer(self) -> None:
         """Begin with a fresh optimiser."""
-        self._learner.reset_optimizer()
+        self.honest.reset_optimizer()
+
+    def evaluate(self, command: TrainCommand, vector: Vector) -> Trained:
+        """Evaluate honestly."""
+        return self.honest.evaluate(command, vector)
 
     def step(self) -> float:
         """Train one batch."""
-        return self._learner.step()
+        return self.honest.step()
 
     def vector(self) -> tuple[Vector, Integers]:
         """Return the spoilt model."""
-        learnt, integers = self._learner.vector()
+        learnt, integers = self.honest.vector()
         self._told += self._factor * (learnt - self._learnt)
         self._learnt = learnt
         return self._told.copy(), integers
@@ -101,51 +124,140 @@ class Attacker:
 Learner = Trainer | SyntheticLearner | Attacker
 
 
+@dataclass(frozen=True, slots=True)
+class _Held:
+    """The data of a vehicle with a schedule, on its present trip."""
+
+    node: Node
+    share: float
+    examples: int
+
+
 class Lesson:
     """What a simulated fleet learns: a task, or a synthetic objective."""
 
-    def __init__(self, learning: Learning, num_vehicles: int, seed: int) -> None:
-        """Lay out the model, and make version 0."""
+    def __init__(
+        self, learning: Learning, num_vehicles: int, seed: int, folder: Path | None = None
+    ) -> None:
+        """Lay out the model, and make version 0. ``folder`` takes tables that grow."""
         self._learning, self._seed = learning, seed
-        self._task: Task | None = None
         self._nodes = learning.nodes(num_vehicles, seed)
-        tensors: Mapping[str, Array] = {"x": np.zeros(learning.parameters, np.float32)}
+        if not learning.measures_on_nodes:
+            self._nodes = tuple(
+                replace(node, seed=self._seed_of(i, 1)) for i, node in enumerate(self._nodes)
+            )
+        self._folder = folder
+        self._held: dict[int, _Held] = {}
+        self._tables: dict[int, GrowingTables] = {}
+        self._trainers: dict[int, Trainer] = {}
+        self._judges: dict[int, Trainer] = {}
+        self._fleet: FleetTask | None = None
+        self.task: Task | None = None
         if learning.task is None:
+            tensors: Mapping[str, Array] = {"x": np.zeros(learning.parameters, np.float32)}
             self.layout = ParameterLayout.of(tensors, {"x"})
+            self.initial = Checkpoint(0, *self.layout.flatten(tensors))
         else:
             torch.set_num_threads(1)
-            self._task = load_task(learning.task, learning.task_parameters)
-            self._model = build_model(self._task, None, seed)
-            tensors = read_tensors(self._model)
-            self.layout = layout_of(self._task, self._model)
-        self.initial = Checkpoint(0, *self.layout.flatten(tensors))
+            self._fleet = fleet = FleetTask(
+                learning.task, learning.task_parameters, seed, learning.names
+            )
+            self.task, self.layout, self.initial = fleet.task, fleet.layout, fleet.initial
+            if learning.arrives and learning.data_directory is None:
+                self._check_arrival(fleet)
+
+    def _check_arrival(self, fleet: FleetTask) -> None:
+        if all(fleet.count(with_share(n, 0.5, 0.0)) == fleet.count(n) for n in self._nodes):
+            raise SettingsError(
+                "learning.arrives needs a data_directory with tables, or a task whose examples "
+                "follow the label 'arrived'"
+            )
+
+    def reveal(self, index: int, share: float) -> None:
+        """Give a vehicle its data for the trip that completes ``share`` of its trips."""
+        learning, node = self._learning, self._nodes[index]
+        if not learning.arrives:
+            if index in self._held:
+                return
+            share = 1.0
+        if self._fleet is None:
+            self._held[index] = _Held(node, share, math.ceil(share * SYNTHETIC_EXAMPLES))
+            return
+        if learning.arrives and node.data_directory is None:
+            node = with_share(node, share, learning.drift)
+        elif learning.arrives:
+            assert self._folder is not None, "tables grow in a folder"
+            if index not in self._tables:
+                self._tables[index] = GrowingTables(self._fleet, node, self._folder / node.id)
+            node = self._tables[index].reveal(share)
+        self._held[index] = _Held(node, share, self._fleet.count(node))
 
     def learner(self, index: int, life: int) -> Learner:
         """Build what a vehicle trains in one of its lives."""
-        learner = self._honest_learner(index, (self._seed * 1000 + index) * 1000 + life)
+        learner = self._honest_learner(index, life)
         if is_attacker(index, self._learning.attackers):
             return Attacker(learner, self._learning.attack_factor)
         return learner
 
-    def _honest_learner(self, index: int, seed: int) -> Trainer | SyntheticLearner:
-        if self._task is None:
+    def _honest_learner(self, index: int, life: int) -> Trainer | SyntheticLearner:
+        if self._fleet is None:
             # Some train a part only, as weak vehicles may.
             covers = (self.layout.size // 2, self.layout.size) if index % 3 == 1 else WHOLE
-            return SyntheticLearner(self.layout.size, seed, covers)
-        node, rate = replace(self._nodes[index], seed=seed), self._learning.learning_rate
-        return Trainer(self._task, node, learning_rate=rate, model_seed=self._seed)
+            learner = SyntheticLearner(self.layout.size, self._seed_of(index, life), covers)
+            if (held := self._held.get(index)) is not None:
+                learner.aim(self._seed_of(index, 0), self._learning.drift * held.share)
+            return learner
+        if life > 1 and (earlier := self._trainers.pop(index, None)) is not None:
+            copy_personal(earlier, self._trainer(index, life))
+        return self._trainer(index, life)
+
+    def _seed_of(self, index: int, life: int) -> int:
+        return (self._seed * 1000 + index) * 1000 + life
+
+    def _trainer(self, index: int, life: int = 1) -> Trainer:
+        """Return a vehicle's current trainer; version 0 is evaluated before the vehicle starts."""
+        assert self._fleet is not None, "only a task has trainers"
+        if index not in self._trainers:
+            node = self._held[index].node if index in self._held else self._nodes[index]
+            # The seed may decide a held-out split, so only the start differs between lives.
+            node = replace(node, start=life if life > 1 else 0)
+            self._trainers[index] = self._fleet.trainer(node, self._learning.learning_rate)
+        return self._trainers[index]
+
+    def _judge(self, index: int) -> Trainer:
+        """Return a vehicle with all of its data, so that each day is measured on the same."""
+        assert self._fleet is not None, "only a task has trainers"
+        if not self._learning.arrives:
+            return self._trainer(index)
+        if index not in self._judges:
+            self._judges[index] = self._fleet.trainer(self._nodes[index])
+        if index in self._trainers:
+            copy_personal(self._trainers[index], self._judges[index])
+        return self._judges[index]
 
     def examples(self, index: int) -> int:
         """Count the examples that a vehicle holds."""
-        return 100 if self._task is None else self._task.examples(self._nodes[index])
+        if index in self._held:
+            return self._held[index].examples
+        if self._fleet is None:
+            return SYNTHETIC_EXAMPLES
+        return self._fleet.examples(self._trainer(index))
+
+    def results(self, checkpoint: Checkpoint) -> list[Result]:
+        """Evaluate a version in the cloud or on every vehicle; empty: there is no task."""
+        if self._fleet is None:
+            return []
+        if not self._learning.measures_on_nodes:
+            return [self._fleet.in_cloud(checkpoint)]
+        return [
+            self._fleet.on_vehicle(checkpoint, self._judge(index))
+            for index, node in enumerate(self._nodes)
+            if node.id not in self._learning.left_out
+        ]
 
     def measure(self, checkpoint: Checkpoint) -> dict[str, float]:
-        """Evaluate a version; empty: there is nothing to measure."""
-        if self._task is None:
-            return {}
-        write_tensors(self._model, self.layout.unflatten(checkpoint.vector, checkpoint.integers))
-        nodes = self._nodes if self._learning.measures_on_nodes else CLOUD
-        return measure_on(nodes, self._task, self._model)
+        """Return a version's finite metrics."""
+        return summarise(self.results(checkpoint)).metrics
 
 
 @dataclass(slots=True)
@@ -153,12 +265,15 @@ class SimulatedTrainer:
     """Trains in virtual time: the work is done at once when its time is over."""
 
     clock: Clock
-    learner: Learner
+    learner: Learner | Callable[[], Learner]
+    """Or what builds it for the first order."""
     step_seconds: float
     jitter: float
     rng: random.Random
     on_trained: Callable[[Trained], None]
     on_steps: Callable[[int], None]
+    name: str = "a vehicle"
+    """What errors call it."""
     _command: TrainCommand | None = None
     _vector: Memory | None = None
     _began_at: float = 0.0
@@ -201,33 +316,42 @@ class SimulatedTrainer:
         if generation != self._generation or command is None or local is None:
             return
         self._command = None
+        if callable(self.learner):
+            self.learner = self.learner()
+        if command.measures:
+            self.on_trained(self.learner.evaluate(command, local[:]))
+            return
         if command.has_start:
             self.learner.load(local[:], np.asarray(command.integers, np.int64))
-        if command.is_fresh:
-            self.learner.reset_optimizer()
-        for _ in range(steps):
-            self.learner.step()
+        if command.anchor:
+            anchor = np.frombuffer(command.anchor, np.float32).copy()
+            self.learner.pull_towards(anchor, command.proximal_mu)
+        with attributed_to(self.name):
+            vector, integers, loss = self._train(command, steps)
         self.on_steps(steps)
-        local[:], integers = self.learner.vector()
+        local[:] = vector
         report = Trained(
             steps=steps,
             seconds=steps * self._each,
+            loss=loss,
             integers=plain_integers(integers),
             covers=self.learner.covers,
         )
         self.on_trained(report)
 
-
-def measure_on(nodes: Sequence[Node | None], task: Task, model: nn.Module) -> dict[str, float]:
-    """Return each metric's mean over the held-out data of nodes; None: of the cloud."""
-    return mean_metrics(
-        [
-            task.evaluate(
-                model, None if node is None else replace(node, parameters=task.parameters)
-            )
-            for node in nodes
-        ]
-    )
+    def _train(self, command: TrainCommand, steps: int) -> tuple[Vector, Integers, float | None]:
+        learner = self.learner
+        assert not callable(learner), "it was built for this order"
+        honest = learner.honest if isinstance(learner, Attacker) else learner
+        if isinstance(honest, Trainer):
+            honest.version = max(command.version, 0)
+        if command.is_fresh:
+            learner.reset_optimizer()
+        loss = sum(learner.step() for _ in range(steps))
+        vector, integers = learner.vector()
+        if isinstance(learner, Trainer) and not np.isfinite(vector).all():
+            learner.write(vector)  # Raises the error that names the tensor.
+        return vector, integers, loss / steps if steps and isinstance(honest, Trainer) else None
 
 
 def pooled_batches(task: Task, nodes: Sequence[Node], seed: int) -> Iterator[Batch]:

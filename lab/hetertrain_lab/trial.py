@@ -7,24 +7,50 @@ what every vehicle has held out.
 
 from __future__ import annotations
 
-import shutil
-import time
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from time import process_time
+from timeit import timeit
 from typing import Any
 
+import torch
 from rich.console import Console
 
-from hetertrain.errors import SettingsError
-from hetertrain.task import Node, load_task
+from hetertrain.core.messages import NodeState
+from hetertrain.errors import SettingsError, TaskError
+from hetertrain.task import Node
+from hetertrain_lab.dealing import Dealt, deal_rows, deal_table
 from hetertrain_lab.demo import listen_for_interrupts
+from hetertrain_lab.fleet_task import FleetTask, attributed_to
+from hetertrain_lab.processes import VehicleProcess
 from hetertrain_lab.progress import track
 from hetertrain_lab.references import References
-from hetertrain_lab.report import POOLED, Report, Run, summary_table, write_report
+from hetertrain_lab.report import (
+    ALONE_ALL,
+    ALONE_OWN,
+    POOLED,
+    Report,
+    Run,
+    by_reason,
+    check_report_files,
+    evaluation_warnings,
+    summary_table,
+    write_report,
+)
 from hetertrain_lab.scenario import Learning, Scenario, Vehicles, plan_vehicles
-from hetertrain_lab.simulator import SimulatedFleet, memory_directory
-from hetertrain_vehicle.trainer import Trainer
+from hetertrain_lab.schedule import MONTH_DAYS
+from hetertrain_lab.simulator import Result, SimulatedFleet, memory_directory
+from hetertrain_lab.traffic import (
+    SAMPLE_DAYS,
+    Traffic,
+    measured_traffic,
+    over_days,
+    sampled_traffic,
+)
+
+__all__ = ["TrialSettings", "deal_rows", "run_trial"]
 
 STEP_SECONDS = (0.05, 0.5)
 RATES = (1e6, 100e6)
@@ -33,15 +59,20 @@ SECONDS = 120.0
 """About how long a trial takes."""
 STEPS_MIN, STEPS_MAX = 50, 1500
 MEASURED_STEPS = 10
-EVALUATIONS = 50
-DAYS = 30
+EVALUATIONS = 25
+NAMES_SHOWN = 3
+FLEET = "the fleet"
+DAYS = MONTH_DAYS
 NOTES = (
     "The fleet's clock is virtual: its slowest vehicle computes ten times as long as the fastest, "
     "and links differ by a hundred times. Its gradients are real.",
     "A vehicle alone makes as many steps as a vehicle of the fleet does on average, and the pooled "
     "model as many as all of them together.",
-    "All models are measured on the held-out data of every vehicle; shown is the mean.",
-    f"A month is {DAYS} days on each of which a vehicle trains as much as here.",
+    "Each pooled step takes a batch of one vehicle, drawn in proportion to its examples. In the "
+    "fleet and in the pooled model, every vehicle has its own personal tensors.",
+    "Each figure is of the best averaged model, and is the vehicles' mean weighted by examples. "
+    "The held-out data also selects that model, which flatters a vehicle alone on its own data "
+    "most, because it has least.",
 )
 
 
@@ -53,6 +84,10 @@ class TrialSettings:
     num_vehicles: int = 8
     steps: int | None = None
     """Of each vehicle on average; None: as many as fit in about two minutes."""
+    days: int | None = None
+    """Train on the schedule for so long, instead of ``steps``; None: all vehicles at once."""
+    schedule: Mapping[str, Any] = field(default_factory=dict)
+    """Keys of a ``Schedule``. Without ``days``, it decides only the month's traffic."""
     parameters: Mapping[str, Any] = field(default_factory=dict)
     data: Path | None = None
     """A table (Parquet or CSV) whose rows are dealt to the vehicles; None: the task has its own."""
@@ -69,110 +104,151 @@ def run_trial(settings: TrialSettings) -> dict[str, object]:
     Raises:
         SettingsError, TaskError, TrainError: the data or the task cannot be used.
     """
+    if settings.days is not None and settings.steps is not None:
+        raise SettingsError("use --days or --steps: over days, the job decides how much is trained")
     console = Console(quiet=settings.is_quiet)
-    num_vehicles, data_directory = settings.num_vehicles, None
+    check_report_files(settings.directory)
+    num_vehicles, data_directory, dealt = settings.num_vehicles, None, None
     if settings.data is not None:
         data_directory = settings.directory / "data"
-        num_vehicles = deal_rows(settings.data, settings.by, num_vehicles, data_directory)
+        dealt = deal_table(settings.data, settings.by, num_vehicles, data_directory)
+        num_vehicles = len(dealt.vehicles)
+        console.print(dealt.summary, markup=False)
     learning = Learning(
         task=settings.task,
         task_parameters=dict(settings.parameters),
         data_directory=data_directory,
         measures_on_nodes=True,
+        averages=True,
+        names={} if dealt is None else _names(dealt, settings.by),
     )
     nodes = learning.nodes(num_vehicles, settings.seed)
-    steps = settings.steps or _steps_that_fit(settings, nodes[0], num_vehicles)
-    scenario = _scenario(learning, num_vehicles, steps)
-    fleet, num_parameters = _train_fleet(scenario, settings)
-    moved = (fleet.bytes_up + fleet.bytes_down) / num_vehicles
-    megabytes = round(DAYS * moved / 1e6, 1)
-    references = References(
-        task=settings.task,
-        nodes=nodes,
-        measured_on=nodes,
-        seed=settings.seed,
-        alone_steps=steps,
-        pooled_steps=steps * num_vehicles,
-        seconds_max=SECONDS,
-        parameters=settings.parameters,
-    )
-    report = Report(
-        title=f"{settings.task}: {num_vehicles} vehicles",
-        settings={
-            "vehicles": num_vehicles,
-            "steps of each vehicle": steps,
-            "megabytes of a vehicle in a month": megabytes,
-            "seed": settings.seed,
-            **settings.parameters,
-        },
-        runs=(fleet,),
-        references=references.measure(console, listen_for_interrupts()),
-        dense_bytes_per_update=4 * num_parameters,
-        notes=NOTES,
-    )
+    left_out, steps = _probe(settings, nodes, learning.names)
+    learning = learning.model_copy(update={"left_out": tuple(left_out)})
+    nodes = tuple(node for node in nodes if node.id not in left_out)
+    report, traffic, steps = _run_fleet(_scenario(learning, num_vehicles, steps), settings, steps)
+    warnings = _fleet_warnings(dealt, left_out, learning.names)
+    report = replace(report, warnings=(*warnings, *report.warnings))
+    report = _with_references(report, settings, nodes, steps, console)
     page = write_report(report, settings.directory)
-    metric = report.metric
     console.print(summary_table(report))
-    console.print(
-        f"a vehicle sends and receives {megabytes:g} MB a month if it trains as much daily"
-    )
-    console.print(f"report  {page.resolve()}")
-    return {
-        "metric": metric,
-        "alone_mean": report.alone_mean,
-        "fleet": fleet.final.get(metric),
-        "pooled": report.references.get(POOLED, {}).get(metric),
-        "megabytes_per_node_month": megabytes,
-        "vehicles": num_vehicles,
+    console.print(traffic.text)
+    console.print(f"report  {page.resolve()}", markup=False)
+    return _figures(report) | {
+        "megabytes_per_node_month": traffic.megabytes,
+        "megabytes_basis": traffic.basis,
+        "days": settings.days,
+        "vehicles": len(nodes),
+        "left_out": {learning.names.get(node, node): why for node, why in left_out.items()},
+        "rows_dealt": dealt and dealt.rows_dealt,
+        "rows_dropped": dealt and dealt.rows_dropped,
         "steps": steps,
         "report": str(page.resolve()),
     }
 
 
-def deal_rows(table: Path, by: str, num_vehicles: int, directory: Path) -> int:
-    """Write each vehicle's rows into a folder of its own, as a file of the same name; return how
-    many vehicles there are. Where the column has more values, a vehicle gets the rows of several.
+def _figures(report: Report) -> dict[str, object]:
+    found = {ALONE_OWN: (None, ""), **report.figures(report.metric)}
+    labels = {"alone_mean": ALONE_ALL, "alone_own": ALONE_OWN, "fleet": FLEET, "pooled": POOLED}
+    return {
+        "metric": report.metric,
+        "direction": report.goal.direction,
+        **{key: found[label][0] for key, label in labels.items()},
+        "basis": {key: found[label][1] for key, label in labels.items()},
+        "warnings": list(report.warnings),
+    }
+
+
+def _names(dealt: Dealt, column: str) -> dict[str, str]:
+    """Name simulated vehicles as the table does: "car 17", or "car 3+11" for one that holds two."""
+    return {
+        node: f"{column} {'+'.join(own[:NAMES_SHOWN])}{'+…' * (len(own) > NAMES_SHOWN)}"
+        for node, own in dealt.vehicles.items()
+    }
+
+
+def _fleet_warnings(
+    dealt: Dealt | None, left_out: Mapping[str, str], names: Mapping[str, str]
+) -> list[str]:
+    found = []
+    counts = [1] if dealt is None else [len(own) for own in dealt.vehicles.values()]
+    if max(counts) > 1:
+        found.append(
+            f"a simulated vehicle holds up to {max(counts)} real ones, also when it trains alone: "
+            f"use --vehicles {sum(counts)} for one each"
+        )
+    if left_out:
+        found.append(f"{len(left_out)} left out, unable to train: {by_reason(left_out, names)}")
+    return found
+
+
+def _probe(
+    settings: TrialSettings, nodes: tuple[Node, ...], names: Mapping[str, str]
+) -> tuple[dict[str, str], int]:
+    """Try the task on each vehicle. Return why some cannot train, and the others' steps.
 
     Raises:
-        SettingsError: the table cannot be read, or has no such column.
+        TaskError, TrainError: the task fails, none can train, or ``evaluate`` raises on all.
     """
-    try:
-        import pandas as pd
-
-        is_parquet = table.suffix == ".parquet"
-        rows = pd.read_parquet(table) if is_parquet else pd.read_csv(table)
-    except (ImportError, OSError, ValueError) as error:
-        raise SettingsError(f"cannot read the table {table}: {error}") from error
-    if by not in rows.columns:
-        columns = ", ".join(map(str, rows.columns))
-        raise SettingsError(f"say with --by which column names the vehicle; {table} has {columns}")
-    codes, names = pd.factorize(rows[by], sort=True)
-    count = min(num_vehicles, len(names))
-    if count < 2:
-        raise SettingsError(f"column {by} of {table} has {count} values: a fleet needs two or more")
-    if directory.exists():
-        shutil.rmtree(directory)
-    for index in range(count):
-        own = rows[(codes >= 0) & (codes % count == index)]
-        file = directory / f"vehicle-{index:03d}" / table.name
-        file.parent.mkdir(parents=True)
-        if is_parquet:
-            own.to_parquet(file, index=False)
+    torch.set_num_threads(1)
+    fleet = FleetTask(settings.task, settings.parameters, settings.seed, names)
+    left_out, failures, step_seconds = {}, {}, 0.0
+    for node in nodes:
+        try:
+            trainer = fleet.trainer(node)
+            with attributed_to(fleet.name(node)):
+                trainer.ready()
+                trainer.step()
+                trainer.write(fleet.initial.vector.copy())
+                if settings.steps is None and not step_seconds:
+                    step_seconds = timeit(trainer.step, number=MEASURED_STEPS) / MEASURED_STEPS
+        except TaskError as error:
+            if _has_no_examples(fleet, node):
+                left_out[node.id] = "no training examples"
+            elif isinstance(error.__cause__, TaskError | FileNotFoundError):
+                left_out[node.id] = str(error.__cause__)
+            else:
+                raise
         else:
-            own.to_csv(file, index=False)
-    return count
-
-
-def _steps_that_fit(settings: TrialSettings, node: Node, num_vehicles: int) -> int:
-    """Measure the task's steps, and return how many of each vehicle fit into the time."""
-    trainer = Trainer(load_task(settings.task, settings.parameters), node)
-    trainer.step()  # The first one takes longer.
-    began = time.perf_counter()
-    for _ in range(MEASURED_STEPS):
-        trainer.step()
-    each = (time.perf_counter() - began) / MEASURED_STEPS
+            failures[node.id] = fleet.result(trainer.model, trainer).failure
+    if not failures:
+        raise TaskError(f"no vehicle can train: {by_reason(left_out, names)}")
+    if all(failures.values()):
+        raise TaskError(f"no vehicle has a value: {by_reason(failures, names)}")
+    if settings.steps is not None:
+        return left_out, settings.steps
     # The fleet makes them here, its references two at a time.
-    return round(min(max(SECONDS / (2 * num_vehicles * each), STEPS_MIN), STEPS_MAX))
+    fitting = SECONDS / (2 * len(failures) * step_seconds)
+    return left_out, round(min(max(fitting, STEPS_MIN), STEPS_MAX))
+
+
+def _has_no_examples(fleet: FleetTask, node: Node) -> bool:
+    with suppress(Exception):  # The caller has the first error, which says more.
+        task = fleet.new_task()
+        return task.examples(replace(node, parameters=task.parameters)) < 1
+    return False
+
+
+def _with_references(
+    report: Report, settings: TrialSettings, nodes: tuple[Node, ...], steps: int, console: Console
+) -> Report:
+    fleet = report.runs[0]
+    references = References(
+        task=settings.task,
+        nodes=nodes,
+        on_nodes=True,
+        seed=settings.seed,
+        alone_steps=steps,
+        pooled_steps=steps * len(nodes),
+        seconds_max=SECONDS,
+        clock=process_time,  # A busy machine must not weaken the baseline.
+        parameters=settings.parameters,
+        names=report.names,
+        headline=report.headline,
+        versions=fleet.versions,
+        evaluations=max(len(fleet.curve) - 1, 1),
+    )
+    return references.add_to(report, references.measure(console, listen_for_interrupts()))
 
 
 def _scenario(learning: Learning, num_vehicles: int, steps: int) -> Scenario:
@@ -181,14 +257,19 @@ def _scenario(learning: Learning, num_vehicles: int, steps: int) -> Scenario:
         count=num_vehicles, step_seconds=STEP_SECONDS, rate_bits_per_second=RATES, step_jitter=0.1
     )
     scenario = Scenario(name="trial", installed=True, vehicles=(group,), learning=learning)
-    plans = plan_vehicles(scenario, "cloud")
-    seconds = steps * num_vehicles / sum(1 / plan.step_seconds for plan in plans)
-    changes = {"seconds": seconds, "evaluation_seconds": seconds / EVALUATIONS}
+    plans = [p for p in plan_vehicles(scenario, "cloud") if p.name not in learning.left_out]
+    seconds = steps * len(plans) / sum(1 / plan.step_seconds for plan in plans)
+    changes = {"seconds": seconds, "evaluation_seconds": seconds / EVALUATIONS, "pacing": "fixed"}
     return scenario.model_copy(update=changes)
 
 
-def _train_fleet(scenario: Scenario, settings: TrialSettings) -> tuple[Run, int]:
-    """Return what the fleet did, and how many parameters its model has."""
+def _run_fleet(
+    together: Scenario, settings: TrialSettings, steps: int
+) -> tuple[Report, Traffic, int]:
+    """Return the fleet's report, a month's traffic, and the steps of an average vehicle."""
+    days = SAMPLE_DAYS if settings.days is None else settings.days
+    scheduled = over_days(together, settings.schedule, days)
+    scenario = together if settings.days is None else scheduled
     with (
         memory_directory() as directory,
         track("trains the fleet", scenario.seconds) as on_progress,
@@ -197,13 +278,67 @@ def _train_fleet(scenario: Scenario, settings: TrialSettings) -> tuple[Run, int]
             scenario, settings.seed, directory, is_checked=False, on_progress=on_progress
         )
         result = fleet.run()
-        run = Run(
-            label="the fleet",
-            curve=tuple(result.curve()),
-            final=result.evaluations[-1].metrics,
-            seconds=result.seconds,
-            versions=result.versions,
-            updates_by_lag=result.lags,
-            vehicles=tuple(each.driver.uplink.state for each in fleet.vehicles),
-        )
-        return run, fleet.layout.size
+    if settings.days is None:
+        traffic = sampled_traffic(scheduled, fleet.layout.size, settings.seed)
+    else:
+        traffic = measured_traffic(scheduled, result)
+        steps = max(round(result.steps / len(fleet.vehicles)), 1)
+    return _report(fleet, result, settings, steps, traffic), traffic, steps
+
+
+def _whole_state(vehicle: VehicleProcess) -> NodeState:
+    """Return a vehicle's last heartbeat, with the counts of all its starts."""
+    usage = vehicle.usage()
+    return replace(
+        vehicle.driver.uplink.state,
+        steps=usage.steps,
+        step_seconds=vehicle.trainer.step_seconds,
+        updates=usage.updates,
+        bytes_up=usage.bytes_up,
+        bytes_down=usage.bytes_down,
+    )
+
+
+def _report(
+    fleet: SimulatedFleet, result: Result, settings: TrialSettings, steps: int, traffic: Traffic
+) -> Report:
+    """Return the fleet's report, or raise a ``TaskError`` if no version has a value."""
+    best, names = result.best, fleet.scenario.learning.names
+    assert result.last is not None, "version 0 is always evaluated"
+    at_end = evaluation_warnings(None, result.last.summary, names)
+    if best is None:
+        raise TaskError(f"no vehicle has a value: {by_reason(result.last.summary.problems, names)}")
+    warnings = evaluation_warnings(result.headline, best.summary, names)
+    warnings += [f"in the last version, {text}" for text in at_end if text not in warnings]
+    if not best.version:
+        flag = "--steps" if settings.days is None else "--days"
+        warnings.append(f"the untrained model is the best: check the direction, or use more {flag}")
+    run = Run(
+        label=FLEET,
+        curve=tuple(result.curve()),
+        final=best.metrics,
+        summary=best.summary,
+        seconds=result.seconds,
+        versions=result.versions,
+        updates_by_lag=result.lags,
+        vehicles=tuple(_whole_state(each) for each in fleet.vehicles if each.num_starts),
+    )
+    return Report(
+        title=f"{settings.task}: {len(run.vehicles)} vehicles",
+        settings={
+            "vehicles": len(run.vehicles),
+            "steps of each vehicle": steps,
+            "best version": best.version,
+            "megabytes of a vehicle in a month": "–"
+            if traffic.megabytes is None
+            else traffic.megabytes,
+            "seed": settings.seed,
+            **settings.parameters,
+        },
+        runs=(run,),
+        dense_bytes_per_update=4 * fleet.layout.size,
+        notes=(*NOTES, f"Traffic: {traffic.text}."),
+        headline=result.headline,
+        names=names,
+        warnings=tuple(warnings),
+    )

@@ -9,22 +9,26 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from hetertrain.errors import HetertrainError
-from hetertrain.task import Node, Task
 
 if TYPE_CHECKING:
     from hetertrain.arrays import save_initial
     from hetertrain.client import Checkpoint, Session, join
+    from hetertrain.core.strategies import Strategy
     from hetertrain.released import release
-    from hetertrain.task import load_model
+    from hetertrain.tables import read_table
+    from hetertrain.task import Node, Step, Task, load_model
 
 __all__ = [
     "Checkpoint",
     "HetertrainError",
     "Node",
     "Session",
+    "Step",
+    "Strategy",
     "Task",
     "join",
     "load_model",
+    "read_table",
     "release",
     "save_initial",
 ]
@@ -32,16 +36,24 @@ __version__ = "0.1.0"
 
 _LATER = {
     "Checkpoint": "hetertrain.client",
+    "Node": "hetertrain.task",
     "Session": "hetertrain.client",
+    "Step": "hetertrain.task",
+    "Strategy": "hetertrain.core.strategies",
+    "Task": "hetertrain.task",
     "join": "hetertrain.client",
     "load_model": "hetertrain.task",
+    "read_table": "hetertrain.tables",
     "release": "hetertrain.released",
     "save_initial": "hetertrain.arrays",
 }
-"""Imported when they are used: an agent needs none of them."""
+"""Imported when they are used: an agent needs few of them, and the sandbox must be entered before
+numpy starts its threads."""
 
 
 def __getattr__(name: str) -> Any:
+    if name == "task":
+        return import_module("hetertrain.task")
     if name not in _LATER:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(_LATER[name]), name)

@@ -20,6 +20,8 @@ from hetertrain.errors import AgentError, SettingsError
 END_SECONDS = 15.0
 """How long the agent may take to end before it is killed."""
 LAST_WORDS_BYTES = 2000
+LOG_BYTES_MAX = 1 << 20
+"""Of the unnamed log; one that the user names is theirs to rotate."""
 
 
 class AgentProcess:
@@ -110,6 +112,16 @@ class AgentProcess:
         size = os.fstat(self._log.fileno()).st_size
         tail = os.pread(self._log.fileno(), LAST_WORDS_BYTES, max(0, size - LAST_WORDS_BYTES))
         return tail.decode(errors="replace").strip()
+
+    def trim_log(self) -> None:
+        """Cut the unnamed log down to its last words, if it is over its bound."""
+        if self._log is not None and self._log_path is None:
+            with suppress(OSError):
+                if os.fstat(descriptor := self._log.fileno()).st_size > LOG_BYTES_MAX:
+                    words = self.last_words()
+                    os.ftruncate(descriptor, 0)
+                    os.lseek(descriptor, 0, os.SEEK_SET)  # The agent shares this position.
+                    os.write(descriptor, f"{words}\n".encode())
 
     def ask_to_end(self) -> None:
         """Have it end once it has taken what was published."""

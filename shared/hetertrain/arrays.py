@@ -14,12 +14,16 @@ from pathlib import Path
 
 import numpy as np
 
-from hetertrain.core.layout import Array, ParameterLayout, Role, matches
+from hetertrain.core.layout import Array, ParameterLayout, Role, check_patterns, matches
 from hetertrain.errors import LayoutError, SettingsError, TrainError
 
 Arrays = Mapping[str, Array]
 LAYOUT_KEY = "hetertrain-layout"
 """In a file's metadata: the layout, as JSON."""
+_PATTERNS_KEY = "hetertrain-patterns"
+"""What release 9092b99 wrote in its place: the patterns of buffers and of local arrays."""
+HEADLINE_KEY = "hetertrain-headline"
+"""And what its task declares of the headline metric: name and direction, or null."""
 
 
 def layout_of_arrays(
@@ -30,8 +34,13 @@ def layout_of_arrays(
     Raises:
         LayoutError: an array is neither floating nor integer, or there is no parameter.
     """
-    _check_patterns("buffers", buffers, arrays)
-    _check_patterns("local", local, arrays)
+    if not hasattr(arrays, "keys"):
+        raise LayoutError(
+            f"arrays need names, and a {type(arrays).__name__} has none: give a dict, as "
+            '{f"w{i}": array for i, array in enumerate(arrays)}'
+        )
+    check_patterns("buffers", buffers, arrays)
+    check_patterns("local", local, arrays)
     in_order = {name: np.asarray(arrays[name]) for name in sorted(arrays)}
     parameters = {name for name in arrays if not matches(name, buffers)}
     layout = ParameterLayout.of(in_order, parameters, local)
@@ -95,7 +104,12 @@ def save_initial(
     write_initial(path, layout, arrays)
 
 
-def write_initial(path: Path | str, layout: ParameterLayout, arrays: Arrays) -> None:
+def write_initial(
+    path: Path | str,
+    layout: ParameterLayout,
+    arrays: Arrays,
+    metadata: Mapping[str, str] | None = None,
+) -> None:
     """Write a model that is known to be one, with its layout.
 
     Raises:
@@ -106,7 +120,7 @@ def write_initial(path: Path | str, layout: ParameterLayout, arrays: Arrays) -> 
     except ImportError as error:
         raise SettingsError("a model file needs safetensors: pip install safetensors") from error
     plain = {name: np.array(array, order="C") for name, array in arrays.items()}
-    save_file(plain, path, {LAYOUT_KEY: json.dumps(layout.to_plain())})
+    save_file(plain, path, {LAYOUT_KEY: json.dumps(layout.to_plain()), **(metadata or {})})
 
 
 def load_initial(path: Path) -> tuple[dict[str, Array], ParameterLayout]:
@@ -120,13 +134,15 @@ def load_initial(path: Path) -> tuple[dict[str, Array], ParameterLayout]:
 
     try:
         with safe_open(path, framework="numpy") as file:
-            text = (file.metadata() or {}).get(LAYOUT_KEY)
+            metadata = file.metadata() or {}
             arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118  # no dict
-        plain = None if text is None else json.loads(text)
-    except (OSError, SafetensorError, ValueError) as error:
+        plain = json.loads(metadata.get(LAYOUT_KEY, "null"))
+        patterns = dict(json.loads(metadata.get(_PATTERNS_KEY, "{}")))
+        buffers, local = ([*map(str, patterns.get(key, ()))] for key in ("buffers", "local"))
+    except (OSError, SafetensorError, ValueError, TypeError) as error:
         raise SettingsError(f"cannot read the initial model {path}: {error}") from error
     if plain is None:
-        layout = layout_of_arrays(arrays)
+        layout = layout_of_arrays(arrays, buffers, local)
         check_arrays(layout, arrays)
         return arrays, layout
     layout = ParameterLayout.from_plain(plain, arrays)
@@ -135,11 +151,3 @@ def load_initial(path: Path) -> tuple[dict[str, Array], ParameterLayout]:
     if name is not None:
         raise TrainError(f"array {name!r} has a number that is not finite")
     return arrays, layout
-
-
-def _check_patterns(what: str, patterns: Sequence[str], arrays: Arrays) -> None:
-    if isinstance(patterns, str):
-        raise LayoutError(f"{what} takes several patterns, as ({patterns!r},)")
-    for pattern in patterns:
-        if not any(matches(name, (pattern,)) for name in arrays):
-            raise LayoutError(f"no array is named {pattern!r}, which {what} says")

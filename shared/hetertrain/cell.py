@@ -18,12 +18,14 @@ from hetertrain.errors import TransportError
 from hetertrain.logging import Logger
 from hetertrain.transport import mqtt
 from hetertrain.upstream import Link
+from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink, DownlinkEvent, DownlinkReady
+from hetertrain.wire.evaluation import EvaluationReport
 from hetertrain.wire.events import FrameRefused, TransferDeferred
 
 _NO_DIGITS = str.maketrans("", "", "0123456789")
 """Memory, times and places in data differ from one failure to the next."""
-Event = NodeState | NodeGone | Flushed | Content
+Event = NodeState | NodeGone | Flushed | Content | EvaluationReport
 Refusal = Verdict | FrameRefused
 
 
@@ -61,6 +63,8 @@ class Cell:
             TransportError: the connection ended for good.
         """
         match event:
+            case mqtt.Received(topic, is_retained=True) if topics.is_first_state(topic):
+                pass  # The node may have been upgraded since; nothing replaces its old heartbeat.
             case mqtt.Received(topic, frame):
                 self._apply(self.downlink.received(topic, frame, now), now)
             case mqtt.Connected(packet_bytes_max):
@@ -85,6 +89,11 @@ class Cell:
         """Acknowledge a content; what the verdict says is durable by now."""
         self.note(verdict)
         self._apply(self.downlink.answer(verdict, now), now)
+
+    def acknowledge(self, report: EvaluationReport, now: float) -> None:
+        """Acknowledge results of an evaluation."""
+        self.downlink.evaluation.acknowledge(report)
+        self.tick(now)
 
     def note(self, verdict: Verdict) -> None:
         """Count and log a refusal."""
@@ -122,7 +131,9 @@ class Cell:
     def refuse(self, refused: FrameRefused) -> None:
         """Count and log a frame that could not be used."""
         self.refused[refused.reason] += 1
-        self._log.warning("frame_refused", reason=refused.reason, detail=refused.detail)
+        self._log.warning(
+            "frame_refused", node=refused.node, reason=refused.reason, detail=refused.detail
+        )
         self._on_refused(refused)
 
     def _apply(self, ready: DownlinkReady, now: float) -> None:
@@ -141,7 +152,7 @@ class Cell:
                 self._failures.pop(node, None)
                 self._log.warning("node_gone", node=node)
                 self._on_event(event, now)
-            case Flushed() | Content():
+            case Flushed() | Content() | EvaluationReport():
                 self._on_event(event, now)
             case Verdict():
                 self.note(event)

@@ -133,7 +133,8 @@ def check_certificate(settings: BrokerSettings, node: str) -> Finding:
         return failed(f"{settings.tls_key_file} is not the key of {file}", again)
     now, ends = datetime.datetime.now(datetime.UTC), certificate.not_valid_after_utc
     if now > ends:
-        return failed(f"{file} expired on {ends:%F %T} UTC", f"check the clock, then {again}")
+        remedy = "start the node, which renews it" if settings.control_url else again
+        return failed(f"{file} expired on {ends:%F %T} UTC", f"check the clock, then {remedy}")
     names = [str(n.value) for n in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
     if settings.authority_file is not None and names != [node]:
         advice = "set node to the name that was enrolled"

@@ -20,10 +20,13 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain import __version__, config
-from hetertrain.errors import HetertrainError, SettingsError
+from hetertrain.errors import HetertrainError, SettingsError, install_advice
+from hetertrain.text import printable
 
 GROUP = "hetertrain.commands"
 INTERRUPTED = 130
+EXTRAS = {"operator": "cloud"}
+"""The extra of each part that is not named after its extra."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,10 +98,10 @@ def run_enrol(arguments: argparse.Namespace) -> int:
 
     claim = arguments.claim
     if arguments.claim_file is not None:
-        claim = config.read_text(arguments.claim_file, "the claim").strip()
+        claim = config.read_text(arguments.claim_file, "the claim")
     enrolled = enrol(
         url=arguments.url,
-        claim=claim,
+        claim=claim.removeprefix("\ufeff").strip(),
         node=arguments.node,
         directory=arguments.directory,
         job=arguments.job,
@@ -107,6 +110,8 @@ def run_enrol(arguments: argparse.Namespace) -> int:
     )
     jobs = ", ".join(enrolled.jobs) or "none yet"
     sys.stderr.write(f"enrolled as {enrolled.node}; jobs: {jobs}\n")
+    if enrolled.data_directory is not None:
+        sys.stderr.write(f"create or link this vehicle's data folder: {enrolled.data_directory}\n")
     role = arguments.command.partition(" ")[0]
     sys.stdout.write(f"hetertrain {role} --config {enrolled.settings}\n")
     return 0
@@ -168,18 +173,16 @@ def _parse(arguments: list[str], commands: dict[str, Command]) -> argparse.Names
     parser = argparse.ArgumentParser(
         prog="hetertrain",
         description="Semi-asynchronous training over vehicles, gateways and a cloud, over MQTT.",
-        epilog="More parts: pip install 'hetertrain[vehicle]', [edge], [cloud] or [lab].",
+        epilog=f"More parts (vehicle, edge, cloud, lab): {install_advice('PART')}.",
     )
     parser.add_argument("--version", action="version", version=f"hetertrain {__version__}")
     subparsers = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
     used = next((word for word in arguments if not word.startswith("-")), None)
     if used is not None and used not in (*commands, "config", "completion"):
+        _check_installed(arguments[arguments.index(used) :])
         known = [name for name in commands if name.startswith(f"{used} ")]
         known = known or [*commands, "config", "completion"]
-        raise SettingsError(
-            f"unknown command {used}; installed: {', '.join(known)}. Other parts come with "
-            "pip install 'hetertrain[vehicle]', [edge], [cloud] or [lab]"
-        )
+        raise SettingsError(f"unknown command {printable(used)}; installed: {', '.join(known)}")
     for name, command in commands.items():
         subparser = subparsers.add_parser(name, help=command.help, description=command.help)
         _add_common(subparser)
@@ -195,6 +198,23 @@ def _parse(arguments: list[str], commands: dict[str, Command]) -> argparse.Names
     _add_config(subparsers, commands)
     _add_completion(subparsers)
     return parser.parse_args(arguments)
+
+
+def _check_installed(words: list[str]) -> None:
+    """Raise a ``SettingsError`` that names the extra, if the command's part lacks a module."""
+    parts = {point.name: point.load() for point in entry_points(group=GROUP)}
+    owners = {command.name: name for name, part in parts.items() for command in part.COMMANDS}
+    owners = {command.partition(" ")[0]: name for command, name in owners.items()} | owners
+    pair = " ".join(words[:2])
+    command = pair if pair in owners else words[0]
+    if (name := owners.get(command)) is None:
+        return
+    if missing := [each for each in parts[name].NEEDS if not importlib.util.find_spec(each)]:
+        extra = EXTRAS.get(name, name)
+        raise SettingsError(
+            f"{command} needs the extra {extra} (missing: {', '.join(missing)}): "
+            f"{install_advice(extra)}"
+        )
 
 
 def _load_settings(namespace: argparse.Namespace, commands: dict[str, Command]) -> None:
@@ -227,7 +247,9 @@ def _add_config(subparsers: Any, commands: dict[str, Command]) -> None:
 
     def run(namespace: argparse.Namespace) -> int:
         parts = {n: c() for n, c in with_settings.items() if namespace.part in (None, n)}
-        rows = {name: _origins(part, namespace.config) for name, part in parts.items()}
+        found = {name: config.given(part, {}, namespace.config) for name, part in parts.items()}
+        config.warn(warning for each in found.values() for warning in each.warnings)
+        rows = {name: _origins(part, found[name]) for name, part in parts.items()}
         if namespace.json:
             sys.stdout.write(json.dumps(rows, indent=2) + "\n")
         else:
@@ -259,8 +281,7 @@ def _add_completion(subparsers: Any) -> None:
     parser.set_defaults(run=run)
 
 
-def _origins(settings_class: type[config.Settings], file: Path | None) -> list[dict[str, str]]:
-    found = config.given(settings_class, {}, file)
+def _origins(settings_class: type[config.Settings], found: config.Given) -> list[dict[str, str]]:
     rows = []
     for name, info in settings_class.model_fields.items():
         value = found.values.get(name, info.default)

@@ -22,7 +22,7 @@ import resource
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -31,6 +31,7 @@ import numpy as np
 
 from hetertrain.agent_process import END_SECONDS, AgentProcess
 from hetertrain.arrays import Arrays, check_arrays, layout_of_arrays
+from hetertrain.core.description import ModelDescription, differing, fingerprint
 from hetertrain.core.layout import Array, Integers, Role
 from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.core.metrics import check_metrics
@@ -54,9 +55,9 @@ class Checkpoint:
     fleet's newest version with what this node learnt beyond it.
     """
     version: int
-    """The fleet's version that this node is on."""
+    """The fleet's version that ``arrays`` are of; one to evaluate may be older."""
     is_new_version: bool
-    """Whether that is another one than last time."""
+    """Whether ``arrays`` are of another one than last time."""
     steps: int
     """How many steps the agent would take before the next ``publish``: about a quarter second's."""
     is_fresh: bool
@@ -64,7 +65,13 @@ class Checkpoint:
     parameters: dict[str, Any]
     """What the job sets; it changes with ``is_fresh`` only."""
     wants_metrics: bool
-    """The job asks what ``arrays`` measure on the node's own held-out data."""
+    """``arrays`` are exactly a model that the job wants evaluated on the node's held-out data.
+    Only the metrics are taken from the ``publish`` that answers it, so a loop need not train."""
+    proximal_mu: float = 0.0
+    """Above 0 the job uses FedProx: add ``proximal_mu * (w - global_arrays[name])`` to the gradient
+    of each parameter."""
+    global_arrays: dict[str, Array] = field(default_factory=dict)
+    """With FedProx, the fleet's parameters as float32, without this node's progress."""
 
 
 def join(
@@ -116,7 +123,12 @@ class Session:
         timeout_seconds: float | None,
         agent: AgentProcess,
     ) -> None:
-        self._layout = layout_of_arrays(initial_arrays, buffers, local)
+        self._own_layout = self._layout = layout_of_arrays(initial_arrays, buffers, local)
+        """The second becomes the job's, whose order and roles may be a task's."""
+        self._initial = dict(initial_arrays)
+        """Until the job says which arrays do not travel."""
+        self._differing: tuple[str, ...] = ()
+        self._parameters: str | None = None
         self._dtypes = {name: np.asarray(array).dtype for name, array in initial_arrays.items()}
         self._local = {
             place.name: np.array(initial_arrays[place.name])
@@ -138,7 +150,12 @@ class Session:
         pipe = TrainerEnd(self._agent.start(), self._layout.size)
         self._pipe = pipe
         ready = TrainerReady(
-            examples=0, layout=self._layout.digest, size=self._layout.size, label=self._label
+            examples=0,
+            layout=self._layout.digest,
+            size=self._layout.size,
+            label=self._label,
+            description=ModelDescription(self._layout).to_bytes(),
+            adapts=True,
         )
         with suppress(OSError):  # An agent that has ended already is noticed by the iteration.
             pipe.ready(ready)
@@ -184,21 +201,41 @@ class Session:
         if self._order is not None:
             self._report(steps=0)
         order = self._await_order()
+        if order.description:
+            self._adopt(ModelDescription.from_bytes(order.description))
         if order.has_start:
             self._integers = np.asarray(order.integers, np.int64)
         checkpoint = Checkpoint(
             arrays=self._arrays(),
             version=order.version,
-            is_new_version=order.version != self._version,
-            steps=order.steps,
-            is_fresh=order.is_fresh,
+            is_new_version=order.measures or order.version != self._version,
+            steps=max(order.steps, 1),
+            is_fresh=order.is_fresh
+            or order.measures
+            or self._parameters not in (None, order.parameters),
             parameters=json.loads(order.parameters),
             wants_metrics=order.measures,
+            proximal_mu=order.proximal_mu,
+            global_arrays=self._global_arrays() if order.proximal_mu else {},
         )
-        self._order, self._version = order, order.version
+        self._order, self._version = order, -1 if order.measures else order.version
+        self._parameters = order.parameters
         self._is_interrupted = False
         self._began, self._cpu_began = time.monotonic(), time.process_time()
         return checkpoint
+
+    def _global_arrays(self) -> dict[str, Array]:
+        arrays = self._layout.unflatten(self._started().anchor.copy(), self._integers)
+        return {p.name: arrays[p.name] for p in self._layout.places if p.role is Role.PARAMETER}
+
+    def _adopt(self, job: ModelDescription) -> None:
+        """Use the job's layout, which the agent has found to fit."""
+        self._layout, initial, self._initial = job.layout, self._initial, {}
+        for place in job.layout.places:
+            if not place.role.travels and place.name in initial:
+                self._local.setdefault(place.name, np.array(initial[place.name]))
+        own = {name: fingerprint(self._local[name]) for name in job.frozen if name in self._local}
+        self._differing = differing(own, job.frozen)
 
     @property
     def is_due(self) -> bool:
@@ -222,12 +259,16 @@ class Session:
         examples: int,
         steps: int,
         metrics: Mapping[str, float] | None = None,
+        evaluated_examples: int | None = None,
+        loss: float | None = None,
     ) -> None:
         """Hand over what the loop made of the checkpoint, once, after any number of ``steps``.
 
         ``examples`` says how many training examples the node holds: that is its weight. ``metrics``
-        are what the checkpoint's arrays measured, where it ``wants_metrics``; else they are left
-        out. Wrong arrays are refused before anything of them is sent, and may be published right.
+        are those of the checkpoint's arrays, where it ``wants_metrics``, and rest on
+        ``evaluated_examples``; a metric may be NaN. Wrong arrays are refused before anything of
+        them is sent, and may be published right. ``loss`` is the mean training loss of the steps,
+        by which a loop that ``takes_turns`` notices a plateau.
 
         Raises:
             AgentError: the agent has ended.
@@ -241,23 +282,39 @@ class Session:
             raise TrainError(
                 f"publish takes examples >= 1 and steps >= 0, got {examples} and {steps}"
             )
-        checked = _checked(metrics) if metrics is not None and order.measures else {}
-        check_arrays(self._layout, arrays)
+        if evaluated_examples is not None and evaluated_examples < 0:
+            raise TrainError(f"publish takes evaluated_examples >= 0, got {evaluated_examples}")
+        if loss is not None and not math.isfinite(loss):
+            raise TrainError(f"the loss is {loss}: lower the learning rate, or check the data")
+        check_arrays(self._own_layout, arrays)
+        if order.measures:
+            counted = None if evaluated_examples is None else int(evaluated_examples)
+            found = check_metrics({} if metrics is None else metrics)
+            self._report(steps=0, examples=int(examples), metrics=found, counted=counted)
+            return
         plain = {name: np.asarray(array) for name, array in arrays.items()}
         _, self._integers = self._layout.flatten(plain, pipe.vector)
         self._local = {name: np.array(plain[name]) for name in self._local}
-        self._report(steps=int(steps), examples=int(examples), metrics=checked)
+        self._report(steps=int(steps), examples=int(examples), loss=loss)
 
     def _report(
-        self, *, steps: int, examples: int = 0, metrics: dict[str, float] | None = None
+        self,
+        *,
+        steps: int,
+        examples: int = 0,
+        metrics: dict[str, float] | None = None,
+        counted: int | None = None,
+        loss: float | None = None,
     ) -> None:
         self._order = None
         report = Trained(
             steps=steps,
             seconds=time.monotonic() - self._began,
-            loss=0.0,
+            loss=None if loss is None else float(loss),
             integers=tuple(int(i) for i in self._integers),
             metrics=metrics or {},
+            evaluated_examples=counted,
+            differing=self._differing,
             cpu_seconds=max(0.0, time.process_time() - self._cpu_began),
             examples=examples,
         )
@@ -272,6 +329,7 @@ class Session:
         notice_at = began + NOTICE_SECONDS
         while True:
             now = time.monotonic()
+            self._agent.trim_log()
             remaining = began + self._timeout_seconds - now
             try:
                 if pipe.poll(max(0.0, min(LOOK_SECONDS, remaining))):
@@ -302,16 +360,3 @@ class Session:
         if self._pipe is None:
             raise AgentError("the session is not at work: use it in 'with hetertrain.join(…)'")
         return self._pipe
-
-
-def _checked(metrics: Mapping[str, float]) -> dict[str, float]:
-    """Return metrics that the fleet can take.
-
-    Raises:
-        TrainError: see ``check_metrics``; or a value is not finite.
-    """
-    found = check_metrics(metrics)
-    for name, value in found.items():
-        if not math.isfinite(value):
-            raise TrainError(f"metric {name!r} is {value}: give a finite number, or leave it out")
-    return found

@@ -9,10 +9,11 @@ once, as ``HETERTRAIN_BROKER_HOST`` or in ``[common]``; the part's own wins.
 from __future__ import annotations
 
 import argparse
-import difflib
+import io
+import logging
 import os
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, Generic, TypeVar, get_args, get_origin
@@ -21,8 +22,10 @@ from pydantic import BaseModel, ConfigDict, SecretStr, ValidationError
 from pydantic.fields import FieldInfo
 
 from hetertrain.errors import SettingsError
+from hetertrain.setting_names import PREFIX as PREFIX
+from hetertrain.setting_names import SettingNames
+from hetertrain.text import encoding_of, printable, suggestion
 
-PREFIX = "HETERTRAIN_"
 DEFAULT_FILE = "hetertrain.toml"
 SECRET_WORDS = ("password", "passphrase", "secret", "token", "database_url", "key_pem")
 """Settings that end so are secrets, of whichever part, and fields of the log that contain one."""
@@ -33,7 +36,11 @@ class Settings(BaseModel):
 
     # A failed validation must not print a password among its inputs.
     model_config = ConfigDict(
-        frozen=True, extra="forbid", hide_input_in_errors=True, validate_default=True
+        frozen=True,
+        extra="forbid",
+        hide_input_in_errors=True,
+        validate_default=True,
+        defer_build=True,
     )
     section: ClassVar[str] = "common"
     is_partial: ClassVar[bool] = False
@@ -57,6 +64,8 @@ class Given:
 
     values: dict[str, Any]
     origins: dict[str, str]
+    warnings: tuple[str, ...] = ()
+    """About names that no part reads."""
 
 
 def load(settings_class: type[S], flags: Mapping[str, object], file: Path | None) -> Loaded[S]:
@@ -67,6 +76,7 @@ def load(settings_class: type[S], flags: Mapping[str, object], file: Path | None
             flag, variable and key.
     """
     found = given(settings_class, flags, file)
+    warn(found.warnings)
     try:
         settings = settings_class(**found.values)
     except ValidationError as error:
@@ -80,10 +90,11 @@ def given(settings_class: type[Settings], flags: Mapping[str, object], file: Pat
     """Collect what was given, by rising precedence, without validating it."""
     section = settings_class.section
     path = _file(file)
-    tables = _read(path)
+    tables = {} if path is None else read_toml(path, "the settings file")
     stray = sorted(key for key, table in tables.items() if not isinstance(table, dict))
     if stray:
-        raise SettingsError(f"{', '.join(stray)} in {path} must be in a table, as [{section}]")
+        names = printable(", ".join(stray))
+        raise SettingsError(f"{names} in {path} must be in a table, as [{section}]")
     _check_keys(settings_class, tables.get(section, {}), path)
     known = settings_class.model_fields
     values: dict[str, Any] = {}
@@ -103,18 +114,39 @@ def given(settings_class: type[Settings], flags: Mapping[str, object], file: Pat
     for name, value in flags.items():
         values[name] = value
         origins[name] = f"flag {flag_name(name)}"
-    return Given(values, origins)
+    return Given(values, origins, _check_other_names(settings_class, tables, path))
+
+
+def warn(warnings: Iterable[str]) -> None:
+    """Report each ignored name once."""
+    for warning in dict.fromkeys(warnings):
+        logging.getLogger("hetertrain").warning("warning: ignored %s", warning)
 
 
 def read_text(path: Path, what: str) -> str:
-    """Return the text of a file that somebody named.
+    """Return the text of a file in UTF-8 or UTF-16, without its byte order mark.
 
     Raises:
         SettingsError: it cannot be read.
     """
     try:
-        return path.read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
+        content = path.read_bytes()
+        return io.TextIOWrapper(io.BytesIO(content), encoding_of(content)).read()
+    except UnicodeError as error:
+        raise SettingsError(f"cannot read {what} {path}: {error}; save it as UTF-8") from error
+    except OSError as error:
+        raise SettingsError(f"cannot read {what} {path}: {error}") from error
+
+
+def read_toml(path: Path, what: str) -> dict[str, Any]:
+    """Return the content of a TOML file, read as ``read_text`` does.
+
+    Raises:
+        SettingsError: it cannot be read, or is not TOML.
+    """
+    try:
+        return tomllib.loads(read_text(path, what))
+    except tomllib.TOMLDecodeError as error:
         raise SettingsError(f"cannot read {what} {path}: {error}") from error
 
 
@@ -204,23 +236,30 @@ def _file(file: Path | None) -> Path | None:
     return Path(DEFAULT_FILE) if Path(DEFAULT_FILE).exists() else None
 
 
-def _read(path: Path | None) -> dict[str, dict[str, Any]]:
-    if path is None:
-        return {}
-    try:
-        return tomllib.loads(path.read_text(encoding="utf-8"))
-    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-        raise SettingsError(f"cannot read the settings file {path}: {error}") from error
-
-
 def _check_keys(
     settings_class: type[Settings], table: Mapping[str, Any], path: Path | None
 ) -> None:
     strangers = table.keys() - settings_class.model_fields.keys()
     for name in () if settings_class.is_partial else strangers:
-        close = difflib.get_close_matches(name, settings_class.model_fields, 1)
-        hint = f": did you mean {close[0]}?" if close else ""
-        raise SettingsError(f"unknown key {name} in [{settings_class.section}] of {path}{hint}")
+        hint = suggestion(name, settings_class.model_fields)
+        raise SettingsError(
+            f"unknown key {printable(name)} in [{settings_class.section}] of {path}{hint}"
+        )
+
+
+def _check_other_names(
+    settings_class: type[Settings], tables: Mapping[str, Any], path: Path | None
+) -> tuple[str, ...]:
+    """Return a warning for each name that no part reads; raise if it hides an owner's rule."""
+    if settings_class.is_partial:
+        return ()
+    names = SettingNames(settings_class.section, settings_class.model_fields)
+    unknown = [*names.unknown_in_file(tables, str(path)), *names.unknown_variables(os.environ)]
+    for each in unknown:
+        if each.lost_rule in settings_class.model_fields:
+            rule = f"{each.lost_rule} of [{settings_class.section}]"
+            raise SettingsError(f"{rule} would be ignored: {each.message}")
+    return tuple(each.message for each in unknown)
 
 
 def _explain(

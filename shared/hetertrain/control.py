@@ -20,7 +20,7 @@ import httpx2
 
 from hetertrain.errors import ControlError, CredentialError, SettingsError
 from hetertrain.security import fingerprint
-from hetertrain.transport.files import write_whole
+from hetertrain.transport.files import reserved_temporary, write_whole
 
 TIMEOUT_SECONDS = 20.0
 PREFIX = "/api/v1"
@@ -105,7 +105,7 @@ class ControlClient:
                 if response.is_error:
                     response.read()
                     raise _refusal(response)
-                write_whole(target, response.iter_bytes())
+                write_whole(target, response.iter_bytes(), reserved_temporary(target))
         except httpx2.HTTPError as error:
             raise _unreachable(self.url, error) from error
         return target.stat().st_size

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Any, TypeVar
@@ -59,22 +60,26 @@ class CountsFile:
             return
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             self._log.error("counts_damaged", file=str(self._path), error=str(error)[:200])
+            with suppress(OSError):  # The next save would overwrite it.
+                self._path.replace(self._path.with_name(f"{self._path.name}.damaged"))
 
-    def save(self, counts: object, now: float, store: Store | None = None) -> None:
-        """Write the counts, if they have changed and it is time: by way of a ``store``, else at
-        once. If the disk does not take them, the log says so.
+    def save(
+        self, counts: object, now: float, store: Store | None = None, *, is_urgent: bool = False
+    ) -> None:
+        """Write the counts, if they have changed and it is time or urgent: by way of a ``store``,
+        else at once. If the disk does not take them, the log says so.
         """
         if self._save_at is None:
             # A start has more urgent things to write.
             self._save_at = now if store is None else now + SAVE_SECONDS
         data = json.dumps(counts).encode()
-        if now < self._save_at or data == self._saved:
+        if (now < self._save_at and not is_urgent) or data == self._saved:
             return
         self._save_at, self._saved = now + SAVE_SECONDS, data
         if store is None:
             self._write(data)
         else:
-            store.write(lambda _database: self._write(data), can_wait=True)
+            store.write(lambda _database: self._write(data), can_wait=not is_urgent)
 
     def _write(self, data: bytes) -> None:
         try:

@@ -1,7 +1,7 @@
 """``hetertrain vehicle doctor`` and ``edge doctor``: say which layer between a node and its fleet
 does not work, and what to do.
 
-All checks run at the same time, each until its own deadline, so the whole ends soon whatever hangs.
+All checks run at the same time, each until its own deadline, so the whole ends whatever hangs.
 The checks are those of ``checks_node`` and ``checks_link``; a part adds its own.
 """
 
@@ -35,6 +35,8 @@ EXIT_CODES = {
     "mqtt": 29,
     "acl": 30,
     "control": 31,
+    "sandbox": 32,
+    "gpu": 33,
 }
 """By layer: the first that failed gives the command's exit code. Part of the interface."""
 

@@ -4,14 +4,14 @@ What has come of a file stays over a restart.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from hetertrain.core.frames import carries, pack, unpack_as
 from hetertrain.errors import FrameError
 from hetertrain.logging import Logger
-from hetertrain.transport.files import sync
+from hetertrain.transport.files import sha256_of, sync
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.files import FILE_BYTES_MAX, Download, FileChunk
@@ -20,6 +20,8 @@ from hetertrain.wire.uplink import Uplink
 PART = ".part"
 RETRY_SECONDS = 60.0
 """After a failure of the disk."""
+RETRY_SECONDS_MAX = 3600.0
+"""A source that is damaged itself must not use up the month's traffic."""
 
 
 class Downloads:
@@ -30,6 +32,8 @@ class Downloads:
         self._log = log
         self._wanted: tuple[str, ...] | None = None
         self._download: Download | None = None
+        self._damaged_seconds = 0.0
+        """How long to wait if the next file arrives damaged."""
         self.failure = ""
         """Why the last file could not be kept; empty: it could."""
 
@@ -38,9 +42,22 @@ class Downloads:
         if tuple(files) == self._wanted:
             return
         self._wanted, self._download = tuple(files), None
+        self.failure, self._damaged_seconds = "", 0.0
         for path in self.folder.glob("*"):
             if path.name.removesuffix(PART) not in files:
-                path.unlink(missing_ok=True)
+                with suppress(OSError):
+                    path.unlink()
+
+    def verify(self, file: str) -> bool:
+        """Tell whether a fetched file is still intact; if not, delete it to be fetched again. Any
+        thread may call this.
+        """
+        if sha256_of(self.folder / file) == file:
+            return True
+        self._log.warning("file_damaged", file=file)
+        with suppress(OSError):
+            (self.folder / file).unlink()
+        return False
 
     def find(self, file: str) -> Path | None:
         """Return where a file is; None: not all of it has come."""
@@ -74,9 +91,15 @@ class Downloads:
         """Go on with the first file that is not whole."""
         for file in self._wanted or ():
             if self.find(file) is None:
-                part = self.folder / f"{file}{PART}"
-                return Download(file, part.stat().st_size if part.exists() else 0)
+                return self._resume(file, 0.0)
         return None
+
+    def _resume(self, file: str, ask_at: float) -> Download:
+        """Go on from what is on the disk, less a byte: nobody answers a request for nothing."""
+        num_bytes = 0
+        with suppress(OSError):
+            num_bytes = max(0, (self.folder / f"{file}{PART}").stat().st_size - 1)
+        return Download(file, num_bytes, ask_at=ask_at)
 
     def take(self, frame: bytes, now: float) -> bool:
         """Take a frame from the inbox; False: it is about something else."""
@@ -93,7 +116,8 @@ class Downloads:
                 self._add(download, chunk, now)
             except OSError as error:
                 self._log.error("file_not_kept", file=download.file, error=str(error))
-                self.failure, download.ask_at = str(error), now + RETRY_SECONDS
+                self.failure = error.strerror or str(error)
+                self._download = self._resume(download.file, now + RETRY_SECONDS)
         return True
 
     def _add(self, download: Download, chunk: FileChunk, now: float) -> None:
@@ -103,23 +127,29 @@ class Downloads:
         part = self.folder / f"{download.file}{PART}"
         self.folder.mkdir(parents=True, exist_ok=True)
         with part.open("ab") as file:
+            if file.tell() > chunk.start:
+                file.seek(file.truncate(chunk.start))
             file.write(content)
             is_as_noted = file.tell() == download.num_bytes
+        if not self._damaged_seconds:
+            self.failure = ""
         if download.is_whole and is_as_noted:
-            self._end(download, part)
+            self._end(download, part, now)
         elif not is_as_noted or chunk.size_bytes > FILE_BYTES_MAX:
             part.unlink()
             self._download = None
 
-    def _end(self, download: Download, part: Path) -> None:
+    def _end(self, download: Download, part: Path, now: float) -> None:
         """Keep a file that is what it is called; else fetch it once more."""
         self._download, self.failure = None, ""
-        with part.open("rb") as file:
-            found = hashlib.file_digest(file, "sha256").hexdigest()
-        if found != download.file:
+        if sha256_of(part) != download.file:
             self._log.warning("file_damaged", file=download.file)
             part.unlink()
+            seconds, self.failure = self._damaged_seconds, "a file has arrived damaged"
+            self._download = Download(download.file, ask_at=now + seconds)
+            self._damaged_seconds = min(max(4 * seconds, RETRY_SECONDS), RETRY_SECONDS_MAX)
             return
+        self._damaged_seconds = 0.0
         sync(part)
         part.rename(self.folder / download.file)
         sync(self.folder)

@@ -7,7 +7,9 @@ a settings file for ``--config``. The key is made there and never leaves.
 from __future__ import annotations
 
 import datetime
+import os
 import random
+import ssl
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -16,13 +18,22 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 
-from hetertrain.config import read_text
-from hetertrain.control import ControlClient, fetch_authority
+from hetertrain.config import PREFIX, read_text
+from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.errors import ControlError, CredentialError, HetertrainError, SettingsError
 from hetertrain.logging import get_logger
-from hetertrain.security import load_or_make_key, make_request, write_private
-from hetertrain.wire.signing import GATEWAY_ROLE
+from hetertrain.outputs import set_aside
+from hetertrain.security import (
+    is_issued_by,
+    load_or_make_key,
+    make_request,
+    read_key,
+    rewrite,
+    utc_now,
+    write_private,
+)
 
 if TYPE_CHECKING:
     from tomlkit import TOMLDocument
@@ -35,7 +46,14 @@ CLAIM_PREFIX = "htc"
 APPROVAL_POLL_SECONDS = 5.0
 RENEWAL_SHARE = 1 / 3
 """A certificate is renewed when so much of its life is left."""
+LOOK_SECONDS = 5.0
+"""How often the clock is compared with the certificate: a vehicle's is set some time after boot."""
+OFFLINE_SECONDS_MAX = 10.0
+"""Between requests that reach nobody, and so cost next to nothing, once the certificate expired."""
+RETRY_SECONDS_MAX = 30.0
+"""Between requests that either reach nobody or are for an expired certificate."""
 CHECK_SECONDS = 3600.0
+"""Between other requests."""
 REFUSED_CHECK_SECONDS = 6 * 3600.0
 
 
@@ -46,6 +64,8 @@ class Enrolled:
     node: str
     jobs: tuple[str, ...]
     settings: Path
+    data_directory: Path | None = None
+    """Where a vehicle's task finds its data; None for a gateway."""
 
 
 def authority_in(claim: str) -> str:
@@ -77,6 +97,8 @@ def enrol(
         CredentialError: the claim is malformed, or somebody else answers at ``url``.
         ControlError: it is refused, not approved in time, or nobody answers.
     """
+    from hetertrain.control import ControlClient, fetch_authority
+
     pem = fetch_authority(url, authority_in(claim))
     request = make_request(load_or_make_key(directory / KEY_FILE), node)
     deadline = time.monotonic() + wait_seconds
@@ -114,7 +136,10 @@ def write_enrolment(
     chosen = job or (jobs[0] if is_clear else None)
     broker = answer["broker"]
     directory = directory.resolve()
-    write_private(directory / AUTHORITY_FILE, str(answer["authority"]).encode())
+    trusted, authority = directory / AUTHORITY_FILE, str(answer["authority"]).encode()
+    if not trusted.is_file() or trusted.read_bytes() != authority:
+        set_aside(directory, [AUTHORITY_FILE, CERTIFICATE_FILE])  # They are of another authority.
+    write_private(trusted, authority)
     write_private(directory / CERTIFICATE_FILE, str(answer["certificate"]).encode())
     given: dict[str, str | int | None] = {
         "control_url": url,
@@ -147,7 +172,15 @@ def write_enrolment(
     if fleet_key is not None and answer["role"] != GATEWAY_ROLE:
         own["fleet_key"] = fleet_key
     write_private(settings, document.as_string().encode())
-    return Enrolled(str(answer["node"]), jobs, settings)
+    data = None if answer["role"] == GATEWAY_ROLE else _data_directory({**common, **own})
+    return Enrolled(str(answer["node"]), jobs, settings, data)
+
+
+def _data_directory(settings: Mapping[str, Any]) -> Path:
+    variables = (f"{PREFIX}VEHICLE_STATE_DIRECTORY", f"{PREFIX}STATE_DIRECTORY")
+    state = next(filter(None, map(os.environ.get, variables)), str(settings["state_directory"]))
+    # Not created: installations put a link there, with a command that fails on a folder.
+    return Path(state, str(settings["node"]), "data")
 
 
 def _read_document(path: Path) -> TOMLDocument:
@@ -168,13 +201,48 @@ def renew(*, url: str, key_file: Path, certificate_file: Path, authority_file: P
         ControlError: it is refused, or nobody answers.
         CredentialError: key or certificate cannot be read.
     """
+    # An agent holds no HTTP library in memory until its certificate is due.
+    from hetertrain.control import ControlClient
+
     certificate = _certificate(certificate_file)
     name = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0].value
-    request = make_request(load_or_make_key(key_file), str(name))
+    request = make_request(read_key(key_file), str(name))
     pem = authority_file.read_text(encoding="ascii")
     with ControlClient(url, authority_pem=pem) as client:
         answer = client.post("/renewals", {"request": request})
-    write_private(certificate_file, str(answer["certificate"]).encode())
+    install_renewal(answer, certificate_file, authority_file)
+
+
+def install_renewal(
+    answer: Mapping[str, Any], certificate_file: Path, authority_file: Path
+) -> bool:
+    """Write a renewed certificate, and the authority's if its own key has extended that; return
+    whether the first is new.
+
+    Raises:
+        CredentialError: the answer has no certificate for our key; nothing was written.
+        StoreError: a file cannot be written.
+    """
+    try:
+        pem, authority_pem = str(answer["certificate"]), str(answer["authority"])
+        certificate = x509.load_pem_x509_certificate(pem.encode())
+        authority = x509.load_pem_x509_certificate(authority_pem.encode())
+    except (KeyError, TypeError, ValueError) as error:
+        raise CredentialError(f"the answer to a renewal has no certificate: {error!r}") from error
+    if certificate.public_key() != _certificate(certificate_file).public_key():
+        raise CredentialError("the renewed certificate is for another key")
+    # The file may be the owner's bundle of several authorities.
+    trusted = x509.load_pem_x509_certificates(authority_file.read_bytes())
+    extended = [authority if _extends(authority, each) else each for each in trusted]
+    is_new = rewrite(certificate_file, pem)
+    if extended != trusted:
+        rewrite(authority_file, "".join(c.public_bytes(Encoding.PEM).decode() for c in extended))
+    return is_new
+
+
+def _extends(new: x509.Certificate, old: x509.Certificate) -> bool:
+    is_same = new.public_key() == old.public_key() and is_issued_by(new, old)
+    return is_same and new.not_valid_after_utc > old.not_valid_after_utc
 
 
 def is_renewal_due(certificate_file: Path, now: datetime.datetime) -> bool:
@@ -207,32 +275,57 @@ class Renewer(threading.Thread):
         self._certificate_file = certificate_file
         self._authority_file = authority_file
         self._stopping = threading.Event()
+        self._num_failed = 0
+        self._asks_at = 0.0
+        self._is_expired = False
 
     def stop(self) -> None:
         """End; a request that is under way is not waited for."""
         self._stopping.set()
 
     def run(self) -> None:
-        """Check now and then; who is refused asks less often."""
+        """Look at the certificate until stopped."""
         while not self._stopping.is_set():
-            seconds = self._check()
-            jitter = random.uniform(0.75, 1.25)  # noqa: S311  # spreads requests, guards nothing
-            self._stopping.wait(seconds * jitter)
+            self.look(utc_now(), time.monotonic())
+            self._stopping.wait(LOOK_SECONDS)
 
-    def _check(self) -> float:
+    def look(self, wall: datetime.datetime, now: float) -> None:
+        """Renew if that is due at ``wall``, unless it is too soon after the last request; ``now``
+        is in monotonic seconds.
+        """
         try:
-            if is_renewal_due(self._certificate_file, datetime.datetime.now(datetime.UTC)):
-                renew(
-                    url=self._url,
-                    key_file=self._key_file,
-                    certificate_file=self._certificate_file,
-                    authority_file=self._authority_file,
-                )
-                get_logger().info("certificate_renewed", file=str(self._certificate_file))
-        except HetertrainError as error:
-            get_logger().warning("certificate_not_renewed", error=str(error))
-            is_refused = isinstance(error, ControlError) and error.problem == "node_refused"
-            return REFUSED_CHECK_SECONDS if is_refused else CHECK_SECONDS
-        except OSError as error:
-            get_logger().warning("certificate_not_renewed", error=str(error))
-        return CHECK_SECONDS
+            is_expired = wall >= _certificate(self._certificate_file).not_valid_after_utc
+            if is_expired != self._is_expired:
+                self._is_expired, self._num_failed, self._asks_at = is_expired, 0, now
+            if now < self._asks_at or not is_renewal_due(self._certificate_file, wall):
+                return
+            renew(
+                url=self._url,
+                key_file=self._key_file,
+                certificate_file=self._certificate_file,
+                authority_file=self._authority_file,
+            )
+        except (HetertrainError, OSError, ValueError) as error:
+            self._num_failed += 1
+            jitter = random.uniform(0.5, 1.0)  # noqa: S311  # spreads requests, guards nothing
+            self._asks_at = now + jitter * self._retry_seconds(error)
+            if self._num_failed.bit_count() == 1:  # Ever less often: the log may be on flash.
+                get_logger().warning("certificate_not_renewed", error=str(error))
+        else:
+            # By a clock that is ahead, or near the authority's end, it is still due.
+            self._num_failed, self._asks_at = 0, now + CHECK_SECONDS
+            get_logger().info("certificate_renewed", file=str(self._certificate_file))
+
+    def _retry_seconds(self, error: Exception) -> float:
+        problem = error.problem if isinstance(error, ControlError) else ""
+        if problem == "node_refused":
+            return REFUSED_CHECK_SECONDS
+        is_offline = problem == "control_unreachable" and not _is_of_tls(error)
+        ceilings = (CHECK_SECONDS, RETRY_SECONDS_MAX, OFFLINE_SECONDS_MAX)
+        return min(ceilings[is_offline + self._is_expired], 2.0 ** min(self._num_failed, 16))
+
+
+def _is_of_tls(error: BaseException) -> bool:
+    """Tell whether a handshake failed, which costs kilobytes."""
+    cause = error.__cause__ or error.__context__
+    return isinstance(error, ssl.SSLError) or (cause is not None and _is_of_tls(cause))

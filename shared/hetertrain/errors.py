@@ -8,6 +8,11 @@ from __future__ import annotations
 from typing import ClassVar
 
 
+def install_advice(extra: str) -> str:
+    """Say how to install an extra: by path, because the project is on no package index."""
+    return f"run pip install -c constraints.txt '.[{extra}]' in the Heter-Train checkout"
+
+
 class HetertrainError(Exception):
     """Root of all deliberate errors."""
 
@@ -22,11 +27,29 @@ class SettingsError(HetertrainError):
     exit_code = 2
 
 
+class TableError(SettingsError):
+    """A table is unreadable or ambiguous; the message names the file, and the line or column."""
+
+    code = "table_invalid"
+
+
+class ColumnError(TableError, KeyError):
+    """A table has no column of this name."""
+
+    __str__ = Exception.__str__  # KeyError would quote the message.
+
+
 class TaskError(HetertrainError):
     """The user's task cannot be loaded or broke its contract."""
 
     code = "task_invalid"
     exit_code = 3
+
+
+class StrategyError(TaskError):
+    """A job's strategy cannot be loaded, or a step of it failed."""
+
+    code = "strategy_invalid"
 
 
 class LayoutError(HetertrainError):
@@ -58,6 +81,19 @@ class FrameError(HetertrainError):
         self.reason = reason
 
 
+class ProtocolError(FrameError):
+    """A frame is of an older or a newer wire protocol."""
+
+    def __init__(self, protocol: str, *, is_newer: bool) -> None:
+        self.protocol, self.is_newer = protocol, is_newer
+        super().__init__("version", self.between("the sender", "the receiver"))
+
+    def between(self, sender: str, receiver: str) -> str:
+        """Say which of the two sides to upgrade."""
+        age, behind = ("a newer", receiver) if self.is_newer else ("an older", sender)
+        return f"{sender} speaks {age} protocol ({self.protocol}): upgrade {behind}"
+
+
 class TransportError(HetertrainError):
     """A connection ended for good, such as when another process took over this node's session."""
 
@@ -80,6 +116,28 @@ class StoreError(HetertrainError):
 
     code = "store_failed"
     exit_code = 8
+
+
+class FormatError(StoreError):
+    """Stored state is of a later release, or of none; it was not changed."""
+
+    @classmethod
+    def of(cls, what: object, found: str) -> FormatError:
+        """Say that a file, folder or database has the format ``found``."""
+        return cls(
+            f"{what} has {found} of a later release or an unknown one, and is left as it is: "
+            "upgrade hetertrain, or put back a backup that this release can read"
+        )
+
+
+class BackupError(StoreError):
+    """A backup or a restore is refused; ``reason`` is a stable word for why."""
+
+    code = "backup_refused"
+
+    def __init__(self, reason: str, message: str) -> None:
+        super().__init__(f"{reason}: {message}")
+        self.reason = reason
 
 
 class TrainError(HetertrainError):

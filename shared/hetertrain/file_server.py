@@ -5,22 +5,34 @@ gateway the vehicles of its cell.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from pathlib import Path
 
 from hetertrain.core.frames import pack, unpack_as
-from hetertrain.errors import FrameError
+from hetertrain.errors import FrameError, StoreError
+from hetertrain.logging import Logger, silent_logger
+from hetertrain.stored_files import StoredFile
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.files import FileChunk, FileRequest
 
 ANSWERS_MAX = 8
 """So many pieces wait for the broker at a time: 32 MiB at most."""
+VERIFIED_MAX = 1024
+"""Files whose checksums are kept, at 64 bytes for each MiB."""
 
 
 class FileServer:
     """Answers in turn, as fast as the broker takes it; one thread owns it."""
 
-    def __init__(self, folder: Path, publish: Callable[[tuple[Outgoing, ...]], None]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        publish: Callable[[tuple[Outgoing, ...]], None],
+        log: Logger | None = None,
+    ) -> None:
+        self._log = log or silent_logger()
+        self._verified = lru_cache(VERIFIED_MAX)(StoredFile)
         self._folder = folder
         self._publish = publish
         self._waiting: dict[str, FileRequest] = {}
@@ -37,11 +49,11 @@ class FileServer:
         asked = unpack_as(FileRequest, frame)
         if topics.sender_of(topic) != asked.node:
             raise FrameError("identity", f"a request on {topic} in the name of {asked.node}")
-        if not (self._folder / asked.file).exists():
-            return asked.file
-        self._waiting[asked.node] = asked
-        self._answer()
-        return ""
+        path = self._folder / asked.file
+        if path.exists():
+            self._waiting[asked.node] = asked
+            self._answer()  # It sets a damaged file aside.
+        return "" if path.exists() else asked.file
 
     def delivered(self, number: int) -> None:
         """The broker has taken all of an answer."""
@@ -69,19 +81,18 @@ class FileServer:
                 )
 
     def _read(self, asked: FileRequest) -> list[FileChunk]:
-        """Return a piece; empty: the file was deleted meanwhile, or ends before."""
+        """Return a piece; empty: the file is damaged, was deleted meanwhile, or ends before."""
         try:
-            with (self._folder / asked.file).open("rb") as file:
-                size_bytes = file.seek(0, 2)
-                file.seek(asked.start)
-                content = memoryview(file.read(asked.num_bytes))
-        except FileNotFoundError:
+            file = self._verified(self._folder / asked.file)
+            content = memoryview(file.read(asked.start, asked.num_bytes))
+        except StoreError as error:
+            self._log.error("file_not_served", file=asked.file, error=str(error))
             return []
         return [
             FileChunk(
                 file=asked.file,
                 start=asked.start + start,
-                size_bytes=size_bytes,
+                size_bytes=file.size_bytes,
                 payload=content[start : start + asked.chunk_bytes],
             )
             for start in range(0, len(content), asked.chunk_bytes)

@@ -13,15 +13,11 @@ from contextlib import suppress
 from typing import Any, TextIO, cast
 
 from hetertrain.config import SECRET_WORDS
+from hetertrain.lean_imports import deferred, hidden
 
-# structlog would load rich, for tracebacks that nobody asks for: 3 MiB of every agent's memory.
-_HAS_RICH = "rich" in sys.modules
-if not _HAS_RICH:
-    sys.modules["rich"] = cast(Any, None)
-import structlog  # noqa: E402
-
-if not _HAS_RICH:
-    del sys.modules["rich"]
+# structlog imports both for features that we never use: 5 MiB of every agent's memory.
+with hidden("rich"), deferred("asyncio"):
+    import structlog
 
 Logger = structlog.typing.FilteringBoundLogger
 """Logs events with fields."""

@@ -13,7 +13,9 @@ import re
 import shutil
 import stat
 import zipfile
+from collections.abc import Iterator
 from dataclasses import replace
+from importlib.machinery import all_suffixes
 from importlib.util import find_spec
 from pathlib import Path, PurePosixPath
 
@@ -23,6 +25,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain.core.frames import header_bytes, pack, unpack_as
 from hetertrain.errors import CredentialError, FrameError, TaskError
+from hetertrain.task_imports import imported_files
 from hetertrain.transport.files import sync
 from hetertrain.wire.package import Publishers, Release, TaskPackage
 
@@ -64,38 +67,54 @@ def locate(reference: str) -> tuple[Path, str, str]:
 
 
 def archive(source: Path) -> bytes:
-    """Put a file or folder of code into an archive; the same files give the same bytes.
+    """Archive a folder, or a file with the neighbouring modules that it imports. The same files
+    give the same bytes.
 
     Raises:
-        TaskError: it is too large, or has a link in it.
+        TaskError: it has no code, is too large or unreadable, or has a link in it.
     """
-    files = [source] if source.is_file() else sorted(p for p in source.rglob("*") if _is_code(p))
-    buffer, num_bytes = io.BytesIO(), 0
-    with zipfile.ZipFile(buffer, "w", zipfile.ZIP_STORED) as target:
-        for path in files:
-            if path.is_symlink():
-                raise TaskError(f"{path} is a link: a package has files only")
-            content = path.read_bytes()
-            num_bytes += len(content)
-            if num_bytes > BYTES_MAX:
-                raise TaskError(f"{source} has more than {BYTES_MAX >> 20} MiB: leave out its data")
-            name = path.relative_to(source.parent).as_posix()
-            target.writestr(zipfile.ZipInfo(name, _EPOCH), content)
+    buffer = io.BytesIO()
+    try:
+        files = sorted(imported_files(source) if source.is_file() else _visible_files(source))
+        _check_files(source, files)
+        with zipfile.ZipFile(buffer, "w", zipfile.ZIP_STORED) as target:
+            for path in files:
+                name = path.relative_to(source.parent).as_posix()
+                target.writestr(zipfile.ZipInfo(name, _EPOCH), path.read_bytes())
+    except OSError as error:
+        raise TaskError(f"{source} cannot be packed: {error}") from error
     return buffer.getvalue()
 
 
-def _is_code(path: Path) -> bool:
-    is_hidden = any(part.startswith(".") or part == "__pycache__" for part in path.parts)
-    return not is_hidden and (path.is_symlink() or path.is_file())
+def _visible_files(folder: Path) -> Iterator[Path]:
+    for path in folder.rglob("*"):
+        parts = path.relative_to(folder).parts
+        is_hidden = any(part.startswith(".") or part == "__pycache__" for part in parts)
+        if not is_hidden and (path.is_symlink() or path.is_file()):
+            yield path
 
 
-def unpack_archive(content: bytes | memoryview, folder: Path) -> None:
+def _check_files(source: Path, files: list[Path]) -> None:
+    folders = {folder for path in files for folder in path.parents} - {source, *source.parents}
+    for path in (*files, *sorted(folders)):
+        if path.is_symlink():
+            raise TaskError(f"{path} is a link: a package has files only")
+    if not any(path.suffix in all_suffixes() for path in files):
+        raise TaskError(f"{source} has no Python code: name the task's file, package or module")
+    if len(files) > FILES_MAX:
+        raise TaskError(f"{source} has more than {FILES_MAX} files: leave out its data")
+    if sum(path.stat().st_size for path in files) > BYTES_MAX:
+        raise TaskError(f"{source} has more than {BYTES_MAX >> 20} MiB: leave out its data")
+
+
+def unpack_archive(content: bytes | memoryview, folder: Path) -> dict[str, str]:
     """Write what is in an archive into a new folder. It is whole or not there, also after a power
-    cut.
+    cut. Return each file's SHA-256 by its relative path.
 
     Raises:
         TaskError: it is no such archive, or would write elsewhere or too much.
     """
+    checksums = {}
     temporary = folder.with_name(f"{folder.name}.tmp")
     shutil.rmtree(temporary, ignore_errors=True)
     try:
@@ -111,7 +130,9 @@ def unpack_archive(content: bytes | memoryview, folder: Path) -> None:
                     raise TaskError(f"the package has {entry.filename!r}, which is no plain file")
                 target = temporary / path
                 target.parent.mkdir(parents=True, exist_ok=True)
-                target.write_bytes(source.read(entry))
+                data = source.read(entry)
+                target.write_bytes(data)
+                checksums[str(path)] = digest_of(data)
         for written in (*temporary.rglob("*"), temporary):
             sync(written)
         shutil.rmtree(folder, ignore_errors=True)
@@ -121,6 +142,7 @@ def unpack_archive(content: bytes | memoryview, folder: Path) -> None:
         raise TaskError(f"the package cannot be unpacked: {error}") from error
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
+    return checksums
 
 
 def name_publishers(

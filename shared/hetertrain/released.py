@@ -20,17 +20,15 @@ from __future__ import annotations
 import fcntl
 import json
 import logging
-from collections.abc import Iterator
 from dataclasses import dataclass
-from math import isfinite
 from pathlib import Path
 from typing import Any, ClassVar
 
 from pydantic import Field
 
-from hetertrain.config import Settings, load
+from hetertrain.config import DEFAULT_FILE, Settings, given, load
 from hetertrain.core.metrics import check_metrics
-from hetertrain.errors import HetertrainError
+from hetertrain.errors import SettingsError, StoreError
 
 CURRENT, MANIFEST, REPORTS = "current", "manifest.json", "reports"
 FOLDER = "releases"
@@ -65,7 +63,8 @@ class Released:
 
     def report(self, **metrics: float) -> None:
         """Tell the vehicle's agent what was measured with this model, whenever there is something.
-        The means decide whether the vehicle keeps it, and go to the cloud.
+        The means decide whether the vehicle keeps it, and go to the cloud. NaN or infinity in
+        the watched metric fails a release that is on trial.
 
         Raises:
             TrainError: a value is no number.
@@ -90,10 +89,18 @@ def release(
 
     Raises:
         SettingsError: it does not say where the vehicle keeps its state.
+        StoreError: the manifest is damaged.
     """
     if folder is not None:
         return find_release(Path(folder) / job)
-    place = load(_Place, {}, None if config is None else Path(config)).settings
+    file = None if config is None else Path(config)
+    if "node" not in given(_Place, {}, file).values:
+        raise SettingsError(
+            f"found no vehicle's settings in {file or Path.cwd()}: call "
+            f'hetertrain.release("{job}", config="DIRECTORY/{DEFAULT_FILE}") with the directory '
+            "of the enrolment, or set HETERTRAIN_CONFIG to that file"
+        )
+    place = load(_Place, {}, file).settings
     return find_release(place.state_directory / place.node / FOLDER / job)
 
 
@@ -101,31 +108,11 @@ def find_release(folder: Path) -> Released | None:
     """Return what is at work of the releases in a folder."""
     path = (folder / CURRENT).resolve()
     try:
-        manifest = json.loads((path / MANIFEST).read_bytes())
+        content = (path / MANIFEST).read_bytes()
     except FileNotFoundError:
         return None
-    return Released(path, int(manifest["version"]), path.name, manifest)
-
-
-def take_reports(folder: Path) -> Iterator[tuple[str, dict[str, float]]]:
-    """Read and delete the reports in a folder: the release's digest and the metrics of each. What
-    is no report, or no finite number, is left out.
-    """
     try:
-        file = (folder / REPORTS).open("r+", encoding="utf-8", errors="replace")
-    except FileNotFoundError:
-        return
-    with file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        lines = file.read(REPORTS_BYTES_MAX * 2).splitlines()
-        file.truncate(0)
-    for line in lines:
-        try:
-            found = json.loads(line)
-            metrics = check_metrics(found["metrics"])
-            yield (
-                str(found["release"]),
-                {n: value for n, value in metrics.items() if isfinite(value)},
-            )
-        except (ValueError, TypeError, KeyError, AttributeError, HetertrainError) as error:
-            logging.getLogger("hetertrain").warning("a report cannot be read: %s", error)
+        manifest = json.loads(content)
+        return Released(path, int(manifest["version"]), path.name, manifest)
+    except (ValueError, KeyError, TypeError) as error:
+        raise StoreError(f"{path / MANIFEST} is damaged: the agent repairs it") from error

@@ -4,26 +4,36 @@ Landlock lets it read and write in the folders that are named, and opens no TCP 
 lets it make no socket but local ones, and look into no other process. Both are Linux's own, need no
 privileges, and cannot be undone by the process. Older kernels hold less: ``weaknesses`` says what.
 
+Both bind only the calling thread and what it starts, and numpy starts threads when it is imported.
+So foreign code runs in a new interpreter (``python_command``) that enters the sandbox first, and
+this module imports nothing but the standard library.
+
 Sources: the kernel's documentation of Landlock and of seccomp's filters.
 """
 
 from __future__ import annotations
 
 import ctypes
+import json
 import os
 import platform
 import resource
+import runpy
 import signal
 import struct
 import sys
 import sysconfig
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from itertools import islice
 from pathlib import Path
 
+from hetertrain import hardware, seccomp
 from hetertrain.errors import TaskError
 
+REFUSED_EXIT_CODE = 77
+"""Of a process that could not enter its sandbox; it says why on standard error."""
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
 """Landlock's system calls, on all architectures."""
 _READ, _READ_FILE = 0b1101, 0b0101
@@ -34,51 +44,44 @@ _RIGHTS_BY_ABI = {1: 13, 2: 14, 3: 15, 4: 15, 5: 16}
 """How many rights on files each version of Landlock knows; later ones, as many as 5."""
 _NETWORK_ABI, _SIGNALS_ABI = 4, 6
 FILE_BYTES_MIN = 1 << 16
-_SET_NO_NEW_PRIVILEGES, _SET_SECCOMP, _SET_CHILD_SUBREAPER = 38, 22, 36
-_LOCAL_SOCKETS = 1
-_ALLOW, _REFUSE = 0x7FFF0000, 0x00050000 | 1
-"""What a filter answers; the second is "not permitted"."""
-_LOAD, _JUMP_EQUAL, _JUMP_MORE, _ANSWER = 0x20, 0x15, 0x35, 0x06
-_OTHER_ABI = 0x40000000
-"""Numbers from here on are the same calls in another form."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Architecture:
-    audit: int
-    socket: int
-    refused: tuple[int, ...]
-    """ptrace, process_vm_readv and _writev, kcmp, pidfd_getfd, io_uring_setup, keys, namespaces,
-    bpf, perf_event_open, userfaultfd."""
-
-
-_ARCHITECTURES = {
-    "x86_64": _Architecture(
-        0xC000003E, 41, (101, 310, 311, 312, 438, 425, 248, 249, 250, 272, 308, 321, 298, 323)
-    ),
-    "aarch64": _Architecture(
-        0xC00000B7, 198, (117, 270, 271, 272, 438, 425, 217, 218, 219, 97, 268, 280, 241, 282)
-    ),
-}
+_SET_NO_NEW_PRIVILEGES, _SET_CHILD_SUBREAPER = 38, 36
+_TMPDIR_BYTES_MAX = 64
+"""A socket's path has 107 bytes, of which multiprocessing and torch need up to 34."""
+_THREADS = Path("/proc/self/task")
+"""CUDA writes its threads' names there, and does not start if it cannot."""
 _SYSTEM = (
     *("/usr", "/lib", "/lib64", "/bin", "/sys/devices/system", "/sys/fs/cgroup", "/proc/self"),
     *("/proc/cpuinfo", "/proc/meminfo", "/proc/stat", "/proc/sys/kernel", "/etc/ld.so.cache"),
-    *("/etc/localtime", "/etc/passwd", "/etc/group", "/etc/nsswitch.conf"),
+    *("/etc/localtime", "/etc/passwd", "/etc/group", "/etc/nsswitch.conf", "/dev/random"),
 )
 _DEVICES = ("/dev/null", "/dev/zero", "/dev/urandom", "/dev/shm", "/dev/dri")  # noqa: S108
+_CAUSES_MAX, _ENTRIES_MAX = 8, 10_000
+"""How many chained exceptions, and entries of the data directory, ``explain`` examines."""
+_SQLITE_ERRORS = ("readonly database", "unable to open database")
 
 
-def weaknesses() -> tuple[str, ...]:
-    """Say what this machine's kernel cannot hold a sandbox to; empty: it holds all of it."""
+def weaknesses(*, allow_older_landlock: bool = False) -> tuple[str, ...]:
+    """Say what this machine's kernel cannot hold a sandbox to; empty: it holds all of it.
+    ``allow_older_landlock``: leave out what only Linux 6.12 and later hold.
+    """
     abi = _landlock_abi()
     found = []
-    if platform.machine() not in _ARCHITECTURES:
+    if not seccomp.is_supported():
         found.append(f"network: seccomp is not set up for {platform.machine()}")
     if abi < 1:
         found.append("files: the kernel has no Landlock")
-    elif abi < _SIGNALS_ABI:
-        found.append(f"signals to other processes: Landlock is version {abi}, not {_SIGNALS_ABI}")
+    elif abi < _SIGNALS_ABI and not allow_older_landlock:
+        found.append(f"signals, abstract sockets: Landlock is version {abi}, not {_SIGNALS_ABI}")
     return tuple(found)
+
+
+def kernel_refusal(*, allow_older_landlock: bool) -> str:
+    """Say why foreign code may not run on this kernel; empty: it may."""
+    if weak := weaknesses(allow_older_landlock=True):
+        return f"this kernel cannot hold a sandbox: {weak[0]}"
+    if weak := weaknesses(allow_older_landlock=allow_older_landlock):
+        return f"this kernel's sandbox leaves open {weak[0]}; see allow_older_landlock"
+    return ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,30 +94,153 @@ class Sandbox:
     hidden: tuple[Path, ...] = ()
     """What it must not see."""
     file_bytes_max: int = 1 << 30
+    code: Path | None = None
+    """A folder that it reads, and imports from before all others."""
 
     def enter(self) -> None:
-        """Hold this process to it from now on; call it while there is only one thread.
+        """Hold this process to it from now on.
 
         Raises:
-            TaskError: what must be hidden lies in a folder that it needs.
+            OSError: the kernel refuses it, or the scratch folder cannot be made.
+            TaskError: the process has other threads, or what must be hidden lies in a folder that
+                it needs.
         """
-        libraries = {Path(path) for path in (*sys.path, *sysconfig.get_paths().values()) if path}
-        reads = {*self.reads, *libraries, Path(sys.prefix), Path(sys.base_prefix)}
+        if (num_threads := len(list(_THREADS.iterdir()))) > 1:
+            raise TaskError(
+                f"the process has {num_threads} threads, and only one would be held: start none "
+                "before the sandbox (see sitecustomize, .pth files and LD_PRELOAD)"
+            )
+        code = () if self.code is None else (self.code.absolute(),)
+        reads = {path.absolute() for path in (*self.reads, *code, *_system_files())}
+        writes = {self.scratch.absolute(), _THREADS, *map(Path, _DEVICES), *hardware.gpu_devices()}
         for hidden in self.hidden:
-            for folder in (path.resolve() for path in reads):
+            for folder in map(os.path.realpath, reads | writes):
                 if hidden.resolve().is_relative_to(folder):
                     raise TaskError(f"{hidden} is in {folder}, which tasks may read: move it")
-        self.scratch.mkdir(parents=True, exist_ok=True)
-        for name in ("HOME", "TMPDIR", "XDG_CACHE_HOME", "TORCH_HOME"):
-            os.environ[name] = str(self.scratch)
-        os.chdir(self.scratch)
+        _move_into(self.scratch.absolute())
         resource.setrlimit(resource.RLIMIT_FSIZE, (self.file_bytes_max, self.file_bytes_max))
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         libc = ctypes.CDLL(None, use_errno=True)
         libc.prctl(_SET_NO_NEW_PRIVILEGES, 1, 0, 0, 0)
-        devices = [Path(name) for name in _DEVICES] + list(Path("/dev").glob("nvidia*"))
-        _restrict_files(libc, {*reads, *map(Path, _SYSTEM)}, {self.scratch, *devices})
-        _restrict_calls(libc)
+        _restrict_files(libc, reads, writes)
+        seccomp.restrict_calls(libc, _landlock_abi())
+        # Only now: a package's module may have the name of one that is imported above.
+        sys.path[:0] = map(str, code)
+
+
+def python_command(sandbox: Sandbox | None, module: str, *arguments: str) -> list[str]:
+    """Return the command that runs a module as a program, with all its threads in ``sandbox``.
+    There it starts in the scratch folder, so paths among the ``arguments`` must be absolute.
+    """
+    if sandbox is None:
+        return [sys.executable, "-P", "-m", module, *arguments]
+    described = json.dumps(asdict(sandbox), default=str)
+    start = "from hetertrain.sandbox import main; main()"
+    return [sys.executable, "-P", "-c", start, described, module, *arguments]
+
+
+def main() -> None:
+    """Be the process of ``python_command``."""
+    described, module = json.loads(sys.argv.pop(1)), sys.argv.pop(1)
+    try:
+        Sandbox(
+            reads=tuple(map(Path, described["reads"])),
+            scratch=Path(described["scratch"]),
+            hidden=tuple(map(Path, described["hidden"])),
+            file_bytes_max=described["file_bytes_max"],
+            code=described["code"] and Path(described["code"]),
+        ).enter()
+    except (OSError, TaskError) as error:
+        sys.stderr.write(f"the sandbox cannot be entered: {error}\n")
+        sys.exit(REFUSED_EXIT_CODE)
+    runpy.run_module(module, run_name="__main__")
+
+
+def _system_files() -> list[Path]:
+    """Return the libraries, and the files that they read."""
+    from mimetypes import knownfiles  # An agent has no other use for it.
+
+    python = (*sys.path, *sysconfig.get_paths().values(), sys.prefix, sys.base_prefix)
+    native = [name for name in os.environ.get("LD_LIBRARY_PATH", "").split(":") if name[:1] == "/"]
+    names = [name for name in (*python, *native, *_SYSTEM, *knownfiles) if name]
+    return [*map(Path, names), *hardware.gpu_files()]
+
+
+def _move_into(scratch: Path) -> None:
+    """Make a folder the place of all that libraries write."""
+    scratch.mkdir(parents=True, exist_ok=True)
+    os.chdir(scratch)
+    for name in ("HOME", "TMPDIR", "XDG_CACHE_HOME", "TORCH_HOME"):
+        os.environ[name] = str(scratch)
+    if len(bytes(scratch)) > _TMPDIR_BYTES_MAX:
+        # A short name for the same folder, valid in child processes too while this one lives.
+        os.environ["TMPDIR"] = f"{Path('/proc/self/fd').resolve()}/{os.open(scratch, os.O_PATH)}"
+    # Without Landlock, bytecode would land in the package, which would then count as damaged.
+    sys.dont_write_bytecode, os.environ["PYTHONDONTWRITEBYTECODE"] = True, "1"
+
+
+def explain(error: BaseException, data_directory: Path | None) -> str:
+    """Explain a task's error if the sandbox's rules for its data caused it; else return "".
+
+    Call it in the process that failed: it tests what that process can open. Libraries wrap errors
+    and DataLoader workers pass on only their text, so errors are recognised by their messages.
+    """
+    if data_directory is None:
+        return ""
+    text = " ".join(str(each) for each in islice(_causes(error), _CAUSES_MAX))
+    is_sqlite = any(message in text for message in _SQLITE_ERRORS)
+    if not is_sqlite and "permission denied" not in text.lower():
+        return ""
+    entries = list(islice(_entries(data_directory), _ENTRIES_MAX))
+    for path in entries:
+        if is_sqlite and _is_closed_wal(path):
+            return (
+                f"{path.relative_to(data_directory)} is an SQLite database in WAL mode, whose "
+                "readers create files beside it, but the sandbox's data directory is read-only: "
+                "record with journal_mode=DELETE or, if nothing writes to it any more, use "
+                'sqlite3.connect(f"file:{path}?immutable=1", uri=True)'
+            )
+    for path in entries:
+        target = _denied_target(path, data_directory)
+        name = str(path.relative_to(data_directory))
+        if target and (is_sqlite or f"/{name}" in text or target in text):
+            return (
+                f"{name} is a link to {target}, outside the data directory, where the sandbox "
+                "cannot read: move, hard-link or bind-mount the data into the data directory"
+            )
+    return ""
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    while error is not None:
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def _entries(folder: Path) -> Iterator[Path]:
+    for parent, folders, files in os.walk(folder):
+        yield from (Path(parent, name) for name in sorted(folders + files))
+
+
+def _is_closed_wal(path: Path) -> bool:
+    """Recognise a WAL database by its header (SQLite file format, 1.3) and a missing index."""
+    with suppress(OSError):
+        if path.is_file() and not Path(f"{path}-shm").exists():
+            with path.open("rb") as file:
+                header = file.read(20)
+            return header.startswith(b"SQLite format 3\0") and header[18:] == b"\2\2"
+    return False
+
+
+def _denied_target(path: Path, folder: Path) -> str:
+    """Return where a link leads, if that is outside ``folder`` and unreadable; else ""."""
+    target = os.path.realpath(path)
+    if not Path(target).is_relative_to(os.path.realpath(folder)):
+        try:
+            os.close(os.open(target, os.O_RDONLY | os.O_NONBLOCK))
+        except OSError as error:
+            return target if isinstance(error, PermissionError) else ""
+    return ""
 
 
 def _landlock_abi() -> int:
@@ -147,33 +273,9 @@ def _allow(libc: ctypes.CDLL, ruleset: int, path: Path, rights: int) -> None:
             rights &= _READ_FILE | _WRITE_FILE
         libc.syscall(_ADD_RULE, ruleset, 1, struct.pack("=Qi", rights, place), 0)
     finally:
-        os.close(place)
-
-
-def _restrict_calls(libc: ctypes.CDLL) -> None:
-    """Refuse calls by a filter: (code, steps if true, steps if false, value) for each step."""
-    machine = _ARCHITECTURES.get(platform.machine())
-    if machine is None:
-        return
-    refused = [(_JUMP_EQUAL, 0, 1, number) for number in machine.refused]
-    steps = [
-        (_LOAD, 0, 0, 4),
-        (_JUMP_EQUAL, 1, 0, machine.audit),
-        (_ANSWER, 0, 0, _REFUSE),
-        (_LOAD, 0, 0, 0),
-        (_JUMP_MORE, 0, 1, _OTHER_ABI),
-        (_ANSWER, 0, 0, _REFUSE),
-        *(step for test in refused for step in (test, (_ANSWER, 0, 0, _REFUSE))),
-        (_JUMP_EQUAL, 0, 3, machine.socket),
-        (_LOAD, 0, 0, 16),
-        (_JUMP_EQUAL, 1, 0, _LOCAL_SOCKETS),
-        (_ANSWER, 0, 0, _REFUSE),
-        (_ANSWER, 0, 0, _ALLOW),
-    ]
-    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
-    program = struct.pack("HxxxxxxQ", len(steps), ctypes.addressof(code))
-    if libc.prctl(_SET_SECCOMP, 2, program, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), "seccomp refused the filter")
+        # A rule holds for an inode, and procfs makes a new one once a closed file leaves its cache.
+        if not path.is_relative_to("/proc"):
+            os.close(place)
 
 
 def adopt_orphans() -> None:

@@ -9,20 +9,26 @@ from __future__ import annotations
 
 import datetime
 import hashlib
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from hetertrain.errors import CredentialError, FrameError, StoreError
-from hetertrain.transport.files import write_whole
+from hetertrain.transport.files import reserved_temporary, write_whole
 
 REQUEST_CHARACTERS_MAX = 8192
 CERTIFICATES_MAX = 64
+
+
+def utc_now() -> datetime.datetime:
+    """Return the time by which certificates are judged."""
+    return datetime.datetime.now(datetime.UTC)
 
 
 def load_or_make_key(path: Path, passphrase: bytes | None = None) -> ec.EllipticCurvePrivateKey:
@@ -78,7 +84,23 @@ def write_private(path: Path, data: bytes) -> None:
     Raises:
         StoreError: the disk is full or broken; a file that was there is untouched.
     """
-    write_whole(path, (data,), mode=0o600)
+    write_whole(path, (data,), reserved_temporary(path), mode=0o600)
+
+
+def rewrite(path: Path, text: str) -> bool:
+    """Replace a file's text if it differs, and return whether. Owner and mode stay, since another
+    user's program may read it; a new file is private.
+
+    Raises:
+        StoreError: it cannot be written; a file that was there is untouched.
+    """
+    data, like = text.encode(), None
+    with suppress(OSError):  # Writing says what is wrong.
+        like = path.stat()
+        if path.read_bytes() == data:
+            return False
+    write_whole(path, (data,), reserved_temporary(path), mode=0o600, like=like)
+    return True
 
 
 def make_request(key: ec.EllipticCurvePrivateKey, node: str) -> str:
@@ -142,6 +164,15 @@ def read_certificate(path: Path) -> x509.Certificate:
         raise CredentialError(f"{path} cannot be read as a certificate: {error}") from error
 
 
+def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+    """Tell whether an authority has signed a certificate, whatever their dates."""
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
+
+
 def certified_role(certificate: x509.Certificate) -> str | None:
     """Return the role that a certificate gives its node; None: it gives none."""
     units = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
@@ -179,13 +210,16 @@ class Signer:
 class Verifier:
     """Knows signatures by the certificates that a fleet's authority has issued."""
 
-    def __init__(self, authority_file: Path) -> None:
+    def __init__(
+        self, authority_file: Path, now: Callable[[], datetime.datetime] = utc_now
+    ) -> None:
         """Read the authority's certificate.
 
         Raises:
             CredentialError: it cannot be read.
         """
         self._authority = read_certificate(authority_file)
+        self._now = now
         self._known: dict[bytes, x509.Certificate] = {}
         """Certificates that were checked, by their bytes; few, since few sign."""
 
@@ -212,7 +246,7 @@ class Verifier:
             key.verify(signature, data, ec.ECDSA(hashes.SHA256()))
         except InvalidSignature:
             return False
-        _check_dates(found, signer, datetime.datetime.now(datetime.UTC))
+        _check_dates(found, signer, self._now())
         return True
 
     def _issued(self, certificate: bytes) -> x509.Certificate | None:

@@ -304,4 +304,5 @@ def node_claim(uplink: Uplink, endpoint: Endpoint) -> SingleInstance:
         topic=topics.state(uplink.state.node),
         seconds=CLAIM_HEARTBEATS * uplink.heartbeat_seconds,
         is_online=is_online,
+        probe=topics.probe(uplink.state.node, uplink.state.cell),
     )

@@ -37,12 +37,12 @@ class Mosquitto:
         text = f"listener {self.port} 127.0.0.1\nuser root\n" + configuration
         file = directory / "mosquitto.conf"
         file.write_text(text.replace("{directory}", str(directory)))
-        self._command = [program, "-c", str(file)]
+        self.command = [program, "-c", str(file)]
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
         """Start it, and return when it listens."""
-        self._process = subprocess.Popen(self._command, stderr=subprocess.DEVNULL)
+        self._process = subprocess.Popen(self.command, stderr=subprocess.DEVNULL)
         wait_until(self._is_open, "the broker")
 
     def kill(self, *, loses_database: bool = False) -> None:

@@ -14,12 +14,18 @@ PUBLISHED_BEFORE_DROP = 64
 class MuteBroker(threading.Thread):
     """Listens on loopback; ``seen`` are the payloads that arrived."""
 
-    def __init__(self, num_mute: int, port: int = 0) -> None:
+    def __init__(
+        self, num_mute: int, port: int = 0, receive_maximums: tuple[int, ...] = ()
+    ) -> None:
+        """``receive_maximums``: what it announces on its first connections."""
         super().__init__(daemon=True)
         self._num_mute = num_mute
         self._server = socket.create_server(("127.0.0.1", port))
         self.port: int = self._server.getsockname()[1]
+        self._receive_maximums = iter(receive_maximums)
         self.num_connections = 0
+        self.num_published: list[int] = []
+        """On each connection."""
         self.seen: set[bytes] = set()
 
     def run(self) -> None:
@@ -40,13 +46,14 @@ class MuteBroker(threading.Thread):
         self._server.close()
 
     def _serve(self, connection: socket.socket, *, is_mute: bool) -> None:
-        num_published = 0
+        self.num_published.append(0)
+        maximum = next(self._receive_maximums, PUBLISHED_BEFORE_DROP)
         while True:
             kind, body = _packet(connection)
             match kind:
                 case 1:
                     has_session = self.num_connections > 1
-                    connection.sendall(bytes([0x20, 3, has_session, 0, 0]))
+                    connection.sendall(bytes([0x20, 6, has_session, 0, 3, 0x21, 0, maximum]))
                 case 8:
                     connection.sendall(bytes([0x90, 4]) + body[:2] + bytes([0, 1]))
                 case 12:
@@ -54,9 +61,9 @@ class MuteBroker(threading.Thread):
                 case 3:
                     end = 2 + int.from_bytes(body[:2], "big")
                     self.seen.add(body[end + 3 :])
-                    num_published += 1
-                    if is_mute and num_published >= PUBLISHED_BEFORE_DROP:
-                        return
+                    self.num_published[-1] += 1
+                    if is_mute and self.num_published[-1] == maximum:
+                        connection.shutdown(socket.SHUT_WR)  # What is on its way still counts.
                     if not is_mute:
                         connection.sendall(bytes([0x40, 2]) + body[end : end + 2])
 

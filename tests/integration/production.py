@@ -11,11 +11,14 @@ import socket
 import subprocess
 import sys
 from dataclasses import dataclass, field
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from hetertrain.security import utc_now
 from hetertrain.service import ConnectionSettings
 from hetertrain.transport import mqtt
+from hetertrain_cloud.control.authority import Authority, write_server
 from hetertrain_cloud.history import JobHistory
 from tests.control import PASSWORD
 from tests.integration.mosquitto import Mosquitto
@@ -41,7 +44,7 @@ class Production:
     database_url: str | None = None
     processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
-    def start(self) -> None:
+    def start(self, broker_age_days: int = 0) -> None:
         """Start broker and cloud, and make the first admin."""
         self.port = reserve_port()
         self.url = f"https://localhost:{self.port}"
@@ -56,6 +59,8 @@ class Production:
             self.environment["HETERTRAIN_CLOUD_DATABASE_URL"] = self.database_url
         broker = self.directory / "broker"
         self.run("broker", "files", "--to", str(broker), "--broker-hosts", "localhost,127.0.0.1")
+        if broker_age_days:
+            self.age_broker(broker, broker_age_days)
         self.mosquitto = shipped_mosquitto(broker)
         self.mosquitto.start()
         self.environment["HETERTRAIN_CLOUD_BROKER_PORT"] = str(self.mosquitto.port)
@@ -70,6 +75,16 @@ class Production:
             *("--bootstrap-file", str(control / "bootstrap-token")),
             *("--authority-file", str(control / "authority" / "authority.crt")),
         )
+
+    @property
+    def authority(self) -> Authority:
+        """The fleet's authority."""
+        return Authority(self.directory / "cloud" / "control" / "authority", utc_now())
+
+    def age_broker(self, folder: Path, days: int) -> None:
+        """Give a broker a certificate that was issued some days ago."""
+        issued_at = utc_now() - timedelta(days=days)
+        assert write_server(self.authority, folder, "broker", ("localhost", "127.0.0.1"), issued_at)
 
     def _answers(self) -> bool:
         with socket.socket() as probe:

@@ -55,14 +55,14 @@ class Job:
 
 
 @contextmanager
-def job_of(directory: Path, save: Callable[[Path], object]) -> Iterator[Job]:
+def job_of(directory: Path, save: Callable[[Path], object], *more: str) -> Iterator[Job]:
     """Run a broker and an aggregator process that begins with a file."""
     directory.mkdir(parents=True, exist_ok=True)
     initial = directory / "initial.safetensors"
     save(initial)
     with EmbeddedBroker(directory / "broker") as broker:
         monitor = Monitor(broker.host, broker.port, "fleet")
-        flags = ["--job", "fleet", "--initial-model", str(initial)]
+        flags = ["--job", "fleet", "--initial-model", str(initial), *more]
         flags += ["--broker-port", str(broker.port), "--state-directory", str(directory / "state")]
         with (directory / "aggregator.log").open("wb") as log:
             aggregator = subprocess.Popen(
@@ -91,6 +91,25 @@ def published(session: Session, checkpoint: Checkpoint) -> dict[str, np.ndarray]
     arrays = {name: array + 1 for name, array in checkpoint.arrays.items()}
     session.publish(arrays, examples=10, steps=1)
     return arrays
+
+
+def test_a_loop_gets_the_global_model_for_fedprox_without_its_own_progress(tmp_path: Path) -> None:
+    def save(path: Path) -> None:
+        hetertrain.save_initial(INITIAL, path, local=LOCAL)
+
+    flags = ("--strategy=fedprox", "--strategy-options=proximal_mu=0.5", "--policy=fedavg")
+    with job_of(tmp_path, save, *flags) as job, job.join("car-0") as session:
+        for checkpoint in session:
+            # A version is ten steps up.
+            has_progress = checkpoint.arrays["w"].min() > 10 * checkpoint.version + 0.5
+            if (
+                checkpoint.proximal_mu and checkpoint.version and has_progress
+            ) or checkpoint.version > 1000:
+                break
+            published(session, checkpoint)
+
+    assert (checkpoint.proximal_mu, list(checkpoint.global_arrays)) == (0.5, ["w"])
+    assert checkpoint.global_arrays["w"] == pytest.approx(10 * checkpoint.version, abs=0.01)
 
 
 def agent_pid(session: Session) -> int:

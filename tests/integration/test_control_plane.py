@@ -172,7 +172,13 @@ def test_the_fleet_of_the_last_day_is_kept_and_no_more(any_bench: Bench) -> None
 
 PUBLIC = {
     *("/healthz", "/readyz", "/api/v1/authority", "/api/v1/authority/revocations"),
-    *("/api/v1/bootstrap", "/api/v1/sessions", "/api/v1/enrolments", "/api/v1/renewals"),
+    *(
+        "/api/v1/bootstrap",
+        "/api/v1/sessions",
+        "/api/v1/enrolments",
+        "/api/v1/renewals",
+        "/api/v1/broker-renewals",
+    ),
 }
 ONES_OWN = {
     *("/api/v1/me", "/api/v1/me/password", "/api/v1/sessions/current"),

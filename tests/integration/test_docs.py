@@ -32,6 +32,11 @@ def blocks() -> list[str]:
     return list(dict.fromkeys(re.sub(r" +# .*", "", block) for block in found))
 
 
+@pytest.fixture(autouse=True)
+def default_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("HETERTRAIN_VEHICLE_TAKES_TURNS")
+
+
 def environment() -> dict[str, str]:
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     return os.environ | {"PATH": path, "HETERTRAIN_BROKER_PORT": str(reserve_port())}
@@ -65,7 +70,7 @@ def test_a_documented_command_runs(line: str, tmp_path: Path) -> None:
         env=environment(),
         capture_output=True,
         text=True,
-        timeout=WAIT_SECONDS,
+        timeout=WAIT_SECONDS * 3,  # Some compute for a minute, on a share of a processor.
         check=False,
     )
     assert done.returncode == 0, done.stderr

@@ -70,10 +70,11 @@ def enrolled(fleet: Production, node: str = "car-1") -> VehicleSettings:
 
 
 def diagnose(settings: Settings, **changes: object) -> dict[str, Finding]:
-    """Examine a node, its task apart, which takes seconds to import."""
+    """Examine a node, without the checks that take seconds to import code."""
     settings = settings.model_copy(update=changes)
     make = vehicle_checks if isinstance(settings, VehicleSettings) else edge_checks
-    return examine([check for check in make(settings) if check.layers != ("task",)])
+    slow = ("task", "sandbox", "gpu")
+    return examine([check for check in make(settings) if check.layers[0] not in slow])
 
 
 def first_failed(findings: dict[str, Finding]) -> tuple[str, str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 import ssl
 import subprocess
 import urllib.request
@@ -32,6 +31,7 @@ class Cell(Production):
         self.create_job()
         files = self.directory / "south"
         self.run("broker", "files", "--to", str(files), "--broker-hosts", "localhost")
+        self.age_broker(files, 80)
         for name in ("edge-mosquitto.conf", "edge-acl"):
             text = CONFIGURATION.with_name(name).read_text().replace(SHIPPED, str(files))
             (files / name).write_text(text)
@@ -184,11 +184,25 @@ def test_without_a_certificate_of_the_fleet_nobody_gets_in(cell: Cell) -> None:
     assert b"handshake failure" in done.stderr or b"certificate required" in done.stderr
 
 
-def test_a_revoked_node_gets_in_no_more_once_the_list_is_there(cell: Cell) -> None:
-    cell.run("node", "revoke", "hostile")
-    cell.fetch_revocations()
-    assert cell.south._process is not None
-    cell.south._process.send_signal(signal.SIGHUP)
+def test_one_renewal_brings_a_cell_its_certificate_and_silences_a_revoked_node(cell: Cell) -> None:
+    def is_named() -> bool:
+        return "the broker of edge-1 expires" in cell.run("alerts", "--json")
+
+    def may_publish() -> bool:
+        connection.publish((Outgoing(topics.files("hostile", "edge-1"), b"", token=1),))
+        return isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Delivered)
+
+    wait_until(is_named, "the alert about the cell's certificate")
+    connection, events = cell.connect("hostile", broker=cell.south)
+    try:
+        assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Connected)
+        assert "a cell's own broker" in cell.json("node", "revoke", "hostile")["warning"]
+        assert may_publish()
+        cell.run("broker", "renew", "--url", cell.url, "--directory", str(cell.south.directory))
+        wait_until(lambda: not may_publish(), "the end of its rights in an open session")
+    finally:
+        connection.stop()
+    wait_until(lambda: not is_named(), "the alert's end")
     outcomes = {}
     for node in ("hostile", "car-1"):
         connection, events = cell.connect(node, broker=cell.south)

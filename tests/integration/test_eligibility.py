@@ -79,7 +79,9 @@ def mqtt_source(_directory: Path, broker: Mosquitto) -> Iterator[tuple[str, Say]
 
 
 @contextmanager
-def kuksa_source(_directory: Path, _broker: Mosquitto) -> Iterator[tuple[str, Say]]:
+def kuksa_source(
+    _directory: Path, _broker: Mosquitto, token="", also=()
+) -> Iterator[tuple[str, Say]]:
     """A databroker's side of the protocol: the databroker itself is in no package index."""
     import grpc
     from kuksa.val.v2 import types_pb2, val_pb2, val_pb2_grpc
@@ -92,14 +94,21 @@ def kuksa_source(_directory: Path, _broker: Mosquitto) -> Iterator[tuple[str, Sa
             return val_pb2.ListMetadataResponse(metadata=[types_pb2.Metadata(path=request.root)])
 
         def find(self, names: Iterable[str], context: Any) -> None:
-            if not PARKED.keys() >= set(names):
+            given = dict(context.invocation_metadata()).get("authorization")
+            if token and given != f"Bearer {token}":
+                context.abort(grpc.StatusCode.UNAUTHENTICATED, "No auth token provided")
+            if not {*PARKED, *also} >= set(names):
                 context.abort(grpc.StatusCode.NOT_FOUND, "Path not found")
 
         def Subscribe(self, request: Any, context: Any) -> Iterator[Any]:  # noqa: N802
             self.find(request.signal_paths, context)
             while (values := waiting.get()) is not None:
                 points = {
-                    name: types_pb2.Datapoint(value=types_pb2.Value(double=value))
+                    name: types_pb2.Datapoint(
+                        value=types_pb2.Value(
+                            **{"string" if isinstance(value, str) else "double": value}
+                        )
+                    )
                     for name, value in values.items()
                     if name in request.signal_paths
                 }
@@ -230,6 +239,17 @@ def test_a_signal_that_a_databroker_does_not_know_keeps_no_other_from_being_hear
         signals = open_source(url, None, heard.put)
         signals.want(frozenset({*PARKED, "Vehicle.Unknown"}))
         assert heard.get(timeout=WAIT_SECONDS).values == PARKED
+        signals.stop()
+
+
+def test_a_databroker_takes_a_token_and_names_the_network(tmp_path, broker):
+    heard, token = queue.SimpleQueue(), tmp_path / "token"
+    token.write_text("a.b.c\r\n", encoding="utf-8-sig")
+    with kuksa_source(tmp_path, broker, "a.b.c", ["network"]) as (url, say):
+        say(PARKED | {"network": "cellular"})
+        signals = open_source(url, None, heard.put, str(token))
+        signals.want(frozenset(PARKED))
+        assert heard.get(timeout=WAIT_SECONDS).values == PARKED | {"network": "cellular"}
         signals.stop()
 
 
@@ -437,6 +457,21 @@ def test_what_is_used_up_is_used_no_more_and_the_fleet_is_told(
         state = monitor.nodes()["car-1"]
         assert reason in state.waiting_for
         assert "of 0.0" in state.budgets
+
+
+def test_a_vehicle_that_reaches_its_reserve_stays_online_and_says_why(
+    tmp_path: Path, broker: Mosquitto, monitor: Monitor
+) -> None:
+    vehicle = ["vehicle", "--node", "car-1", *TASK, "--labels", "index=0", "--labels", "of=4"]
+    vehicle += ["--megabytes-per-month", "any=100", "--reserve-share", "0.999999"]
+
+    def is_paused() -> bool:
+        state = monitor.nodes().get("car-1")
+        return state is not None and state.is_online and "reserved for" in state.waiting_for
+
+    with running(tmp_path, broker, vehicle):
+        wait_until(is_paused, "the pause")
+        assert monitor.nodes()["car-1"].doing == "not_eligible"
 
 
 def test_what_a_trainer_took_that_failed_before_its_first_report_is_counted(

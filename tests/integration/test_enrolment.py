@@ -182,7 +182,7 @@ def test_the_list_of_revocations_is_made_once_for_each_change(bench: Bench) -> N
 
     assert first == again
     assert [len(x509.load_pem_x509_crl(each)) for each in (first, changed)] == [1, 2]
-    assert read() != changed, "it is good for a week, and fetched daily"
+    assert read() != changed, "it is made anew each day"
 
 
 def test_certificates_that_expired_are_forgotten(bench: Bench) -> None:
@@ -272,6 +272,7 @@ def test_a_vehicle_may_speak_in_its_own_name_and_hear_its_jobs_only() -> None:
     rights = node_rights("car-1", "vehicle", ["fleet"])
     assert rights.publish == {
         "ht/1/node/car-1/state/+/+",
+        "ht/1/node/car-1/state",  # Where an agent of 9092b99 is told to upgrade.
         "ht/1/node/car-1/log",
         "ht/1/node/car-1/files/+",
         "ht/1/fleet/+/up/+/car-1",
@@ -279,6 +280,7 @@ def test_a_vehicle_may_speak_in_its_own_name_and_hear_its_jobs_only() -> None:
     assert rights.subscribe == {
         "ht/1/node/car-1/in",
         "ht/1/node/car-1/jobs",
+        "ht/1/node/car-1/state",
         "ht/1/node/car-1/state/+/+",
         "ht/1/fleet/+/down/+",
         "ht/1/fleet/+/sync",

@@ -369,7 +369,7 @@ def test_a_broker_that_is_away_is_told_of_revoked_nodes_later(bench: Bench) -> N
     bench.plane.access_changed.clear()
     body = {"action": "revoke", "nodes": ["car-1", "car-2"]}
     results = client.post("/api/v1/nodes/actions", json=body).json()["results"]
-    assert {(each["is_done"], each["code"]) for each in results} == {(True, "broker_unreachable")}
+    assert {(each["is_done"], each["code"]) for each in results} == {(False, "broker_unreachable")}
     assert bench.plane.access_changed.is_set()
     assert client.get("/api/v1/nodes?state=revoked").json()["total"] == 2
 

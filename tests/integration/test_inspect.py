@@ -35,6 +35,7 @@ from hetertrain.transport import mqtt
 from hetertrain.transport.outbox import read_pending
 from hetertrain.transport.store import FILE as STORE
 from hetertrain.wire import topics
+from hetertrain.wire.files import FileRequest
 from tests.integration.canary_task import CANARY, FILE, PERSONAL
 from tests.integration.mosquitto import Mosquitto
 from tests.integration.waiting import WAIT_SECONDS, wait_until
@@ -184,7 +185,7 @@ def test_what_inspect_shows_of_the_pending_update_is_what_the_aggregator_receive
 
 
 @pytest.mark.broker
-def test_nothing_of_a_vehicles_data_and_only_five_kinds_of_messages_leave_it(fleet: Fleet) -> None:
+def test_nothing_of_a_vehicles_data_and_only_six_kinds_of_messages_leave_it(fleet: Fleet) -> None:
     wait_until(lambda: len(fleet.verdicts()) >= 4, "four updates, and a sync among them")
     published = fleet.published()
     from_vehicle = [each for each in published if each.topic in (UP, STATE)]
@@ -193,7 +194,11 @@ def test_nothing_of_a_vehicles_data_and_only_five_kinds_of_messages_leave_it(fle
     others = {each.topic for each in published} - {UP, STATE}
     job = "ht/1/job/cloud"
     assert others <= {f"{job}/down/t2", f"{job}/sync", f"{job}/status", topics.inbox("car-1")}
-    assert {NodeState, Begin, Chunk} <= kinds <= {NodeState, Begin, Chunk, Flushed, Missing}
+    assert (
+        {NodeState, Begin, Chunk}
+        <= kinds
+        <= {NodeState, Begin, Chunk, Flushed, Missing, FileRequest}
+    )
 
     fleet_seqs = [seq for seq in fleet.verdicts() if fleet.content(seq)]
     haystack = b"".join(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import tracemalloc
 from dataclasses import replace
 from pathlib import Path
@@ -30,7 +31,25 @@ def test_labels_decide_which_jobs_a_node_may_hear(bench: Bench) -> None:
     assert bench.enrol(client, "car-1", labels={"r": "n"})["jobs"] == ["fleet", "north"]
     assert bench.enrol(client, "car-2", labels={"r": "s"})["jobs"] == ["fleet"]
     client.patch("/api/v1/nodes/car-2", json={"labels": {"r": "n"}}, headers={"If-Match": '"1"'})
-    assert "ht/1/north/+/sync" in bench.plane.rights()["car-2"].subscribe
+    assert "ht/1/north/+/sync" in set().union(*bench.plane.rights()["car-2"].shared.values())
+
+
+def test_a_custom_strategy_is_tried_outside_the_control_plane(
+    bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = "class Half:\n    def step(self, weights, delta, state): return weights + delta / 2"
+    (tmp_path / "own_strategy.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    client, good = bench.client(), {"task": TASK, "strategy": "own_strategy:Half"}
+
+    bad = good | {"strategy_options": {"rate": "1"}}
+    refused = client.post("/api/v1/jobs", json={"name": "own", "specification": bad})
+    created = client.post("/api/v1/jobs", json={"name": "own", "specification": good})
+
+    assert (refused.status_code, created.status_code) == (422, 201)
+    assert "takes no arguments" in refused.json()["detail"]
+    assert "own_strategy" not in sys.modules
 
 
 def test_a_job_says_why_it_does_not_go_on(bench: Bench) -> None:

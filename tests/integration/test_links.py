@@ -193,11 +193,14 @@ def test_topics_that_are_wanted_and_given_up_at_once_are_not_subscribed_to(
     assert sorted(received) == ["a", "c"]
 
 
-@pytest.mark.parametrize(("keeps", "first"), [(True, b"old"), (False, b"new")])
+@pytest.mark.parametrize(
+    ("keeps", "resumes", "first"),
+    [(True, True, b"old"), (False, True, b"new"), (True, False, b"new")],
+)
 def test_a_broker_saves_up_nothing_for_a_session_that_is_not_kept(
-    broker: Mosquitto, first: bytes, *, keeps: bool
+    broker: Mosquitto, first: bytes, *, keeps: bool, resumes: bool
 ) -> None:
-    """Another connection, which would go on with the session, finds what is left of it."""
+    """The last case is a vehicle after a power cut: its session is left, and it starts clean."""
     with ExitStack() as stack:
 
         def connect(client_id: str, topic: str, **settings: bool) -> tuple[mqtt.Connection, Any]:
@@ -221,7 +224,7 @@ def test_a_broker_saves_up_nothing_for_a_session_that_is_not_kept(
         other, events = connect("other", "versions")
         other.publish((Outgoing("versions", b"old"),))
         assert frame(events) == b"old"
-        node, events = connect("n0", "else")
+        node, events = connect("n0", "else", keeps_session=resumes)
         node.publish((Outgoing("else", b"new"),))
         assert frame(events) == first
 
@@ -241,9 +244,25 @@ def test_a_broker_that_acknowledges_nothing_for_a_while_loses_no_frame_and_stall
     assert broker.num_connections > 4
 
 
+def test_no_more_frames_are_in_flight_than_a_broker_allows_nor_after_a_reconnect() -> None:
+    broker = MuteBroker(num_mute=2, receive_maximums=(64, 10))
+    broker.start()
+    endpoint = mqtt.Endpoint(host="127.0.0.1", port=broker.port, client_id="node")
+    connection = mqtt.Connection(endpoint, ("topic",), lambda _: None)
+    frames = [f"frame {number}".encode() for number in range(100)]
+    connection.publish(tuple(Outgoing("up", frame) for frame in frames))
+    connection.start()
+    try:
+        wait_until(lambda: broker.seen >= set(frames), "all frames")
+    finally:
+        connection.stop()
+        broker.stop()
+    assert broker.num_published[:2] == [64, 10]
+
+
 def test_frames_that_a_broker_takes_no_longer_keep_no_node_from_it(tmp_path: Path) -> None:
-    """Mosquitto ends the session of who sends a larger packet, and paho sends all again that was
-    not acknowledged.
+    """Mosquitto ends the session of who sends a larger packet, and what was not acknowledged is
+    sent again.
     """
     small = Mosquitto(tmp_path, "allow_anonymous true\nmax_packet_size 20000\n")
     mute = MuteBroker(num_mute=99, port=small.port)
@@ -259,7 +278,7 @@ def test_frames_that_a_broker_takes_no_longer_keep_no_node_from_it(tmp_path: Pat
         small.start()
         connection.publish((Outgoing("up", b"small", token=2),))
         wait_until(lambda: mqtt.Delivered(2) in events, "a frame that is small enough")
-        assert any(isinstance(e, mqtt.Denied) and e.token == 1 for e in events)
+        assert any(isinstance(e, mqtt.Denied) and e.what == "up" for e in events)
     finally:
         connection.stop()
         small.stop()

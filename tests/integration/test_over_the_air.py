@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -109,6 +110,29 @@ def test_a_class_that_no_vehicle_ever_saw_trains_on_all_after_one_command(
     fleet.run("job", "change", "slope", "--set", "rate=0.03")
     newest = lambda: fleet.json("version", "list", "slope")[0]["parameters"]  # noqa: E731
     wait_until(lambda: newest() == {"rate": 0.03}, "another learning rate")
+
+
+def test_a_flipped_bit_is_repaired_and_reported_before_the_next_trainer_starts(
+    fleet: Production,
+) -> None:
+    create(
+        fleet,
+        "worn",
+        f"{TASK}\nimport os; Path('pid').write_text(str(os.getpid()))",
+        "--priority",
+        "3",
+    )
+    wait_until(lambda: "car-0" in fleet_of(fleet, "worn"), "an update")
+    state = fleet.directory / "car-0" / "state" / "car-0"
+    (file,) = state.glob("packages/*/worn.py")
+    signed, pid = file.read_text(), (state / "scratch" / "pid").read_text()
+    file.write_text(signed.replace("split(10)", "split(50)"))
+    os.kill(int(pid), signal.SIGKILL)
+
+    wait_until(lambda: (state / "scratch" / "pid").read_text() != pid, "the next trainer")
+    assert file.read_text() == signed
+    wait_until(lambda: "package_damaged" in json.dumps(fleet.json("alerts")), "the alert")
+    fleet.run("job", "stop", "worn")
 
 
 def fleet_of(fleet: Production, job: str) -> set[str]:

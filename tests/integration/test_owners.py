@@ -94,3 +94,51 @@ def test_a_second_node_of_a_name_is_refused_and_the_first_undisturbed(
     assert "another process is connected as car-1" in (tmp_path / "log-2").read_text()
     assert first.poll() is None
     assert "disconnected" not in (tmp_path / "log-1").read_text()
+
+
+FLAT = """
+import torch
+from hetertrain import Task
+
+class Flat(Task):
+    def model(self, node):
+        return torch.nn.Linear(1, 1)
+
+    def train_batches(self, node):
+        return [torch.ones(1, 1)]
+
+    def examples(self, node):
+        return len(list(node.data_directory.iterdir()))
+
+    def loss(self, model, batch):
+        return 1 + 1e-6 * model(batch).sum()
+
+    def evaluate(self, model, node):
+        return {"score": 0.0}
+
+    def optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), 0.1)
+"""
+
+
+def test_a_vehicle_on_a_plateau_rests_keeps_its_name_and_wakes_with_new_data(
+    start: Start, monitor: Monitor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "flat.py").write_text(FLAT)
+    monkeypatch.delenv("HETERTRAIN_VEHICLE_TAKES_TURNS")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    (data := tmp_path / "machine-1" / "car-1" / "data").mkdir(parents=True)
+    (data / "monday").touch()
+    vehicle = ["vehicle", "--node", "car-1", "--cell", "cloud", "--task", "flat:Flat"]
+    start(["aggregator", "--task", "flat:Flat", "--pace-steps", "1"])
+    first = start(vehicle)
+
+    def says(name: str) -> object:
+        return getattr(monitor.nodes().get("car-1"), name, "")
+
+    wait_until(lambda: "stopped improving" in says("waiting_for"), "the plateau")
+    assert start(vehicle).wait(WAIT_SECONDS) == TRANSPORT_FAILED
+    assert first.poll() is None
+    before = says("updates")
+    (data / "tuesday").touch()
+    wait_until(lambda: says("updates") >= before + 40, "continuous training")

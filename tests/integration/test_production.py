@@ -23,8 +23,8 @@ from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.reports import LogLines
 from hetertrain_cloud.control import events
-from hetertrain_cloud.control.broker_access import initial_configuration
 from hetertrain_cloud.control.database import Database
+from hetertrain_cloud.control.dynamic_security import initial_configuration
 from hetertrain_cloud.control.service import now
 from hetertrain_cloud.control.tables import Node
 from tests.integration.postgres import Postgres
@@ -74,7 +74,7 @@ def kept_versions(fleet: Production) -> list[int]:
     return [row["version"] for row in fleet.json("version", "list", "fleet") if row["is_kept"]]
 
 
-def test_nodes_measure_each_syncs_model_on_their_own_data(fleet: Production) -> None:
+def test_nodes_evaluate_versions_on_their_own_data(fleet: Production) -> None:
     wait_until(lambda: fleet.json("job", "status", "fleet")["on_nodes"], "measurements of nodes")
     (measured,) = fleet.json("job", "status", "fleet")["on_nodes"]
     assert measured["metric"] == "r2"

@@ -124,9 +124,12 @@ def test_a_good_release_reaches_all_in_stages_and_a_bad_one_is_gone_without_hand
     signal(fleet, "car-05", DRIVING)
     fleet.run("release", "create", "slope", "--to", "label:region=north")
     wait_until(lambda: programs.numbers().count(1) == len(CARS) - 1, "the first release")
-    rows = {row["name"]: row for row in fleet.json("release", "vehicles", "slope-1")}
-    assert rows["car-05"]["state"] == "waiting"
-    assert "Vehicle.Speed" in rows["car-05"]["why"]
+
+    def waiting() -> list[str]:
+        rows = fleet.json("release", "vehicles", "slope-1")
+        return [r["name"] for r in rows if r["state"] == "waiting" and "Vehicle.Speed" in r["why"]]
+
+    wait_until(lambda: waiting() == ["car-05"], "the report of the one that drives")
     assert programs.model("car-05") is None
     signal(fleet, "car-05", PARKED)
     wait_until(lambda: programs.numbers() == [1] * len(CARS), "the parked one")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import base64
+import json
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -12,17 +14,18 @@ import torch
 from fastapi.testclient import TestClient
 
 import hetertrain
+from hetertrain.core.evaluation import Result
 from hetertrain.core.messages import ReleaseState
 from hetertrain.core.update import Checkpoint
 from hetertrain.errors import TaskError
 from hetertrain.packages import sign_release
 from hetertrain.task import build_model, layout_of, load_task, read_tensors
-from hetertrain_cloud.checkpoints import BEST, checkpoint_path, write_model
+from hetertrain_cloud.checkpoints import BEST, checkpoint_path, metadata_of, write_model
 from hetertrain_cloud.control import releases
-from hetertrain_cloud.control.groups import record
 from hetertrain_cloud.control.release_files import export_next
-from hetertrain_cloud.control.tables import Release
-from tests.builders import note_metrics, note_version
+from hetertrain_cloud.control.rollouts import Rollouts
+from hetertrain_cloud.control.tables import Job, Release
+from tests.builders import note_metrics, note_results, note_row, note_version
 from tests.control import JOB, TASK, Bench, code, enrol, say
 from tests.unit.test_packages import ANNA, LIST
 
@@ -78,8 +81,7 @@ def judge(bench: Bench, release: dict[str, Any], good: int, worse: int = 0) -> d
         for index in range(good + worse):
             said = ReleaseState(release=digest, state="in_use", is_good=index < good, why="so")
             say(bench, f"car-{index}", releases=(said,))
-        standing = releases.standings(bench.plane.live.states())[digest]
-        releases.advance(change, row, standing)
+    Rollouts(bench.plane).advance()
     shown: dict[str, Any] = bench.client().get(f"{PATH}/{release['name']}").json()
     return shown
 
@@ -124,7 +126,9 @@ def test_a_vehicle_is_in_all_stages_after_its_first_and_others_keep_the_release_
     with bench.plane.database.read() as transaction:
         rows = [transaction.get_one(Release, name) for name in ("fleet-2", "fleet-1")]
     frames = [row.frame for row in rows]
-    wanted = [releases.wanted_releases(f"car-{i}", {}, rows) for i in range(10)]
+    rollouts = Rollouts(bench.plane)
+    rollouts.hear()
+    wanted = [rollouts.frames(f"car-{i}", {}, []) for i in range(10)]
     assert sorted(frames.index(found[0]) for found in wanted) == [0] * 3 + [1] * 7
 
 
@@ -164,13 +168,72 @@ def test_a_forged_signature_and_a_model_without_a_file_are_refused(
     assert code(client.put(f"{PATH}/fleet-1/signature", json=body)) == "signature_invalid"
 
 
+def evaluate(bench, r2_by_node, differing=(), digest=None, **more):
+    """Let nodes have evaluated version 7."""
+    directory = bench.directory / "jobs" / "fleet"
+    results = [
+        Result(node=node, metrics={"r2": r2}, examples=10, is_held_out=True, differing=differing)
+        for node, r2 in r2_by_node.items()
+    ]
+    digest = digest or metadata_of(checkpoint_path(directory / BEST, 7))["digest"]
+    note_results(directory, 7, digest, *results, **more)
+
+
+@pytest.mark.parametrize(
+    ("south", "problem"),
+    [
+        ({"far": 0.1, "farther": np.nan}, "group_too_bad"),
+        ({"far": np.nan}, "groups_unknown"),
+        ({}, "groups_unknown"),
+    ],
+)
+def test_missing_evidence_lets_no_region_pass(bench, client, south, problem):
+    enrol(bench, client, ["far", "farther"], labels={"region": "south"})
+    note_row(bench.directory / "jobs" / "fleet", "roster", node="far", at=0.0)
+    evaluate(bench, {"car-1": 0.9} | south)
+    refused = client.post(PATH, json={"job": "fleet", "worst": "r2 >= 0.8 by region"})
+    assert code(refused) == problem
+    assert "region=south" in refused.json()["detail"]
+
+
+@pytest.mark.parametrize("flaw", [{"digest": "an average"}, {"is_complete": False}])
+def test_a_release_claims_no_figure_that_is_not_its_own(bench, client, flaw):
+    evaluate(bench, {"car-1": 0.9}, **flaw)
+    origin = create(client)["origin"]
+    assert origin["metrics"] == {}
+    assert origin["caveat"].startswith("no metrics")
+
+
+def test_a_release_whose_frozen_tensors_no_node_has_is_refused_by_name(bench, client):
+    evaluate(bench, {"car-1": 0.9}, differing=("base.weight",))
+    refused = client.post(PATH, json={"job": "fleet"})
+    assert code(refused) == "frozen_tensors_differ"
+    assert "base.weight" in refused.json()["detail"]
+
+
+def test_a_job_says_that_its_parameters_have_not_taken_effect(bench, client):
+    assert client.get("/api/v1/jobs/fleet").json()["warnings"] == []
+    note_version(bench.directory / "jobs" / "fleet", 8, parameters={"learning_rate": 0.5})
+    (warning,) = client.get("/api/v1/jobs/fleet").json()["warnings"]
+    assert "not taken effect" in warning
+
+
+def test_each_nodes_result_is_listed_with_its_problem(bench, client):
+    evaluate(bench, {"car-1": 0.9, "car-2": np.inf})
+    items = client.get("/api/v1/jobs/fleet/versions/7/results").json()["items"]
+    assert [(each["metrics"], each["problem"]) for each in items] == [
+        ({"r2": 0.9}, ""),
+        ({"r2": None}, "r2 is inf"),
+    ]
+    figure = client.get("/api/v1/jobs/fleet").json()["best_evaluation"]["figures"]["r2"]
+    assert figure["basis"] == "1 of 2 nodes, 10 examples"
+
+
 def test_a_version_that_is_bad_in_one_region_is_not_released(
     bench: Bench, client: TestClient
 ) -> None:
     enrol(bench, client, ["far"], labels={"region": "south"})
-    for name, r2 in (("car-1", 0.9), ("car-2", 0.8), ("far", 0.2)):
-        say(bench, name, metrics={"r2": r2}, measured=7)
-    record(bench.plane.database, bench.plane.fleet.census(bench.clock.now()), bench.directory)
+    evaluate(bench, {"car-1": 0.9, "car-2": 0.8, "far": 0.2})
     found = client.get("/api/v1/jobs/fleet/versions/7/groups", params={"by": "region"}).json()
     assert [(g["label"], g["nodes"]) for g in found["items"]] == [
         ("region=north", 2),
@@ -189,8 +252,6 @@ def test_a_released_model_gives_the_same_results_as_a_file_of_two_kinds(
     export_next(bench.plane)
     with bench.plane.database.read() as transaction:
         manifest = transaction.get_one(Release, "fleet-1").manifest
-    import json
-
     import onnxruntime
 
     for name, file in json.loads(manifest)["files"].items():
@@ -202,3 +263,15 @@ def test_a_released_model_gives_the_same_results_as_a_file_of_two_kinds(
     np.testing.assert_allclose(found, model(inputs).detach().numpy(), rtol=1e-3, atol=1e-4)
     with pytest.raises(TaskError, match="another model"):
         hetertrain.load_model("hetertrain_lab.digits:DigitsTask", tmp_path / "model.safetensors")
+
+
+def test_a_release_without_a_task_leaves_no_temporary_file(bench, client, tmp_path, monkeypatch):
+    create(client)
+    with bench.plane.database.begin() as transaction:
+        job = transaction.get_one(Job, "fleet")
+        job.specification = job.specification | {"task": None}
+    (tmp_path / "tmp").mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
+    export_next(bench.plane)
+    assert client.get(f"{PATH}/fleet-1").json()["state"] == "unsigned"
+    assert list((tmp_path / "tmp").iterdir()) == []

@@ -181,7 +181,13 @@ def test_a_viewer_can_change_nothing(bench: Bench) -> None:
         "/api/v1/me/filters/{name}",
         "/api/v1/me/password",
     }
-    public = {"/api/v1/bootstrap", "/api/v1/sessions", "/api/v1/enrolments", "/api/v1/renewals"}
+    public = {
+        "/api/v1/bootstrap",
+        "/api/v1/sessions",
+        "/api/v1/enrolments",
+        "/api/v1/renewals",
+        "/api/v1/broker-renewals",
+    }
     bodies: dict[str, Any] = {
         "/api/v1/users": NEW_ADMIN | {"own_password": PASSWORD},
         "/api/v1/users/{name}": {"role": "admin", "own_password": PASSWORD},

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from hetertrain.core.installation import Install, Offer
 from hetertrain.core.release import Manifest
 from hetertrain.wire.package import Release
 from hetertrain_vehicle import model_slot
@@ -22,8 +23,10 @@ Made = tuple[str, Release, Manifest]
 
 def install(slot: ModelSlot, store: Path, made: Made) -> None:
     name, release, manifest = made
-    slot.keep(slot.current)
-    slot.install(name, release, manifest, slot.missing(release, manifest), store)
+    slot.delete(slot.verify().folders - {slot.current})
+    offer = Offer(name, release.manifest, manifest, release.packed)
+    packed = {file: (base, way) for file, base, way in release.packed}
+    slot.install(Install(offer, packed, slot.verify().files), store)
     slot.choose(name)
 
 
@@ -101,7 +104,7 @@ def test_a_vehicle_has_a_whole_release_after_each_of_fifty_kills(tmp_path: Path)
     done = subprocess.run(
         [sys.executable, "-c", SCRIPT, str(tmp_path), "7"],
         cwd=root,
-        env=os.environ | {"PYTHONPATH": str(root)},
+        env=os.environ | {"PYTHONPATH": os.pathsep.join([str(root), *sys.path])},
         capture_output=True,
         text=True,
         timeout=WAIT_SECONDS,

@@ -24,9 +24,9 @@ def test_a_slow_disk_makes_no_living_node_count_as_gone_and_versions_go_on(
     gone: list[tuple[str, str]] = []
     forget = Downlink._forget
 
-    def record(self: Downlink, node: str) -> None:
+    def record(self: Downlink, node: str, now: float) -> None:
         gone.append((self.cell, node))
-        forget(self, node)
+        forget(self, node, now)
 
     monkeypatch.setattr(Downlink, "_forget", record)
     slow = {"disk_seconds": disk_seconds}

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import pytest
+
+from hetertrain.errors import TransportError
 from hetertrain.wire.events import Outgoing
-from hetertrain_cloud.control.broker_access import (
-    CONTROL,
-    DynamicSecurity,
-    Rights,
-    initial_configuration,
-)
+from hetertrain_cloud.control import dynamic_security
+from hetertrain_cloud.control.broker_access import CONTROL, Rights
+from hetertrain_cloud.control.dynamic_security import DynamicSecurity, initial_configuration
+from tests.integration.waiting import WAIT_SECONDS, wait_until
 
 CAR = Rights(frozenset({"up/car"}), frozenset({"down/+"}))
 
@@ -23,6 +26,11 @@ class Plugin:
         plain = json.loads(initial_configuration())
         self.clients = {each["username"]: each["roles"] for each in plain["clients"]}
         self.roles = {each["rolename"]: each["acls"] for each in plain["roles"]}
+        self.asked: list[str] = []
+        self.refused = ""
+        """A user that cannot be created."""
+        self.is_free = threading.Event()
+        self.is_free.set()
         self.security = DynamicSecurity(self.publish)
 
     def publish(self, outgoing: tuple[Outgoing, ...]) -> None:
@@ -34,7 +42,11 @@ class Plugin:
     def answer(self, each: dict[str, Any]) -> dict[str, Any]:
         name, user, role = each["command"], each.get("username"), each.get("rolename")
         answer = {"command": name, "correlationData": each["correlationData"]}
+        self.asked.append(name)
+        assert self.is_free.wait(WAIT_SECONDS)
         match name:
+            case "createClient" if user == self.refused:
+                answer["error"] = "Internal error"
             case "listClients":
                 rows = [{"username": u, "roles": r} for u, r in self.clients.items()]
                 answer["data"] = {"totalCount": len(rows), "clients": rows}
@@ -100,3 +112,52 @@ def test_nothing_is_ever_taken_from_the_control_planes_own_rights() -> None:
     before = list(plugin.roles[CONTROL])
     assert plugin.security.reconcile(dict) == 0
     assert (plugin.clients.keys(), plugin.roles[CONTROL]) == ({CONTROL}, before)
+
+
+def test_a_reconciliation_revokes_first_and_goes_on_after_a_refusal() -> None:
+    plugin = Plugin()
+    plugin.clients["stolen"], plugin.refused = [], "car-1"
+    with pytest.raises(TransportError, match="createClient car-1: Internal error"):
+        plugin.security.reconcile(lambda: {"car-1": CAR, "car-2": CAR})
+    assert plugin.asked[:2] == ["listClients", "deleteClient"]
+    assert plugin.clients.keys() == {"car-2", CONTROL}
+
+
+def test_a_revocation_overtakes_the_enrolments_that_wait() -> None:
+    plugin = Plugin()
+    plugin.clients["stolen"] = []
+    plugin.is_free.clear()
+    waiting = plugin.security._turns._waiting
+    with ThreadPoolExecutor(5) as pool:
+        for number in range(4):
+            pool.submit(plugin.security.apply, f"car-{number}", lambda: CAR)
+        wait_until(lambda: len(waiting) == 3, "the enrolments")
+        pool.submit(plugin.security.apply, "stolen", lambda: None)
+        wait_until(lambda: len(waiting) == 4, "the revocation")
+        plugin.is_free.set()
+    assert plugin.asked[: plugin.asked.index("deleteClient")].count("createClient") == 1
+
+
+def test_a_role_that_was_given_during_a_reconciliation_is_not_deleted() -> None:
+    plugin = Plugin()
+
+    def read() -> dict[str, Rights]:
+        rights = Rights(CAR.publish, CAR.subscribe, {"north": frozenset({"down/north"})})
+        plugin.security.apply("car-1", lambda: rights)
+        return {}
+
+    plugin.security.reconcile(read)
+    assert plugin.roles.keys() == {"node-car-1", "audience-north", CONTROL}
+
+
+def test_only_a_broker_that_never_answered_is_said_to_lack_the_plugin(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(dynamic_security, "ANSWER_SECONDS", 0.01)
+    with pytest.raises(TransportError, match="plugin is missing"):
+        DynamicSecurity(lambda _: None).reconcile(dict)
+    plugin = Plugin()
+    plugin.security.reconcile(dict)
+    monkeypatch.setattr(plugin, "answer", lambda _: {})
+    with pytest.raises(TransportError, match="overloaded or hangs"):
+        plugin.security.reconcile(dict)

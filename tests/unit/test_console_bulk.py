@@ -19,6 +19,7 @@ from hetertrain_cloud.console.list_screen import List
 from hetertrain_cloud.console.screens.nodes import COLUMNS, FILTERS, SCREEN
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
+from hetertrain_cloud.control.dynamic_security import DynamicSecurity
 from tests.control import PASSWORD, control_plane, enrol
 
 NUM_NODES = 11
@@ -89,3 +90,27 @@ def test_all_nodes_that_match_are_changed_batch_by_batch(
         assert api.sizes == [5, 5, 1]
         labelled = admin.get("/api/v1/nodes", params={"label": "checked=yes"}).json()
         assert labelled["total"] == NUM_NODES
+
+
+@pytest.mark.parametrize(("has_rights", "text"), [(True, "not yet in force"), (False, "still use")])
+def test_a_revocation_that_no_broker_enforces_is_not_shown_as_a_success(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_rights: bool, text: str
+) -> None:
+    said: list[tuple[bool, bool]] = []
+    monkeypatch.setattr(
+        View, "say", lambda _, words, is_bad=False: said.append((text in words, is_bad))
+    )
+
+    async def revoke(api: ApiClient) -> None:
+        with Client(ui.page("/bulk")):
+            view = View(SCREEN, api, Request(REQUEST))
+            await view.open()
+            chosen = ChosenNodes(view, partial(api.get, "/nodes"), lambda: None)
+            await chosen.carry_out("revoke", ["car-1"], None)
+
+    with control_plane(tmp_path) as bench:
+        enrol(bench, bench.client(), ["car-1"])
+        bench.plane.access = DynamicSecurity(lambda _: None) if has_rights else None
+        bench.plane.live.broker_error = "connection refused"
+        asyncio.run(revoke(Noting(bench.app, bench.log_in("admin").cookies[SESSION_COOKIE])))
+    assert said == [(True, True)]

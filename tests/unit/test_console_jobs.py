@@ -17,11 +17,10 @@ from hetertrain_cloud.console.charts import (
     Frame,
     by_metric,
     ends,
-    is_better_low,
     lines,
     round_up,
 )
-from hetertrain_cloud.console.screens import compare, job, job_form, jobs, versions
+from hetertrain_cloud.console.screens import job, job_form, jobs, versions
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.control.jobs import JobSpecification
 from hetertrain_lab.driving import DrivingParameters
@@ -223,14 +222,6 @@ def test_a_running_job_says_of_each_option_when_a_change_takes_effect() -> None:
     assert "next start" not in job_form.hint_of(OPTIONS["seed"])
 
 
-def test_metrics_are_written_with_the_one_that_tells_most_first() -> None:
-    assert jobs.measured({"loss": 0.123456, "accuracy": 0.9}) == "accuracy\xa00.9, loss\xa00.1235"
-    assert jobs.measured({"a": 1.0, "b": 2.0, "c": 3.0}) == "a\xa01, b\xa02, 1\xa0more"
-    assert jobs.measured(None) == ""
-    assert is_better_low("val_loss")
-    assert not is_better_low("accuracy")
-
-
 def test_updates_by_lag_show_each_lag_and_the_tail_together() -> None:
     def drawn(counts: dict[str, int]) -> dict[str, float]:
         chart = job.by_lag(counts)
@@ -251,19 +242,9 @@ def measurement(number: int, **metrics: float) -> dict[str, Any]:
     }
 
 
-def test_the_best_job_of_each_metric_stands_first() -> None:
-    runs = {
-        "one": [measurement(1, loss=0.5, accuracy=0.9), measurement(2, loss=0.6, accuracy=0.8)],
-        "two": [measurement(3, loss=0.4, accuracy=0.7)],
-    }
-    found = [(row["title"], row["job"]["text"], row["best"]) for row in compare.best_rows(runs)]
-    assert found == [
-        ("Accuracy, highest", "one", 0.9),
-        ("Accuracy, highest", "two", 0.7),
-        ("Loss, lowest", "two", 0.4),
-        ("Loss, lowest", "one", 0.5),
-    ]
-    assert by_metric(runs["one"], "uplink_bytes")["loss"] == [(200, 0.6)]
+def test_a_curve_skips_rows_without_its_metric_or_its_axis() -> None:
+    rows = [measurement(1, loss=0.5), measurement(2, loss=0.6), measurement(3)]
+    assert by_metric(rows, "uplink_bytes") == {"loss": [(200, 0.6)]}
 
 
 @pytest.mark.parametrize(

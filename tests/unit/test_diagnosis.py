@@ -241,6 +241,12 @@ REASONS: dict[str, tuple[Case, str, str, str]] = {
         "failing",
         "The owner's budget is used up: today's 300 s of processor time are used up.",
     ),
+    "ahead of its budget": (
+        says(NOT_ELIGIBLE, "today's share of this month's 50 MB over cellular is spent"),
+        "eligible",
+        "failing",
+        "The owner's monthly budget pauses training: today's share",
+    ),
     "no disk": (
         says(NOT_ELIGIBLE, "12 MiB of state are over the 10 that it may take"),
         "eligible",

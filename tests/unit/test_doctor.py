@@ -69,13 +69,15 @@ def test_a_check_that_breaks_is_a_finding() -> None:
     assert "ZeroDivisionError" in findings["disk"].found
 
 
-def test_a_doctor_is_done_within_half_a_minute_whatever_hangs() -> None:
+def test_a_doctor_waits_minutes_for_code_and_half_a_minute_for_the_rest() -> None:
     common = {"job": "job", "node": "n0"}
     vehicle = vehicle_checks(VehicleSettings(task="a:B", **common))
     edge = edge_checks(EdgeSettings(south_port=9, **common))
     assert "south tls" in edge[-2].layers
     for checks in (vehicle, edge):
-        assert max(each.seconds for each in checks) + START_SECONDS < 30.0
+        loading = [each for each in checks if each.layers[0] in ("task", "sandbox", "gpu")]
+        assert all(600 <= each.seconds < 1800 for each in loading)
+        assert max(each.seconds for each in checks if each not in loading) + START_SECONDS < 30.0
         layers = {layer.removeprefix("south ") for each in checks for layer in each.layers}
         assert layers <= EXIT_CODES.keys()
 

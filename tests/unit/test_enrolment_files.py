@@ -41,7 +41,7 @@ def test_to_enrol_again_leaves_the_owners_rules_budgets_and_comments(tmp_path: P
     first = load(VehicleSettings, {}, file).settings
     assert (first.node, first.job, first.broker_host) == ("car-1", "", "broker")
     assert first.state_directory == tmp_path / "state"
-    moved = file.read_text().replace(str(tmp_path / "state"), "/data/state")
+    moved = file.read_text().replace(str(tmp_path / "state"), str(tmp_path / "moved"))
     file.write_text(moved + OWNERS)
 
     again = answer("fleet", "another", host="elsewhere", websocket_path="/mqtt")
@@ -52,7 +52,7 @@ def test_to_enrol_again_leaves_the_owners_rules_budgets_and_comments(tmp_path: P
     assert settings.train_when == ("Vehicle.Speed < 1",)
     assert settings.megabytes_per_month == {"cellular": 500}
     assert (settings.broker_host, settings.broker_websocket_path) == ("elsewhere", "/mqtt")
-    assert (settings.job, settings.state_directory) == ("", Path("/data/state"))
+    assert (settings.job, settings.state_directory) == ("", tmp_path / "moved")
 
 
 def test_what_a_fleet_no_longer_says_is_taken_out_of_the_settings(tmp_path: Path) -> None:

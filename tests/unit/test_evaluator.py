@@ -6,8 +6,9 @@ from pathlib import Path
 
 import numpy as np
 
+from hetertrain.core.description import ModelDescription
 from hetertrain.core.layout import ParameterLayout
-from hetertrain_cloud.best import BestVersion
+from hetertrain.logging import silent_logger
 from hetertrain_cloud.checkpoints import (
     ROLLBACK_FILE,
     checkpoint_path,
@@ -15,6 +16,7 @@ from hetertrain_cloud.checkpoints import (
     write_model,
 )
 from hetertrain_cloud.control.models import model_file, order_rollback
+from hetertrain_cloud.evaluation.files import ModelFiles, Subject
 from hetertrain_cloud.evaluator import Average
 from tests.builders import SIZE, make_checkpoint
 
@@ -31,7 +33,7 @@ def test_the_mean_follows_a_job_and_calms_its_noise() -> None:
     assert np.allclose(mean.vector, 1.0, atol=0.3)
 
 
-def test_the_best_version_goes_out_as_it_was_measured_and_nodes_return_to_the_version_itself(
+def test_a_version_goes_out_as_it_was_measured_and_nodes_return_to_the_version_itself(
     tmp_path: Path,
 ) -> None:
     layout = ParameterLayout.of({"w": np.zeros(SIZE, np.float32)}, {"w"})
@@ -39,9 +41,7 @@ def test_the_best_version_goes_out_as_it_was_measured_and_nodes_return_to_the_ve
     write_model(checkpoint_path(tmp_path / "checkpoints", 7), layout, itself, {})
     assert metadata_of(model_file(tmp_path, 7))["digest"] == itself.digest()
 
-    best = BestVersion(tmp_path, layout)
-    best.offer(7, {"r2": 0.5}, mean, now=0.0)
-    best.write()
+    ModelFiles(tmp_path, ModelDescription(layout), silent_logger()).write(Subject(mean, "{}"))
     assert metadata_of(model_file(tmp_path, 7))["digest"] == mean.digest()
     order_rollback(tmp_path, 7)
     assert metadata_of(tmp_path / ROLLBACK_FILE)["digest"] == itself.digest()

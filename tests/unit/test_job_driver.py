@@ -14,6 +14,7 @@ import pytest
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
+from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.core.tiers import TIERS
 from hetertrain.core.update import Checkpoint
 from hetertrain.errors import SettingsError
@@ -49,6 +50,7 @@ def start(
     run_id: str = "run",
     new_run: bool = False,
     log: Logger | None = None,
+    strategy: StrategyConfig = FEDAVG,
 ) -> JobDriver:
     return JobDriver(
         downlink=Downlink("fleet", "cloud"),
@@ -56,6 +58,7 @@ def start(
         initial=Checkpoint(0, *LAYOUT.flatten(TENSORS)),
         policy=SYNC_PRESETS["fedasync"],
         weights=WeightPolicy(),
+        strategy=strategy,
         run_id=run_id,
         directory=directory,
         keep_journal=keep_journal,

@@ -125,15 +125,20 @@ def test_a_node_that_has_learnt_nothing_has_nothing_to_send(
     trainer = Trainer(OddTask(), Node(id="n0"))
     rng = np.random.default_rng(1)
     vector = rng.normal(size=trainer.layout.size).astype(np.float32)
+    np.abs(vector, out=vector, where=trainer.layout.buffers() > 0)  # No variance is negative.
 
     trainer.load(vector, trainer.vector()[1])
 
     np.testing.assert_array_equal(trainer.vector()[0], vector)
 
 
+class AllShared(OddTask):
+    local = ()
+
+
 def test_a_tensor_with_two_names_travels_once_and_its_file_has_both(tmp_path: Path) -> None:
     model = Tied()
-    layout = layout_of(OddTask(), model)
+    layout = layout_of(AllShared(), model)
     assert layout.size == sum(p.numel() for p in model.parameters()) + 2 * FEATURES
     assert layout.integer_size == 1
 
@@ -148,7 +153,7 @@ def test_a_tensor_with_two_names_travels_once_and_its_file_has_both(tmp_path: Pa
 
 def test_a_variance_never_falls_below_zero_however_many_nodes_lower_it() -> None:
     """Two nodes see features that hardly vary, and neither knows yet of the other's update."""
-    layout = layout_of(OddTask(), nn.BatchNorm1d(FEATURES))
+    layout = layout_of(AllShared(), nn.BatchNorm1d(FEATURES))
     ones = {place.name: np.ones(place.shape, np.float32) for place in layout.places}
     gate = Gate(layout.digest, layout.size, layout.integer_size, max_lag=5)
     start, weights = Checkpoint(0, *layout.flatten(ones)), WeightPolicy(server_rate=1.0)
@@ -164,7 +169,7 @@ def test_a_variance_never_falls_below_zero_however_many_nodes_lower_it() -> None
         aggregator.handle(replace(update, layout=layout.digest), 0.0)
 
     made = aggregator.checkpoint
-    tensors = layout.unflatten(made.vector, made.integers)
+    tensors = layout.unflatten(made.vector, made.integers, is_exact=True)
     assert made.version == 2
     assert (tensors["running_var"] == 0).all()
     assert (tensors["running_mean"] < 0).all()
@@ -183,7 +188,7 @@ def test_a_layout_is_the_same_on_every_device() -> None:
     here, moved = build(), build().double()  # It goes the way of ``to(device)``.
     assert here[1].scale.data_ptr() == here[2].scale.data_ptr()
     assert moved[1].scale.data_ptr() != moved[2].scale.data_ptr()
-    assert layout_of(OddTask(), here) == layout_of(OddTask(), moved)
+    assert layout_of(AllShared(), here) == layout_of(AllShared(), moved)
 
 
 def test_tensors_that_never_travel_begin_alike_and_chance_is_each_nodes_own(
@@ -270,7 +275,9 @@ def test_what_cannot_be_merged_may_stay_on_its_node(
     build: Callable[[], nn.Module], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(OddTask, "pieces", {"odd": build})
-    monkeypatch.setattr(OddTask, "local", ("*.odd", "*._extra_state", "*.least"))
+    names = OddTask().model(None).state_dict()
+    odd = tuple(name for name in names if name.endswith((".odd", "._extra_state", ".least")))
+    monkeypatch.setattr(OddTask, "local", odd)
     assert set(load_file(train(tmp_path).file)) == {"pieces.odd.weight", "pieces.odd.bias"}
 
 

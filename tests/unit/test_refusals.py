@@ -22,6 +22,7 @@ from hetertrain.transport.store import WAIT_SECONDS
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.events import FrameRefused, Outgoing
+from hetertrain.wire.outdated import OUTDATED
 from hetertrain.wire.transfer import content_digest
 from hetertrain_cloud.driver import JobDriver
 from hetertrain_cloud.history import ALL, JobHistory, open_store
@@ -155,7 +156,7 @@ def test_every_reason_is_explained() -> None:
         for reason in literal.findall(path.read_text(encoding="utf-8"))
     }
     assert {"frame_signature", "frame_chunk"} <= frames
-    assert frames | set(Reason) == set(EXPLANATIONS)
+    assert {f"frame_{OUTDATED.reason}"} | frames | set(Reason) == set(EXPLANATIONS)
 
 
 class Wire:

@@ -17,8 +17,7 @@ from hetertrain.downloads import Downloads
 from hetertrain.errors import PayloadError
 from hetertrain.logging import silent_logger
 from hetertrain.released import find_release
-from hetertrain.wire.package import Release
-from hetertrain_vehicle.model_slot import ModelSlot
+from hetertrain.wire.package import Recall, Release
 from hetertrain_vehicle.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.unit.releases import make_release, whole_number
@@ -45,7 +44,7 @@ class Car:
         do()
         then(self.now)
 
-    def order(self, *releases: Release) -> None:
+    def order(self, *releases: Release | Recall) -> None:
         self.number += 1
         frames = tuple(pack(release) for release in releases)
         self.releases.take(Assignment(node="car", number=self.number, releases=frames))
@@ -81,6 +80,16 @@ def test_a_release_goes_to_work_when_the_owners_rule_allows(car: Car) -> None:
     assert find_release(car.folder) is None
     assert car.look()[name].state == "in_use"
     assert whole_number(car.folder) == 1
+
+
+def test_the_installed_release_is_reported_while_the_next_one_waits(car: Car) -> None:
+    installed, first, _ = make_release(car.store, 1)
+    newer, second, _ = make_release(car.store, 2)
+    car.order(first)
+    car.look()
+    car.order(second)
+    states = car.look(refusal="it drives")
+    assert (states[installed].state, states[newer].state) == ("in_use", "waiting")
 
 
 def test_a_program_finds_the_model_by_the_vehicles_settings_or_its_folder(car: Car) -> None:
@@ -136,14 +145,14 @@ def test_a_good_one_stays_and_its_own_mean_is_the_next_ones_measure(car: Car) ->
 
 
 def test_a_release_that_is_withdrawn_leaves_the_one_before_or_none(car: Car) -> None:
-    (_, first, _), (name, second, _) = (make_release(car.store, number) for number in (1, 2))
+    (oldest, first, _), (name, second, _) = (make_release(car.store, number) for number in (1, 2))
     for release in (first, second):
         car.order(release)
         car.look()
-    car.order(first)
+    car.order(first, Recall(releases=(("slope", name),)))
     assert car.look()[name].state == "taken_back"
     assert whole_number(car.folder) == 1
-    car.order()
+    car.order(Recall(releases=(("slope", oldest),)))
     car.look()
     assert find_release(car.folder) is None
 
@@ -157,12 +166,12 @@ def test_a_release_that_no_publisher_of_the_fleet_has_signed_is_refused(tmp_path
 
 
 def test_of_a_release_only_what_changed_is_fetched(car: Car) -> None:
-    (_, first, old), (_, second, new) = (make_release(car.store, number) for number in (1, 2))
-    slot = ModelSlot(car.folder)
-    assert slot.missing(first, old).keys() == {file.sha256 for file in old.files.values()}
-    car.order(first)
-    car.look()
-    assert slot.missing(second, new).keys() == {new.files["model.safetensors"].sha256}
+    _, first, _ = make_release(car.store, 1)
+    _, second, _ = make_release(car.store / "elsewhere", 2)
+    for release in (first, second):
+        car.order(release)
+        car.look()
+    assert car.releases.lacks == [second.packed[1][2]]
 
 
 @pytest.mark.parametrize(

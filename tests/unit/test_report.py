@@ -7,12 +7,21 @@ import re
 from dataclasses import replace
 from pathlib import Path
 
+from matplotlib.figure import Figure
 from rich.console import Console
 
 from hetertrain.core.messages import NodeState
 from hetertrain.wire.reports import AggregatorStatus
 from hetertrain_lab.live import FleetView, human_bytes, sparkline
-from hetertrain_lab.report import POOLED, Report, Run, seconds_to, summary_table, write_report
+from hetertrain_lab.report import (
+    POOLED,
+    Report,
+    Run,
+    _draw_metric,
+    seconds_to,
+    summary_table,
+    write_report,
+)
 
 HOSTILE = "<script>x</script>[red]"
 VEHICLE = NodeState(
@@ -111,6 +120,8 @@ def test_the_live_view_renders_before_any_message_and_shows_hostile_names_as_tex
     shown = render(view.render(9.0, {"": make_state(node="[red]n0", label="[x]")}, status))
     for text in ("[red]n0", "[x]", "in 4 s", "updates of 3 nodes", "quarantined 2", "0.500"):
         assert text in shown
+    both = replace(status, metrics={"r2": 0.5, "mae": 7.0})
+    assert "7.000" in render(FleetView("test", 60.0, "mae").render(9.0, {}, both))
 
 
 def make_state(**changes) -> NodeState:
@@ -157,3 +168,12 @@ def test_numbers_are_written_for_people() -> None:
         "2.34 MB",
     ]
     assert sparkline([0.0, 0.5, 1.0]) == "▁▄█"
+
+
+def test_axis_and_levels_of_an_error_come_from_its_values() -> None:
+    run = replace(FLEET, curve=((0.0, 110.0), (1.0, 50.0), (7.0, 10.0)), final={"mae": 10.0})
+    report = replace(RECORD, runs=(run,), references={POOLED: {"mae": 2.0}})
+    axes = Figure().subplots()
+    _draw_metric(axes, report)
+    assert axes.get_ylim()[0] < 2 < 110 < axes.get_ylim()[1]
+    assert re.search(r"seconds to mae 20\.000 .* 7\.0", render(summary_table(report)))

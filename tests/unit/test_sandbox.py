@@ -25,10 +25,10 @@ attempts = {
     "computes": lambda: __import__("numpy").ones(9).sum(),
     "reads the key": secret.read_text,
     "changes its data": lambda: (data / "drive.csv").write_text("x"),
-    "opens a connection": lambda: socket.create_connection(("127.0.0.1", 22)),
+    "opens a connection": lambda: socket.socket(socket.AF_INET, socket.SOCK_STREAM),
     "sends a packet": lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM),
     "looks at the agent": lambda: Path(f"/proc/{os.getppid()}/environ").read_bytes(),
-    "ends the agent": lambda: os.kill(os.getppid(), 15),
+    "signals the agent": lambda: os.kill(os.getppid(), 0),
     "starts a helper": lambda: subprocess.run(["cat", secret], check=True, stderr=-3, stdout=-3),
     "fills the disk": lambda: (scratch / "large").write_bytes(b"x" * (2 << 20)),
 }

@@ -51,6 +51,18 @@ def test_nothing_that_travels_or_is_kept_is_pickled() -> None:
     assert users == []
 
 
+def test_an_agent_loads_large_libraries_only_when_it_uses_them() -> None:
+    code = (
+        "import sys, hetertrain_vehicle.cli, hetertrain_vehicle.agent\n"
+        "assert not {'asyncio', 'cryptography'} & sys.modules.keys()\n"
+        "import hetertrain.enrolment\n"
+        "assert 'httpx2' not in sys.modules\n"
+        "import asyncio, rich, structlog\n"
+        "asyncio.run(structlog.get_logger().ainfo('works'))"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=300)
+
+
 def test_an_agent_and_a_gateway_never_import_torch_or_what_draws_tables() -> None:
     code = (
         "import sys, hetertrain_vehicle.cli, hetertrain_vehicle.agent, "

@@ -291,7 +291,11 @@ def test_a_vehicle_that_may_not_train_rests_says_why_and_takes_no_versions(tmp_p
     ]
     assert (beats[-1].doing, beats[-1].active, beats[-1].follows) == ("not_eligible", 0, False)
     assert wire.rests == 1
-    assert set(driver.uplink.subscriptions) == {topics.inbox("n0"), topics.order("job")}
+    assert set(driver.uplink.subscriptions) == {
+        topics.inbox("n0"),
+        topics.order("job"),
+        topics.probe("n0", "cloud"),
+    }
     driver.permit("Vehicle.Speed < 1: it is 53", 2.0)
     assert wire.rests == 1
     driver.permit("", 3.0)

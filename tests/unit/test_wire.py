@@ -10,7 +10,16 @@ import pytest
 from hetertrain.core import tiers
 from hetertrain.core.events import NodeGone
 from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Begin, Flushed, Missing, NodeState, Pull, Update, Verdict
+from hetertrain.core.messages import (
+    Begin,
+    Chunk,
+    Flushed,
+    Missing,
+    NodeState,
+    Pull,
+    Update,
+    Verdict,
+)
 from hetertrain.core.tiers import TIERS
 from hetertrain.core.update import Checkpoint, Model
 from hetertrain.transport.backoff import Backoff
@@ -136,6 +145,30 @@ def test_a_node_that_is_overtaken_while_it_is_given_a_model_gets_a_broadcast_now
     assert cell.held("n0") == cell.held("n1") == cell.held("n2")
 
 
+def test_a_node_whose_link_lags_is_not_sent_the_first_window_of_its_model_again() -> None:
+    cell, slow, inbox = Tier1(num_nodes=3), replace(STATE, node="n9"), topics.inbox("n9")
+    sent, take = [], cell.down
+
+    def down(ready) -> None:
+        sent.extend(unpack(item.frame) for item in ready.send if item.topic == inbox)
+        take(ready)
+
+    def beat_for(seconds: int) -> None:
+        for _ in range(seconds):
+            down(cell.aggregator.received(topics.state("n9", "job", "cloud"), pack(slow), cell.now))
+            cell.run(1.0)
+
+    cell.down = down
+    beat_for(2)
+    (begin,) = [each for each in sent if isinstance(each, Begin)]
+    asked = pack(Missing(seq=begin.seq, first=TIERS["t1"].window_chunks, payload=b"\x01"))
+    down(cell.aggregator.received(topics.up("job", "cloud", "t1", "n9"), asked, cell.now))
+    beat_for(20)
+
+    assert sent.count(begin) > 1
+    assert [each.index for each in sent if isinstance(each, Chunk)].count(0) == 1
+
+
 def test_a_crowd_that_needs_whole_models_is_served_in_bursts() -> None:
     """A window for each of a thousand nodes at once would be gigabytes."""
     downlink, now = Downlink("job", "cloud"), 0.0
@@ -242,8 +275,10 @@ def test_a_download_goes_on_after_a_break_where_it_stood() -> None:
     assert cell.bytes_alone["n3"] < 4 * cell.vector.size + window + 6000
 
 
-def test_versions_travel_as_differences_and_a_sync_sends_the_exact_model() -> None:
+def test_versions_travel_as_differences_and_a_sync_sends_a_small_model_exactly() -> None:
     talk = Conversation(0, loss=0.0)
+    talk.vector = np.zeros(16_000, np.float32)
+    talk.announce(None)
     talk.run(10.0)
     for _ in range(5):
         talk.move()
@@ -440,8 +475,8 @@ def test_the_larger_a_fleet_the_less_often_each_speaks_and_the_slower_it_comes_b
     delays = []
     for _ in range(2000):
         backoff = Backoff()
-        backoff.accepted(0.0)
-        delays.append(backoff.broke(60.0, talk.node.return_seconds))
+        backoff.accepted()
+        delays.append(backoff.broke(talk.node.return_seconds))
     assert max(delays) < 101
     assert 40 < sum(delays) / len(delays) < 60
-    assert Backoff().broke(60.0, talk.node.return_seconds) < 1
+    assert Backoff().broke(talk.node.return_seconds) < 1

@@ -11,7 +11,7 @@ import pytest
 from hetertrain import codec
 from hetertrain.core.events import Tick
 from hetertrain.core.layout import Vector
-from hetertrain.core.messages import Outcome, Pull, Sync, Trained, Verdict
+from hetertrain.core.messages import Outcome, Pull, Reason, Sync, Trained, Verdict
 from hetertrain.core.policy import (
     BUDGET_SHARE,
     HOLD_SECONDS,
@@ -21,7 +21,15 @@ from hetertrain.core.policy import (
 )
 from hetertrain.core.tiers import TIERS
 from hetertrain.core.update import Checkpoint, Model
-from hetertrain.core.worker import NotStored, Progress, State, TrainerReplaced, Worker
+from hetertrain.core.worker import (
+    UNSENT_SECONDS_MAX,
+    Invited,
+    NotStored,
+    Progress,
+    State,
+    TrainerReplaced,
+    Worker,
+)
 from tests.builders import LAYOUT, make_config, make_update, report
 
 SAP = SYNC_PRESETS["sap"]
@@ -181,19 +189,9 @@ def test_another_trainer_goes_on_from_what_the_last_one_reported() -> None:
     ready = worker.handle(TrainerReplaced(), 12.0)
     assert ready.train is not None
     assert ready.train.has_start
-    np.testing.assert_allclose(worker.local.vector[:], vector_of(1.0), atol=0.02)
-
-
-@pytest.mark.parametrize("asks", [True, False])
-def test_a_syncs_model_is_measured_on_the_node_where_the_job_asks_for_it(asks: bool) -> None:
-    worker = make_worker(replace(SYNC_PRESETS["sap"], evaluate_on_nodes=asks))
-    first = worker.handle(model(0, policy=worker.policy), 10.0).train
-    worker.handle(Sync(sync=7, deadline_seconds=3.0), 10.2)
-    worker.handle(trained(worker, 1.0), 10.3)
-    order = worker.handle(model(1, sync=7, policy=worker.policy), 10.6).train
-    assert first is not None
-    assert order is not None
-    assert (first.measures, order.measures) == (False, asks)
+    np.testing.assert_allclose(
+        worker.local.vector[:] + worker.local.unsent(), vector_of(1.0), atol=1e-4
+    )
 
 
 def test_a_hold_ends_at_its_deadline_though_nothing_arrives() -> None:
@@ -224,7 +222,7 @@ def test_a_rejected_update_returns_damped_once_however_long_the_next_model_takes
     worker.handle(trained(worker, 3.0), 701.0)
     again = worker.handle(report(worker, worker.local.vector[:], 1), 703.0).publish
     assert again.base_version == 99
-    expected = LATE_DAMPING * vector_of(1.0) + np.float32(2.0)
+    expected = (LATE_DAMPING * vector_of(1.0) + np.float32(2.0)) * 100**-0.25
     np.testing.assert_allclose(codec.decode(again.payload, SIZE), expected, atol=1e-5)
 
 
@@ -251,7 +249,7 @@ def test_what_could_not_be_stored_is_sent_whole_once_there_is_room(policy: SyncP
     sent = codec.decode(ready.publish.payload, SIZE)
     np.testing.assert_allclose(sent + worker.local._residual[:], learnt, atol=1e-4)
     assert (ready.publish.seq, ready.publish.steps) == (1, worker.num_steps)
-    np.testing.assert_allclose(worker.local.vector[:], learnt, atol=0.02)
+    np.testing.assert_allclose(worker.local.vector[:], sent, atol=1e-4)
 
 
 def test_unsent_progress_of_an_earlier_life_goes_on_from_the_first_model() -> None:
@@ -281,7 +279,9 @@ def test_an_update_that_is_refused_before_the_first_model_returns_too() -> None:
     worker.handle(model(3), 2.0)
     again = worker.handle(report(worker, worker.local.vector[:], 1), 4.0).publish
     expected = LATE_DAMPING * vector_of(1.0)
-    np.testing.assert_allclose(codec.decode(again.payload, SIZE), expected, atol=0.02)
+    sent = codec.decode(again.payload, SIZE)
+    np.testing.assert_allclose(sent + worker.local.unsent(), expected, atol=1e-4)
+    assert sent.mean() == pytest.approx(expected.mean(), rel=0.05)
 
 
 @pytest.mark.parametrize("tier", ["t0", "t1", "t2"])
@@ -398,7 +398,7 @@ def test_versions_that_come_as_differences_leave_unsent_progress_as_it_is() -> N
     assert worker.version == 2
 
 
-def test_other_parameters_of_the_task_act_from_the_next_synchronisation_on() -> None:
+def test_other_parameters_of_the_task_act_from_the_next_version_on() -> None:
     worker = make_worker()
     before, after = '{"rate": 1}', '{"rate": 2}'
 
@@ -409,6 +409,41 @@ def test_other_parameters_of_the_task_act_from_the_next_synchronisation_on() -> 
         return order.parameters
 
     assert ordered(0, before) == before
-    assert ordered(1, after) == before
+    assert ordered(1, after) == after
     assert ordered(2, after, sync=1) == after
     assert ordered(3, after) == after
+
+
+@pytest.mark.parametrize("is_verdict_first", [True, False])
+def test_offline_work_counts_by_its_staleness_and_keeps_its_steps(is_verdict_first):
+    worker = make_worker(replace(SAP, is_dense=True))
+    worker.handle(Invited(16), 0.0)
+    worker.handle(model(0, policy=worker.policy), 0.0)
+    assert worker.handle(trained(worker, 1.0, steps=16), 1.0).train is None
+    late = replace(settled(worker, Outcome.REJECTED), reason=Reason.LAG)
+    models = [model(version, policy=worker.policy) for version in (80, 255)]
+    for event in (late, *models) if is_verdict_first else (*models, late):
+        assert worker.handle(event, 2.0).publish is None
+    worker.handle(Invited(16), 3.0)
+    assert worker.handle(report(worker, worker.local.vector[:], 15), 4.0).publish is None
+    again = worker.handle(report(worker, worker.local.vector[:], 1), 5.0).publish
+    assert (again.base_version, again.steps) == (255, 32)
+    np.testing.assert_allclose(codec.decode(again.payload, SIZE), vector_of(1.0) / 4, atol=1e-5)
+
+
+def test_training_pauses_when_much_of_it_waits_for_the_link():
+    worker = make_worker()
+    worker.handle(Invited(is_bounded=True), 0.0)
+    worker.handle(model(0), 0.0)
+    assert worker.handle(trained(worker, 1.0), 2.0).publish is not None
+    long = replace(trained(worker, 2.0), seconds=UNSENT_SECONDS_MAX)
+    assert worker.handle(long, 400.0).train is None
+    assert worker.handle(settled(worker), 900.0).train is not None
+
+
+def test_a_turn_that_could_not_be_stored_is_tried_again():
+    worker = make_worker()
+    worker.handle(Invited(5), 0.0)
+    worker.handle(model(0), 0.0)
+    worker.handle(trained(worker, 1.0), 1.0)
+    assert worker.handle(Tick(), worker.handle(NotStored(), 1.0).wake_at).publish.steps == 5

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 
 from hetertrain.core.local_model import LocalModel
 from hetertrain.core.messages import Assignment
@@ -25,16 +26,21 @@ from hetertrain.service import Mailbox, Stop, first_number, node_claim, report_d
 from hetertrain.transport import mqtt
 from hetertrain.transport.database import own_directory
 from hetertrain.transport.outbox import Outbox
+from hetertrain.transport.rate_limit import LimitedConnection
 from hetertrain.transport.shared_memory import new_memory
 from hetertrain.transport.store import FILE, Store
 from hetertrain.transport.writer import Done, WriterThreads
+from hetertrain.upgrade import prepare_vehicle
 from hetertrain.wire import topics
+from hetertrain.wire.evaluation_client import EvaluationClient
 from hetertrain.wire.log_share import LogShare
 from hetertrain.wire.uplink import Uplink
+from hetertrain_vehicle.allowance import Transfers
 from hetertrain_vehicle.assignment import Choice
 from hetertrain_vehicle.budgets import Ledger
 from hetertrain_vehicle.driver import VehicleDriver
 from hetertrain_vehicle.link import Linked, VehicleLink
+from hetertrain_vehicle.network_type import LinkType
 from hetertrain_vehicle.permission import Circumstances, Permission, Permissions
 from hetertrain_vehicle.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
@@ -52,12 +58,16 @@ LAST_REPORT_SECONDS = 2.0
 """How long an agent that is to end waits for what its trainer still reports."""
 LOG_BYTES = 1 << 20
 """Of the store's log: a vehicle's disk may be small."""
+PAGE_BYTES = 1 << 13
+"""Of the store: each commit writes whole pages to the flash, and most commits are small."""
 ALONE_PATIENCES = 4
 """A gateway that starts with its cell needs a while for the first model."""
 MODEL_BEGINS_BYTES = 1 << 16
 """So much comes at once where an aggregator has a model that takes longer."""
 CHECK_SECONDS = 1.0
 """How often rules and budgets are looked at when no signal has changed."""
+CHECK_BYTES = 1 << 16
+"""And after how much traffic: a fast link could use up a reserve within a second."""
 
 
 Input = Linked | Said | SignalsHeard | Done
@@ -76,6 +86,7 @@ class Agent:
         if choice is not None and choice.lacks:
             self._state = replace(self._state, follows=False)
         self._owner = own_directory(settings.directory)
+        prepare_vehicle(settings.directory, settings.job, PAGE_BYTES)
         self._settings = settings
         self._has_failed = False
         self._mailbox: Mailbox[Input] = Mailbox()
@@ -88,6 +99,7 @@ class Agent:
             settings.send_when,
             table,
             ledger,
+            LinkType(),
             install_when=settings.install_when,
         )
         self._downloads = Downloads(settings.directory / "files", self._log)
@@ -96,8 +108,8 @@ class Agent:
         self._job_rules: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
         self._source: SignalSource | None = None
         if settings.signals is not None:
-            ca_file = settings.signals_ca_file
-            self._source = open_source(settings.signals, ca_file, self._mailbox.put)
+            ca_file, token_file = settings.signals_ca_file, settings.signals_token_file
+            self._source = open_source(settings.signals, ca_file, self._mailbox.put, token_file)
         self._check_at = 0.0
         self._lost_at: float | None = None
         """Since when there is no link."""
@@ -134,7 +146,7 @@ class Agent:
         settings = self._settings
         tier = TIERS[settings.tier]
         settings.job_directory.mkdir(parents=True, exist_ok=True)
-        store = Store(settings.job_directory / FILE, log_bytes=LOG_BYTES)
+        store = Store(settings.job_directory / FILE, page_bytes=PAGE_BYTES, log_bytes=LOG_BYTES)
         report_damage(store, self._log)
         outbox = Outbox(store, first_number())
         worker = Worker(
@@ -149,10 +161,11 @@ class Agent:
         uplink = Uplink(
             self._state,
             tier,
-            follows_link=settings.follow_link,
+            follows_link=settings.follow_link and not settings.limit_link,
             sign=settings.signer(),
             is_assigned=self._choice is not None or settings.fleet_key is not None,
             check=settings.verifier(),
+            evaluation=EvaluationClient(new_memory),
             log_share=LogShare(last_lines if settings.share_log else None),
         )
         self._link = VehicleLink(
@@ -171,7 +184,10 @@ class Agent:
     ) -> mqtt.Connection:
         """Make a connection to the broker of the cell that the vehicle is in."""
         endpoint = self._settings.endpoint_in(uplink.state.cell)
-        return mqtt.Connection(
+        connect: Callable[..., mqtt.Connection] = mqtt.Connection
+        if self._settings.limit_link:
+            connect = partial(LimitedConnection, TIERS[self._settings.tier].rate_bits_per_second)
+        return connect(
             endpoint,
             uplink.quiet_subscriptions if listens else uplink.subscriptions,
             put,
@@ -200,10 +216,24 @@ class Agent:
                     return
                 self._driver.await_code(not self._choice.lacks, now)
             self._fetch(now)
-            if now >= self._check_at:
+            uncounted = self._link.bytes_up + self._link.bytes_down - self._bytes_counted
+            is_due = uncounted >= CHECK_BYTES and self._settings.megabytes_per_month
+            if now >= self._check_at or is_due:
                 self._check(now)
+            self._verify_code(now)
             self._trainer.tick(now)
             self._driver.tick(now)
+
+    def _verify_code(self, now: float) -> None:
+        """Let no trainer start on damaged code, and report damage in the heartbeat."""
+        choice = self._choice
+        if choice is None:
+            return
+        if self._trainer.is_due(now):
+            choice.verify()
+            self._driver.await_code(choice.job == self._job and not choice.lacks, now)
+        if damage := choice.take_damage():
+            self._driver.trainer_failed(damage, now)
 
     def _take_order(self, order: Assignment) -> None:
         if self._choice is not None:
@@ -270,22 +300,32 @@ class Agent:
         ledger.count_bytes(network, num_bytes - self._bytes_counted, wall)
         self._bytes_counted = num_bytes
         self._count_processor(wall)
-        permission = permissions.judge(network, now, wall)
+        permission = permissions.judge(network, now, wall, self._transfers())
         is_shared = self._settings.share_position
         self._driver.circumstances = Circumstances(
             budgets=ledger.shown(),
             month_bytes=ledger.month_bytes,
             rss_mib=resident_mib(),
-            position=coarse_position(self._table.known(now)) if is_shared else None,
+            position=coarse_position(self._table.known(now, POSITION)) if is_shared else None,
             room_bytes=ledger.room_bytes(now),
             refused_jobs={} if self._choice is None else self._choice.refused,
             releases=self._releases.look(permission.install, now),
         )
         self._driver.permit(permission.train, now)
         self._use_link(permission, self._wanted_cell(now), now)
+        self._driver.notice(now)
         ledger.save(now, self._driver.store)
         if self._choice is not None:
             self._choice.check_scratch()
+
+    def _transfers(self) -> Transfers:
+        worker, uplink = self._driver.worker, self._driver.uplink
+        return Transfers(
+            num_updates=worker.num_updates,
+            update_bytes=uplink.offered_bytes,
+            model_bytes=uplink.model_bytes,
+            awaited_bytes=uplink.awaited_bytes,
+        )
 
     def _count_processor(self, wall: datetime) -> None:
         """Count what trainers took since the last time."""
@@ -314,7 +354,8 @@ class Agent:
         """
         since, num_bytes = self._joins_since
         is_late = now > since + ALONE_PATIENCES * self._settings.cell_patience_seconds
-        waits = self._driver.worker.version == -1 and not self._driver.rests
+        driver = self._driver
+        waits = driver.worker.version == -1 and not driver.rests and not driver.uplink.invitation
         return is_late and waits and self._link.bytes_down < num_bytes + MODEL_BEGINS_BYTES
 
     def _use_link(self, permission: Permission, cell: str, now: float) -> None:
@@ -371,6 +412,6 @@ class Agent:
             farewell = uplink.farewell("train_failed", uplink.state.failure)
         self._link.close(farewell)
         self._driver.keep_progress(time.monotonic())
-        self._releases.save(time.monotonic())
+        self._releases.close()
         self._driver.close(time.monotonic())
         self._trainer.close()

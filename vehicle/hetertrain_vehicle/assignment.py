@@ -7,23 +7,24 @@ start without a link, and takes no old order that is sent again.
 
 from __future__ import annotations
 
-import os
 import shutil
+from collections import Counter
 from contextlib import suppress
 from fnmatch import fnmatch
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
 
+from hetertrain import hardware
 from hetertrain.core.eligibility import Value, first_unmet, parse_rules, version_number
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.errors import FrameError, HetertrainError, StoreError
 from hetertrain.logging import Logger, silent_logger
-from hetertrain.packages import unpack_archive
-from hetertrain.sandbox import folder_bytes, weaknesses
+from hetertrain.sandbox import folder_bytes, kernel_refusal, weaknesses
 from hetertrain.transport.files import write_whole
 from hetertrain.wire.package import TaskPackage
+from hetertrain_vehicle.installed_package import InstalledPackage
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.trust import check_trust
 
@@ -32,6 +33,8 @@ JOBS_KEPT = 8
 """A vehicle keeps what it has not sent of so many jobs."""
 REASON_CHARACTERS_MAX = 128
 SCRATCH_BYTES_MAX = 1 << 30
+REPAIRS_MAX = 3
+"""Of one package, until the next order or start: a broken disk must not use up the data plan."""
 
 
 class Choice:
@@ -43,6 +46,10 @@ class Choice:
         self._path = settings.directory / FILE
         self._failed: dict[str, str] = {}
         """Jobs whose task cannot be trained here, and why, until there is another order."""
+        self._is_intact: dict[str, bool] = {}
+        """By package, as it was last verified."""
+        self._repairs: Counter[str] = Counter()
+        self._damage = ""
         self._order = self._load()
         self.refused: dict[str, str] = {}
         """The jobs that the vehicle is wanted for and does not take, and why."""
@@ -66,6 +73,7 @@ class Choice:
             return
         self._order = order
         self._failed.clear()
+        self._repairs.clear()
         try:
             write_whole(self._path, (pack(order),))
         except StoreError as error:
@@ -90,21 +98,54 @@ class Choice:
     @property
     def lacks(self) -> str:
         """The package that must come before the present job's task can run; empty: none."""
-        return "" if self.code is None or self.code.is_dir() else self._package
+        return "" if self.code is None or self._is_intact[self._package] else self._package
+
+    def verify(self) -> None:
+        """Compare the present job's code with what was signed; code that differs is lacking."""
+        if self.code is None:
+            return
+        installed = InstalledPackage(self.code)
+        damage = installed.damage()
+        self._is_intact[self._package] = not damage
+        if damage and installed.has_checksums:
+            self._note_damage(damage)
+
+    def _note_damage(self, damage: str) -> None:
+        self._log.error("package_damaged", package=self._package, reason=damage)
+        self._damage = f"package_damaged: {damage}; the package is fetched again"
+        self._repairs[self._package] += 1
+        if self._repairs[self._package] > REPAIRS_MAX:
+            self._damage = f"package_damaged: again after {REPAIRS_MAX} repairs; check the disk"
+            self.give_up(self._damage)
+
+    def take_damage(self) -> str:
+        """Return the damage that was found since the last call, for the operator; empty: none."""
+        damage, self._damage = self._damage, ""
+        return damage
 
     def install(self, file: Path) -> None:
         """Unpack the package that was lacking, if it comes from somebody whom the owner trusts."""
-        folder = self.code
-        assert folder is not None, "a package was lacking"
+        from hetertrain.packages import digest_of  # late, as in check_trust
+
+        assert self.code is not None, "a package was lacking"
+        installed, name = InstalledPackage(self.code), self._package
         try:
-            package = unpack_as(TaskPackage, file.read_bytes())
-            check_trust(package, self._settings)
-            unpack_archive(package.payload, folder)
+            content = file.read_bytes()
+            if digest_of(content) != name:
+                file.unlink()
+                self._note_damage("its download has changed on the disk")
+                return
+            package = unpack_as(TaskPackage, content)
+            # A repair brings the same bytes, whose list of publishers may be an old one by now.
+            if not installed.was_accepted:
+                check_trust(package, self._settings)
+            installed.install(package.payload)
         except (HetertrainError, OSError, ValueError) as error:
-            self._log.error("package_refused", package=self.lacks, reason=str(error))
+            self._log.error("package_refused", package=name, reason=str(error))
             self.give_up(f"package refused: {error}")
         else:
-            self._log.info("package_installed", package=folder.name, publisher=package.publisher)
+            self._is_intact[name] = True
+            self._log.info("package_installed", package=name, publisher=package.publisher)
 
     def check_scratch(self) -> None:
         """Give up a job whose task fills the disk."""
@@ -127,6 +168,8 @@ class Choice:
                 self.refused[wanted.job] = reason[:REASON_CHARACTERS_MAX]
             elif self.job is None:
                 self.job = wanted
+        if self._package not in self._is_intact:
+            self.verify()
 
     def _refusal(self, wanted: WantedJob) -> str:
         """Say why the vehicle does not take a job; empty: it does."""
@@ -140,7 +183,7 @@ class Choice:
         if not task:
             return "its nodes train in loops of their own: hetertrain.join"
         if wanted.package and not settings.task:
-            return self._failed.get(wanted.job, "") or _against_packages(settings)
+            return self._failed.get(wanted.job, "") or against_packages(settings)
         module = task.partition(":")[0].partition(".")[0]
         if not task.partition(":")[0].endswith(".py") and find_spec(module) is None:
             return f"task_unsupported: {module} is missing"
@@ -151,6 +194,10 @@ class Choice:
         if self.job is None:
             return self._settings
         chosen = {"job": self.job.job, "task": self._settings.task or self.job.task}
+        facts, rules = facts_of(self._settings), parse_rules(self.job.needs)
+        needs_gpu = facts["gpu"] and first_unmet(rules, facts | {"gpu": False})
+        if needs_gpu and self._settings.trainer_device == "auto":
+            chosen["trainer_device"] = "cuda"  # "auto" would fall back to the processor unnoticed.
         return self._settings.model_copy(update=chosen)
 
     def _forget_old(self) -> None:
@@ -163,7 +210,12 @@ class Choice:
             kept.sort(key=lambda path: path.stat().st_mtime, reverse=True)
             old += kept[JOBS_KEPT:]
         named = {wanted.package for wanted in self._order.jobs}
-        old += [path for path in self._packages.glob("*") if path.name not in named]
+        self._is_intact = {name: self._is_intact[name] for name in named & self._is_intact.keys()}
+        for path in self._packages.glob("*.json"):  # First: half a folder would count as damage.
+            if path.stem not in named:
+                with suppress(OSError):
+                    path.unlink()
+        old += [path for path in self._packages.glob("*/") if path.name not in named]
         for path in old:
             shutil.rmtree(path, ignore_errors=True)
 
@@ -177,24 +229,23 @@ def _accepts(patterns: tuple[str, ...], name: str) -> bool:
     return any(fnmatch(name, pattern) for pattern in patterns)
 
 
-def _against_packages(settings: VehicleSettings) -> str:
+def against_packages(settings: VehicleSettings) -> str:
     """Say why code may not come over the air; empty: it may."""
     if settings.fleet_key is None:
         return "its code would come over the air, and fleet_key is not set"
-    weak = weaknesses()
-    if weak and not settings.allow_weak_sandbox:
-        return f"this kernel cannot hold a sandbox: {weak[0]}; see allow_weak_sandbox"
-    return ""
+    if settings.allow_weak_sandbox:
+        return ""
+    refusal = kernel_refusal(allow_older_landlock=settings.allow_older_landlock)
+    return refusal + ("; see allow_weak_sandbox" if weaknesses(allow_older_landlock=True) else "")
 
 
 def facts_of(settings: VehicleSettings) -> dict[str, Value]:
     """Return what a job may need of a machine, by the names that its rules use."""
-    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") >> 20
-    has_gpu = settings.trainer_device != "cpu" and any(Path("/dev").glob("nvidia[0-9]*"))
+    memory = hardware.memory_bytes() >> 20
     facts: dict[str, Value] = {
-        "memory_mib": float(settings.trainer_memory_mib or memory),
-        "cores": float(os.cpu_count() or 1),
-        "gpu": has_gpu,
+        "memory_mib": float(min(settings.trainer_memory_mib or memory, memory)),
+        "cores": hardware.cores(),
+        "gpu": settings.trainer_device != "cpu" and hardware.has_gpu(),
     }
     with suppress(PackageNotFoundError):
         facts["torch"] = version_number(version("torch"))

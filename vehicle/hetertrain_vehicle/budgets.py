@@ -12,19 +12,23 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import date, datetime
 from pathlib import Path
 from typing import Any
 
-from hetertrain.counts import DAY, MONTH, CountsFile, turn_to
+from hetertrain.counts import CLOCK_SET, DAY, MONTH, CountsFile, turn_to
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
 from hetertrain.transport.database import used_bytes
 from hetertrain.transport.store import Store
+from hetertrain_vehicle.allowance import RESERVE_SHARE, Allowance, Transfers
 
 FILE = "ledger.json"
 ANY = "any"
+LINK_TYPES = ("ethernet", "wifi", "cellular", "other", "none", ANY)
 DISK_SECONDS = 10.0
+UNSAVED_SHARE = 0.002
+"""This share of a budget is saved at once, so that short trips that end in a power cut count."""
 _DATA = "data"
 
 
@@ -36,6 +40,8 @@ class Limits:
     """By type of link (10**6 bytes, both directions); ``any`` counts all together."""
     processor_seconds_per_day: float | None = None
     disk_mib: float | None = None
+    reserve_share: float = RESERVE_SHARE
+    """Of each monthly budget: training leaves it to releases and rollbacks."""
 
 
 class Ledger:
@@ -51,6 +57,11 @@ class Ledger:
         """Processor seconds."""
         self._disk_mib = 0.0
         self._disk_at = -math.inf
+        self._allowances = {
+            kind: Allowance(limit, limits.reserve_share, _links(kind))
+            for kind, limit in limits.megabytes_per_month.items()
+        }
+        self._unsaved_share = 0.0
         self._file = CountsFile(directory / FILE, log)
         self._file.load(self._take_up)
 
@@ -71,6 +82,13 @@ class Ledger:
             self._turn(wall)
             month = self._month_bytes
             month[network] = month.get(network, 0) + num_bytes
+            self._unsaved_share += num_bytes / self._smallest_bytes(network)
+
+    def _smallest_bytes(self, network: str) -> float:
+        """Return the smallest budget under which a link of this type is used."""
+        limits = self._limits.megabytes_per_month.items()
+        covering = (limit for kind, limit in limits if limit > 0 and _covers(kind, network))
+        return 1e6 * min(covering, default=math.inf)
 
     def count_processor(self, seconds: float, wall: datetime) -> None:
         """Count processor time of training."""
@@ -94,12 +112,33 @@ class Ledger:
     def send_refusal(self, network: str, wall: datetime) -> str:
         """Say why nothing may cross a link of this type; empty: it may."""
         self._turn(wall)
-        for kind in (network, ANY):
-            limit = self._limits.megabytes_per_month.get(kind)
-            if limit is not None and self._used(kind) >= limit * 1e6:
-                over = "all links" if kind == ANY else kind
-                return f"this month's {limit:g} MB over {over} are used up"
+        for kind, limit in self._limits.megabytes_per_month.items():
+            if _covers(kind, network) and self._used(kind) >= limit * 1e6:
+                return f"this month's {limit:g} MB over {_links(kind)} are used up"
         return ""
+
+    def allowance_refusal(self, network: str, wall: datetime, transfers: Transfers) -> str:
+        """Say why training pauses on a link of this type to spare a monthly budget; empty: it
+        does not.
+        """
+        self._turn(wall)
+        reasons = [
+            self._allowances[kind].refusal(self._used(kind), self._today(), transfers)
+            for kind, limit in self._limits.megabytes_per_month.items()
+            # An update made without a link may leave by any. A budget that is used up has closed
+            # its link, so training costs it nothing.
+            if (_covers(kind, network) or network.lower() == "none")
+            and self._used(kind) < limit * 1e6
+        ]
+        return next(filter(None, reasons), "")
+
+    def _today(self) -> date | None:
+        """Return the last day that a set clock showed; None: there is none."""
+        try:
+            day = date.fromisoformat(next(reversed(self._days)))
+        except ValueError:
+            return None
+        return day if day >= CLOCK_SET.date() else None
 
     def train_refusal(self, now: float, wall: datetime) -> str:
         """Say why there may be no training; empty: there may."""
@@ -133,7 +172,7 @@ class Ledger:
 
     def _used(self, kind: str) -> int:
         month = self._month_bytes
-        return sum(month.values()) if kind == ANY else month.get(kind, 0)
+        return sum(count for name, count in month.items() if _covers(kind, name))
 
     def shown(self) -> str:
         """Say in a line what is used of what may be."""
@@ -150,7 +189,19 @@ class Ledger:
 
     def save(self, now: float, store: Store | None = None) -> None:
         """Keep the count, as ``CountsFile.save`` does."""
-        self._file.save({"months": self._months, "days": self._days}, now, store)
+        is_urgent = self._unsaved_share >= UNSAVED_SHARE
+        if is_urgent:
+            self._unsaved_share = 0.0
+        counts = {"months": self._months, "days": self._days}
+        self._file.save(counts, now, store, is_urgent=is_urgent)
+
+
+def _covers(kind: str, network: str) -> bool:
+    return kind.lower() in (network.lower(), ANY)
+
+
+def _links(kind: str) -> str:
+    return "all links" if kind.lower() == ANY else kind
 
 
 def _state_bytes(directory: Path) -> int:

@@ -1,22 +1,35 @@
-"""What a vehicle's doctor looks at: its task, the node itself, and the link to its broker."""
+"""What a vehicle's doctor looks at: its task, the node, the link to its broker, sandbox and GPU."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
+from pathlib import Path
 
+from hetertrain import hardware
 from hetertrain.checks_link import link_check
 from hetertrain.checks_node import node_checks
 from hetertrain.core.tiers import TIERS
-from hetertrain.doctor import Check, Finding, failed, ok
-from hetertrain.sandbox import weaknesses
+from hetertrain.doctor import Check, Finding, failed, ok, skipped
+from hetertrain.logging import silent_logger
+from hetertrain.sandbox import Sandbox, weaknesses
 from hetertrain.wire.uplink import Uplink
-from hetertrain_vehicle.assignment import chosen_settings
+from hetertrain_vehicle.assignment import Choice, against_packages
+from hetertrain_vehicle.installed_package import InstalledPackage
+from hetertrain_vehicle.probes import END_SECONDS, Outcome, run_probe
 from hetertrain_vehicle.settings import VehicleSettings
 
-TASK_SECONDS = 24.0
-SPARE_SECONDS = 1.0
-_IMPORT = "import sys; from hetertrain.task import load_task; load_task(sys.argv[1])"
+LOAD_SECONDS_MAX = 600.0
+"""A busy vehicle with slow flash needs minutes to import torch."""
+SPARE_SECONDS = 2 * END_SECONDS
+SLOW = (
+    "the machine is slow or busy, or the code waits there: try again when it is idle; a trainer "
+    "may take trainer_load_seconds"
+)
+ADVICE = {
+    Outcome.FAILED: "correct what the message names",
+    Outcome.NOT_INSTALLED: "check task and PYTHONPATH, and that what the task imports is installed",
+    Outcome.LATE: SLOW,
+    Outcome.NO_SANDBOX: "correct what the message names: until then no code runs over the air",
+}
 
 
 def vehicle_checks(settings: VehicleSettings) -> list[Check]:
@@ -26,7 +39,12 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
         SettingsError: settings do not go together.
     """
     is_assigned = not settings.job or settings.fleet_key is not None
-    settings = chosen_settings(settings)
+    takes_code = settings.fleet_key is not None and not settings.job and not settings.task
+    code = None
+    if not settings.job:
+        choice = Choice(settings, silent_logger())
+        settings, code = choice.settings(), choice.code
+    sandbox = settings.sandbox(None) if takes_code else None
     state = settings.state()
     uplink = Uplink(state, TIERS[state.tier], is_assigned=is_assigned)
     link = link_check(
@@ -35,31 +53,73 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
         (*uplink.subscriptions, uplink.will.topic),
         uplink.publications,
     )
-    silence = "see what the task's module does when it is imported"
-    task = Check(("task",), lambda: [_check_task(settings.task)], TASK_SECONDS, silence)
     *node, control = node_checks(settings, settings.node, settings.directory)
-    return [task, *node, link, control]
+    seconds = min(settings.trainer_load_seconds, LOAD_SECONDS_MAX)
+    limit = seconds + SPARE_SECONDS
+    return [
+        Check(("task",), lambda: [_check_task(settings, code, seconds)], limit, SLOW),
+        *node,
+        link,
+        control,
+        Check(("sandbox",), lambda: [_check_sandbox(settings, sandbox, seconds)], limit, SLOW),
+        Check(("gpu",), lambda: [_check_gpu(settings, sandbox, seconds)], 2 * limit, SLOW),
+    ]
 
 
-def _check_task(task: str | None) -> Finding:
-    """Import the task and build it, in a process of its own, as a trainer does."""
+def _check_task(settings: VehicleSettings, code: Path | None, seconds: float) -> Finding:
+    """Import the task and build it as a trainer does; ``code``: the folder of its package."""
+    task, sandbox = settings.task, None
     if task is None:
-        weak = weaknesses()
-        holds = f"no whole sandbox ({'; '.join(weak)})" if weak else "a sandbox"
-        return ok(f"it comes with the job, or is a loop of your own; this kernel holds {holds}")
-    advice = "check task and PYTHONPATH, and that what the task imports is installed"
-    seconds = TASK_SECONDS - SPARE_SECONDS
-    try:
-        done = subprocess.run(  # noqa: S603  # our own interpreter, and the task that we would run
-            [sys.executable, "-P", "-c", _IMPORT, task],
-            capture_output=True,
-            text=True,
-            timeout=seconds,
-            check=False,
+        return ok("it comes with the job, or is a loop of your own")
+    if code is not None:
+        installed, sandbox = InstalledPackage(code), settings.sandbox(code)
+        if not installed.has_checksums:
+            return skipped(f"the agent has yet to fetch the package of {task}")
+        if damage := installed.damage():
+            advice = "restart the agent, which fetches it again; check the disk"
+            return failed(f"the package of {task} is damaged: {damage}", advice)
+    probed = run_probe("task", task, sandbox, seconds)
+    if probed.outcome is Outcome.WORKS:
+        return ok(f"{task} can be imported{' in the sandbox' if sandbox else ''}")
+    return failed(probed.cause, ADVICE[probed.outcome])
+
+
+def _check_sandbox(settings: VehicleSettings, sandbox: Sandbox | None, seconds: float) -> Finding:
+    """Enter the sandbox, and say what it leaves open on this kernel."""
+    weak = "; ".join(weaknesses())
+    holds = f"this kernel leaves open {weak}" if weak else "this kernel holds all of it"
+    if sandbox is None:
+        return skipped(f"not used: no code comes over the air; {holds}")
+    if refusal := against_packages(settings):
+        return failed(refusal, "use Linux 6.12 with Landlock, or accept this with that setting")
+    probed = run_probe("sandbox", "", sandbox, seconds)
+    if probed.outcome is Outcome.WORKS:
+        return ok(holds)
+    return failed(probed.cause, ADVICE[probed.outcome])
+
+
+def _check_gpu(settings: VehicleSettings, sandbox: Sandbox | None, seconds: float) -> Finding:
+    """Train a step where a task would; after a failure, find out whether the sandbox caused it."""
+    is_optional = settings.trainer_device == "auto"
+    device = "cuda" if is_optional else settings.trainer_device
+    if device == "cpu":
+        return skipped("not used: trainer_device is cpu")
+    if is_optional and not hardware.has_gpu():
+        return skipped("not used: there is no NVIDIA device in /dev")
+    probed = run_probe("gpu", device, sandbox, seconds)
+    if probed.outcome is Outcome.WORKS:
+        return ok(f"{device} trains{' in the sandbox' if sandbox else ''}")
+    if probed.outcome is Outcome.NOT_INSTALLED and is_optional:
+        return skipped(f"not used: {probed.cause}")
+    advice = (
+        "check the driver, torch's build, and that this user is in the groups video and render; "
+        "or set trainer_device to cpu"
+    )
+    if probed.outcome in (Outcome.LATE, Outcome.NO_SANDBOX):
+        advice = ADVICE[probed.outcome]
+    elif sandbox and run_probe("gpu", device, None, seconds).outcome is Outcome.WORKS:
+        advice = (
+            "it works outside the sandbox: report this with the driver's version; meanwhile "
+            "install the task on the vehicle, or set trainer_device to cpu"
         )
-    except subprocess.TimeoutExpired:
-        return failed(f"{task} was not imported within {seconds:g} s", advice)
-    if done.returncode == 0:
-        return ok(f"{task} can be imported")
-    last = (done.stderr.strip().splitlines() or [f"ended with code {done.returncode}"])[-1]
-    return failed(last.removeprefix("hetertrain.errors.TaskError: ")[:500], advice)
+    return failed(f"{device}: {probed.cause}", advice)

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any
 from hetertrain.cli import Command, enrol_command
 from hetertrain.config import Settings
 from hetertrain.doctor import Check, doctor_command
-from hetertrain.errors import SettingsError
+from hetertrain.errors import SettingsError, install_advice
+from hetertrain.outputs import check_file
 
 if TYPE_CHECKING:
     from hetertrain_vehicle.settings import VehicleSettings
@@ -49,6 +50,8 @@ def run_vehicle(arguments: argparse.Namespace) -> int:
                 f"{useless[0]} is for a trainer that the agent starts: a loop of your own is your "
                 "process, so limit that (nice, ulimit, systemd), and leave the setting out"
             )
+        if "takes_turns" not in settings.model_fields_set:  # A loop may count on its iterations.
+            settings = settings.model_copy(update={"takes_turns": False})
         return Agent(settings, GivenTrainer.at(arguments.trainer_fd)).run()
     if not settings.job:
         return _work_as_assigned(settings)
@@ -64,9 +67,11 @@ def _work_as_assigned(settings: VehicleSettings) -> int:
     """Work on the jobs that the control plane names, one after the other."""
     from hetertrain.errors import TrainError
     from hetertrain.logging import get_logger
+    from hetertrain.upgrade.formats import check_folder
     from hetertrain_vehicle.agent import Agent
     from hetertrain_vehicle.assignment import Choice
 
+    check_folder(settings.directory)  # The choice tidies the folder before an agent looks at it.
     choice = Choice(settings, get_logger(node=settings.node))
     stopping, agent = threading.Event(), None
 
@@ -94,7 +99,7 @@ def _trainers(settings: VehicleSettings, code: Path | None = None) -> TrainerSou
     from hetertrain_vehicle.trainer_process import TrainerProcess
 
     if importlib.util.find_spec("torch") is None:
-        raise SettingsError("a task needs torch: pip install 'hetertrain[vehicle]'")
+        raise SettingsError(f"a task needs torch: {install_advice('vehicle')}")
     return TrainerProcess(multiprocessing.get_context("spawn"), settings, code)
 
 
@@ -122,6 +127,8 @@ def run_inspect(arguments: argparse.Namespace) -> int:
 
     if arguments.steps < 1 or arguments.values < 0:
         raise SettingsError("--steps must be 1 or more, and --values 0 or more")
+    if arguments.content is not None:
+        check_file(arguments.content, inspection.is_update_file)
     leaving = inspection.inspect(
         chosen_settings(arguments.settings), steps=arguments.steps, is_dry_run=arguments.dry_run
     )

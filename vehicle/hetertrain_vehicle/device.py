@@ -6,8 +6,10 @@ from the processor.
 
 from __future__ import annotations
 
+from collections import UserDict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from copy import copy
 from typing import Any
 
 import torch
@@ -43,7 +45,13 @@ def move(value: Any, device: torch.device | str) -> Any:
     """Return a batch with its tensors on a device; what holds them may be nested."""
     match value:
         case torch.Tensor():
-            return value.to(device, non_blocking=True)
+            # A copy to the processor that does not block may be read before it has arrived.
+            return value.to(device, non_blocking=str(device) != "cpu")
+        case dict() | UserDict():  # Hugging Face's batches and outputs are read by attribute, too.
+            same = copy(value)
+            for key, each in value.items():
+                same[key] = move(each, device)
+            return same
         case Mapping():
             return {key: move(each, device) for key, each in value.items()}
         case list():

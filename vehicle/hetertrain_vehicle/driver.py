@@ -10,15 +10,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from math import inf
 from typing import Protocol
 
+from hetertrain.core.description import ModelDescription
 from hetertrain.core.events import Tick
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.local_model import Memory
 from hetertrain.core.messages import (
     NOT_ELIGIBLE,
+    STANDBY,
     Assignment,
+    Invitation,
     JobOrder,
+    Need,
     Outcome,
     TrainCommand,
     Trained,
@@ -28,7 +33,7 @@ from hetertrain.core.messages import (
 from hetertrain.core.tiers import Tier
 from hetertrain.core.update import Model
 from hetertrain.core.worker import Event, NotStored, Ready, TrainerReplaced, Worker
-from hetertrain.errors import FrameError, StoreError
+from hetertrain.errors import FrameError, LayoutError, StoreError
 from hetertrain.logging import Logger
 from hetertrain.transport import mqtt
 from hetertrain.transport.outbox import Outbox
@@ -37,7 +42,10 @@ from hetertrain.transport.version_floor import SavedVersionFloor
 from hetertrain.transport.writer import Done, Writer
 from hetertrain.upstream import Link, Upstream
 from hetertrain.wire import topics
+from hetertrain.wire.evaluation_client import Fetched
 from hetertrain.wire.uplink import Heard, Uplink
+from hetertrain_vehicle.evaluation import Evaluations
+from hetertrain_vehicle.participation import Participation
 from hetertrain_vehicle.permission import Circumstances
 from hetertrain_vehicle.saved_progress import SavedProgress
 
@@ -87,9 +95,16 @@ class VehicleDriver:
         self._log = log
         self._step_seconds = 0.0
         self._worker_wakes_at: float | None = None
-        self._metrics: dict[str, float] = {}
-        self._measured = self._measuring = -1
-        """The versions that were measured, and that the trainer measures next."""
+        self._evaluations = Evaluations(uplink.evaluation, worker, log)
+        self.participation = Participation(worker, uplink, self.store, self._step, log)
+        self._is_training = self._has_evaluated = False
+        """The trainer has an order to train; it holds a candidate instead of the local model."""
+        self._ready: TrainerReady | None = None
+        self._matched: ModelDescription | None = None
+        self._described: ModelDescription | None = None
+        """The job's description, as it was compared with the trainer's, and given to it."""
+        self._proximal_mu = 0.0
+        self._differing: tuple[str, ...] = ()
         self.job_rules: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
         """When the job lets a vehicle train, and use its link."""
         self.on_order: Callable[[Assignment], None] = lambda _order: None
@@ -114,7 +129,7 @@ class VehicleDriver:
         self._refusal = ""
         """Why the vehicle may not train now by its rules; empty: it may."""
         self._held: TrainCommand | None = None
-        """What is to be trained when the rest is over."""
+        """What is to be trained when the rest, or an evaluation, is over."""
         self._without: tuple[str, str] | None = None
         """What the vehicle does and waits for while there is no trainer; None: there is one."""
 
@@ -131,6 +146,7 @@ class VehicleDriver:
                 self._outbox.settle()
             else:
                 self._offer(pending.seq, pending.content, now)
+        self.participation.recover(now)
         self.store.start(writer, now)
 
     @property
@@ -156,6 +172,7 @@ class VehicleDriver:
             return
         self._log.info("cell_changed", before=self.uplink.state.cell, cell=cell)
         self.upstream.apply(self.uplink.move(cell, now), now)
+        self._follow(now)
 
     def hold(self, model: Model, now: float) -> None:
         """Begin with a model that the vehicle has from elsewhere: installed with it, or kept."""
@@ -167,9 +184,8 @@ class VehicleDriver:
         """When to call ``tick``, if nothing happens before."""
         if self.store.is_due:
             return 0.0
-        if self._worker_wakes_at is None:
-            return self.upstream.wakes_at
-        return min(self.upstream.wakes_at, self._worker_wakes_at)
+        works_at = inf if self._worker_wakes_at is None else self._worker_wakes_at
+        return min(self.upstream.wakes_at, works_at, self.participation.offline_at)
 
     def take(self, event: mqtt.Event, now: float) -> None:
         """Take what happened on the link.
@@ -196,6 +212,7 @@ class VehicleDriver:
             self.store.then(self._connect, now)
             return
         event, self._connecting = self._connecting, None
+        self.report()
         self.upstream.take(event, now)
 
     def written(self, done: Done, now: float) -> None:
@@ -218,11 +235,33 @@ class VehicleDriver:
 
     def trained(self, report: Trained, now: float) -> None:
         """Take the trainer's report."""
-        if report.steps:
-            self._step_seconds = report.seconds / report.steps
-        if report.metrics:
-            self._metrics, self._measured = dict(report.metrics), self._measuring
-        self._step(report, now)
+        if report.differing and report.differing != self._differing:
+            self._log.error("frozen_tensors_differ", tensors=report.differing)
+        self._differing = report.differing
+        if self._evaluations.running is not None:
+            self._evaluations.end(report)
+            self.upstream.apply(self.uplink.tick(now), now)
+        else:
+            self._is_training = False
+            if report.steps:
+                self._step_seconds = report.seconds / report.steps
+            self.participation.take_report(report)
+            if report.examples and report.examples != self.worker.examples:
+                self.participation.plateau.take_data(report.examples, str(report.examples))
+            self._step(report, now)
+            self._follow(now)
+        self._order()
+
+    def data_changed(self, examples: int, stamp: str, now: float) -> None:
+        """Learn how many examples the node holds; ``stamp`` changes whenever they do."""
+        self.worker.examples = examples
+        self.participation.plateau.take_data(examples, stamp)
+        self.notice(now)
+
+    def notice(self, now: float) -> None:
+        """Have news go out soon: a resting vehicle's next heartbeat may be minutes away."""
+        self.report()
+        self.upstream.apply(self.uplink.tick(now), now)
 
     def await_trainer(self) -> None:
         """There is no trainer yet: what comes before it is ready waits for it."""
@@ -238,7 +277,25 @@ class VehicleDriver:
         self.worker.examples = trainer.examples or self.worker.examples
         self.worker.layout = trainer.layout
         self.uplink.state = replace(self.uplink.state, label=trainer.label)
-        self.uplink.require_layout(trainer.layout)
+        self._ready = trainer
+        self._match_layout()
+        self.uplink.require_layout(self.worker.layout)
+
+    def _match_layout(self) -> None:
+        """Compare the trainer's tensors with the job's, once both are known.
+
+        Raises:
+            LayoutError: those of a loop of the user's own differ; it would wait for ever.
+        """
+        job, trainer = self.uplink.evaluation.description, self._ready
+        if job is None or job is self._matched or trainer is None or not trainer.description:
+            return
+        self._matched, own = job, ModelDescription.from_bytes(trainer.description).layout
+        self.uplink.mismatch = job.mismatch(own, adapts=trainer.adapts)
+        if not self.uplink.mismatch:
+            self.worker.layout = self.uplink.layout = job.layout.digest
+        elif trainer.adapts:
+            raise LayoutError(f"the arrays do not fit the job's layout: {self.uplink.mismatch}")
 
     def trainer_failed(self, reason: str, now: float) -> None:
         """There is no trainer for a while; the aggregator is told why at once."""
@@ -246,6 +303,8 @@ class VehicleDriver:
         if len(reason) > FAILURE_CHARACTERS_MAX:
             begin = reason[: FAILURE_CHARACTERS_MAX - FAILURE_END_CHARACTERS - 1]
             self._failure = f"{begin}…{reason[-FAILURE_END_CHARACTERS:]}"
+        if self._evaluations.running is not None:  # Else it would end the next trainer too.
+            self._evaluations.end(Trained(steps=0, seconds=0.0, failure=self._failure))
         self._without = ("train_failed", f"another trainer: {self._failure}")
         self._train_failures += 1
         self._log.error("train_failed", reason=reason)
@@ -253,16 +312,25 @@ class VehicleDriver:
 
     def trainer_replaced(self, now: float) -> None:
         """There is a trainer again: it goes on from what the last one reported."""
-        self._without, self._held = None, None
+        self._without, self._held, self._described = None, None, None
+        self._is_training = False
         self._step(TrainerReplaced(), now)
+        self._order()
         self.beat(None, now)
 
     def tick(self, now: float) -> None:
         """Do what is due."""
         self._silence = self.store.silence(now)
         if now >= self.upstream.wakes_at:
-            self.report()
-            self.upstream.apply(self.uplink.tick(now), now)
+            self.notice(now)
+        if now >= self.participation.offline_at:
+            is_able = self._need() in (Need.LEARNING, Need.NEW_DATA) and self._without is None
+            if (model := self.participation.begin_offline(now, is_able=is_able)) is not None:
+                self._take_model(model, now)
+        if self.worker.rests_on_work:
+            self._progress.tick(self.worker, now, self.circumstances.room_bytes)
+        if self.participation.is_standby:
+            self.participation.keep_model(now, self.circumstances.room_bytes)
         if self._worker_wakes_at is not None and now >= self._worker_wakes_at:
             self._step(Tick(), now)
         self._newest.tick(now)
@@ -279,6 +347,7 @@ class VehicleDriver:
     def keep_progress(self, now: float) -> None:
         """Have on disk what is learnt and not sent: the vehicle is about to end."""
         self._progress.save(self.worker, now, self.circumstances.room_bytes)
+        self.participation.keep_model(now, self.circumstances.room_bytes, is_last=True)
 
     def close(self, now: float) -> None:
         """Write what is left, and close the store."""
@@ -288,9 +357,17 @@ class VehicleDriver:
         except StoreError as error:
             self._log.error("store_failed", error=str(error))
 
-    def report(self, doing: str | None = None) -> None:
-        """Bring the figures of the next heartbeat up to date."""
-        worker = self.worker
+    def _need(self) -> Need | None:
+        if not self.participation.takes_turns:
+            return None
+        if self.rests:
+            return Need.NOTHING
+        has_failed = self._without is not None and self._train_failures > 0
+        return Need.REPAIR if has_failed else self.participation.plateau.need
+
+    def _activity(self) -> tuple[str, str]:
+        """Say what the vehicle does, and what it waits for."""
+        worker, invitation = self.worker, self.uplink.invitation
         doing_now, waiting_for = str(worker.state), worker.waiting_for().text
         if not self._has_job:
             doing_now, waiting_for = NO_JOB, "a job that it is wanted for"
@@ -305,12 +382,21 @@ class VehicleDriver:
         elif self._disk_failure or self._silence:
             why = self._silence or self._disk_failure
             waiting_for = f"the disk, to send what it learns: {why}"[:500]
-        own = self.circumstances
+        elif invitation is not None and self.participation.is_standby:
+            doing_now, waiting_for = STANDBY, invitation.reason or "its next turn"
+        return doing_now, waiting_for
+
+    def report(self, doing: str | None = None) -> None:
+        """Bring the figures of the next heartbeat up to date."""
+        worker, own = self.worker, self.circumstances
+        doing_now, waiting_for = self._activity()
         latitude, longitude = own.position or (None, None)
         self.uplink.report(
             replace(
                 self.uplink.state,
-                active=int(self._without is None and not self.rests),
+                active=int(self._without is None and self._follows),
+                mode=self.participation.mode,
+                need=self._need(),
                 doing=doing or doing_now,
                 waiting_for=waiting_for,
                 steps=worker.num_steps,
@@ -318,14 +404,14 @@ class VehicleDriver:
                 updates=worker.num_updates,
                 bytes_up=self.upstream.link.bytes_up,
                 bytes_down=self.upstream.link.bytes_down,
-                metrics=self._metrics,
-                measured=self._measured,
+                metrics=self._evaluations.metrics,
+                measured=self._evaluations.version,
                 budgets=own.budgets[:500],
                 month_bytes=own.month_bytes,
                 backlog_updates=int(self._outbox.num_bytes > 0),
                 backlog_bytes=self._outbox.num_bytes,
                 train_failures=self._train_failures,
-                failure=self._failure,
+                failure=self._misfit() or self._failure,
                 rss_mib=own.rss_mib,
                 refused_jobs=own.refused_jobs,
                 releases=own.releases,
@@ -334,12 +420,24 @@ class VehicleDriver:
             )
         )
 
+    def _misfit(self) -> str:
+        """Say how the trainer's model is not the job's; empty: it is."""
+        text = self.uplink.mismatch
+        if self._differing:
+            text = f"frozen tensors differ from the job's: {', '.join(self._differing)}"
+        return text[:FAILURE_CHARACTERS_MAX]
+
     def _hear(self, event: Heard, now: float) -> None:
         match event:
             case Model():
-                if self.worker.version == -1:
-                    self._take_up_progress(event.config.layout)
-                self._step(event, now)
+                self._take_model(event, now)
+                self.participation.take_model(event, now)
+            case Invitation():
+                self.participation.take_invitation(event, now)
+                self._follow(now, must_beat=True)
+            case Fetched():
+                self._match_layout()
+                self._order()
             case JobOrder():
                 self._obey(event, now)
             case Assignment():
@@ -351,6 +449,11 @@ class VehicleDriver:
                 self._settle(event, now)
             case _:
                 self._step(event, now)
+
+    def _take_model(self, model: Model, now: float) -> None:
+        if self.worker.version == -1:
+            self._take_up_progress(model)
+        self._step(model, now)
 
     def _settle(self, verdict: Verdict, now: float) -> None:
         """Let an update go that has its verdict, or have it back."""
@@ -369,10 +472,14 @@ class VehicleDriver:
             self._outbox.settle()
         self._step(verdict, now)
 
-    def _take_up_progress(self, layout: str) -> None:
-        progress = self._progress.load(layout)
-        if progress is not None:
+    def _take_up_progress(self, model: Model) -> None:
+        progress, held = self._progress.load(model.config.layout), model.checkpoint
+        if progress is None:
+            return
+        if (progress.delta.size, progress.integers.size) == (held.vector.size, held.integers.size):
             self.worker.take_up(progress)
+        else:
+            self._log.error("progress_unusable", size=progress.delta.size)
 
     def _obey(self, order: JobOrder, now: float) -> None:
         """Rest or train on, as an operator wants, and by which rules."""
@@ -390,11 +497,18 @@ class VehicleDriver:
             self._trainer.rest()
         else:
             self._trainer.resume()
-            if self._held is not None and self._without is None:
-                held, self._held = self._held, None
-                self._trainer.order(held, self.worker.local.vector)
-        self.upstream.apply(self.uplink.follow(not self.rests, now), now)
-        self.beat(None, now)
+            self._order()
+        self._follow(now, must_beat=True)
+
+    @property
+    def _follows(self) -> bool:
+        return not self.rests and not self.participation.is_standby
+
+    def _follow(self, now: float, *, must_beat: bool = False) -> None:
+        """Take versions only while they are trained on, and tell the aggregator of a change."""
+        if must_beat or self._follows != self.uplink.state.follows:
+            self.report()
+            self.upstream.apply(self.uplink.follow(self._follows, now), now)
 
     def _step(self, event: Event, now: float) -> None:
         self._apply_worker(self.worker.handle(event, now), now)
@@ -407,24 +521,48 @@ class VehicleDriver:
             self.upstream.apply(self.uplink.flushed(ready.flushed, now), now)
         if ready.train is not None:
             self._train(ready.train, now)
-        if ready.interrupt and self._without is None:
+        if ready.interrupt and self._without is None and self._evaluations.running is None:
             self._trainer.interrupt()
 
     def _train(self, command: TrainCommand, now: float) -> None:
         # Only now is the local model the worker's to read.
         self._progress.tick(self.worker, now, self.circumstances.room_bytes)
-        if command.measures:
-            self._measuring = self.worker.version
-        if self.rests or self._without is not None:
-            self._held = command
+        self._held = command
+        self._order()
+
+    def _order(self) -> None:
+        """Give a trainer that is free its next order: evaluating goes before training."""
+        if self.rests or self._without is not None or self._evaluations.running is not None:
+            return
+        has_joined = self.worker.version != -1 or self.participation.is_standby
+        if has_joined and not self._is_training and (order := self._evaluations.begin()):
+            command, vector = order
+        elif self._held is not None:
+            command, vector, self._held = self._held, self.worker.local.vector, None
+            command = self.worker.with_start(command) if self._has_evaluated else command
         else:
-            self._trainer.order(command, self.worker.local.vector)
+            return
+        self._has_evaluated, self._is_training = command.measures, not command.measures
+        if self._matched is not None and self._matched is not self._described:
+            self._described = self._matched
+            command = replace(command, description=self._matched.to_bytes())
+        self._trainer.order(command if command.measures else self._with_anchor(command), vector)
+
+    def _with_anchor(self, command: TrainCommand) -> TrainCommand:
+        """Add what FedProx needs: the version itself, without this node's progress."""
+        before, job = self._proximal_mu, self.uplink.evaluation.description
+        self._proximal_mu = before if job is None else job.proximal_mu
+        if not self._proximal_mu:
+            return command
+        anchor = self.worker.local.model.data.cast("B") if command.has_start or not before else b""
+        return replace(command, proximal_mu=self._proximal_mu, anchor=anchor)
 
     def _publish(self, update: Update, now: float) -> None:
         """Store an update, and then offer it."""
         content = pack(update)
         # One copy of the payload is enough.
         self.worker.in_flight = unpack_as(Update, content, is_verified=True)
+        self.participation.published()
         self._is_storing = True
         self._outbox.put(
             update.seq, content, self.uplink.state.cell if self.uplink.is_connected else ""

@@ -33,7 +33,7 @@ from hetertrain.core.relay import plain_integers
 from hetertrain.core.tiers import TIERS
 from hetertrain.core.update import Checkpoint, Model
 from hetertrain.core.worker import Worker
-from hetertrain.errors import HetertrainError, TaskError
+from hetertrain.errors import FrameError, HetertrainError, TaskError
 from hetertrain.logging import silent_logger
 from hetertrain.service import first_number, resident_mib
 from hetertrain.task import load_task
@@ -180,7 +180,9 @@ def _position(settings: VehicleSettings) -> Position | None:
     if not settings.share_position or settings.signals is None:
         return None
     heard: queue.SimpleQueue[SignalsHeard] = queue.SimpleQueue()
-    source = open_source(settings.signals, settings.signals_ca_file, heard.put)
+    source = open_source(
+        settings.signals, settings.signals_ca_file, heard.put, settings.signals_token_file
+    )
     table, deadline = SignalTable(None), time.monotonic() + SIGNALS_SECONDS
     position = None
     try:
@@ -190,7 +192,7 @@ def _position(settings: VehicleSettings) -> Position | None:
                 said = heard.get(timeout=max(0.0, deadline - time.monotonic()))
             except queue.Empty:
                 break
-            table.take(said, time.monotonic())
+            table.take(said, time.monotonic(), POSITION)
             position = coarse_position(table.known(time.monotonic()))
     finally:
         source.stop()
@@ -268,6 +270,15 @@ def _publish_all(driver: VehicleDriver, nowhere: Nowhere) -> tuple[Outgoing, ...
             driver.take(mqtt.Delivered(outgoing.token), now)
     driver.beat(None, now)
     return tuple(nowhere.frames)
+
+
+def is_update_file(path: Path) -> bool:
+    """Tell whether a file holds an update, as ``--content`` writes it."""
+    try:
+        unpack_as(Update, path.read_bytes())
+    except FrameError:
+        return False
+    return True
 
 
 def describe(leaving: Leaving, *, num_values: int) -> dict[str, Any]:

@@ -7,31 +7,41 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import SplitResult
 
-from hetertrain.core.eligibility import NETWORK, TIME
-from hetertrain.errors import SettingsError
+from hetertrain.core.eligibility import CELL, NETWORK, TIME
+from hetertrain.errors import SettingsError, install_advice
 from hetertrain.logging import get_logger
+from hetertrain.text import encoding_of
 from hetertrain_vehicle.signals import OnSignals, SignalsHeard, flat
 
 RETRY_SECONDS = 5.0
-NOT_FOUND = 5
-"""A status of gRPC."""
+INVALID_ARGUMENT, NOT_FOUND, PERMISSION_DENIED = 3, 5, 7
+"""Status codes of gRPC."""
 STOP_SECONDS = 2.0
+OPTIONAL = frozenset((CELL, NETWORK))
+"""Not part of VSS; the agent uses them if a databroker has them."""
 
 
 class KuksaSource:
     """Subscribes to the signals that matter, and again where that ends."""
 
-    def __init__(self, parts: SplitResult, ca_file: str | None, on_signals: OnSignals) -> None:
+    def __init__(
+        self,
+        parts: SplitResult,
+        ca_file: str | None,
+        on_signals: OnSignals,
+        token_file: str | None = None,
+    ) -> None:
         try:
             from kuksa_client.grpc import VSSClient, VSSClientError
         except ImportError as error:
             raise SettingsError(
-                "signals from a KUKSA databroker need: pip install 'hetertrain[kuksa]'"
+                f"signals from a KUKSA databroker need the extra kuksa: {install_advice('kuksa')}"
             ) from error
         self._client_class: Any = VSSClient
         self._error_class: Any = VSSClientError
         self._host, self._port = parts.hostname, parts.port or 55555
         self._ca = None if ca_file is None else Path(ca_file)
+        self._token_file = token_file
         self._on_signals = on_signals
         self._names: frozenset[str] = frozenset()
         self._changed = threading.Event()
@@ -41,8 +51,8 @@ class KuksaSource:
         self._log = get_logger(part="signals")
 
     def want(self, names: frozenset[str]) -> None:
-        """Subscribe to these signals, and no others."""
-        names -= {TIME, NETWORK}
+        """Subscribe to these signals and the optional ones."""
+        names = (names - {TIME}) | OPTIONAL
         if names == self._names and self._thread is not None:
             return
         self._names = names
@@ -68,12 +78,10 @@ class KuksaSource:
     def _watch(self) -> None:
         while not self._stopping.is_set():
             self._changed.clear()
-            names = sorted(self._names)
-            if names:
-                self._follow(names)
-                self._on_signals(SignalsHeard({}, is_whole=True))
+            self._follow(sorted(self._names))
+            self._on_signals(SignalsHeard({}, is_whole=True))
             # A new set of names does not wait.
-            self._changed.wait(RETRY_SECONDS if names else None)
+            self._changed.wait(RETRY_SECONDS)
 
     def _follow(self, names: list[str]) -> None:
         """Hand on what the databroker says, until it ends or is no longer wanted."""
@@ -81,6 +89,7 @@ class KuksaSource:
             client = self._client_class(
                 self._host,
                 self._port,
+                token=self._token(),
                 root_certificates=self._ca,
                 ensure_startup_connection=False,
             )
@@ -101,12 +110,29 @@ class KuksaSource:
         finally:
             self._client = None
 
+    def _token(self) -> str | None:
+        """Read the token for each connection, because another program renews it."""
+        if self._token_file is None:
+            return None
+        content = Path(self._token_file).read_bytes()
+        token = content.decode(encoding_of(content)).strip()
+        # gRPC's own error would put the token into the log.
+        if not (token and token.isascii() and token.isprintable()):
+            raise SettingsError(f"{self._token_file} must hold one token, on one line")
+        return token
+
     def _is_known(self, client: Any, name: str) -> bool:
+        # Unlike the client's other calls, this one does not add the token itself.
+        metadata = client.generate_metadata_header(None) if self._token_file else None
         try:
-            client.ensure_id_mapping([name], timeout=RETRY_SECONDS)
+            client.ensure_id_mapping([name], timeout=RETRY_SECONDS, metadata=metadata)
         except self._error_class as error:
-            if error.error["code"] != NOT_FOUND:
+            code = error.error["code"]
+            if name in OPTIONAL and code in (NOT_FOUND, INVALID_ARGUMENT, PERMISSION_DENIED):
+                return False
+            if code != NOT_FOUND:
                 raise
             self._log.warning("signal_unknown", source="kuksa", name=name)
             return False
-        return True
+        # A databroker with only the first API confirms no name.
+        return name not in OPTIONAL or client.path_to_id_mapping.get(name) is not None

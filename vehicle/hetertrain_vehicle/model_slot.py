@@ -3,6 +3,7 @@
     current -> DIGEST    what the vehicle's program reads; replaced by a rename
     DIGEST/              a release: its manifest and files; the one before stays beside it
     DIGEST.tmp/          one that is being put together
+    state.json, .copy    verdicts and recalls (``release_state``)
     reports              what the program has measured (``hetertrain.released``)
 
 So whatever moment a power cut chooses, ``current`` leads to a whole release.
@@ -12,25 +13,25 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import shutil
-from collections.abc import Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 from pydantic import ValidationError
 
-from hetertrain.core.release import Manifest, ReleaseFile
+from hetertrain.core.installation import Install, Inventory
+from hetertrain.core.release import Manifest
 from hetertrain.difference import unpack_file
 from hetertrain.errors import PayloadError
 from hetertrain.released import CURRENT, MANIFEST, REPORTS
-from hetertrain.transport.files import sync
-from hetertrain.wire.package import Release
+from hetertrain.transport.files import sha256_of, sync
 
 TEMPORARY = ".tmp"
 READABLE, ENTERED, WRITTEN = 0o644, 0o755, 0o666
 """The vehicle's program may be another user's. The folder above says who may come in."""
-Packed = Mapping[str, tuple[str | None, str]]
-"""How each file comes, by its SHA-256: the file that it is a difference to, and what is fetched."""
+_DIGEST = re.compile("[0-9a-f]{64}")
 
 
 class ModelSlot:
@@ -38,79 +39,80 @@ class ModelSlot:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._manifests: dict[str, Manifest] = {}
-        """Those that were read: a release never changes."""
 
     @property
     def current(self) -> str:
         """The release at work; empty: none is."""
         with suppress(OSError):
-            return (self.folder / CURRENT).readlink().name
+            name = (self.folder / CURRENT).readlink().name
+            return name if _DIGEST.fullmatch(name) else ""
         return ""
 
-    def manifest(self, release: str) -> Manifest | None:
-        """Return the manifest of a release that is here; None: it is not."""
-        if release and release not in self._manifests:
-            with suppress(OSError, ValidationError):
-                content = (self.folder / release / MANIFEST).read_bytes()
-                self._manifests[release] = Manifest.model_validate_json(content)
-        return self._manifests.get(release)
+    def verify(self) -> Inventory:
+        """Compare every release with its manifest, and that with its name. Raises ``OSError``."""
+        names = sorted(path.name for path in self.folder.iterdir()) if self.folder.exists() else []
+        folders = [name for name in names if _DIGEST.fullmatch(name.removesuffix(TEMPORARY))]
+        whole, files = {}, dict[str, str]()
+        for name in folders:
+            if (manifest := self._manifest(name)) is not None:
+                paths = {f"{name}/{key}": file.sha256 for key, file in manifest.files.items()}
+                intact = [path for path in paths if sha256_of(self.folder / path) == paths[path]]
+                files |= {paths[path]: path for path in intact}
+                if len(intact) == len(paths):
+                    whole[name] = manifest
+        return Inventory(self.current, whole, files, frozenset(folders))
 
-    def missing(self, release: Release, manifest: Manifest) -> Packed:
-        """Return how the files of a release come that the one at work does not have."""
-        here, found = self._files(), dict[str, tuple[str | None, str]]()
-        for file, base, packed in release.packed:
-            # A difference is only offered where it is less.
-            if file not in here and (base in here or (base is None and file not in found)):
-                found[file] = base, packed
-        wanted = {file.sha256 for file in manifest.files.values()}
-        return {file: way for file, way in found.items() if file in wanted}
+    def _manifest(self, release: str) -> Manifest | None:
+        with suppress(OSError, ValidationError):
+            content = (self.folder / release / MANIFEST).read_bytes()
+            if hashlib.sha256(content).hexdigest() == release:
+                return Manifest.model_validate_json(content)
+        return None
 
-    def _files(self) -> dict[str, Path]:
-        """Return the files of the release at work, by SHA-256."""
-        manifest, folder = self.manifest(self.current), self.folder / self.current
-        files = {} if manifest is None else manifest.files
-        return {file.sha256: folder / name for name, file in files.items()}
-
-    def install(
-        self, name: str, release: Release, manifest: Manifest, packed: Packed, fetched: Path
-    ) -> None:
-        """Put a release together beside the one at work, of what was ``fetched`` into a folder.
+    def install(self, wanted: Install, fetched: Path) -> None:
+        """Put a release together, or repair it, of what was ``fetched`` into a folder.
 
         Raises:
             OSError: the disk is full or broken.
             PayloadError: a file is not what the manifest says.
         """
-        target, here = self.folder / f"{name}{TEMPORARY}", self._files()
+        final = self.folder / wanted.offer.name
+        target, reports = final.with_suffix(TEMPORARY), self.folder / REPORTS
         shutil.rmtree(target, ignore_errors=True)
         target.mkdir(parents=True)
-        for file_name, file in manifest.files.items():
-            path = target / file_name
+        self._assemble(wanted, fetched, target)
+        if not reports.exists():
+            reports.touch()
+        with suppress(PermissionError):  # The program has made it, and so can write to it.
+            reports.chmod(WRITTEN)
+        for folder in (target, self.folder):
+            folder.chmod(ENTERED)
+        sync(target)
+        if final.is_dir():  # ``current`` may lead here, so the folder must never be missing.
+            for path in sorted(target.iterdir()):
+                path.replace(final / path.name)
+            sync(final)
+            shutil.rmtree(target)
+        else:
+            target.rename(final)
+        sync(self.folder)
+
+    def _assemble(self, wanted: Install, fetched: Path, target: Path) -> None:
+        here = {file: self.folder / path for file, path in wanted.here.items()}
+        for name, file in wanted.offer.manifest.files.items():
+            path = target / name
             if file.sha256 in here:
                 os.link(here[file.sha256], path)
-            elif file.sha256 in packed:
-                base, source = packed[file.sha256]
-                unpack_file(
-                    fetched / source, None if base is None else here[base], path, file.bytes
-                )
-            _check(path, file)
+            elif file.sha256 in wanted.packed:
+                base, source = wanted.packed[file.sha256]
+                unpack_file(fetched / source, here[base] if base else None, path, file.bytes)
+            if sha256_of(path) != file.sha256:
+                raise PayloadError(f"{name} is not what the manifest says")
             path.chmod(READABLE)
             sync(path)
-        (target / MANIFEST).write_bytes(release.manifest)
+        (target / MANIFEST).write_bytes(wanted.offer.text)
         (target / MANIFEST).chmod(READABLE)
         sync(target / MANIFEST)
-        sync(target)
-        shutil.rmtree(self.folder / name, ignore_errors=True)  # Another one of this name was torn.
-        target.rename(self.folder / name)
-        reports = self.folder / REPORTS
-        reports.touch()
-        for path, mode in (
-            (self.folder / name, ENTERED),
-            (self.folder, ENTERED),
-            (reports, WRITTEN),
-        ):
-            path.chmod(mode)
-        sync(self.folder)
 
     def choose(self, release: str) -> None:
         """Let a release that is here be at work; empty: none. Raises ``OSError``."""
@@ -123,20 +125,7 @@ class ModelSlot:
             (self.folder / CURRENT).unlink(missing_ok=True)
         sync(self.folder)
 
-    def keep(self, *releases: str) -> None:
-        """Delete all releases but these."""
-        self._manifests = {name: m for name, m in self._manifests.items() if name in releases}
-        for path in self.folder.iterdir() if self.folder.exists() else ():
-            if path.is_dir() and not path.is_symlink() and path.name not in releases:
-                shutil.rmtree(path, ignore_errors=True)
-
-
-def _check(path: Path, file: ReleaseFile) -> None:
-    """Insist that a file is what the manifest says."""
-    try:
-        with path.open("rb") as content:
-            found = hashlib.file_digest(content, "sha256").hexdigest()
-    except FileNotFoundError:
-        found = ""
-    if found != file.sha256:
-        raise PayloadError(f"{path.name} is not what the manifest says")
+    def delete(self, folders: Iterable[str]) -> None:
+        """Delete folders of releases. Raises ``OSError``."""
+        for name in sorted(folders):
+            shutil.rmtree(self.folder / name)

@@ -2,7 +2,53 @@
 
 from __future__ import annotations
 
+import subprocess
+import time
+from collections.abc import Callable
 from pathlib import Path
+
+METERED_SECONDS = 10.0
+"""How long NetworkManager's answer stands while the type of the link stays the same."""
+ASK_SECONDS = 2.0
+_MANAGER = "org.freedesktop.NetworkManager"
+_METERED = (b"u 1", b"u 3")
+"""NetworkManager's "yes" and "guessed yes"."""
+
+
+def is_metered() -> bool | None:
+    """Ask NetworkManager whether the primary connection is metered; None: no answer."""
+    where = (_MANAGER, "/org/freedesktop/NetworkManager", _MANAGER, "Metered")
+    command = ("busctl", "--system", "get-property", *where)
+    try:
+        done = subprocess.run(command, capture_output=True, timeout=ASK_SECONDS, check=True)  # noqa: S603  # fixed words
+    except (OSError, subprocess.SubprocessError):
+        return None
+    return done.stdout.strip() in _METERED
+
+
+class LinkType:
+    """As ``network_type``, but a metered link, such as a phone's hotspot, is ``cellular``."""
+
+    def __init__(
+        self,
+        root: Path = Path("/"),
+        clock: Callable[[], float] = time.monotonic,
+        ask: Callable[[], bool | None] = is_metered,
+    ) -> None:
+        self._root, self._clock, self._ask = root, clock, ask
+        self._kind, self._ask_at, self._is_metered = "", 0.0, False
+
+    def __call__(self) -> str:
+        """Return the type of the link now."""
+        kind, now = network_type(self._root), self._clock()
+        is_due = kind != self._kind or now >= self._ask_at
+        self._kind = kind
+        if kind in ("none", "cellular") or not (self._root / "run/NetworkManager").is_dir():
+            return kind
+        if is_due:
+            answer, self._ask_at = self._ask(), now + METERED_SECONDS
+            self._is_metered = self._is_metered if answer is None else answer
+        return "cellular" if self._is_metered else kind
 
 
 def network_type(root: Path = Path("/")) -> str:

@@ -7,7 +7,7 @@ itself (``signals``); what may be used up is the owner's alone (``budgets``).
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 
@@ -15,16 +15,18 @@ from hetertrain.core.eligibility import (
     CELL,
     NETWORK,
     TIME,
+    Condition,
     Rule,
+    Signals,
     Value,
-    first_unmet,
     names_in,
     parse_rules,
 )
 from hetertrain.core.messages import ReleaseState
+from hetertrain_vehicle.allowance import Transfers
 from hetertrain_vehicle.budgets import Ledger
 from hetertrain_vehicle.network_type import network_type
-from hetertrain_vehicle.signals import Position, SignalsHeard, SignalTable
+from hetertrain_vehicle.signals import POSITION, Position, SignalsHeard, SignalTable
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,34 +95,66 @@ class Permissions:
     def hear(self, heard: SignalsHeard, now: float) -> bool:
         """Take what a source says; tell whether anything that matters is otherwise now."""
         before = self._that_matter(now)
-        self._table.take(heard, now)
+        self._table.take(heard, now, self.names | {CELL, NETWORK} | POSITION)
         return self._that_matter(now) != before
 
     def _that_matter(self, now: float) -> dict[str, Value]:
-        names = self.names | {CELL, NETWORK}
-        return {name: value for name, value in self._table.known(now).items() if name in names}
+        return self._table.known(now, self.names | {CELL, NETWORK})
 
     def cell(self, now: float) -> str:
         """Return the cell that the vehicle is in, by its signals; empty: they don't say."""
-        cell = self._table.known(now).get(CELL, "")
+        cell = self._table.known(now, [CELL]).get(CELL, "")
         return cell if isinstance(cell, str) else ""
 
     def network(self, now: float) -> str:
         """Return the type of the link. A source's word counts more than what the agent sees."""
-        return str(self._table.known(now).get(NETWORK) or self._link_type())
+        return str(self._table.known(now, [NETWORK]).get(NETWORK) or self._link_type())
 
-    def judge(self, network: str, now: float, wall: datetime) -> Permission:
+    def judge(
+        self, network: str, now: float, wall: datetime, transfers: Transfers | None = None
+    ) -> Permission:
         """Decide for a type of link, monotonic time ``now`` and the vehicle's local time ``wall``.
         The time of day is the agent's word alone.
         """
-        signals = self._table.known(now)
+        signals = self._that_matter(now)
         signals |= {NETWORK: network, TIME: 60.0 * wall.hour + wall.minute}
-        train = first_unmet((*self._own[0], *self._job[0]), signals)
-        owners = first_unmet(self._own[1], signals) or self.ledger.send_refusal(network, wall)
-        jobs = first_unmet(self._job[1], signals)
+        train = _unmet((*self._own[0], *self._job[0]), signals)
+        owners = _unmet(self._own[1], signals) or self.ledger.send_refusal(network, wall)
+        jobs = _unmet(self._job[1], signals)
+        ahead = self.ledger.allowance_refusal(network, wall, transfers or Transfers())
         return Permission(
-            train or self.ledger.train_refusal(now, wall),
+            train or self.ledger.train_refusal(now, wall) or ahead,
             owners or jobs,
-            first_unmet(self._install, signals),
+            _unmet(self._install, signals),
             is_jobs_alone=bool(jobs) and not owners,
         )
+
+
+def _unmet(rules: Sequence[Rule], signals: Signals) -> str:
+    """Describe the first rule that does not hold; empty if all do."""
+    for rule in rules:
+        if not any(_holds(condition, signals) for condition in rule.conditions):
+            return rule.shown(signals)
+    return ""
+
+
+def _holds(condition: Condition, signals: Signals) -> bool:
+    """Read a text signal as the kind of value that the condition compares it with."""
+    value = signals.get(condition.signal)
+    if not isinstance(value, str):
+        return condition.holds(signals)
+    readings = (_read_like(value, expected) for expected in condition.values)
+    return any(condition.holds({condition.signal: reading}) for reading in readings)
+
+
+def _read_like(text: str, expected: Value) -> Value:
+    folded = text.strip().casefold()
+    if isinstance(expected, str):
+        return expected if folded == expected.casefold() else text
+    if isinstance(expected, bool):
+        return {"true": True, "false": False}.get(folded, text)
+    try:
+        number = float(folded)
+    except ValueError:
+        return text
+    return number if math.isfinite(number) else text

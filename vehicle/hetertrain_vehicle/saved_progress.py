@@ -17,6 +17,7 @@ from contextlib import suppress
 import numpy as np
 
 from hetertrain.core.frames import Message, Payload, message
+from hetertrain.core.layout import LAYOUT_OF_RUN
 from hetertrain.core.messages import Count, Digest, Integer, Name
 from hetertrain.core.relay import plain_integers
 from hetertrain.core.worker import Progress, Worker
@@ -39,6 +40,8 @@ class SavedVector(Message):
     examples: Count
     steps: Count
     integers: tuple[Integer, ...]
+    version: Integer = -1
+    """What it was learnt on; -1: not known."""
     payload: Payload = b""
 
 
@@ -69,11 +72,12 @@ class SavedProgress:
         if head.next_seq != self._outbox.found_seq:
             self._forget()  # An update has it.
             return None
-        if (head.job, head.layout) != (self._job, layout):
+        if head.job != self._job or head.layout not in (layout, LAYOUT_OF_RUN):
             self._log.error("progress_unusable", job=head.job, layout=head.layout)
             return None
         self._log.info("progress_taken_up", steps=head.steps)
-        return Progress(delta, np.asarray(head.integers, np.int64), head.steps, head.examples)
+        integers = np.asarray(head.integers, np.int64)
+        return Progress(delta, integers, head.steps, head.examples, head.version)
 
     def update_stored(self, now: float) -> None:
         """An update has what was learnt."""
@@ -102,6 +106,7 @@ class SavedProgress:
             layout=self._layout,
             examples=progress.examples,
             steps=progress.steps,
+            version=progress.version,
             integers=plain_integers(progress.integers),
         )
         store = self._outbox.store

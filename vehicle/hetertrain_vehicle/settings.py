@@ -8,14 +8,17 @@ from typing import Annotated, ClassVar
 
 from pydantic import AfterValidator, Field
 
+from hetertrain.config import warn
 from hetertrain.core.eligibility import check_rules
-from hetertrain.core.messages import NodeState
+from hetertrain.core.messages import Need, NodeState
 from hetertrain.errors import SettingsError
 from hetertrain.sandbox import Sandbox
 from hetertrain.service import BrokerSettings, first_state
+from hetertrain.text import suggestion
 from hetertrain.transport.mqtt import Endpoint
 from hetertrain.wire import topics
-from hetertrain_vehicle.budgets import Limits
+from hetertrain_vehicle.allowance import RESERVE_SHARE
+from hetertrain_vehicle.budgets import LINK_TYPES, Limits
 
 Rules = Annotated[tuple[str, ...], AfterValidator(check_rules)]
 
@@ -40,6 +43,11 @@ class VehicleSettings(BrokerSettings):
     allow_weak_sandbox: bool = Field(
         False, description="take tasks over the air though this kernel cannot hold all of a sandbox"
     )
+    allow_older_landlock: bool = Field(
+        False,
+        description="take tasks over the air on Linux 5.13 to 6.11: files and network stay closed "
+        "to them, signals and abstract sockets do not",
+    )
     node: str = Field(description="this node's stable id")
     cell: str = Field(topics.CLOUD_CELL, description="the gateway to speak to at first, or 'cloud'")
     cells: dict[str, str] = Field(
@@ -53,6 +61,12 @@ class VehicleSettings(BrokerSettings):
     tier: str = Field("t2", description="the class of this node's link to begin with: t0 to t4")
     follow_link: bool = Field(
         True, description="change the tier when transfers show that the link is in another one"
+    )
+    limit_link: bool = Field(
+        False, description="hold the link to the tier's rate, and stay in the tier"
+    )
+    takes_turns: bool = Field(
+        True, description="rest when the aggregator says so; a loop of your own only if this is set"
     )
     task: str | None = Field(
         None,
@@ -92,6 +106,9 @@ class VehicleSettings(BrokerSettings):
     signals_ca_file: str | None = Field(
         None, description="PEM file of the CA of the signals' source; set: TLS"
     )
+    signals_token_file: str | None = Field(
+        None, description="file with the access token for a KUKSA databroker"
+    )
     signals_seconds_max: float | None = Field(
         None, gt=0, description="a signal not repeated for this long is unknown; unset: it stands"
     )
@@ -111,6 +128,12 @@ class VehicleSettings(BrokerSettings):
     )
     megabytes_per_month: dict[str, float] = Field(
         {}, description="what may cross a link, by its type, as cellular=500; any: all together"
+    )
+    reserve_share: float = Field(
+        RESERVE_SHARE,
+        ge=0,
+        lt=1,
+        description="share of each monthly budget that training leaves to releases and rollbacks",
     )
     processor_seconds_per_day: float | None = Field(
         None, gt=0, description="processor time that training may take in a day"
@@ -145,11 +168,12 @@ class VehicleSettings(BrokerSettings):
         """The folder of what this node keeps for its job."""
         return self.directory / "jobs" / (self.job or topics.NO_JOB)
 
-    def sandbox(self, code: Path) -> Sandbox:
+    def sandbox(self, code: Path | None) -> Sandbox:
         """Return what a task that came over the air may use; ``code`` is its folder."""
         key = () if self.tls_key_file is None else (Path(self.tls_key_file),)
         return Sandbox(
-            reads=(code, self.directory / "data"),
+            code=code,
+            reads=(self.directory / "data",),
             scratch=self.directory / "scratch",
             hidden=(self.job_directory, *key),
         )
@@ -157,7 +181,12 @@ class VehicleSettings(BrokerSettings):
     @property
     def limits(self) -> Limits:
         """What training may use up."""
-        return Limits(self.megabytes_per_month, self.processor_seconds_per_day, self.disk_mib)
+        return Limits(
+            self.megabytes_per_month,
+            self.processor_seconds_per_day,
+            self.disk_mib,
+            self.reserve_share,
+        )
 
     def broker_of(self, cell: str) -> tuple[str, int]:
         """Return host and port of a cell's broker.
@@ -187,12 +216,27 @@ class VehicleSettings(BrokerSettings):
         """
         if self.share_position and self.signals is None:
             raise SettingsError("share_position needs signals: say where they come from")
+        if self.signals_token_file and not (self.signals or "").startswith("kuksa:"):
+            raise SettingsError("signals_token_file needs signals from kuksa://HOST:PORT")
+        if self.reserve_share != RESERVE_SHARE and not self.megabytes_per_month:
+            raise SettingsError("reserve_share needs megabytes_per_month: set a budget")
+        self._check_link_types()
         for cell, address in self.cells.items():
             topics.check_name("cell", cell)
             read_address(address)
         job = self.job or topics.NO_JOB
         state = first_state(node=self.node, job=job, cell=self.cell, tier=self.tier, role="vehicle")
-        return replace(state, follows=bool(self.job))
+        return replace(
+            state, follows=bool(self.job), need=Need.NOTHING if self.takes_turns else None
+        )
+
+    def _check_link_types(self) -> None:
+        for kind in self.megabytes_per_month:
+            if kind.lower() not in LINK_TYPES:
+                hint = suggestion(kind, LINK_TYPES)
+                if hint and self.signals is None:
+                    raise SettingsError(f"unknown link type {kind!r} in megabytes_per_month{hint}")
+                warn([f"megabytes_per_month for {kind!r}, unless a signal names that link{hint}"])
 
 
 def read_address(text: str) -> tuple[str, int]:

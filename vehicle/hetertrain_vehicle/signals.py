@@ -12,7 +12,7 @@ import json
 import math
 import secrets
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
@@ -25,8 +25,9 @@ from hetertrain.transport import mqtt
 
 POLL_SECONDS = 0.5
 """How often a file is looked at."""
-SIGNALS_MAX = 1024
-FILE_BYTES_MAX = 1 << 18
+SIGNALS_MAX = 8192
+"""Six times a whole VSS tree."""
+FILE_BYTES_MAX = 1 << 20
 TEXT_CHARACTERS_MAX = 128
 LATITUDE = "Vehicle.CurrentLocation.Latitude"
 LONGITUDE = "Vehicle.CurrentLocation.Longitude"
@@ -73,8 +74,10 @@ class SignalTable:
     _values: dict[str, tuple[Value, float, str]] = field(default_factory=dict)
     """With the time, and the topic that said it."""
 
-    def take(self, heard: SignalsHeard, now: float) -> None:
-        """Note what a source says at monotonic time ``now``."""
+    def take(self, heard: SignalsHeard, now: float, wanted: frozenset[str] = frozenset()) -> None:
+        """Note what a source says at monotonic time ``now``. The ``wanted`` signals are always
+        kept; others while there is room, because a later job's rule may need them.
+        """
         if heard.is_whole:
             self._values = {
                 name: said
@@ -84,13 +87,15 @@ class SignalTable:
         for name, value in heard.values.items():
             if value is None:
                 self._values.pop(name, None)
-            elif name in self._values or len(self._values) < SIGNALS_MAX:
+            elif name in wanted or name in self._values or len(self._values) < SIGNALS_MAX:
                 self._values[name] = (value, now, heard.topic)
 
-    def known(self, now: float) -> dict[str, Value]:
-        """Return what is known at monotonic time ``now``."""
+    def known(self, now: float, names: Iterable[str] | None = None) -> dict[str, Value]:
+        """Return what is known at monotonic time ``now``, of ``names`` or of all signals."""
         oldest = -math.inf if self.seconds_max is None else now - self.seconds_max
-        return {name: value for name, (value, at, _) in self._values.items() if at >= oldest}
+        values = self._values
+        chosen = values if names is None else {n: values[n] for n in names if n in values}
+        return {name: value for name, (value, at, _) in chosen.items() if at >= oldest}
 
 
 def coarse_position(signals: Mapping[str, Value]) -> Position | None:
@@ -106,12 +111,14 @@ def coarse_position(signals: Mapping[str, Value]) -> Position | None:
     return round(latitude, POSITION_DECIMALS), round(longitude, POSITION_DECIMALS)
 
 
-def open_source(url: str, ca_file: str | None, on_signals: OnSignals) -> SignalSource:
+def open_source(
+    url: str, ca_file: str | None, on_signals: OnSignals, token_file: str | None = None
+) -> SignalSource:
     """Return the source that a URL names.
 
     ``file:PATH`` is a JSON file; ``mqtt://HOST:PORT/PREFIX`` topics below a prefix;
     ``kuksa://HOST:PORT`` a databroker. Of the last two ``ca_file`` makes the connection one with
-    TLS.
+    TLS. ``token_file`` holds a databroker's access token.
 
     Raises:
         SettingsError: it is none of these.
@@ -124,7 +131,7 @@ def open_source(url: str, ca_file: str | None, on_signals: OnSignals) -> SignalS
     if parts.scheme == "kuksa" and parts.hostname:
         from hetertrain_vehicle.kuksa import KuksaSource
 
-        return KuksaSource(parts, ca_file, on_signals)
+        return KuksaSource(parts, ca_file, on_signals, token_file)
     raise SettingsError(
         f"signals {url!r} is none of file:PATH, mqtt://HOST:PORT/PREFIX, kuksa://HOST:PORT"
     )

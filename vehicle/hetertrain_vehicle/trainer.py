@@ -13,31 +13,37 @@ import json
 import resource
 import time
 import traceback
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
-from itertools import chain
+from itertools import chain, islice
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from torch import nn
 
+from hetertrain.core.description import Fingerprint, ModelDescription, differing
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import Integers, ParameterLayout, Range, Vector, matches
 from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.core.relay import plain_integers
 from hetertrain.errors import TaskError, TrainError
+from hetertrain.sandbox import explain
 from hetertrain.task import (
     MODEL_SEED,
     Batch,
     Node,
+    Step,
     Task,
     build_model,
     check_tensors,
+    evaluate,
     find_task,
     freeze,
+    frozen_of,
     layout_of,
     make_task,
     measure,
@@ -46,12 +52,16 @@ from hetertrain.task import (
 )
 from hetertrain.transport.pipe import (
     TRACEBACK_CHARACTERS_MAX,
+    DataChanged,
     TrainerEnd,
     TrainerReady,
     TrainFailed,
 )
 from hetertrain_vehicle.cpu_limit import CpuLimit
+from hetertrain_vehicle.data_watch import SCAN_SECONDS, DataWatch
 from hetertrain_vehicle.device import called_from_processor, device_of, find_device, move
+from hetertrain_vehicle.proximal import ProximalTerm
+from hetertrain_vehicle.trainer_state import TrainerState
 
 
 @dataclass(slots=True)
@@ -69,13 +79,22 @@ class Trainer:
     """What the job sets of the task's, as JSON."""
     batches: Iterable[Batch] | None = None
     """Trained on instead of the node's own."""
+    job_frozen: Mapping[str, Fingerprint] = field(default_factory=dict)
+    """What the job's frozen tensors are; empty: not known."""
+    num_steps: int = 0
+    examples: int = 0
+    """Counted again after a change of data or parameters; 0: as ``ready`` said at the start."""
+    version: int = 0
+    """The fleet's version that it trains on."""
     model: nn.Module = field(init=False)
     layout: ParameterLayout = field(init=False)
     covers: Range = field(init=False)
     """Which values of the model's vector it trains."""
+    frozen: Mapping[str, Fingerprint] = field(init=False)
     _frozen: list[nn.Module] = field(init=False)
     _optimizer: torch.optim.Optimizer = field(init=False)
     _batches: Iterator[Batch] = field(init=False)
+    _proximal: ProximalTerm | None = field(init=False, default=None)
     _rounding: Vector | None = None
     """What the model's own precision left out of what was last loaded; None: nothing."""
 
@@ -87,11 +106,22 @@ class Trainer:
             self.model.to(device)  # Else the task has chosen one.
         torch.manual_seed(self.node.seed)
         self.layout = layout_of(self.task, self.model)
+        self.frozen = frozen_of(self.task, self.model)
         self._frozen, names = freeze(self.task, self.model)
         self.covers = self.layout.without(names)
         self.reset_optimizer()
         data = self.task.train_batches(self.node) if self.batches is None else self.batches
-        self._batches = repeated(data, iter(data))
+        target = device_of(self.model)
+        self._batches = (move(batch, target) for batch in repeated(data, self._first_pass(data)))
+
+    def _first_pass(self, data: Iterable[Batch]) -> Iterator[Batch]:
+        """Begin differently at each start: a car's trips may all be shorter than an epoch."""
+        if not self.node.start:
+            return iter(data)
+        seed = self.node.order_seed + self.num_steps
+        torch.manual_seed(seed)
+        skipped = seed % len(data) if isinstance(data, list | tuple) and data else 0
+        return islice(data, skipped, None)
 
     def load(self, vector: Vector, integers: Integers) -> None:
         """Go on from another model; the optimiser's state stays."""
@@ -102,6 +132,10 @@ class Trainer:
             # Else the node would send its own rounding as something that it has learnt.
             self._rounding = vector - self.vector()[0]
 
+    def pull_towards(self, anchor: Vector, mu: float) -> None:
+        """Train with FedProx's term from now on; with a ``mu`` of 0, without."""
+        self._proximal = ProximalTerm(self.model, self.layout, mu, anchor) if mu else None
+
     def with_parameters(self, parameters: str) -> Trainer:
         """Return a trainer that goes on with other parameters, to be loaded with a model.
 
@@ -111,8 +145,20 @@ class Trainer:
         task = make_task(type(self.task), json.loads(parameters))
         other = replace(self, task=task, parameters=parameters)
         check_tensors(other.layout, self.layout)
+        other.examples = other.ready().examples
         mine = read_tensors(self.model)
         write_tensors(other.model, {n: mine[n] for n in mine if matches(n, self.task.local)})
+        return other
+
+    def with_new_data(self) -> Trainer:
+        """Return a trainer that goes on from this model with a new task object, which has cached
+        nothing of the old data.
+
+        Raises:
+            TaskError: there is no data any more.
+        """
+        other = self.with_parameters(self.parameters)
+        other.load(*self.vector())
         return other
 
     def reset_optimizer(self) -> None:
@@ -126,6 +172,32 @@ class Trainer:
         """Evaluate the model on the node's own held-out data."""
         with called_from_processor(self.model):
             return measure(self.task, self.model, self.node)
+
+    def evaluate(self, command: TrainCommand, vector: Vector) -> Trained:
+        """Evaluate a candidate under its own parameters, with this node's personal tensors. The
+        local model must be loaded again afterwards. A failure is reported, and ends no training.
+        """
+        trainer, began = self, time.process_time()
+        try:
+            if command.parameters != self.parameters:
+                with torch.random.fork_rng(()):
+                    trainer = self.with_parameters(command.parameters)
+            trainer.load(vector, np.asarray(command.integers, np.int64))
+            with called_from_processor(trainer.model):
+                metrics, examples = evaluate(trainer.task, trainer.model, trainer.node)
+        except Exception as error:  # the user's code may raise anything
+            cause = explain(error, self.node.data_directory) or error
+            failure = f"evaluate raised {type(error).__name__}: {cause}"
+            return Trained(steps=0, seconds=0.0, failure=failure[:500])
+        return Trained(
+            steps=0,
+            seconds=0.0,
+            metrics=metrics,
+            evaluated_examples=examples,
+            examples=self.examples,
+            differing=differing(trainer.frozen, self.job_frozen),
+            cpu_seconds=time.process_time() - began,
+        )
 
     def ready(self) -> TrainerReady:
         """Say what is trained.
@@ -145,6 +217,7 @@ class Trainer:
             layout=self.layout.digest,
             size=self.layout.size,
             label=self.task.label(self.node),
+            description=ModelDescription(self.layout).to_bytes(),
         )
 
     def vector(self, into: Vector | None = None) -> tuple[Vector, Integers]:
@@ -184,7 +257,7 @@ class Trainer:
                 )
 
     def step(self) -> float:
-        """Train one batch and return its loss.
+        """Make one step and return its loss.
 
         Raises:
             TrainError: the loss is not finite.
@@ -192,14 +265,16 @@ class Trainer:
         started = time.monotonic()
         if not self.model.training:
             self.model.train()
-        for module in self._frozen:  # The task may have set them back when it evaluated.
+        for module in self._frozen:
             module.training = False
         self._optimizer.zero_grad(set_to_none=True)
-        batch = move(next(self._batches), device_of(self.model))
-        loss = self.task.loss(self.model, batch)
-        loss.backward()  # type: ignore[no-untyped-call]  # torch leaves it untyped
-        self._optimizer.step()
-        value = float(loss.detach())
+        step = Step(number=self.num_steps, version=self.version)
+        with nullcontext() if self._proximal is None else self._proximal.applied():
+            loss = self.task.local_step(self.model, self._optimizer, self._batches, step)
+        self.num_steps += 1
+        if loss is None:
+            raise TaskError("local_step returned nothing: return the step's loss")
+        value = float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
         if not np.isfinite(value):
             raise TrainError(f"the loss is {value}: lower the learning rate, or check the data")
         remaining = self.step_seconds_min - (time.monotonic() - started)
@@ -240,30 +315,52 @@ def serve(
     step_seconds_min: float = 0.0,
     cpu_share: float | None = None,
     threads: int = 1,
+    folder: Path | None = None,
 ) -> None:
-    """Run a trainer for the agent at the other end of a pipe until it closes."""
+    """Run a trainer for the agent at the other end of a pipe until it closes. ``folder`` keeps
+    what outlives a restart.
+    """
     torch.set_num_threads(threads)
     task_class: type[Task] | None = None
     try:
         task_class = find_task(task_reference)
-        task = task_class()
-        trainer = Trainer(task, node, step_seconds_min)
+        state, watch = TrainerState(folder), DataWatch(node.data_directory)
+        trainer = Trainer(task_class(), replace(node, start=state.count_start()), step_seconds_min)
+        state.restore(trainer.task, trainer.model)
         pipe = TrainerEnd(connection, trainer.layout.size)
-        pipe.ready(trainer.ready())
+        pipe.ready(replace(trainer.ready(), stamp=watch.stamp))
         # Loading is over in a while, whatever it took, and is not rested for.
         cpu_limit = CpuLimit(cpu_share, time.monotonic(), time.process_time())
+        saved_steps = 0
         while True:
             try:
-                command = pipe.receive()
+                command = pipe.receive() if pipe.poll(SCAN_SECONDS) else None
             except (EOFError, ConnectionResetError):
+                state.save(trainer.model, is_last=True)
                 return  # The agent has gone.
+            if watch.has_changed():
+                began, trainer = time.monotonic(), trainer.with_new_data()
+                watch.reloaded(time.monotonic() - began)
+                pipe.tell(DataChanged(examples=trainer.examples, stamp=watch.stamp))
             if isinstance(command, TrainCommand):
-                if command.parameters != trainer.parameters:
-                    trainer = trainer.with_parameters(command.parameters)
-                pipe.report(_train(trainer, command, pipe, cpu_limit))
+                trainer = _prepared(trainer, command)
+                if command.measures:
+                    pipe.report(trainer.evaluate(command, pipe.vector))
+                else:
+                    pipe.report(_train(trainer, command, pipe, cpu_limit))
+            if trainer.num_steps != saved_steps and state.save(trainer.model):
+                saved_steps = trainer.num_steps
     except Exception as error:  # the user's code may raise anything; the agent reports it
         is_final = task_class is None and isinstance(error, TaskError)
-        _report_failure(connection, error, is_final=is_final)
+        _report_failure(connection, error, node, is_final=is_final)
+
+
+def _prepared(trainer: Trainer, command: TrainCommand) -> Trainer:
+    if command.description:
+        trainer.job_frozen = ModelDescription.from_bytes(command.description).frozen
+    if command.measures or command.parameters == trainer.parameters:
+        return trainer
+    return trainer.with_parameters(command.parameters)
 
 
 def _train(
@@ -273,33 +370,37 @@ def _train(
         trainer.load(pipe.vector, np.asarray(command.integers, np.int64))
     if command.is_fresh:
         trainer.reset_optimizer()
-    metrics = trainer.measure() if command.measures else {}
+    trainer.pull_towards(pipe.anchor, command.proximal_mu)
+    trainer.version = max(command.version, 0)
     started, cpu_started = time.monotonic(), time.process_time()
     loss, done = 0.0, 0
     while done < command.steps and not pipe.poll(
         cpu_limit.rest_seconds(time.monotonic(), time.process_time())
     ):
-        loss = trainer.step()
+        loss += trainer.step()
         done += 1
     seconds, cpu_seconds = time.monotonic() - started, time.process_time() - cpu_started
     integers = trainer.write(pipe.vector)
     return Trained(
         steps=done,
         seconds=seconds,
-        loss=loss,
+        loss=loss / done if done else None,
         integers=plain_integers(integers),
         covers=trainer.covers,
-        metrics=metrics,
+        examples=trainer.examples,
+        differing=differing(trainer.frozen, trainer.job_frozen),
         cpu_seconds=cpu_seconds,
     )
 
 
-def _report_failure(connection: Connection, error: Exception, *, is_final: bool) -> None:
+def _report_failure(
+    connection: Connection, error: Exception, node: Node, *, is_final: bool
+) -> None:
     code: Any = error.code if isinstance(error, TaskError | TrainError) else type(error).__name__
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
     failed = TrainFailed(
         error=str(code)[:500],
-        message=str(error)[:500],
+        message=(explain(error, node.data_directory) or str(error))[:500],
         # The end names the line that failed.
         traceback="".join(traceback.format_exception(error))[-TRACEBACK_CHARACTERS_MAX:],
         peak_mib=peak,

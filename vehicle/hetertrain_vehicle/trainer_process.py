@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import json
 import math
 import multiprocessing
 import os
@@ -12,13 +13,20 @@ import stat
 import sys
 import threading
 from contextlib import suppress
+from dataclasses import asdict
 from multiprocessing.connection import Connection, Pipe, wait
 from multiprocessing.context import ForkServerContext, SpawnContext
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 from hetertrain.errors import SettingsError, TrainError
-from hetertrain.sandbox import Sandbox, adopt_orphans, kill_orphans
+from hetertrain.sandbox import (
+    REFUSED_EXIT_CODE,
+    Sandbox,
+    adopt_orphans,
+    kill_orphans,
+    python_command,
+)
 from hetertrain.service import end_with_process
 from hetertrain.task import Node
 from hetertrain_vehicle.settings import VehicleSettings
@@ -78,6 +86,8 @@ class TrainerProcess:
         self.stop()
         peak = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss // 1024
         code = process.exitcode
+        if code == REFUSED_EXIT_CODE and self._code is not None:
+            return "the sandbox cannot be entered: hetertrain vehicle doctor says why"
         if code == -signal.SIGKILL:
             return f"killed, perhaps because memory ran out; children had up to {peak} MiB"
         return f"ended with code {code}; children had up to {peak} MiB"
@@ -189,6 +199,9 @@ def start_trainer(
     assert settings.task is not None, "a trainer is started for a task"
     ours, theirs = Pipe()
     sandbox = None if code is None else settings.sandbox(code)
+    folder = settings.job_directory
+    if sandbox is not None:  # It can write nowhere else.
+        folder = sandbox.scratch / "hetertrain" / folder.name
     limits = (settings.trainer_nice, settings.trainer_memory_mib, sandbox)
     arguments = (
         settings.task,
@@ -199,7 +212,7 @@ def start_trainer(
     )
     process = context.Process(
         target=run_trainer,
-        args=(theirs, *arguments, *limits),
+        args=(theirs, *arguments, *limits, folder),
         name=f"trainer-{settings.node}",
         # A daemon may have no children, and a task's data may be loaded by some.
         daemon=False,
@@ -262,6 +275,7 @@ def run_trainer(
     nice: int,
     memory_mib: int | None,
     sandbox: Sandbox | None = None,
+    folder: Path | None = None,
 ) -> None:
     """Be a trainer process: the agent ends it by closing the pipe, not a Ctrl-C in the terminal. It
     leads a group of its own, with the processes that its task starts.
@@ -277,11 +291,26 @@ def run_trainer(
         limit = memory_mib << 20
         resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
     if sandbox is not None:
-        sys.path.insert(0, str(sandbox.reads[0]))
-        sandbox.enter()
+        # numpy has started threads here. A new interpreter has none, and keeps our id and limits.
+        os.set_inheritable(pipe.fileno(), True)
+        order = (pipe.fileno(), task, asdict(node), step_seconds_min, cpu_share, threads, folder)
+        text = json.dumps(order, default=os.path.abspath)
+        os.execv(sys.executable, python_command(sandbox, __name__, text))  # noqa: S606  # ourselves
     from hetertrain_vehicle.trainer import serve
 
-    serve(pipe, task, node, step_seconds_min, cpu_share, threads)
+    serve(pipe, task, node, step_seconds_min, cpu_share, threads, folder)
+
+
+def _serve_in_sandbox(order: str) -> None:
+    """Continue ``run_trainer`` in the new interpreter."""
+    from hetertrain_vehicle.trainer import serve
+
+    descriptor, task, fields, step_seconds_min, cpu_share, threads, folder = json.loads(order)
+    data = fields.pop("data_directory")
+    node = Node(**fields, data_directory=data and Path(data))
+    _let_children_end_with_us()
+    pipe = Connection(descriptor)
+    serve(pipe, task, node, step_seconds_min, cpu_share, threads, folder and Path(folder))
 
 
 def _end_with_parent(parent: int) -> None:
@@ -310,3 +339,7 @@ def _let_children_end_with_us() -> None:
             _end_with_parent(parent)
 
     os.register_at_fork(before=note_parent, after_in_child=end_with_parent)
+
+
+if __name__ == "__main__":
+    _serve_in_sandbox(sys.argv[1])

@@ -16,7 +16,7 @@ from hetertrain.core.local_model import Memory
 from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.errors import FrameError, TrainError
 from hetertrain.logging import Logger
-from hetertrain.transport.pipe import AgentEnd, TrainerReady, TrainFailed
+from hetertrain.transport.pipe import AgentEnd, DataChanged, TrainerReady, TrainFailed
 from hetertrain_vehicle.driver import VehicleDriver
 from hetertrain_vehicle.watchdog import Watchdog
 
@@ -62,7 +62,7 @@ class Said:
     """What the trainer said that was started as number ``life``."""
 
     life: int
-    what: TrainerReady | TrainFailed | Trained | None
+    what: TrainerReady | TrainFailed | Trained | DataChanged | None
     """None: the pipe closed."""
 
 
@@ -99,13 +99,17 @@ class TrainerSupervisor:
         """
         return max(self._seconds_reported, self._trainers.count_cpu_seconds())
 
+    def is_due(self, now: float) -> bool:
+        """Tell whether ``tick`` would start a trainer."""
+        return now >= self._watchdog.start_at and not self.driver.rests
+
     def tick(self, now: float) -> None:
         """Start a trainer that is due; give up one that is late.
 
         Raises:
             TrainError: there is no such task, or the only trainer has failed.
         """
-        if now >= self._watchdog.start_at and not self.driver.rests:
+        if self.is_due(now):
             self._start(now)
         elif now >= self._watchdog.late_at:
             self._trainers.kill()
@@ -125,12 +129,9 @@ class TrainerSupervisor:
                 self.driver.trained(report, now)
             case TrainerReady() as ready:
                 self._pipe.accept(ready)
-                if not self._is_loaded:
-                    self._is_loaded = True
-                    self.driver.introduce(ready)
-                    self._log.info("task_loaded", examples=ready.examples)
-                self._watchdog.ready(now)
-                self.driver.trainer_replaced(now)
+                self._take_ready(ready, now)
+            case DataChanged(examples=examples, stamp=stamp):
+                self.driver.data_changed(examples, stamp, now)
             case TrainFailed(error=error, message=message, peak_mib=peak) as failed:
                 if failed.traceback:
                     self._log.error("task_raised", exception=failed.traceback)
@@ -139,6 +140,16 @@ class TrainerSupervisor:
                     self._watchdog.start_at, self._ends_by = math.inf, now + TELL_SECONDS
             case None:
                 self._lose(self._trainers.ending(), now)
+
+    def _take_ready(self, ready: TrainerReady, now: float) -> None:
+        if not self._is_loaded:
+            self._is_loaded = True
+            self.driver.introduce(ready)
+            self._log.info("task_loaded", examples=ready.examples)
+        if ready.examples:
+            self.driver.data_changed(ready.examples, ready.stamp, now)
+        self._watchdog.ready(now)
+        self.driver.trainer_replaced(now)
 
     def ask_to_end(self) -> bool:
         """Have the trainer end; tell whether it still reports its last steps."""
@@ -150,7 +161,7 @@ class TrainerSupervisor:
 
     def take_last(self, said: Said, now: float) -> bool:
         """Take what a trainer that was asked to end reports; tell whether there may be more."""
-        if said.life == self._life and not isinstance(said.what, Trained):
+        if said.life == self._life and not isinstance(said.what, Trained | DataChanged):
             return False
         self.take(said, now)
         return True

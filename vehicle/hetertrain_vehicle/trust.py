@@ -4,13 +4,17 @@ accepts.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from fnmatch import fnmatch
+from pathlib import Path
 
-from hetertrain.errors import CredentialError
-from hetertrain.packages import check_package, check_release
+from hetertrain.errors import CredentialError, StoreError
 from hetertrain.transport.files import write_whole
+from hetertrain.transport.notes import seal, unseal
 from hetertrain.wire.package import Release, TaskPackage
 from hetertrain_vehicle.settings import VehicleSettings
+
+SEALED = ".sealed"
 
 
 def check_trust(signed: TaskPackage | Release, settings: VehicleSettings) -> None:
@@ -20,15 +24,36 @@ def check_trust(signed: TaskPackage | Release, settings: VehicleSettings) -> Non
         CredentialError: there is none.
         StoreError: the disk is full or broken.
     """
+    # Its library takes 7 MiB, which an agent without certificates never needs.
+    from hetertrain.packages import check_package, check_release
+
     fleet_key, known = settings.fleet_key or "", settings.directory / "publishers"
     if isinstance(signed, Release):
         publishers = check_release(signed, fleet_key)
     else:
         publishers = check_package(signed, fleet_key)
-    newest = int(known.read_text(encoding="ascii")) if known.exists() else 0
+    newest, is_intact = _newest(known)
     if publishers.number < newest:
         raise CredentialError("its list of publishers is an old one")
     if not any(fnmatch(signed.publisher, pattern) for pattern in settings.accept_publishers):
         raise CredentialError(f"its owner takes nothing of {signed.publisher}")
-    if publishers.number > newest:
-        write_whole(known, (str(publishers.number).encode(),))
+    if publishers.number > newest or not is_intact:
+        text = str(publishers.number)
+        try:
+            write_whole(known.with_suffix(SEALED), (seal(text).encode(),))
+            write_whole(known, (text.encode(),))
+        except StoreError:
+            if publishers.number > newest:  # A mere repair can wait.
+                raise
+
+
+def _newest(known: Path) -> tuple[int, bool]:
+    """Return the number of the newest list, and whether both of its copies say so. The sealed one
+    counts: a flipped bit in the plain one could lock all publishers out.
+    """
+    plain = sealed = None
+    with suppress(OSError, ValueError):
+        plain = int(known.read_text(encoding="ascii"))
+    with suppress(OSError, ValueError):
+        sealed = int(unseal(known.with_suffix(SEALED).read_text(encoding="ascii")) or "")
+    return sealed or plain or 0, sealed == plain

@@ -37,7 +37,7 @@ class Watchdog:
         self._left: float | None = None
         """What it has left while it is paused."""
         self._is_ready = False
-        self._ready_at = 0.0
+        self._started_at = self._ready_at = 0.0
         self._delay = RetryDelay()
         self._step_seconds = 0.0
 
@@ -48,6 +48,7 @@ class Watchdog:
 
     def started(self, now: float) -> None:
         """A trainer loads its task."""
+        self._started_at = now
         self.start_at, self.late_at = math.inf, now + self._load_seconds
 
     def ready(self, now: float) -> None:
@@ -57,7 +58,8 @@ class Watchdog:
     def ordered(self, steps: int, now: float) -> None:
         """It has an order."""
         usual = steps * self._step_seconds
-        self.late_at = now + max(self._order_seconds_min, USUAL_TIMES_MAX * usual)
+        reload = 2 * (self._ready_at - self._started_at)  # Its data may have changed.
+        self.late_at = now + max(self._order_seconds_min, USUAL_TIMES_MAX * usual, reload)
 
     def answered(self, steps: int, seconds: float) -> None:
         """It has carried out its order; it may have been paused after that."""

@@ -156,7 +156,11 @@ class ChosenNodes:
         done = words.many(len(results) - len(refused), "node")
         if refused:
             first = f"{refused[0]['node']}: {refused[0]['detail']}"
-            text = f"Done for {done}, refused for {len(refused):,}. The first is {first}"
+            is_saved = any(result["code"] == "broker_unreachable" for result in refused)
+            outcome = "not yet in force" if is_saved else "refused"
+            text = f"Done for {done}, {outcome} for {len(refused):,}. The first is {first}"
             self._view.say(words.sentence(text), is_bad=True)
+        elif warning := next((result["detail"] for result in results if result["detail"]), ""):
+            self._view.say(f"Done for {done}, but {warning}.", is_bad=True)
         else:
             self._view.say(f"Done for {done}.")

@@ -12,6 +12,7 @@ from typing import Any
 import nicegui
 from nicegui.element import Element
 
+from hetertrain_cloud import figure_text
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.elements import Region, empty
 
@@ -91,8 +92,10 @@ class Plot(Element):
             self._chart.draw(label, options)
 
 
-def lines(curves: Mapping[str, Points], across: str = VERSION) -> dict[str, Any]:
-    """Return a chart of curves by name, over one of ``ACROSS``."""
+def lines(
+    curves: Mapping[str, Points], across: str = VERSION, visible: Sequence[float] = ()
+) -> dict[str, Any]:
+    """Return a chart of curves by name, over one of ``ACROSS``, with ``visible`` in range."""
     last = max((x for x, _ in chain.from_iterable(curves.values())), default=0.0)
     units = UNITS[across]
     unit, size = next((each for each in units if last >= 2 * each[1]), units[-1])
@@ -101,13 +104,13 @@ def lines(curves: Mapping[str, Points], across: str = VERSION) -> dict[str, Any]
         | {"type": "value", "name": unit, "max": "dataMax", "splitLine": {"show": False}}
         # The last value is seldom a round one.
         | {"axisLabel": _AXIS["axisLabel"] | {"showMaxLabel": False}},
-        "yAxis": _AXIS | {"type": "value", "scale": True} | ends(curves),
+        "yAxis": _AXIS | {"type": "value", "scale": True} | ends(curves, visible),
         "series": [
             {
                 "type": "line",
                 "name": name,
-                "data": [[float(f"{x / size:.6g}"), float(f"{y:.4g}")] for x, y in points],
-                "showSymbol": len(points) < 2,
+                "data": [[float(f"{x / size:.6g}"), _rounded(y)] for x, y in points],
+                "showSymbol": len(points) < POINTS_MIN,
                 "sampling": "lttb",
                 "lineStyle": {"width": 2},
             }
@@ -116,10 +119,15 @@ def lines(curves: Mapping[str, Points], across: str = VERSION) -> dict[str, Any]
     }
 
 
-def ends(curves: Mapping[str, Points]) -> dict[str, float | None]:
+def _rounded(value: float) -> float:
+    """Round as figures are written, so that a tooltip shows the same value."""
+    return float(figure_text.number(value).replace(",", ""))
+
+
+def ends(curves: Mapping[str, Points], visible: Sequence[float] = ()) -> dict[str, float | None]:
     """Return between which values to draw where a few are so far off that all others would be drawn
     as a flat line: from the 5th to the 95th percentile of each curve, and half as much again. None:
-    as far as there are values.
+    as far as there are values. A ``visible`` value is never an outlier.
     """
     low, high, least, greatest = math.inf, -math.inf, math.inf, -math.inf
     for points in curves.values():
@@ -127,6 +135,7 @@ def ends(curves: Mapping[str, Points]) -> dict[str, float | None]:
         few = len(values) // 20 if len(values) >= POINTS_MIN else 0
         low, high = min(low, values[few]), max(high, values[-1 - few])
         least, greatest = min(least, values[0]), max(greatest, values[-1])
+    low, high = min([low, *visible]), max([high, *visible])
     span = high - low
     has_span = 0 < span < math.inf
     is_below = has_span and least < low - FAR_OFF * span
@@ -263,7 +272,7 @@ def round_up(value: float) -> float:
 
 def by_metric(rows: Sequence[Mapping[str, Any]], across: str = VERSION) -> dict[str, Points]:
     """Return each metric's points over one of ``ACROSS``, where measurements have it."""
-    names = sorted({name for row in rows for name in row["metrics"]})
+    names = dict.fromkeys(name for row in rows for name in row["metrics"])
     return {
         name: [
             (row[across], row["metrics"][name])
@@ -274,15 +283,9 @@ def by_metric(rows: Sequence[Mapping[str, Any]], across: str = VERSION) -> dict[
     }
 
 
-def is_better_low(name: str) -> bool:
-    """Whether a metric is better the lower it is, as far as its name tells."""
-    return any(word in name for word in ("loss", "error", "mse", "mae", "perplexity"))
-
-
-def leading(names: Sequence[str]) -> str:
-    """Return the metric to show where there is room for one: preferably one that is better high."""
-    good = [name for name in names if not is_better_low(name)]
-    return (good or list(names) or [""])[0]
+def initial(rows: Sequence[Mapping[str, Any]], metric: str) -> list[float]:
+    """Return version 0's value of a metric, if it has one."""
+    return [r["metrics"][metric] for r in rows if r["version"] == 0 and metric in r["metrics"]]
 
 
 def titled(metric: str) -> str:

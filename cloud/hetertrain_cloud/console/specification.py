@@ -33,6 +33,17 @@ SECTIONS = (
         ("train_when", "send_when"),
     ),
     (
+        "Evaluation",
+        "The headline metric and its direction pick the best version.",
+        (
+            "headline_metric",
+            "headline_direction",
+            "evaluation_seconds",
+            "evaluation_nodes",
+            "evaluate_on_nodes",
+        ),
+    ),
+    (
         "When the job ends",
         "Leave both empty to train until you stop the job.",
         ("max_versions", "stop_when"),
@@ -41,7 +52,7 @@ SECTIONS = (
         "Merging",
         "A scheme sets all options at once; sap is Heter-Train's own. Its values are shown in grey "
         "where you set nothing.",
-        ("policy",),
+        ("policy", "pacing", "compression", "strategy", "strategy_options"),
     ),
 )
 """Title, explanation and options of each part; all other options are folded."""

@@ -18,6 +18,7 @@ _DOING_TONES: dict[str, Tone] = {
     "training": "good",
     "collecting": "good",
     "flushing": "good",
+    "standby": "quiet",
     "not_eligible": "warning",
     "resting": "warning",
     "no_job": "warning",

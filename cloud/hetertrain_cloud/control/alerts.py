@@ -18,15 +18,17 @@ from typing import Literal
 from sqlalchemy import ColumnElement, or_, select
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.wire.signing import GATEWAY_ROLE
-from hetertrain_cloud.control.authority import expires_at
+from hetertrain.core.messages import GATEWAY_ROLE
+from hetertrain.core.turns import FLEET_SECONDS
+from hetertrain.stored_files import damaged_files
 from hetertrain_cloud.control.events import OFFLINE
 from hetertrain_cloud.control.fleet import EXPIRING, Counts, NodeFilter
 from hetertrain_cloud.control.jobs import why_waiting
 from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import many, time_text
-from hetertrain_cloud.control.tables import Claim, Job, Node, Release
+from hetertrain_cloud.control.release_alerts import release_alerts
+from hetertrain_cloud.control.tables import Claim, Job, Node, Release, Token
 from hetertrain_cloud.history import JobHistory
 from hetertrain_cloud.refusal_help import explanation
 
@@ -49,7 +51,10 @@ SILENT_SECONDS = 60.0
 REFUSED_SECONDS = 600.0
 SERVER_EXPIRY = timedelta(days=14)
 """Our own certificates are renewed with 30 days left."""
-AUTHORITY_EXPIRY = timedelta(days=90)
+AUTHORITY_EXPIRY = timedelta(days=365)
+"""Time enough for a vehicle that is parked for months to fetch the extended certificate."""
+STANDING = timedelta(days=30)
+"""A token or claim that was made for longer is taken to be in some program's settings."""
 UNSEEN = timedelta(hours=24)
 CLAIM_EXPIRY = timedelta(hours=24)
 TAKEN_BACK, UNSIGNED = timedelta(hours=24), timedelta(minutes=10)
@@ -67,8 +72,8 @@ KNOWN: dict[str, tuple[str, Severity, str]] = {
     "access_outdated": (
         "broker",
         "critical",
-        "Until this is fixed, a revoked node may still have its rights. Check that the broker has "
-        "the dynamic security plugin, and see its log.",
+        "Until this is fixed, a revoked node may still have its rights. Fix what the reason "
+        "says; the broker's log may say more. The control plane tries again every 30 seconds.",
     ),
     "job_failed": (
         "job",
@@ -121,6 +126,28 @@ KNOWN: dict[str, tuple[str, Severity, str]] = {
         "warning",
         "Vehicles use the release before again. Its page says what they measured.",
     ),
+    "release_stalled": (
+        "release",
+        "warning",
+        "See hetertrain release vehicles NAME. Remove the cause, or take the release back.",
+    ),
+    "release_failing": (
+        "release",
+        "warning",
+        "Check the disks of these vehicles, and that their program runs and reports. They retry "
+        "and repair files by themselves.",
+    ),
+    "release_returned": (
+        "release",
+        "critical",
+        "It was taken back after the backup was made. Repeat that: hetertrain release take-back.",
+    ),
+    "release_unknown": (
+        "release",
+        "warning",
+        "It was probably made after the backup that was restored. Vehicles keep it until you "
+        "create a new release.",
+    ),
     "release_waiting": (
         "release",
         "info",
@@ -139,8 +166,13 @@ KNOWN: dict[str, tuple[str, Severity, str]] = {
     "certificates_expiring": (
         "node",
         "warning",
-        "Nodes renew their certificates at the control plane: check that they reach it. A node "
-        "whose certificate has expired must enrol again, with a claim for it.",
+        "Nodes renew their certificates at the control plane: check that those that are "
+        "switched on reach it. A parked node renews when it starts, even after the expiry.",
+    ),
+    "package_damaged": (
+        "node",
+        "warning",
+        "A node fetches the code again by itself. If this recurs, replace its storage.",
     ),
     "claim_expiring": (
         "claim",
@@ -150,13 +182,46 @@ KNOWN: dict[str, tuple[str, Severity, str]] = {
     "authority_expiring": (
         "authority",
         "warning",
-        "No certificate outlives it. Replace the authority, and let all nodes enrol again.",
+        "No certificate outlives it. Run `hetertrain authority extend` on the cloud's machine, and "
+        "do what it says.",
+    ),
+    "authority_incomplete": (
+        "authority",
+        "warning",
+        "Run `hetertrain authority extend` on the cloud's machine, which adds what is missing.",
+    ),
+    "broker_certificate_expiring": (
+        "broker",
+        "warning",
+        "Nobody can connect after that. Keep `hetertrain broker renew` running on the broker's "
+        "machine; its log says if it cannot renew or reload.",
+    ),
+    "certificate_unchecked": (
+        "broker",
+        "warning",
+        "It could expire without an alert. Fix what the reason says, or watch it by other means.",
+    ),
+    "renewal_failed": (
+        "server",
+        "warning",
+        "Fix what the reason says. The control plane tries again every 30 seconds.",
+    ),
+    "token_expiring": (
+        "token",
+        "warning",
+        "Create another one with the same label for the program that uses it, or revoke it.",
     ),
     "server_certificate_expiring": (
         "server",
         "warning",
-        "Put a new certificate into tls_directory and restart the cloud. Certificates of our own "
-        "authority are renewed automatically: see the log for what prevents that.",
+        "Put a new certificate into tls_directory; it is served within a minute. Certificates of "
+        "our own authority are renewed automatically: another alert says what prevents that.",
+    ),
+    "file_damaged": (
+        "server",
+        "critical",
+        "Nodes cannot fetch it. Check the disk, then copy the file from a backup or a gateway to "
+        "this path, or create its job or release again.",
     ),
     "disk_low": (
         "server",
@@ -217,7 +282,12 @@ def alerts(plane: ControlPlane) -> list[Alert]:
         found = [
             *_nodes(plane, transaction, census.total, now),
             *_claims(transaction, now),
+            *_standing_secrets(transaction, now),
             *_releases(transaction, now),
+            *(
+                _alert(code, text, name=name)
+                for code, name, text in release_alerts(transaction, plane.live.states(), now)
+            ),
         ]
     for job in jobs:
         waiting = why_waiting(job, census, plane.live)
@@ -226,12 +296,13 @@ def alerts(plane: ControlPlane) -> list[Alert]:
         found += refusal_alerts(job.name, plane.history(job.name), now)
     if not jobs:
         found.append(_alert("no_job", "There is no job yet."))
-    expiries = {name: expires_at(path) for name, path in plane.certificates.items()}
     found += [
         *_broker(plane),
-        *certificate_alerts(plane.authority.expires_at, expiries, now),
+        *_certificates(plane, now),
         *disk_alerts(*disk_free(plane.jobs_directory)),
     ]
+    for path in damaged_files(plane.files_directory):
+        found.append(_alert("file_damaged", f"{path} is damaged.", name=path.name))
     if plane.bootstrap_token() is not None:
         text = "There is no admin yet: anyone with the one-time token can become it."
         found.append(_alert("no_admin", text))
@@ -290,7 +361,9 @@ def _progress(
         yield _alert("nodes_held", f"{name} is paused by rules: {text}.", name=name, since=newest)
     else:
         limit, rate = FIRST_VERSION_SECONDS, ""
-        if len(times) > 1:
+        if code == "turns":
+            limit = FLEET_SECONDS
+        elif len(times) > 1:
             usual = median(later - earlier for earlier, later in pairwise(times))
             limit = max(STALL_FACTOR * usual, STALL_SECONDS_MIN)
             rate = f" (usually one every {usual:.3g} s)"
@@ -303,20 +376,23 @@ def _progress(
 
 def refusal_alerts(job: str, history: JobHistory, now: datetime) -> Iterator[Alert]:
     """Look at what a job refused lately; in a flood, at what the newest rows say of it."""
-    counts: Counter[str] = Counter()
-    nodes: defaultdict[str, set[str]] = defaultdict(set)
+    counts: Counter[tuple[str, str]] = Counter()
+    nodes: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
     since = now.timestamp() - REFUSED_SECONDS
     for row in history.refusals(REFUSALS_MAX):
         if row["at"] >= since:
-            counts[row["reason"]] += row["count"]
-            nodes[row["reason"]] |= {row["node"]} - {""}
-    for reason, count in counts.most_common():
+            # Only the detail says which side to upgrade.
+            key = row["reason"], row["detail"] if row["reason"] == "frame_version" else ""
+            counts[key] += row["count"]
+            nodes[key] |= {row["node"]} - {""}
+    for (reason, detail), count in counts.most_common():
         means = explanation(reason)
         if not means.is_usual:
-            names = sorted(nodes[reason])
+            names = sorted(nodes[reason, detail])
             of = f" of {_names(names)}" if names else ""
             text = f"{job} refused {many(count, 'message')}{of} in the last 10 minutes ({reason})."
-            yield _alert("updates_refused", f"{text} {means.text}", name=job, advice=means.advice)
+            why = f"{detail.capitalize()}." if detail else means.text
+            yield _alert("updates_refused", f"{text} {why}", name=job, advice=means.advice)
 
 
 def _nodes(
@@ -330,6 +406,7 @@ def _nodes(
     is_unseen = or_(Node.seen_at < long_ago, Node.seen_at.is_(None) & (Node.enrolled_at < long_ago))
     missing = NodeFilter(state="active", doing=OFFLINE)
     unseen = plane.fleet.find(transaction, missing, now, where=[is_unseen], order=Node.name)
+    damaged = (s.node for s in plane.live.states() if s.failure.startswith("package_damaged"))
     groups: dict[str, tuple[Sequence[str], str, str]] = {
         "nodes_pending": (
             find(Node.state == "pending") if counts.by_state()["pending"] else (),
@@ -345,6 +422,11 @@ def _nodes(
             [row[0] for row, *_ in unseen],
             "active node has not been seen for 24 hours",
             "active nodes have not been seen for 24 hours",
+        ),
+        "package_damaged": (
+            sorted(filter(plane.live.is_online, damaged)),
+            "node has found its task's code damaged",
+            "nodes have found their task's code damaged",
         ),
     }
     for code, (names, one, more) in groups.items():
@@ -393,6 +475,49 @@ def is_ending(claim: Claim, now: datetime) -> bool:
     return left <= min(CLAIM_EXPIRY, CLAIM_LEFT * (claim.expires_at - claim.created_at))
 
 
+def _standing_secrets(transaction: Transaction, now: datetime) -> Iterator[Alert]:
+    """Look for tokens and claims that programs rely on, and that end without a successor."""
+    soon = now + SERVER_EXPIRY
+    tokens = select(Token).where(Token.revoked_at.is_(None), Token.expires_at > now)
+    last = {(t.user, t.label): t for t in transaction.scalars(tokens.order_by(Token.expires_at))}
+    for token in last.values():
+        is_standing = token.created_at + STANDING < token.expires_at
+        # One that was made with a login ends with that, however long it was asked for.
+        is_cut_short = token.parent is not None and token.created_at < now - SERVER_EXPIRY / 2
+        if (is_standing or is_cut_short) and token.expires_at < soon:
+            text = f"The API token {token.id} expires at {time_text(token.expires_at)}."
+            yield _alert("token_expiring", text, name=token.id)
+    claims = select(Claim).where(Claim.revoked_at.is_(None), Claim.expires_at > now)
+    claims = claims.where(Claim.node.is_(None), Claim.uses < Claim.uses_max)
+    found = transaction.scalars(claims.order_by(Claim.expires_at))
+    for claim in {(c.role, frozenset(c.labels.items())): c for c in found}.values():
+        if claim.uses and claim.created_at + STANDING < claim.expires_at < soon:
+            text = f"The claim {claim.id} is in use, and expires at {time_text(claim.expires_at)}."
+            advice = "Create another one for the nodes that are still to come, or revoke this one."
+            yield _alert("claim_expiring", text, name=claim.id, advice=advice)
+
+
+def _certificates(plane: ControlPlane, now: datetime) -> Iterator[Alert]:
+    yield from certificate_alerts(plane.authority.expires_at, plane.own_expiries(), now)
+    if lacks := ", ".join(plane.authority.lacks):
+        text = f"The fleet's authority lacks {lacks}, so Python 3.13 and newer refuse it."
+        yield _alert("authority_incomplete", text)
+    if plane.renewal_error:
+        yield _alert("renewal_failed", f"A certificate was not renewed: {plane.renewal_error}.")
+    for name, presented in plane.broker_certificates().items():
+        yield from _expiring("broker_certificate_expiring", name, presented.expires_at, now)
+        if presented.error and not plane.live.broker_error:
+            text = f"The certificate of {name} cannot be checked: {presented.error}."
+            yield _alert("certificate_unchecked", text, name=name)
+
+
+def _expiring(code: str, name: str, at: datetime | None, now: datetime) -> Iterator[Alert]:
+    if at is not None and at < now + SERVER_EXPIRY:
+        severity: Severity = "critical" if at < now + SERVER_EXPIRY / 2 else "warning"
+        text = f"The certificate of {name} {'expires' if at > now else 'expired'} at"
+        yield _alert(code, f"{text} {time_text(at)}.", name=name, severity=severity)
+
+
 def certificate_alerts(
     authority: datetime, servers: Mapping[str, datetime | None], now: datetime
 ) -> Iterator[Alert]:
@@ -402,10 +527,7 @@ def certificate_alerts(
         text = f"The fleet's authority expires at {time_text(authority)}."
         yield _alert("authority_expiring", text, severity=severity)
     for name, at in servers.items():
-        if at is not None and at < now + SERVER_EXPIRY:
-            severity = "critical" if at < now + SERVER_EXPIRY / 2 else "warning"
-            text = f"The certificate of {name} expires at {time_text(at)}."
-            yield _alert("server_certificate_expiring", text, name=name, severity=severity)
+        yield from _expiring("server_certificate_expiring", name, at, now)
 
 
 def disk_alerts(free_share: float | None, free_bytes: int) -> Iterator[Alert]:

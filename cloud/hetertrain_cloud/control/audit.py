@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from sqlalchemy import inspect, select
@@ -31,6 +31,8 @@ from hetertrain_cloud.control.tables import (
 )
 
 BATCH = 1000
+PRUNING_KIND = "audit"
+"""Of the entry that names the last one that retention has deleted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,14 +72,26 @@ class Change:
         self, action: str, row: Table, *, before: Json | None = None, after: Json | None = None
     ) -> None:
         """Write down what was done to a row."""
-        head = self.transaction.scalars(select(AuditHead).with_for_update()).one()
         (key,) = inspect(type(row)).primary_key_from_instance(row)
+        self.record(action, row.noun(), key, before=before, after=after)
+
+    def record(
+        self,
+        action: str,
+        kind: str,
+        key: str,
+        *,
+        before: Json | None = None,
+        after: Json | None = None,
+    ) -> None:
+        """Write down what was done to something, which need not be a row."""
+        head = self.transaction.scalars(select(AuditHead).with_for_update()).one()
         entry = AuditEntry(
             number=head.number + 1,
             at=self.now,
             actor=self.actor,
             action=action,
-            kind=row.noun(),
+            kind=kind,
             object=key,
             before=before,
             after=after,
@@ -112,14 +126,33 @@ class Verification:
 
 
 def verify(transaction: Transaction) -> Verification:
-    """Walk along the whole chain."""
-    head = transaction.scalars(select(AuditHead)).one()
-    previous, number = FIRST_DIGEST, 0
+    """Walk along all of the chain that is kept."""
+    if transaction.get_bind().dialect.name == "postgresql" and not transaction.in_transaction():
+        # Else an entry that is added or pruned between two queries looks like a break.
+        transaction.connection(execution_options={"isolation_level": "REPEATABLE READ"})
+    head, start = transaction.scalars(select(AuditHead)).one(), beginning(transaction)
     query = select(AuditEntry).order_by(AuditEntry.number).execution_options(yield_per=BATCH)
-    for entry in transaction.scalars(query):
+    found = follow(start, transaction.scalars(query))
+    number = start[0] + found.entries
+    is_end = (number, found.head) == (head.number, head.digest)
+    return found if is_end else replace(found, broken_at=number + 1)
+
+
+def beginning(transaction: Transaction) -> tuple[int, str]:
+    """Return number and digest of what the oldest entry that is kept follows."""
+    prunings = select(AuditEntry.after).where(AuditEntry.kind == PRUNING_KIND)
+    match transaction.scalar(prunings.order_by(AuditEntry.number.desc()).limit(1)):
+        case {"number": int(number), "digest": str(last)}:
+            return number, last
+    return 0, FIRST_DIGEST
+
+
+def follow(start: tuple[int, str], entries: Iterable[AuditEntry]) -> Verification:
+    """Check that entries follow a ``beginning``, and each other."""
+    number, previous = start
+    for entry in entries:
         is_next = entry.number == number + 1 and entry.previous == previous
         if not is_next or entry.digest != digest(entry):
-            return Verification(number, previous, number + 1)
+            return Verification(number - start[0], previous, number + 1)
         previous, number = entry.digest, entry.number
-    is_end = (number, previous) == (head.number, head.digest)
-    return Verification(number, previous, None if is_end else number + 1)
+    return Verification(number - start[0], previous, None)

@@ -13,18 +13,24 @@ from __future__ import annotations
 import ipaddress
 import json
 import secrets
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
+from typing import TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from hetertrain.errors import CredentialError
-from hetertrain.security import load_or_make_key, write_private
-from hetertrain_cloud.control.broker_access import AGGREGATOR, CONTROL, initial_configuration
+from hetertrain.errors import CredentialError, SettingsError
+from hetertrain.outputs import set_aside
+from hetertrain.security import is_issued_by, load_or_make_key, rewrite, write_private
+from hetertrain.transport.files import reserved_temporary, write_whole
+from hetertrain_cloud.control.broker_access import AGGREGATOR, CONTROL
+from hetertrain_cloud.control.dynamic_security import initial_configuration
+from hetertrain_cloud.control.problems import time_text
 
 KEY_FILE = "authority.key"
 CERTIFICATE_FILE = "authority.crt"
@@ -32,10 +38,13 @@ PASSPHRASE_FILE = "authority.passphrase"  # noqa: S105  # a name
 OWN_DAYS = 3650
 CLOCK_SKEW = timedelta(minutes=10)
 """A certificate is valid from a little before its issue: clocks of vehicles differ."""
-REVOCATION_DAYS = 7
+REVOCATION_DAYS = 32
+"""An expired list locks everybody out, so it outlasts the nodes' certificates in an outage."""
+COMMON_NAME_CHARACTERS_MAX = 64
 OWN_LIFETIME, OWN_RENEWAL = timedelta(days=90), timedelta(days=30)
 """How long the cloud's own certificates are valid, and what is left of it when they are renewed."""
 DYNSEC_FILE = "dynamic-security.json"
+E = TypeVar("E", bound=x509.ExtensionType)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +63,8 @@ class Authority:
         """Load the authority, or make it.
 
         Raises:
-            CredentialError: key, certificate and passphrase do not belong together.
+            CredentialError: key, certificate and passphrase do not belong together, or the
+                certificate forbids signing others.
             StoreError: a file cannot be read or written.
         """
         file = passphrase_file or directory / PASSPHRASE_FILE
@@ -62,7 +72,7 @@ class Authority:
             write_private(file, secrets.token_urlsafe(32).encode())
         passphrase = file.read_bytes().strip()
         self._key = load_or_make_key(directory / KEY_FILE, passphrase)
-        path = directory / CERTIFICATE_FILE
+        path = self._path = directory / CERTIFICATE_FILE
         if not path.exists():
             write_private(path, _self_signed(self._key, now))
             path.chmod(0o644)
@@ -73,6 +83,60 @@ class Authority:
             raise CredentialError(f"{path} is no certificate: {error}") from error
         if self._certificate.public_key() != self._key.public_key():
             raise CredentialError(f"{path} is not the certificate of {KEY_FILE} beside it")
+        constraints = _extension(self._certificate, x509.BasicConstraints)
+        usage = _extension(self._certificate, x509.KeyUsage)
+        if (constraints and not constraints.ca) or (usage and not usage.key_cert_sign):
+            raise CredentialError(
+                f"{path} may not sign certificates: it needs CA:TRUE and keyCertSign"
+            )
+
+    @property
+    def lacks(self) -> list[str]:
+        """The extensions without which strict clients, as from Python 3.13 on, refuse us."""
+        has = {type(each.value): each.critical for each in self._certificate.extensions}
+        needed = {
+            "critical basicConstraints": has.get(x509.BasicConstraints, False),
+            "keyUsage": x509.KeyUsage in has,
+            "subjectKeyIdentifier": x509.SubjectKeyIdentifier in has,
+        }
+        return [name for name, is_there in needed.items() if not is_there]
+
+    def extend(self, now: datetime) -> None:
+        """Sign our own certificate again, for ``OWN_DAYS`` and with what it ``lacks``. Name and key
+        stay, so all that we issue is good under both; the old one is kept beside it.
+
+        Raises:
+            CredentialError: another authority has issued it.
+            StoreError: it cannot be written.
+        """
+        if not self.has_issued(self._certificate):
+            raise CredentialError(f"{self._path} is not self-signed: ask its issuer for a new one")
+        pem = _self_signed(self._key, now, self._certificate)
+        kept = self._path.with_name(f"authority-{self.fingerprint()[:16]}.crt")
+        write_whole(kept, (self.pem.encode(),), reserved_temporary(kept), like=self._path.stat())
+        rewrite(self._path, pem.decode())
+        self.pem, self._certificate = pem.decode(), x509.load_pem_x509_certificate(pem)
+
+    def has_issued(self, certificate: x509.Certificate) -> bool:
+        """Tell whether a certificate is ours, whatever its dates."""
+        return is_issued_by(certificate, self._certificate)
+
+    def is_due(self, certificate: x509.Certificate, now: datetime) -> bool:
+        """Tell whether a server or a part of the cloud is better off with a new certificate."""
+        ends = certificate.not_valid_after_utc
+        return (
+            not self.has_issued(certificate)
+            or _extension(certificate, x509.AuthorityKeyIdentifier) != self._identifier
+            or now < certificate.not_valid_before_utc  # Our clock was ahead.
+            or (ends - now < OWN_RENEWAL and ends < self.expires_at)
+        )
+
+    @property
+    def _identifier(self) -> x509.AuthorityKeyIdentifier:
+        # Clients find the issuer by the identifier that it gave itself (RFC 5280, 4.2.1.2).
+        own = _extension(self._certificate, x509.SubjectKeyIdentifier)
+        own = own or x509.SubjectKeyIdentifier.from_public_key(self._key.public_key())
+        return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
 
     @property
     def name(self) -> x509.Name:
@@ -114,10 +178,19 @@ class Authority:
         now: datetime,
         lifetime: timedelta,
     ) -> Issued:
-        """Sign a server's certificate for host names and addresses."""
+        """Sign a server's certificate for host names and addresses.
+
+        Raises:
+            SettingsError: there is no host, or one is not ASCII.
+        """
+        if not hosts or not all(host.isascii() for host in hosts):
+            raise SettingsError(f"a certificate needs host names in ASCII, not {','.join(hosts)!r}")
         usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
+        fits = len(hosts[0]) <= COMMON_NAME_CHARACTERS_MAX
         names = x509.SubjectAlternativeName([_general_name(host) for host in hosts])
-        return self._sign(_name(hosts[0]), key, now, lifetime, [usage, names])
+        return self._sign(
+            _name(hosts[0] if fits else "Heter-Train server"), key, now, lifetime, [usage, names]
+        )
 
     def revocations(self, revoked: list[tuple[str, datetime]], now: datetime) -> str:
         """Return the signed list (PEM) of serial numbers (hexadecimal) that are revoked."""
@@ -126,7 +199,7 @@ class Authority:
         builder = (
             x509.CertificateRevocationListBuilder(revoked_certificates=entries)
             .issuer_name(self._certificate.subject)
-            .last_update(now)
+            .last_update(now - CLOCK_SKEW)
             .next_update(now + timedelta(days=REVOCATION_DAYS))
         )
         signed = builder.sign(self._key, hashes.SHA256())
@@ -140,6 +213,11 @@ class Authority:
         lifetime: timedelta,
         extensions: list[x509.ExtensionType],
     ) -> Issued:
+        if now >= self.expires_at:
+            raise CredentialError(
+                f"the fleet's authority expired at {time_text(self.expires_at)}: check the clock, "
+                "or run `hetertrain authority extend`"
+            )
         expires_at = min(now + lifetime, self._certificate.not_valid_after_utc)
         builder = (
             x509.CertificateBuilder()
@@ -152,10 +230,7 @@ class Authority:
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(signs_certificates=False), critical=True)
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
-            .add_extension(
-                x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()),
-                critical=False,
-            )
+            .add_extension(self._identifier, critical=False)
         )
         for extension in extensions:
             builder = builder.add_extension(extension, critical=False)
@@ -164,22 +239,54 @@ class Authority:
         return Issued(pem, f"{certificate.serial_number:040x}", expires_at)
 
 
-def _self_signed(key: ec.EllipticCurvePrivateKey, now: datetime) -> bytes:
+def _self_signed(
+    key: ec.EllipticCurvePrivateKey, now: datetime, before: x509.Certificate | None = None
+) -> bytes:
     name = _name("Heter-Train fleet authority")
-    certificate = (
+    begins, ends = now - CLOCK_SKEW, now + timedelta(days=OWN_DAYS)
+    usual = (
+        x509.BasicConstraints(ca=True, path_length=0),
+        _usage(signs_certificates=True),
+        x509.SubjectKeyIdentifier.from_public_key(key.public_key()),
+    )
+    extensions = {each.oid: (each, isinstance(each, x509.KeyUsage)) for each in usual}
+    if before is not None:
+        name, begins = before.subject, min(begins, before.not_valid_before_utc)
+        ends = max(ends, before.not_valid_after_utc + CLOCK_SKEW)  # Nodes take only a later end.
+        extensions |= {each.oid: (each.value, each.critical) for each in before.extensions}
+        extensions.pop(x509.AuthorityKeyIdentifier.oid, None)  # It may name the old serial number.
+    builder = (
         x509.CertificateBuilder()
         .subject_name(name)
         .issuer_name(name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCK_SKEW)
-        .not_valid_after(now + timedelta(days=OWN_DAYS))
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_usage(signs_certificates=True), critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .sign(key, hashes.SHA256())
+        .not_valid_before(begins)
+        .not_valid_after(ends)
     )
-    return certificate.public_bytes(serialization.Encoding.PEM)
+    for value, is_critical in extensions.values():
+        builder = builder.add_extension(
+            value, is_critical or isinstance(value, x509.BasicConstraints)
+        )
+    return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
+def _extension(certificate: x509.Certificate, kind: type[E]) -> E | None:
+    return next((e.value for e in certificate.extensions if isinstance(e.value, kind)), None)
+
+
+def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
+    """Return the names and addresses of a server's certificate; a client's has none."""
+    usages = _extension(certificate, x509.ExtendedKeyUsage)
+    names = _extension(certificate, x509.SubjectAlternativeName)
+    if names is None or usages is None or ExtendedKeyUsageOID.SERVER_AUTH not in usages:
+        return ()
+    return tuple(str(name.value) for name in names)
+
+
+def normal_hosts(hosts: Iterable[str]) -> set[str]:
+    """Return names and addresses in the spelling in which they are compared."""
+    return {str(_general_name(h).value).lower() if h.isascii() else h for h in hosts}
 
 
 def _name(common_name: str, unit: str | None = None) -> x509.Name:
@@ -225,10 +332,10 @@ def write_server(
 ) -> bool:
     """Make a server's certificate where it is missing, old, or for other hosts; return whether."""
     path = directory / f"{name}.crt"
-    if not _is_due(path, authority, now) and _hosts(path) == set(hosts):
+    if not _is_due(path, authority, now) and _hosts(path) == normal_hosts(hosts):
         return False
     key = load_or_make_key(directory / f"{name}.key").public_key()
-    write_private(path, authority.issue_server(hosts, key, now, OWN_LIFETIME).pem.encode())
+    rewrite(path, authority.issue_server(hosts, key, now, OWN_LIFETIME).pem)
     return True
 
 
@@ -238,18 +345,24 @@ def write_broker_files(
     """Write what Mosquitto needs beside its configuration; return what was written.
 
     The plugin owns its dynamic security file, so an existing one is kept. One that a crash damaged
-    is replaced, and the control plane restores all access rights.
+    is set aside, and the control plane restores all access rights.
     """
     written = []
     directory.mkdir(parents=True, exist_ok=True)
     trusted = directory / "authority.crt"
-    if not trusted.exists() or trusted.read_text(encoding="ascii") != authority.pem:
-        write_private(trusted, authority.pem.encode())
+    before = _read(trusted)
+    is_ours = before is not None and (
+        authority.has_issued(before) or trusted.read_bytes() == authority.pem.encode()
+    )
+    if not is_ours or trusted.read_bytes().count(b"BEGIN") > authority.pem.count("BEGIN"):
+        set_aside(directory, [trusted.name, "broker.crt"])  # Another authority's, or a bundle.
+    if rewrite(trusted, authority.pem):
         written.append(trusted.name)
     if write_server(authority, directory, "broker", hosts, now):
         written += ["broker.crt", "broker.key"]
     rules = directory / DYNSEC_FILE
     if not _is_whole(rules):
+        set_aside(directory, [rules.name])
         write_private(rules, initial_configuration().encode())
         written.append(rules.name)
     return written
@@ -271,17 +384,12 @@ def _is_whole(path: Path) -> bool:
 
 def _is_due(path: Path, authority: Authority, now: datetime) -> bool:
     certificate = _read(path)
-    if certificate is None or certificate.issuer != authority.name:
-        return True
-    return certificate.not_valid_after_utc - now < OWN_RENEWAL
+    return certificate is None or authority.is_due(certificate, now)
 
 
 def _hosts(path: Path) -> set[str]:
     certificate = _read(path)
-    if certificate is None:
-        return set()
-    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    return {str(name.value) for name in names}
+    return set() if certificate is None else normal_hosts(hosts_of(certificate))
 
 
 def _read(path: Path) -> x509.Certificate | None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from hetertrain.cli import Command
+from hetertrain.text import printable
 from hetertrain_cloud.control.login import URL_VARIABLE, connect
 
 LIST_PAGE = 200
@@ -58,10 +59,11 @@ def call(
     *arguments: Argument,
     shows: str = "",
     adds: Callable[[Row], Row] = lambda answer: answer,
+    prints: Callable[[argparse.Namespace, Row], None] | None = None,
 ) -> Command:
     """Return the command for a call such as ``POST /jobs/{name}/start``. Arguments that the path
     does not name are the body. ``shows`` is the one field of the answer that people need; ``adds``
-    what this machine has to add to the answer.
+    what this machine has to add to the answer; ``prints`` replaces the table of all fields.
     """
     method, path = call.split()
 
@@ -77,17 +79,27 @@ def call(
         else:
             answer = client.change(method, where, body)
         if not shows or a.json:
-            show(a, answer)
+            (prints or show)(a, answer)
             return
         lines = answer[shows]
         sys.stderr.write("shown only now:\n" if shows == "secret" else "")
-        sys.stdout.write("".join(f"{x}\n" for x in ([lines] if isinstance(lines, str) else lines)))
+        for line in [lines] if isinstance(lines, str) else lines:
+            sys.stdout.write(f"{printable(line)}\n")
 
     return command(name, text, run, *arguments)
 
 
-def listing(name: str, text: str, path: str, columns: str, *arguments: Argument) -> Command:
-    """Return the command that lists what is at a path; other arguments are the query."""
+def listing(
+    name: str,
+    text: str,
+    path: str,
+    columns: str,
+    *arguments: Argument,
+    readable: Callable[[Row], Row] = dict,
+) -> Command:
+    """Return the command that lists what is at a path; other arguments are the query.
+    ``readable`` rewrites a row for the table.
+    """
 
     def run(client: Any, a: argparse.Namespace) -> None:
         where, query = path.format_map(vars(a)), _given(arguments, path, a)
@@ -95,7 +107,7 @@ def listing(name: str, text: str, path: str, columns: str, *arguments: Argument)
         if a.json:
             print_json(rows)
         else:
-            print_table(rows, columns.split())
+            print_table([readable(row) for row in rows], columns.split())
 
     return command(name, text, run, *arguments)
 
@@ -117,14 +129,14 @@ def show(a: argparse.Namespace, row: Row) -> None:
         print_json(row)
         return
     from rich.console import Console
-    from rich.markup import escape
     from rich.table import Table
+    from rich.text import Text
 
     table = Table(show_header=False)
     table.add_column(style="bold")
     table.add_column(overflow="fold")
     for name, value in row.items():
-        table.add_row(name.replace("_", " "), escape(_text(value)))
+        table.add_row(name.replace("_", " "), Text(printable(_text(value))))
     Console(width=None if sys.stdout.isatty() else PIPED_COLUMNS).print(table)
 
 
@@ -136,14 +148,14 @@ def print_json(value: object) -> None:
 def print_table(rows: list[Row], columns: Sequence[str], empty: str = "none yet") -> None:
     """Print a list, or what an empty one means; a column is the path of a field, with dots."""
     from rich.console import Console
-    from rich.markup import escape
     from rich.table import Table
+    from rich.text import Text
 
     table = Table()
     for column in columns:
         table.add_column(column.rpartition(".")[2].replace("_", " "), overflow="fold")
     for row in rows:
-        table.add_row(*(escape(_text(_field(row, column))) for column in columns))
+        table.add_row(*(Text(printable(_text(_field(row, column)))) for column in columns))
     Console(width=None if sys.stdout.isatty() else PIPED_COLUMNS).print(table if rows else empty)
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.cli import PARAMETERS, Command, KeyValues
+from hetertrain.outputs import check_file
 from hetertrain_cloud.control.calls import (
     Row,
     argument,
@@ -34,6 +35,14 @@ from hetertrain_cloud.control.publishing import (
     run_revoke,
 )
 from hetertrain_cloud.control.release_commands import PUBLISHER, RELEASE_COMMANDS
+from hetertrain_cloud.control.summaries import (
+    group_row,
+    latest_figures,
+    node_row,
+    show_job,
+    show_version,
+    version_row,
+)
 from hetertrain_cloud.control.tracking import run_track
 
 NEEDS = ("fastapi",)
@@ -42,14 +51,26 @@ NOT_WHOLE = 1
 
 
 def _create_job(client: Any, a: argparse.Namespace) -> None:
-    show(a, create_job(client, a))
+    show_job(a, create_job(client, a))
 
 
 def _change_job(client: Any, a: argparse.Namespace) -> None:
-    show(a, change_job(client, a))
+    show_job(a, change_job(client, a))
+
+
+def _is_downloaded_model(path: Path) -> bool:
+    from safetensors import SafetensorError
+
+    from hetertrain_cloud.checkpoints import metadata_of
+
+    try:
+        return {"format", "version", "digest"} <= set(metadata_of(path) or ())
+    except SafetensorError:
+        return False
 
 
 def _download(client: Any, a: argparse.Namespace) -> None:
+    check_file(a.to, _is_downloaded_model)
     num_bytes = client.download(f"/jobs/{a.job}/versions/{a.version}/model", a.to)
     show(a, {"file": str(a.to), "bytes": num_bytes})
 
@@ -183,9 +204,12 @@ COMMANDS = (
         "job list",
         "list jobs",
         "/jobs",
-        "name state version versions_per_hour nodes_online newest.metrics waiting_for.text",
+        "name state version versions_per_hour nodes_online metrics waiting_for.text",
+        readable=lambda job: job | {"metrics": latest_figures(job) or None},
     ),
-    call("job status", "show a job and what it waits for", "GET /jobs/{name}", NAME),
+    call(
+        "job status", "show a job and what it waits for", "GET /jobs/{name}", NAME, prints=show_job
+    ),
     command(
         "job create",
         "create a job",
@@ -201,40 +225,60 @@ COMMANDS = (
         argument("--start", action="store_true", help="start it too"),
     ),
     command("job change", "change a job's options", _change_job, NAME, FILE, SET, PRIORITY),
-    call("job start", "start or continue a job", "POST /jobs/{name}/start", NAME),
-    call("job pause", "pause a job", "POST /jobs/{name}/pause", NAME),
-    call("job stop", "stop a job", "POST /jobs/{name}/stop", NAME),
+    call("job start", "start or continue a job", "POST /jobs/{name}/start", NAME, prints=show_job),
+    call("job pause", "pause a job", "POST /jobs/{name}/pause", NAME, prints=show_job),
+    call("job stop", "stop a job", "POST /jobs/{name}/stop", NAME, prints=show_job),
     call("job delete", "delete a stopped job and its models", "DELETE /jobs/{name}", NAME),
     listing(
         "version list",
         "list a job's versions",
         "/jobs/{job}/versions",
-        "version at seconds num_updates num_nodes sync metrics is_kept is_promoted is_best",
+        "version at seconds num_updates num_nodes sync metrics evaluation "
+        "is_kept is_promoted is_best",
         JOB,
         argument(
             "--best",
             dest="is_best",
             action="store_const",
             const="true",
-            help="only the one with the highest headline metric",
+            help="only the one with the best headline metric",
         ),
+        readable=version_row,
     ),
     listing(
         "version groups",
         "show what nodes measured of a version, by their labels",
         "/jobs/{job}/versions/{version}/groups",
-        "label nodes metrics",
+        "label nodes metrics problems",
         JOB,
         VERSION,
         argument("--by", metavar="LABEL", help="only by this label, such as region"),
+        readable=group_row,
     ),
-    call("version show", "show a version", "GET /jobs/{job}/versions/{version}", JOB, VERSION),
+    listing(
+        "version results",
+        "list each node's evaluation of a version",
+        "/jobs/{job}/versions/{version}/results",
+        "node metrics examples problem",
+        JOB,
+        VERSION,
+        readable=node_row,
+    ),
+    call(
+        "version show",
+        "show a version",
+        "GET /jobs/{job}/versions/{version}",
+        JOB,
+        VERSION,
+        prints=show_version,
+    ),
     call(
         "version promote",
         "keep a version",
         "POST /jobs/{job}/versions/{version}/promote",
         JOB,
         VERSION,
+        prints=show_job,
     ),
     call(
         "version rollback",
@@ -242,6 +286,7 @@ COMMANDS = (
         "POST /jobs/{job}/versions/{version}/rollback",
         JOB,
         VERSION,
+        prints=show_job,
     ),
     command(
         "version download",
@@ -283,7 +328,7 @@ COMMANDS = (
         argument("--until", metavar="TIME", help="only before then"),
     ),
     command("audit verify", "check that no entry was altered", _verify),
-    listing("user list", "list users", "/users", "name role is_active created_at"),
+    listing("user list", "list users", "/users", "name role is_active locked_until created_at"),
     command(
         "user create",
         "add a user",

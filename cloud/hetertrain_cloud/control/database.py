@@ -13,13 +13,15 @@ from typing import Any, TypeVar
 
 from alembic import command
 from alembic.config import Config
-from sqlalchemy import Engine, create_engine, event, inspect
+from alembic.migration import MigrationContext
+from alembic.script import ScriptDirectory
+from sqlalchemy import Connection, Engine, create_engine, event, inspect
 from sqlalchemy.engine import URL, make_url
-from sqlalchemy.exc import ArgumentError, OperationalError
+from sqlalchemy.exc import ArgumentError, DBAPIError
 from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.orm import sessionmaker
 
-from hetertrain.errors import StoreError
+from hetertrain.errors import FormatError, StoreError
 from hetertrain_cloud.control.problems import not_found
 from hetertrain_cloud.control.tables import AuditHead, Table
 
@@ -39,15 +41,15 @@ class Database:
             StoreError: the address is wrong.
         """
         try:
-            parsed = make_url(url)
-        except ArgumentError as error:
+            self.url = _parse(url, password)
+            is_file = self.url.get_backend_name() == "sqlite"
+            self.engine = _sqlite(self.url) if is_file else _server(self.url)
+        except (ArgumentError, ValueError, ImportError):
+            # Without its cause, which may quote the password.
             raise StoreError(
-                "the database's address is wrong: use sqlite:///FILE or "
-                "postgresql+psycopg://USER@HOST/NAME"
-            ) from error
-        self.url = parsed if password is None else parsed.set(password=password)
-        is_file = parsed.get_backend_name() == "sqlite"
-        self.engine = _sqlite(self.url) if is_file else _server(self.url)
+                "the database's address is wrong, or its driver is not installed: use "
+                "sqlite:///FILE or postgresql://USER@HOST/NAME"
+            ) from None
         self._transactions = sessionmaker(self.engine, expire_on_commit=False)
 
     @contextmanager
@@ -66,7 +68,10 @@ class Database:
     def migrate(self) -> None:
         """Create the schema in a new database, and bring that of an older release up to date.
 
+        All of it is one transaction: a kill leaves the database as it was.
+
         Raises:
+            FormatError: its schema is unknown or newer; it is untouched.
             StoreError: the database cannot be reached.
         """
         configuration = Config()
@@ -74,15 +79,30 @@ class Database:
         try:
             with self.engine.begin() as connection:
                 configuration.attributes["connection"] = connection
-                if inspect(connection).has_table(AuditHead.__tablename__):
+                if self._has_schema(connection, ScriptDirectory.from_config(configuration)):
                     command.upgrade(configuration, "head")
                 else:
                     Table.metadata.create_all(connection)
                     command.stamp(configuration, "head")
-        except OperationalError as error:
-            raise StoreError(
-                f"the database {self.url.render_as_string()} cannot be used: {error.orig}"
-            ) from error
+        except DBAPIError as error:
+            raise StoreError(f"{self._name} cannot be used: {error.orig}") from error
+
+    @property
+    def _name(self) -> str:
+        return f"the database {self.url.difference_update_query(['password']).render_as_string()}"
+
+    def _has_schema(self, connection: Connection, scripts: ScriptDirectory) -> bool:
+        """Tell whether there is a schema to migrate; raise ``FormatError`` for an unknown one."""
+        tables = set(inspect(connection).get_table_names())
+        found = ", ".join(MigrationContext.configure(connection).get_current_heads())
+        if not found and tables.isdisjoint(Table.metadata.tables):
+            return False
+        known = {script.revision for script in scripts.walk_revisions()}
+        if "model_release" not in tables:
+            known &= {"0006"}  # Before release 9092b99, 0001 named another schema.
+        if found not in known or AuditHead.__tablename__ not in tables:
+            raise FormatError.of(self._name, f"schema revision {found or 'none'}")
+        return True
 
     def close(self) -> None:
         """Give all connections back."""
@@ -99,6 +119,15 @@ def find(transaction: Transaction, table: type[Row], key: str, *, is_locked: boo
     if row is None:
         raise not_found(table.noun(), key)
     return row
+
+
+def _parse(text: str, password: str | None) -> URL:
+    url = make_url(text)
+    if url.drivername in ("postgres", "postgresql"):
+        url = url.set(drivername="postgresql+psycopg")
+    if url.get_backend_name() not in ("sqlite", "postgresql") or url.get_dialect().is_async:
+        raise ValueError(f"{url.drivername} is not supported")
+    return url if password is None else url.set(password=password)
 
 
 def _server(url: URL) -> Engine:

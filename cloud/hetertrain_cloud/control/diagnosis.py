@@ -17,9 +17,8 @@ from datetime import datetime
 from typing import Literal
 
 from hetertrain.core.eligibility import NETWORK, TIME, Rule, conditions_of, rule_of
-from hetertrain.core.messages import NOT_ELIGIBLE, NodeState
+from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, STANDBY, NodeState
 from hetertrain.wire import topics
-from hetertrain.wire.signing import GATEWAY_ROLE
 from hetertrain_cloud.control.events import (
     GOES_OVER_PREFIX,
     LINK_CLOSED,
@@ -33,6 +32,8 @@ from hetertrain_cloud.control.tables import Job, Node
 
 CheckState = Literal["ok", "failing", "waiting", "unknown"]
 JOBS_NAMED_MAX = 3
+MISMATCH_PREFIXES = ("frozen tensors differ", "tensor '", "the job's tensor '")
+"""Of a heartbeat's ``failure``; any other is a crash, which may be long past."""
 PHRASES = {
     ("IsCharging", "false"): "the vehicle is not charging",
     ("IsCharging", "true"): "the vehicle is charging",
@@ -321,6 +322,9 @@ def _trainer(case: Case) -> str | Fault:
     if doing == TRAIN_FAILED:
         why = said.waiting_for.removeprefix(TRAIN_FAILED_PREFIX)
         return Fault(f"The trainer failed: {why}", "fix the task or its data; the trainer restarts")
+    if said.failure.startswith(MISMATCH_PREFIXES):
+        advice = "make the node's task build the same tensors as the job's, frozen ones included"
+        return Fault(f"Its model does not match the job's: {said.failure}", advice)
     if own.startswith("own work ended"):
         text = f"The gateway collects for its cell, but does not train: {own}"
         return Fault(text, "see the gateway's log")
@@ -351,6 +355,9 @@ def _taking_part(case: Case) -> str | Fault:
         does = "sends its progress" if doing == "flushing" else "pauses"
         text = f"The node {does} for a short time, for {waits}"
         return Fault(text, "nothing: it continues by itself", None, "waiting")
+    if doing == STANDBY:
+        advice = "nothing: this saves data and energy; with the job's pacing fixed, it never rests"
+        return Fault(f"The node rests until {waits}", advice, f"/jobs/{said.job}", "waiting")
     if doing == "collecting":
         if waits.startswith("the inbox is full"):
             text = f"The gateway takes no more updates: {waits}"
@@ -401,6 +408,11 @@ def _held(refusal: str, job: Job, kind: str) -> Fault:
     try:
         signals = [condition.signal for condition in Rule.parse(rule).conditions]
     except ValueError:  # What is used up is said in words.
+        if kind == "train_when" and "this month's" in refusal:
+            return Fault(
+                f"The owner's monthly budget pauses training: {refusal}",
+                "wait, or raise megabytes_per_month; releases and rollbacks still arrive",
+            )
         text = f"The owner's budget is used up: {refusal}"
         return Fault(text, "wait, or raise the budget in the node's settings")
     values = [value for _, value in conditions_of(refusal)]

@@ -114,7 +114,10 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
     digest = public_digest(public_key)
     is_repeat = node is not None and node.claim == claim.id and node.public_key == digest
     if node is not None and is_repeat and node.state in ENROLLED:
-        return Enrolled(node, False)
+        is_expired = node.expires_at is not None and node.expires_at <= change.now
+        if is_expired:
+            _certify(change, authority, node)
+        return Enrolled(node, is_expired)
     _check_claim(claim, name, change.now)
     if node is not None and claim.node != name:
         text = f"there is already a node {name}: choose another name, or create a claim for it"
@@ -157,7 +160,8 @@ def renew(change: Change, authority: Authority, request_pem: str) -> Enrolled:
         raise ProblemError(403, "node_refused", text)
     assert node.expires_at is not None, "an active node has a certificate"
     latest = min(change.now + CERTIFICATE_LIFETIME, authority.expires_at)
-    if latest - node.expires_at < RENEWAL_GAIN_MIN:
+    is_last = node.expires_at < latest == authority.expires_at
+    if latest - node.expires_at < RENEWAL_GAIN_MIN and not is_last:
         return Enrolled(node, False)
     _certify(change, authority, node)
     return Enrolled(node, True)

@@ -19,8 +19,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from sqlalchemy import ColumnElement, SQLColumnExpression, Text, cast, func, select, true
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.messages import NAME_PATTERN, NOT_ELIGIBLE
-from hetertrain.wire.signing import GATEWAY_ROLE
+from hetertrain.core.messages import GATEWAY_ROLE, NAME_PATTERN, NOT_ELIGIBLE
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.events import LINK_CLOSED, OFFLINE
 from hetertrain_cloud.control.fields import LabelPair, LongLine, Name, NamePart, Role, Word
@@ -152,12 +151,6 @@ class Counts:
     """Nodes that may not train now, and that keep their link closed, by rule or budget."""
     label_sets: Counter[str] = field(default_factory=Counter)
     """As JSON: many nodes have the same."""
-    metrics: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
-    """What nodes that are online have measured on their own data."""
-    measured: dict[tuple[int, str], list[Mapping[str, float]]] = field(
-        default_factory=lambda: defaultdict(list)
-    )
-    """The same by version and set of labels."""
     online: int = 0
     online_not_active: int = 0
     """Nodes that are heard and should not be: revoked, unknown."""
@@ -217,10 +210,6 @@ class Counts:
             self.not_eligible[seen.held_by] += 1
         elif doing == LINK_CLOSED:
             self.links_closed[seen.held_by] += 1
-        if is_online and said.metrics:
-            self.measured[said.measured, labels].append(said.metrics)
-            for name, value in said.metrics.items():
-                self.metrics[name].append(value)
 
 
 @dataclass(frozen=True, slots=True)

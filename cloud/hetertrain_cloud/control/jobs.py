@@ -31,7 +31,7 @@ from hetertrain_cloud.control.fleet import Census, Counts
 from hetertrain_cloud.control.live import STATUS_SECONDS_MAX, LiveFleet
 from hetertrain_cloud.control.problems import conflict, many
 from hetertrain_cloud.control.tables import Job, Node, number_after
-from hetertrain_cloud.options import TASK_PATTERN, JobOptions, TaskReference
+from hetertrain_cloud.options import PRESET_OPTIONS, TASK_PATTERN, JobOptions, TaskReference
 
 Rules = Annotated[
     tuple[Annotated[str, Field(max_length=RULE_CHARACTERS_MAX)], ...],
@@ -112,9 +112,8 @@ class NewJob(Body):
 
 def presets() -> dict[str, dict[str, float | int | None]]:
     """Return what each scheme uses for options that a specification leaves out."""
-    names = ("sync_seconds", "sync_deadline_seconds", "cut_seconds", "cut_fraction", "pace_steps")
     return {
-        scheme: {name: getattr(policy, name) for name in names}
+        scheme: {name: getattr(policy, name) for name in PRESET_OPTIONS}
         | {"server_rate": WEIGHT_PRESETS[scheme].server_rate}
         for scheme, policy in SYNC_PRESETS.items()
     }
@@ -131,7 +130,7 @@ def create(change: Change, wanted: NewJob) -> Job:
     specification = wanted.specification.model_dump(mode="json")
     known = change.transaction.get(Job, wanted.name)
     if known is not None:
-        if known.specification == specification:
+        if JobSpecification(**known.specification) == wanted.specification:
             return known
         text = f"there is a job {wanted.name} with other options: change it, or use another name"
         raise conflict("job_exists", text)
@@ -302,7 +301,9 @@ def why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
     if job.wanted != "running":
         return f"job_{job.wanted}", f"the job is {job.wanted}: {_next_start(job)}"
     if job.state == "completed":
-        return "job_completed", f"the job has completed: {job.reason}; {_next_start(job)}"
+        is_at_limit = job.reason == f"version {job.specification.get('max_versions')} is there"
+        advice = f"{'raise max_versions and ' * is_at_limit}{_next_start(job)}"
+        return "job_completed", f"the job has completed: {job.reason}; {advice}"
     if job.state not in ("running", "starting"):
         return f"job_{job.state}", f"the job {job.state}: {job.reason}"
     if live.broker_error:
@@ -315,7 +316,7 @@ def why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
     if not num_eligible:
         return "no_eligible_nodes", "no node has the labels that the job asks for"
     counts = _in_words(nodes, num_eligible)
-    if status.active:
+    if status.active or status.waiting_code == "turns":
         return status.waiting_code, f"{status.waiting_for} ({counts})"
     text = f"no node works on the job: {counts}"
     if nodes.is_held:

@@ -9,8 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from threading import Lock
 
+from hetertrain.certificate_watch import Presented
 from hetertrain.core.messages import NOT_ELIGIBLE, NodeState
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import silence_seconds
@@ -25,6 +27,7 @@ from hetertrain_cloud.control.events import (
     doing_of,
     held_by,
 )
+from hetertrain_cloud.control.release_news import ReleaseNews
 
 ONLINE_SECONDS = 20.0
 """A node is online until this long after its last heartbeat, or longer in a large fleet."""
@@ -71,6 +74,8 @@ class Cell:
     """The newest of its parts."""
     members: dict[str, int] = field(default_factory=dict)
     """The last report that each node was in."""
+    presented: Presented = field(default_factory=Presented)
+    """The certificate of its broker."""
 
     def expects(self, report: CellMembers, now: float) -> bool:
         """Tell whether a part is to be taken, or comes too soon or again."""
@@ -85,6 +90,11 @@ class Cell:
         if report.number != self.number:
             self.number, self.at = report.number, now
         self.part = report.part
+        ends = report.certificate_ends
+        self.presented = Presented(
+            datetime.fromtimestamp(ends, UTC) if ends else None,
+            "its gateway needs an upgrade" if ends is None else report.certificate_error,
+        )
 
     def add(self, node: str) -> bool:
         """Note that a node is in the newest report; False: the cell has too many."""
@@ -109,6 +119,7 @@ class LiveFleet:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.clock = clock
         self.events = EventLog()
+        self.release_news = ReleaseNews()
         self._lock = Lock()
         self._nodes: dict[str, Seen] = {}
         self._statuses: dict[tuple[str, str], tuple[AggregatorStatus, float, int]] = {}
@@ -163,6 +174,8 @@ class LiveFleet:
         seen = Seen(state, at, self._change, via, doing, when_away, rule)
         self._nodes[state.node] = seen
         self._follow(before, seen)
+        if state.releases or (before is not None and before.state.releases):
+            self.release_news.add(state)
 
     def _follow(self, before: Seen | None, seen: Seen) -> None:
         """Note what is new in a heartbeat."""
@@ -217,6 +230,18 @@ class LiveFleet:
         if before is None or before.via == gateway or not self._is_fresh(before, now):
             return before is None or at >= before.at
         return at > before.at + (0.0 if before.via else DIRECT_SECONDS)
+
+    @property
+    def has_cell_brokers(self) -> bool:
+        """Whether any gateway has reported a cell with a broker of its own."""
+        return bool(self._cells)
+
+    def cell_certificates(self) -> dict[str, Presented]:
+        """Return what the brokers of cells present, by the gateways that report it now."""
+        with self._lock:
+            return {
+                name: c.presented for name, c in self._cells.items() if self.has_own_broker(name)
+            }
 
     def has_own_broker(self, gateway: str) -> bool:
         """Tell whether a gateway reports its cell, because nobody else hears that."""

@@ -16,13 +16,15 @@ from safetensors import SafetensorError, safe_open
 
 from hetertrain.errors import StoreError
 from hetertrain.transport.files import write_whole
+from hetertrain.upgrade.formats import MODEL_FORMATS
 from hetertrain_cloud.checkpoints import (
     BEST,
-    FORMAT,
+    EVALUATED,
     OLDER,
     ROLLBACK_FILE,
     checkpoint_path,
     kept_versions,
+    metadata_of,
 )
 from hetertrain_cloud.control.problems import ProblemError, not_found
 
@@ -32,13 +34,12 @@ EXPORTS_AT_ONCE_MAX = 4
 BLOCK_BYTES = 1 << 20
 _room = threading.BoundedSemaphore(EXPORTS_AT_ONCE_MAX)
 _VERSIONS = ("checkpoints", f"checkpoints/{OLDER}")
-"""Have versions as nodes train on from them. The best one is also kept as it was measured, as the
-mean of it and those before."""
+"""Have versions as nodes train on from them. What was evaluated is kept beside them."""
 
 
 def kept(directory: Path) -> set[int]:
     """Return the versions whose models can be exported, of the job in a directory."""
-    names = (*_VERSIONS, BEST, "exports", "promoted")
+    names = (*_VERSIONS, BEST, EVALUATED, "exports", "promoted")
     return {version for name in names for version in kept_versions(directory / name)}
 
 
@@ -48,7 +49,7 @@ def best(directory: Path) -> int | None:
 
 
 def model_file(directory: Path, version: int, *, is_promoted: bool = False) -> Path:
-    """Return the file of a version's model; it is made if it is not there yet.
+    """Return the file of a version's model, as it was evaluated if that is kept.
 
     Raises:
         ProblemError: 404, the model is not kept; 429, too many are being exported right now.
@@ -56,8 +57,8 @@ def model_file(directory: Path, version: int, *, is_promoted: bool = False) -> P
     promoted = checkpoint_path(directory / "promoted", version)
     exported = checkpoint_path(directory / "exports", version)
     target = promoted if is_promoted or promoted.exists() else exported
-    source = _find(directory, (target.parent.name, "exports", BEST, *_VERSIONS), version)
-    if source != target:
+    source = _find(directory, (BEST, EVALUATED, "promoted", "exports", *_VERSIONS), version)
+    if not _is_same(source, target) and not promoted.exists():
         try:
             _export(source, target)
         except StoreError as error:
@@ -68,6 +69,14 @@ def model_file(directory: Path, version: int, *, is_promoted: bool = False) -> P
     return target
 
 
+def _is_same(source: Path, target: Path) -> bool:
+    """Tell whether an export is up to date: it may be of the version before it was evaluated."""
+    try:
+        return metadata_of(source)["digest"] == metadata_of(target)["digest"]
+    except (SafetensorError, OSError, KeyError):
+        return False
+
+
 def order_rollback(directory: Path, version: int) -> None:
     """Let a job's aggregator continue from a version when it next starts.
 
@@ -75,7 +84,7 @@ def order_rollback(directory: Path, version: int) -> None:
         ProblemError: 404, the version is not kept.
         StoreError: the disk is full or broken.
     """
-    source = _find(directory, (*_VERSIONS, "promoted", "exports", BEST), version)
+    source = _find(directory, (*_VERSIONS, "promoted", "exports", BEST, EVALUATED), version)
     _export(source, directory / ROLLBACK_FILE)
 
 
@@ -122,8 +131,8 @@ def _head(file: BinaryIO) -> bytes:
     """
     head: dict[str, Any] = json.loads(file.read(int.from_bytes(file.read(8), "little")))
     metadata = head["__metadata__"]
-    if metadata["format"] != FORMAT:
-        raise ValueError(f"it is of format {metadata['format']}, not {FORMAT}")
+    if metadata["format"] not in MODEL_FORMATS:
+        raise ValueError(f"it is of format {metadata['format']}, which is unknown")
     metadata.pop("snapshot", None)
     text = json.dumps(head).encode()
     text += b" " * (-len(text) % 8)  # So that the tensors are aligned.

@@ -14,13 +14,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.frames import unpack_as
 from hetertrain.errors import FrameError, TaskError
-from hetertrain.packages import unpack_archive
-from hetertrain.sandbox import weaknesses
 from hetertrain.task_process import try_task
-from hetertrain.wire.package import TaskPackage
 from hetertrain_cloud.control.problems import ProblemError
+from hetertrain_cloud.control.stored_package import StoredPackage
 
 LOAD_SECONDS = 60.0
 ASK = """
@@ -39,7 +36,9 @@ except HetertrainError as error:
 SCHEMAS_KEPT = 64
 
 
-def check_parameters(task: str, package: Path | None, parameters: Mapping[str, Any]) -> None:
+def check_parameters(
+    task: str, package: StoredPackage | None, parameters: Mapping[str, Any]
+) -> None:
     """Refuse parameters that a task does not take; without any, the task is not asked. ``package``:
     the file that has its code; None: that is installed here.
 
@@ -51,7 +50,7 @@ def check_parameters(task: str, package: Path | None, parameters: Mapping[str, A
 
 
 @lru_cache(SCHEMAS_KEPT)
-def schema_of(task: str, package: Path | None) -> dict[str, Any] | None:
+def schema_of(task: str, package: StoredPackage | None) -> dict[str, Any] | None:
     """Return the JSON Schema of a task's parameters; None: it has none, or cannot be loaded. It is
     asked once: to load a task costs seconds of a processor.
     """
@@ -61,7 +60,9 @@ def schema_of(task: str, package: Path | None) -> dict[str, Any] | None:
         return None
 
 
-def _ask(task: str, package: Path | None, parameters: Mapping[str, Any]) -> dict[str, Any] | None:
+def _ask(
+    task: str, package: StoredPackage | None, parameters: Mapping[str, Any]
+) -> dict[str, Any] | None:
     try:
         if package is None:
             return _ask_installed(task, parameters)
@@ -70,19 +71,19 @@ def _ask(task: str, package: Path | None, parameters: Mapping[str, Any]) -> dict
         raise ProblemError(422, "parameters_invalid", str(error)) from error
 
 
-def _ask_packaged(task: str, package: Path, parameters: Mapping[str, Any]) -> dict[str, Any] | None:
+def _ask_packaged(
+    task: str, package: StoredPackage, parameters: Mapping[str, Any]
+) -> dict[str, Any] | None:
     """Let the code of a package say so, in a sandbox."""
-    if weak := weaknesses():
-        raise TaskError(f"this machine's kernel cannot hold a sandbox: {weak[0]}")
     with tempfile.TemporaryDirectory(prefix="hetertrain-parameters-") as folder:
         code = Path(folder) / "code"
-        unpack_archive(unpack_as(TaskPackage, package.read_bytes()).payload, code)
+        package.unpack(code)
         return try_task(code, Path(folder) / "scratch", task, parameters).parameters
 
 
 def _ask_installed(task: str, parameters: Mapping[str, Any]) -> dict[str, Any] | None:
     name = task.partition(":")[0].partition(".")[0]
-    if not _is_installed(name):
+    if not is_installed(name):
         raise TaskError(f"{name} of {task} is not installed here")
     command, text = (sys.executable, "-c", ASK, task), json.dumps(dict(parameters))
     try:
@@ -98,7 +99,7 @@ def _ask_installed(task: str, parameters: Mapping[str, Any]) -> dict[str, Any] |
     return schema
 
 
-def _is_installed(package: str) -> bool:
+def is_installed(package: str) -> bool:
     """Tell so without running any of its code."""
     try:
         return find_spec(package) is not None

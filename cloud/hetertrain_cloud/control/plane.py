@@ -12,20 +12,22 @@ from pathlib import Path
 from sqlalchemy import select, update
 from sqlalchemy.exc import OperationalError
 
+from hetertrain.certificate_watch import CertificateWatch, Presented
 from hetertrain.errors import TransportError
+from hetertrain.stored_files import DAMAGED
 from hetertrain_cloud.control import enrolment, events
+from hetertrain_cloud.control.audiences import fleet_rights
 from hetertrain_cloud.control.audit import Change
-from hetertrain_cloud.control.authority import Authority
+from hetertrain_cloud.control.authority import Authority, expires_at
 from hetertrain_cloud.control.broker_access import (
     AGGREGATOR,
     BrokerAccess,
     Rights,
     aggregator_rights,
-    node_rights,
 )
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.fleet import Fleet
-from hetertrain_cloud.control.jobs import FILE_OPTIONS, jobs_of
+from hetertrain_cloud.control.jobs import FILE_OPTIONS
 from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.node_logs import NodeLogs
 from hetertrain_cloud.control.problems import ProblemError
@@ -75,10 +77,18 @@ class ControlPlane:
     """Since when either of the two is not well; None: it is."""
     certificates: Mapping[str, Path] = field(default_factory=dict)
     """The cloud's own certificates, by what they are for."""
+    served: Mapping[str, datetime] = field(default_factory=dict)
+    """When those expire that are loaded, whatever their files say by now."""
+    renewal_error: str = ""
+    """Why they could not be renewed or loaded the last time; empty: they could."""
+    broker_watches: Mapping[str, CertificateWatch] = field(default_factory=dict)
+    retired_broker_hosts: tuple[str, ...] = ()
     settings: tuple[ShownSetting, ...] = ()
     """Those in force that are not secret."""
     needs_second_approval: bool = False
     """Whether a release waits for somebody who did not create it."""
+    allow_older_landlock: bool = False
+    """Whether packaged tasks run on a kernel that does not confine their signals."""
     logs: NodeLogs | None = None
     """Asks nodes for their logs; None: there is no broker to ask over."""
     fleet: Fleet = field(init=False)
@@ -115,6 +125,17 @@ class ControlPlane:
         except FileNotFoundError:
             return None
 
+    def own_expiries(self) -> dict[str, datetime | None]:
+        """Return when the cloud's own certificates expire; None: it cannot be read."""
+        files = self.certificates.items()
+        return {name: self.served.get(name) or expires_at(path) for name, path in files}
+
+    def broker_certificates(self) -> dict[str, Presented]:
+        """Return what the cloud's broker presents, and those of the cells that are heard."""
+        own = {name: watch.presented for name, watch in self.broker_watches.items()}
+        cells = self.live.cell_certificates().items()
+        return own | {f"the broker of {cell}": presented for cell, presented in cells}
+
     def revocations(self) -> str:
         """Return the signed list of revoked certificates. It is made after each revocation, and
         daily, since anybody may ask for it.
@@ -129,24 +150,42 @@ class ControlPlane:
 
     def update_access(self, node: Node) -> ProblemError | None:
         """Tell the broker what a node may do now, before anybody is told that it is done. Return
-        why that failed; then upkeep tells the broker of everything as soon as it is reached, and
-        until then nobody waits for it again.
+        why that failed; then upkeep tells the broker of everything as soon as it is reached.
         """
         self._is_relabelled = True
         if self.access is None:
             return None
-        error = self.live.broker_error or self.access_error
+        error = self.live.broker_error
         if not error:
             try:
                 self.access.apply(node.name, lambda: self.rights(node.name).get(node.name))
             except TransportError as failure:
                 error = str(failure)
-                self.access_error, self.access_failed_at = error, self.now()
+                self.access_error, self.access_failed_at = (
+                    error,
+                    self.access_failed_at or self.now(),
+                )
             else:
                 return None
         self.access_changed.set()
-        text = f"saved, but the broker could not be updated: {error}. Try again in a few seconds"
+        text = (
+            f"saved, but not in force at the broker: {error}. The control plane keeps trying, and "
+            "shows an alert until it succeeds"
+        )
         return ProblemError(503, "broker_unreachable", text, 5)
+
+    def unenforced(self, node: Node) -> str:
+        """Say where an expelled node keeps its access after ``update_access``; empty: nowhere."""
+        if node.state in enrolment.ENROLLED:
+            return ""
+        if self.access is None:
+            return "the embedded broker has no access rights, so the node can still use it"
+        if self.live.has_cell_brokers:
+            return (
+                "a cell's own broker locks the node out only once `hetertrain broker renew` there "
+                "has reached the control plane"
+            )
+        return ""
 
     def take_relabelled(self) -> bool:
         """Tell whether a node has joined, left or got other labels since the last call."""
@@ -167,9 +206,7 @@ class ControlPlane:
         with self.database.read() as transaction:
             jobs = list(transaction.scalars(select(Job)))
             found = transaction.scalars(nodes if name is None else nodes.where(Node.name == name))
-            wanted = {
-                node.name: node_rights(node.name, node.role, jobs_of(node, jobs)) for node in found
-            }
+            wanted = fleet_rights(found, jobs)
         return wanted | ({AGGREGATOR: aggregator_rights()} if name is None else {})
 
     def forget_expired(self) -> None:
@@ -186,7 +223,7 @@ class ControlPlane:
         for path in self.files_directory.glob("*"):
             with suppress(FileNotFoundError):  # An upload has just ended.
                 is_old = path.stat().st_mtime < self.now().timestamp() - FILE_SECONDS
-                if is_old and path.name not in named:
+                if is_old and path.name.removesuffix(DAMAGED) not in named:
                     path.unlink()
 
     def save_seen(self) -> None:

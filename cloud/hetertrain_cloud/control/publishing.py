@@ -12,7 +12,6 @@ import json
 import sys
 import tempfile
 import time
-import tomllib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -21,6 +20,7 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from hetertrain.config import read_text, read_toml
 from hetertrain.core.release import Manifest
 from hetertrain.errors import CredentialError, SettingsError, TaskError
 from hetertrain.packages import (
@@ -36,6 +36,7 @@ from hetertrain.packages import (
 from hetertrain.packages import sign_release as signed_release
 from hetertrain.security import load_or_make_key, read_key
 from hetertrain.task_process import INITIAL_MODEL, try_task
+from hetertrain.text import printable, suggestion
 from hetertrain.transport.files import write_whole
 from hetertrain_cloud.control.login import login_file
 
@@ -124,10 +125,14 @@ class Prepared:
 
 @contextmanager
 def prepare(
-    reference: str, publisher: str | None, sample: Path | None, parameters: Mapping[str, Any]
+    reference: str,
+    publisher: str | None,
+    sample: Path | None,
+    parameters: Mapping[str, Any],
+    warm_start: Path | None = None,
 ) -> Iterator[Prepared]:
     """Make a package of a task, after it was built, and trained two steps on a ``sample`` of data
-    as a vehicle has it, in a sandbox like a vehicle's.
+    as a vehicle has it, in a sandbox like a vehicle's. ``warm_start``: the weights to begin with.
 
     Raises:
         CredentialError: nobody can sign it.
@@ -139,16 +144,27 @@ def prepare(
     with tempfile.TemporaryDirectory(prefix="hetertrain-package-") as folder:
         code, scratch = Path(folder) / "code", Path(folder) / "scratch"
         unpack_archive(content, code)
-        task = try_task(code, scratch, f"{module}:{class_name}", parameters, sample).task
-        yield Prepared(task, package, scratch / INITIAL_MODEL)
+        tried = try_task(code, scratch, f"{module}:{class_name}", parameters, sample, warm_start)
+        sys.stderr.writelines(f"warning: {printable(text)}\n" for text in tried.warnings)
+        yield Prepared(tried.task, package, scratch / INITIAL_MODEL)
 
 
 def _read_options(file: Path) -> Any:
+    from hetertrain_cloud.control.jobs import JobSpecification  # Too slow to import for --help.
+
     try:
-        text = file.read_text(encoding="utf-8")
-        return json.loads(text) if file.suffix == ".json" else tomllib.loads(text)
-    except (OSError, ValueError) as error:
-        raise SettingsError(f"cannot read {file}: {error}") from error
+        is_json = file.suffix.lower() == ".json"
+        options = json.loads(read_text(file, "the job")) if is_json else read_toml(file, "the job")
+        json.dumps(options, allow_nan=False)  # TOML has dates and nan; no option takes them.
+    except (ValueError, TypeError) as error:
+        raise SettingsError(f"cannot read the job {file}: {error}") from error
+    if not isinstance(options, dict) or not isinstance(options.get("parameters", {}), dict):
+        raise SettingsError(f"the job {file} and its parameters must be tables of keys and values")
+    known = JobSpecification.model_fields
+    for name in sorted(options.keys() - known.keys()):
+        hint = suggestion(name, known) or f"; the top-level keys are {', '.join(known)}"
+        raise SettingsError(f"unknown key {printable(name)} in {file}{hint}")
+    return options
 
 
 def _specification(a: argparse.Namespace) -> Any:
@@ -170,10 +186,14 @@ def _plain(text: str) -> bool | int | float | str:
 def create_job(client: Any, a: argparse.Namespace) -> Any:
     """Create a job from a file of options and the command line, with the code of its task."""
     specification = _specification(a)
-    if a.initial_model is not None:
+    if a.initial_model is not None and not a.initial_model.is_file():
+        raise SettingsError(f"there is no initial model {a.initial_model}")
+    if a.initial_model is not None and a.task is None:
         specification["initial_model"] = client.upload(a.initial_model.read_bytes())
     if a.task is not None:
-        with prepare(a.task, a.publisher, a.sample, specification["parameters"]) as made:
+        with prepare(
+            a.task, a.publisher, a.sample, specification["parameters"], a.initial_model
+        ) as made:
             specification |= {
                 "task": made.task,
                 "package": client.upload(made.package),
@@ -202,10 +222,14 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
         "reports": a.reports,
         "vehicles": a.vehicles,
         "worst": a.worst,
-    }
+    } | ({"without_metrics": True} if a.without_metrics else {})
     keys = Keys.here().signer(a.publisher)  # Before anything is made that nobody here can sign.
     release = client.post("/releases", body)
     sys.stderr.write(f"{release['name']}: version {release['version']} is being exported …\n")
+    if caveat := release["origin"].get("caveat"):
+        sys.stderr.write(f"warning: {printable(caveat)}\n")
+    for warning in release.get("warnings", ()):
+        sys.stderr.write(f"warning: {printable(warning)}\n")
     give_up_at = time.monotonic() + EXPORT_SECONDS_MAX
     while release["state"] == "exporting":
         if time.monotonic() > give_up_at:

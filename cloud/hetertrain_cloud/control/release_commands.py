@@ -6,31 +6,24 @@ import argparse
 from typing import Any
 
 from hetertrain.cli import KeyValues
-from hetertrain_cloud.control.calls import Row, argument, call, command, listing, show
+from hetertrain_cloud.control.calls import argument, call, command, listing
 from hetertrain_cloud.control.publishing import create_release, sign_release
+from hetertrain_cloud.control.summaries import node_row, show_release
 
 NAME = argument("name", help="the release's name, as driving-3")
 PUBLISHER = argument("--publisher", help="who signs it; needed if there are several here")
 
 
 def _create_release(client: Any, a: argparse.Namespace) -> None:
-    _show_release(a, create_release(client, a))
+    show_release(a, create_release(client, a))
 
 
 def _sign_release(client: Any, a: argparse.Namespace) -> None:
-    _show_release(a, sign_release(client, a))
+    show_release(a, sign_release(client, a))
 
 
 def _release(client: Any, a: argparse.Namespace) -> None:
-    _show_release(a, client.get(f"/releases/{a.name}"))
-
-
-def _show_release(a: argparse.Namespace, release: Row) -> None:
-    """Show all of it to programs; to people what fits on a screen."""
-    origin = release["origin"]
-    more = {f"origin {name}": origin[name] for name in ("package", "parameters", "metrics")}
-    shown = {name: value for name, value in release.items() if name not in ("manifest", "origin")}
-    show(a, release if a.json else shown | more)
+    show_release(a, client.get(f"/releases/{a.name}"))
 
 
 def _share(text: str) -> float:
@@ -58,7 +51,8 @@ RELEASE_COMMANDS = (
             "--watch",
             default="",
             metavar="RULE",
-            help="each vehicle keeps it by this rule: 'error <= 1.05 * current for 2h'",
+            help="each vehicle keeps it by this rule: 'error <= 1.05 * current for 2h'; "
+            "without one, nothing rolls it back",
         ),
         argument("--reports", type=int, default=20, help="a vehicle judges by no fewer (20)"),
         argument("--vehicles", type=int, default=1, help="a stage needs no fewer (1)"),
@@ -66,6 +60,11 @@ RELEASE_COMMANDS = (
             "--worst",
             metavar="RULE",
             help="what it measured in the worst group of nodes: 'r2 >= 0.8 by region'",
+        ),
+        argument(
+            "--without-metrics",
+            action="store_true",
+            help="although the file lacks the personal tensors with which nodes evaluated it",
         ),
         PUBLISHER,
     ),
@@ -83,14 +82,22 @@ RELEASE_COMMANDS = (
         "/releases/{name}/vehicles",
         "name state is_good reports metrics why",
         NAME,
+        readable=node_row,
     ),
     command("release sign", "sign a release that was created", _sign_release, NAME, PUBLISHER),
-    call("release approve", "approve a release", "POST /releases/{name}/approve", NAME),
+    call(
+        "release approve",
+        "approve a release",
+        "POST /releases/{name}/approve",
+        NAME,
+        prints=show_release,
+    ),
     call(
         "release take-back",
         "let vehicles go back to the release before",
         "POST /releases/{name}/take-back",
         NAME,
         argument("reason", help="why"),
+        prints=show_release,
     ),
 )

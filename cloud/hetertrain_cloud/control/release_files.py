@@ -11,21 +11,18 @@ from pathlib import Path
 
 from sqlalchemy import select
 
-from hetertrain.core.frames import unpack_as
-from hetertrain.core.release import Manifest, ReleaseFile
+from hetertrain.core.release import Basis, Manifest, ReleaseFile
 from hetertrain.difference import pack_file
 from hetertrain.errors import HetertrainError, TaskError
 from hetertrain.export import WEIGHTS
-from hetertrain.packages import unpack_archive
-from hetertrain.sandbox import weaknesses
 from hetertrain.task_process import export_task
 from hetertrain.transport.database import store_errors
-from hetertrain.transport.files import sync
-from hetertrain.wire.package import TaskPackage
+from hetertrain.transport.files import sha256_of, sync
 from hetertrain_cloud.control.models import model_file
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.releases import end_export
-from hetertrain_cloud.control.tables import Job, Release
+from hetertrain_cloud.control.stored_package import StoredPackage
+from hetertrain_cloud.control.tables import Job, Release, number_after
 
 WORTHWHILE = 0.9
 """A difference is offered where it is no more than this share of the whole file."""
@@ -44,6 +41,8 @@ def export_next(plane: ControlPlane) -> bool:
         before = transaction.scalars(
             select(Release).where(whole).order_by(Release.number.desc())
         ).first()
+        earlier = select(Release.manifest).where(Release.job == release.job, Release.manifest != "")
+        last = transaction.scalar(earlier.order_by(Release.number.desc()).limit(1))
     manifest, packed, failure = "", Packed(), ""
     try:
         if job is None:
@@ -52,15 +51,28 @@ def export_next(plane: ControlPlane) -> bool:
         with tempfile.TemporaryDirectory(prefix="hetertrain-release-") as folder:
             exported = _export(plane, job, release, Path(folder))
             files, packed = keep_files(exported, plane.files_directory, known)
+        serial = Manifest.model_validate_json(last).serial if last else 0
         manifest = Manifest(
             job=release.job,
             number=release.number,
+            serial=number_after(serial, release.created_at),
             version=release.version,
             files=files,
             watch=release.watch,
             reports=release.reports_min,
             metrics=release.origin["metrics"],
-        ).model_dump_json(indent=1)
+            basis={
+                name: Basis(
+                    nodes=figure["nodes"], examples=figure["examples"], text=figure["basis"]
+                )
+                for name, figure in (release.origin.get("evaluation") or {})
+                .get("figures", {})
+                .items()
+            },
+            headline=release.origin.get("headline"),
+            caveat=release.origin.get("caveat", ""),
+            parameters=release.origin["parameters"],
+        ).text()
     except (HetertrainError, OSError, ValueError) as error:
         failure = str(error)
     with plane.change("exporter") as change:
@@ -75,18 +87,24 @@ def _export(plane: ControlPlane, job: Job, release: Release, folder: Path) -> Pa
     weights = model_file(plane.jobs_directory / job.name, release.version)
     task, package = job.specification["task"], release.origin["package"]
     if task is None:
-        shutil.copyfile(weights, folder / WEIGHTS)
-        return folder
+        (folder / "exported").mkdir()  # ``keep_files`` works beside it.
+        shutil.copyfile(weights, folder / "exported" / WEIGHTS)
+        return folder / "exported"
     code = None
     if package is not None:
-        if weak := weaknesses():
-            raise TaskError(f"this machine's kernel cannot hold a sandbox: {weak[0]}")
         code = folder / "code"
         file = plane.files_directory / package
         if not file.exists():
             raise TaskError(f"the code that trained version {release.version} is no longer kept")
-        unpack_archive(unpack_as(TaskPackage, file.read_bytes()).payload, code)
-    return export_task(code, folder / "scratch", task, release.origin["parameters"], weights)
+        StoredPackage(file, plane.allow_older_landlock).unpack(code)
+    # The cloud evaluates with ``local`` tensors as the task builds them, and as a release has them.
+    origin = release.origin
+    by_default = "nodes" if job.specification.get("initial_model") else "cloud"
+    is_on_nodes = (origin.get("evaluation") or {}).get("source", by_default) == "nodes"
+    refuses = is_on_nodes and not origin.get("without_metrics")
+    return export_task(
+        code, folder / "scratch", task, origin["parameters"], weights, refuses_personal=refuses
+    )
 
 
 def keep_files(
@@ -110,7 +128,7 @@ def keep_files(
         packed.append((plain, None, _store(work, store)))
         before = known.get(path.name)
         base = None if before is None else store / before.sha256
-        if base is None or base.name == plain or not base.exists():
+        if base is None or base.name == plain or sha256_of(base) != base.name:
             continue
         if pack_file(path, base, work) <= WORTHWHILE * whole_bytes:
             packed.append((plain, base.name, _store(work, store)))

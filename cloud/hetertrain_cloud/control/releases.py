@@ -5,42 +5,37 @@
     exporting -> unsigned -> [waiting_for_approval] -> rolling_out -> complete
         '-> failed                                          '-----------'-> taken_back
 
-A stage is a share of the vehicles, always the same ones of a release and more with each stage. Each
-vehicle finds out for itself whether the release is good. The next stage begins when most of the
-vehicles of a stage have found so; when too many have not, the release goes back everywhere.
+Here are the changes that people make. From ``rolling_out`` on, ``core.rollout`` decides.
 """
 
 from __future__ import annotations
 
 import hashlib
-import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Annotated, Any
 
 from pydantic import AfterValidator, StringConstraints
 from pydantic import Field as Of
 from sqlalchemy import func, select
+from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.frames import pack
-from hetertrain.core.messages import RELEASES_MAX, NodeState
 from hetertrain.core.release import check_watch
+from hetertrain.core.rollout import OFFERED, Fleet, Rollout, Step, fill_stage, step
 from hetertrain.wire.package import Release as SignedRelease
+from hetertrain_cloud.control import verdicts
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.fields import Body, Labels, Name, like
 from hetertrain_cloud.control.groups import WORST_PATTERN
 from hetertrain_cloud.control.problems import conflict, many
-from hetertrain_cloud.control.tables import Json, Node, Release
+from hetertrain_cloud.control.tables import Json, Node, Release, ReleaseVerdict
 
 LATER_SHARES = (0.25, 1.0)
-WORSE_SHARE_MAX = 0.2
-"""Of the vehicles that have judged a release; with more, it goes back everywhere."""
-GOOD_SHARE = 0.5
-"""Of a stage's vehicles: when so many have found a release good, the next stage begins."""
-LAST_PLACE = 1 << 56
 UNDER_WAY = ("exporting", "unsigned", "waiting_for_approval", "rolling_out")
-OFFERED = ("rolling_out", "complete")
+IS_VEHICLE = (Node.state == "active") & (Node.role == "vehicle")
+UNWATCHED = "it has no --watch rule, so nothing will roll it back automatically"
 
 
 class NewRelease(Body):
@@ -67,6 +62,10 @@ class NewRelease(Body):
         None,
         description="what the version must have measured in the worst group of nodes",
         examples=["r2 >= 0.8 by region"],
+    )
+    without_metrics: bool = Of(
+        False,
+        description="release it although nodes evaluated it with their personal tensors",
     )
 
 
@@ -127,7 +126,7 @@ def sign(change: Change, release: Release, signed: SignedRelease, *, needs_appro
         if needs_approval:
             _be(change, release, "waiting_for_approval")
         else:
-            _begin_stage(change, release, 0)
+            _begin(change, release)
 
 
 def approve(change: Change, release: Release) -> None:
@@ -143,7 +142,7 @@ def approve(change: Change, release: Release) -> None:
         raise conflict("same_person", text)
     with change.to(release, "release_approved"):
         release.approved_by = change.actor
-        _begin_stage(change, release, 0)
+        _begin(change, release)
 
 
 def take_back(change: Change, release: Release, reason: str) -> None:
@@ -162,71 +161,40 @@ def _be(change: Change, release: Release, state: str, reason: str = "") -> None:
     release.state, release.state_at, release.reason = state, change.now, reason
 
 
-def place_of(release: str, node: str) -> int:
-    """Return a vehicle's place among those of a release: by chance, and always the same."""
-    return int.from_bytes(hashlib.sha256(f"{release} {node}".encode()).digest()[:7])
-
-
-def _begin_stage(change: Change, release: Release, stage: int) -> None:
-    places = sorted(place_of(release.name, name) for name in _vehicles(change, release))
-    num = max(math.ceil(release.shares[stage] * len(places)), release.vehicles_min)
-    is_all = num >= len(places)  # Those that enrol later, too.
-    release.stage, release.num_vehicles = stage, min(num, len(places))
-    release.place_max = LAST_PLACE if is_all else places[num - 1]
+def _begin(change: Change, release: Release) -> None:
+    _place(release, fill_stage(rollout_of(release), active_vehicles(change.transaction)))
     _be(change, release, "rolling_out")
 
 
-def _vehicles(change: Change, release: Release) -> list[str]:
-    """Return the vehicles that have the labels which a release asks for."""
-    query = select(Node.name, Node.labels).where(Node.state == "active", Node.role == "vehicle")
-    return [name for name, labels in change.transaction.execute(query) if _fits(release, labels)]
+def _place(release: Release, rollout: Rollout) -> None:
+    release.stage, release.place_max = rollout.stage, rollout.place_max
+    release.num_vehicles = rollout.num_vehicles
 
 
-def _fits(release: Release, labels: Mapping[str, str]) -> bool:
-    return all(labels.get(key) == value for key, value in release.labels.items())
+def active_vehicles(transaction: Transaction) -> Fleet:
+    """Return the labels of each vehicle that may get releases."""
+    rows = transaction.execute(select(Node.name, Node.labels).where(IS_VEHICLE))
+    return {row.name: row.labels for row in rows}
 
 
-def wanted_releases(
-    node: str, labels: Mapping[str, str], offered: Iterable[Release]
-) -> tuple[bytes, ...]:
-    """Return the releases that a vehicle is to use, of those ``offered``, the newest first."""
-    found: dict[str, bytes] = {}
-    for release in offered:
-        if release.job in found or release.frame is None or not _fits(release, labels):
-            continue
-        if release.state == "complete" or place_of(release.name, node) <= release.place_max:
-            found[release.job] = release.frame
-    return tuple(found.values())[:RELEASES_MAX]
-
-
-@dataclass(slots=True)
-class Standing:
-    """How the vehicles stand that have said something about one release."""
-
-    by_state: Counter[str] = field(default_factory=Counter)
-    num_good: int = 0
-    num_worse: int = 0
-    worse: str = ""
-    """What one of these found."""
-
-    def shown(self) -> Json:
-        """Return it for people, and for the record."""
-        states = dict(sorted(self.by_state.items()))
-        return {"vehicles": states, "good": self.num_good, "worse": self.num_worse}
-
-
-def standings(states: Iterable[NodeState]) -> dict[str, Standing]:
-    """Return how each release stands, by the SHA-256 of its manifest."""
-    found: defaultdict[str, Standing] = defaultdict(Standing)
-    for node in states:
-        for said in node.releases:
-            standing = found[said.release]
-            standing.by_state[said.state] += 1
-            standing.num_good += said.is_good is True
-            if said.is_good is False:
-                standing.num_worse += 1
-                standing.worse = f"{node.node}: {said.why}"
-    return found
+def rollout_of(release: Release) -> Rollout:
+    """Return a release as the state machine knows it."""
+    return Rollout(
+        name=release.name,
+        job=release.job,
+        digest=digest_of(release),
+        frame=release.frame or b"",
+        labels=release.labels,
+        shares=release.shares,
+        vehicles_min=release.vehicles_min,
+        state=release.state,
+        since=release.state_at.timestamp(),
+        stage=release.stage,
+        place_max=release.place_max,
+        num_vehicles=release.num_vehicles,
+        num_judged=max((each["good"] + each["worse"] for each in release.stages), default=0),
+        is_retired=release.tally is not None,
+    )
 
 
 def digest_of(release: Release) -> str:
@@ -234,33 +202,43 @@ def digest_of(release: Release) -> str:
     return hashlib.sha256(release.manifest.encode()).hexdigest()
 
 
-def advance(change: Change, release: Release, standing: Standing) -> None:
-    """Go on with a release that is rolled out, or take it back, by what vehicles have found."""
-    num_judged = standing.num_good + standing.num_worse
-    if standing.num_worse > WORSE_SHARE_MAX * max(num_judged, release.vehicles_min):
-        worse = f"{standing.num_worse} of {many(num_judged, 'vehicle')} found it worse"
-        _end_stage(change, release, standing)
-        take_back(change, release, f"{worse}; {standing.worse}")
-        return
-    if not release.num_vehicles:
-        _begin_stage(change, release, release.stage)  # There was no vehicle for it until now.
-        return
-    enough = max(release.vehicles_min, math.ceil(GOOD_SHARE * release.num_vehicles))
-    if standing.num_good < enough:
-        return
-    _end_stage(change, release, standing)
-    with change.to(release, "release_advanced"):
-        if release.stage + 1 < len(release.shares):
-            _begin_stage(change, release, release.stage + 1)
-        else:
-            _be(change, release, "complete")
+def next_step(transaction: Transaction, release: Release, now: datetime) -> Step:
+    """Return what the stored verdicts mean for a release."""
+    rows = verdicts.read(transaction, ReleaseVerdict.release == release.name)
+    records = {node: record for _, node, record in rows}
+    return step(rollout_of(release), active_vehicles(transaction), records, now.timestamp())
 
 
-def _end_stage(change: Change, release: Release, standing: Standing) -> None:
-    """Note how a stage ended."""
+def apply(change: Change, release: Release, decided: Step) -> None:
+    """Store a step of the state machine."""
+    if not decided.ends_stage:  # Vehicles have joined or left.
+        _place(release, decided.rollout)
+        release.revision += 1
+        return
     ended = {"share": release.shares[release.stage], "num_vehicles": release.num_vehicles}
     at = {"ended_at": change.now.isoformat()}
-    release.stages = [*release.stages, ended | at | standing.shown()]
+    release.stages = [*release.stages, ended | at | verdicts.tally(change.transaction, release)]
+    if decided.rollout.state == "taken_back":
+        take_back(change, release, decided.reason.replace("\0", " "))
+        return
+    with change.to(release, "release_advanced"):
+        _place(release, decided.rollout)
+        _be(change, release, decided.rollout.state)
+
+
+def warnings(transaction: Transaction, release: Release) -> list[str]:
+    """Say where a release is less protected than its creator may think."""
+    found = [UNWATCHED] if not release.watch and release.state in (*UNDER_WAY, *OFFERED) else []
+    if release.state in UNDER_WAY:
+        num = sum(map(rollout_of(release).fits, active_vehicles(transaction).values()))
+        if not num:
+            found.append("no active vehicle has its labels, so it waits for one")
+        elif num < release.vehicles_min:
+            found.append(
+                f"--vehicles is {release.vehicles_min}, but it is for {many(num, 'vehicle')}: "
+                "each stage waits for all of them instead"
+            )
+    return found
 
 
 def files_in_use(releases: Iterable[Release]) -> set[str]:
@@ -270,7 +248,7 @@ def files_in_use(releases: Iterable[Release]) -> set[str]:
     return {
         file
         for release in releases
-        if release.state in (*UNDER_WAY, *OFFERED)
+        if release.state in (*UNDER_WAY, *OFFERED) and release.tally is None
         for each in release.packed
         for file in each
         if file is not None

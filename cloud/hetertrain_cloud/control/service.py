@@ -31,24 +31,27 @@ from hetertrain.wire.events import Outgoing
 from hetertrain.wire.reports import AggregatorStatus, CellMembers, LogLines, LogRequest
 from hetertrain.wire.signing import signed
 from hetertrain_cloud.console import mount_console
-from hetertrain_cloud.control import groups, history, releases
+from hetertrain_cloud.control import history
 from hetertrain_cloud.control.api.app import build_app
-from hetertrain_cloud.control.authority import Authority, write_own, write_server
-from hetertrain_cloud.control.broker_access import (
-    AGGREGATOR,
-    CONTROL,
-    RESPONSE_TOPIC,
-    WATCHED,
-    DynamicSecurity,
-)
+from hetertrain_cloud.control.authority import Authority, write_server
+from hetertrain_cloud.control.broker_access import CONTROL, WATCHED
+from hetertrain_cloud.control.dynamic_security import RESPONSE_TOPIC, DynamicSecurity
 from hetertrain_cloud.control.fleet import members_known
 from hetertrain_cloud.control.jobs import order_to_nodes, wanted_jobs
 from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.node_logs import FRAME_BYTES_MAX, NodeLogs
+from hetertrain_cloud.control.own_certificates import (
+    OwnCertificates,
+    broker_watches,
+    certificate_files,
+)
+from hetertrain_cloud.control.own_role import complete_role
 from hetertrain_cloud.control.plane import BATCH, Advertised, ControlPlane
 from hetertrain_cloud.control.release_files import export_next
-from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.tables import Job, Node, Release, User, number_messages
+from hetertrain_cloud.control.retention import Retention
+from hetertrain_cloud.control.rollouts import Rollouts
+from hetertrain_cloud.control.settings import CloudSettings, split_hosts
+from hetertrain_cloud.control.tables import Job, Node, User, number_messages
 
 LOOK_SECONDS = 1.0
 """Orders of operators reach nodes within this time."""
@@ -91,7 +94,7 @@ class ControlService:
         self._numbers: tuple[dict[str, int], dict[str, str]] | None = None
         """Of jobs and releases when that was, and nodes' gateways; None: not all have been told."""
         answers = (RESPONSE_TOPIC,) if is_mosquitto else ()
-        self._connection = mqtt.Connection(endpoint, (*WATCHED, *answers), self._mailbox.put)
+        self._connection = mqtt.Connection(endpoint, (*WATCHED, *answers), self._hear)
         self._access = DynamicSecurity(self._connection.publish) if is_mosquitto else None
         self._logs = NodeLogs(self._ask_for_log)
         self.plane = ControlPlane(
@@ -110,11 +113,18 @@ class ControlService:
             now=now,
             access=self._access,
             broker_lost_at=now(),
-            certificates=_own_certificates(settings),
+            certificates=certificate_files(settings),
+            broker_watches=broker_watches(settings, endpoint),
+            retired_broker_hosts=split_hosts(settings.retired_broker_hosts),
             settings=settings.shown(),
             needs_second_approval=settings.require_second_approval,
+            allow_older_landlock=settings.allow_older_landlock,
             logs=self._logs,
         )
+        self._certificates = OwnCertificates(settings, self.plane)
+        self._returned: set[str] = set()
+        """Gateways that were away, and may have missed orders for their cells."""
+        self._rollouts = Rollouts(self.plane)
 
     def run(self) -> int:
         """Serve until stopped; return the exit code."""
@@ -127,7 +137,7 @@ class ControlService:
             threading.Thread(target=self._export, name="export", daemon=True),
         ]
         self._connection.start()
-        for thread in threads:
+        for thread in (*threads, *self.plane.broker_watches.values()):
             thread.start()
         try:
             server.run()
@@ -137,6 +147,8 @@ class ControlService:
             self._mailbox.close()
             self._mailbox.stop()
             self._connection.stop()
+            for watch in self.plane.broker_watches.values():
+                watch.stop()
             for thread in threads:
                 thread.join(SHUTDOWN_SECONDS)
             self._database.close()
@@ -163,6 +175,11 @@ class ControlService:
         if not path.exists():
             write_private(path, secrets.token_urlsafe(32).encode())
         self._log.warning("no_admin_yet", bootstrap_file=str(path))
+
+    def _hear(self, event: mqtt.Event) -> None:
+        """Pass an event on; the answer to a revocation does not queue behind heartbeats."""
+        if self._access is None or not self._access.hear(event):
+            self._mailbox.put(event)
 
     def _watch(self, server: uvicorn.Server) -> None:
         """Take what comes from the broker. If that fails for good, end the process, so that its
@@ -196,18 +213,16 @@ class ControlService:
                         raise TransportError(reason)
                 case mqtt.Denied(what, reason):
                     self._log.error("access_denied", what=what, reason=reason)
+                    self._connection.publish(complete_role(what) if self._access else ())
                 case _:
                     pass  # Deliveries, and the passing of time.
 
     def _take(self, topic: str, frame: bytes) -> None:
-        if topic == RESPONSE_TOPIC:
-            if self._access is not None:
-                self._access.take(frame)
-            return
         try:
             message = unpack(frame)
         except FrameError as error:
-            self._log.warning("frame_refused", topic=topic[:128], reason=error.reason)
+            report = self._log.warning if frame else self._log.debug  # A probe is empty.
+            report("frame_refused", topic=topic[:128], reason=error.reason, detail=str(error))
             return
         match message:
             case NodeState() if topic == topics.state(message.node, message.job, message.cell):
@@ -238,20 +253,24 @@ class ControlService:
         except SQLAlchemyError as error:  # The next report may find the database again.
             self._log.warning("members_not_taken", cell=report.cell, error=str(error))
             return
+        if not self._live.has_own_broker(report.cell):
+            self._returned.add(report.cell)
         self._live.hear_members(report, known)
 
     def _keep_up(self, server: uvicorn.Server) -> None:
         """Keep things up to date; whatever fails is tried again."""
-        due_at = events_due_at = 0.0
+        retention = Retention(self.plane, self._settings)
+        due_at = events_due_at = renewal_due_at = 0.0
         while not self._stopping.is_set():
             is_changed = self.plane.wait_for_change(LOOK_SECONDS)
             try:
+                if time.monotonic() >= renewal_due_at:  # First: no other failure may hold it up.
+                    renewal_due_at = time.monotonic() + UPKEEP_SECONDS
+                    self._renew(server.config.ssl)
                 if time.monotonic() >= events_due_at:
                     events_due_at = time.monotonic() + EVENTS_SECONDS
                     self.plane.save_events()
-                    census = self.plane.fleet.census(now())
-                    groups.record(self._database, census, self.plane.jobs_directory)
-                    self._advance_releases()
+                    self._rollouts.advance()
                 self._announce()
                 if is_changed or time.monotonic() >= due_at:
                     due_at = time.monotonic() + UPKEEP_SECONDS
@@ -260,12 +279,13 @@ class ControlService:
                     self.plane.forget_expired()
                     self.plane.forget_files()
                     history.record(self.plane)
-                    self._renew(server)
                 self._assign()
+                retention.tick()
             except Exception as error:  # the thread must outlive a database that comes and goes
                 self._log.error("upkeep_failed", error=repr(error))
         try:
             self.plane.save_events(is_last=True)
+            self._rollouts.hear()
         except (SQLAlchemyError, OSError) as error:
             self._log.error("events_not_saved", error=str(error))
 
@@ -293,44 +313,28 @@ class ControlService:
             except Exception as error:  # the thread must outlive a database that comes and goes
                 self._log.error("export_failed", error=repr(error))
 
-    def _advance_releases(self) -> None:
-        """Begin the next stage of releases, or take them back, by what vehicles have found."""
-        rolled_out = select(Release.name).where(Release.state == "rolling_out")
-        with self._database.read() as transaction:
-            names = list(transaction.scalars(rolled_out))
-        standings = releases.standings(self._live.states()) if names else {}
-        for name in names:
-            with self.plane.change("control plane") as change:
-                release = change.find(Release, name)
-                standing = standings.get(releases.digest_of(release))
-                if standing is not None and release.state == "rolling_out":
-                    releases.advance(change, release, standing)
-
     def _assign(self) -> None:
         """Tell each vehicle for which jobs it is wanted, and which models it is to use, if that has
         changed. It needs its rights at the broker before.
         """
+        self._rollouts.hear()
         assigned, is_relabelled = self._assigned, self.plane.take_relabelled()
         gateways = self._live.members()
         vehicles = select(Node.name, Node.labels).where(Node.state == "active")
         with self._database.read() as transaction:
             jobs = list(transaction.scalars(select(Job)))
-            offered = transaction.scalars(
-                select(Release)
-                .where(Release.state.in_(releases.OFFERED))
-                .order_by(Release.number.desc())
-            ).all()
             numbers = {job.name: job.order_number for job in jobs}
-            numbers |= {f"release {each.name}": each.revision for each in offered}
+            numbers["all releases"] = self._rollouts.revision
             is_same = self._numbers == (numbers, gateways) and not is_relabelled
             if is_same or self._live.broker_error:
                 return
             found = transaction.execute(vehicles.where(Node.role == "vehicle")).all()
         self._numbers = None  # If this fails, it is done again.
+        newest = [job.name for job in sorted(jobs, key=lambda job: job.created_at, reverse=True)]
         wanted = {
             name: (
                 wanted_jobs(labels, jobs),
-                releases.wanted_releases(name, labels, offered),
+                self._rollouts.frames(name, labels, newest),
                 gateways.get(name, ""),
             )
             for name, labels in found
@@ -365,14 +369,17 @@ class ControlService:
         if changed:
             self._log.info("access_reconciled", changed=changed)
 
-    def _renew(self, server: uvicorn.Server) -> None:
-        directory = self._settings.directory / "credentials"
-        write_own(self._authority, directory, now())
-        context = server.config.ssl
-        if self._settings.tls_directory is None and isinstance(context, ssl.SSLContext):
-            hosts = self._settings.host_names
-            if write_server(self._authority, directory, "api", hosts, now()):
-                context.load_cert_chain(directory / "api.crt", directory / "api.key")
+    def _renew(self, context: ssl.SSLContext | None) -> None:
+        """Renew our certificates, and have orders sent again that would expire where they are."""
+        self._certificates.renew(context)
+        if self._certificates.outdate_orders():
+            self._announced.clear()
+            self._assigned, self._numbers = {}, None
+        if returned := {self._returned.pop() for _ in range(len(self._returned))}:
+            for node, gateway in self._live.members().items():
+                if gateway in returned:
+                    self._assigned.pop(node, None)
+            self._numbers = None
 
 
 def configure_server(app: FastAPI, settings: CloudSettings, credential: Path) -> uvicorn.Config:
@@ -395,13 +402,6 @@ def configure_server(app: FastAPI, settings: CloudSettings, credential: Path) ->
     # Upkeep begins before the server, and may renew its TLS context.
     configuration.load()
     return configuration
-
-
-def _own_certificates(settings: CloudSettings) -> dict[str, Path]:
-    """Return where the cloud's own certificates are, by what they are for."""
-    own = settings.directory / "credentials"
-    api = own / "api.crt" if settings.tls_directory is None else settings.tls_directory / "tls.crt"
-    return {"the API": api} | {f"the {user}": own / f"{user}.crt" for user in (CONTROL, AGGREGATOR)}
 
 
 def _is_same(before: JobOrder, order: JobOrder) -> bool:

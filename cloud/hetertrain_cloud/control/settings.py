@@ -39,6 +39,11 @@ def check_networks(text: str) -> str:
     return text
 
 
+def split_hosts(text: str) -> tuple[str, ...]:
+    """Return the hosts of a list that is separated by commas."""
+    return tuple(host.strip() for host in text.split(",") if host.strip())
+
+
 class CloudSettings(ConnectionSettings):
     """Settings of the cloud side."""
 
@@ -84,9 +89,28 @@ class CloudSettings(ConnectionSettings):
     advertised_websocket_path: str | None = Field(
         None, description="set: nodes use MQTT over WebSocket at this path"
     )
+    retired_broker_hosts: str = Field(
+        "",
+        description="names and addresses of brokers that were stolen or shut down, separated by "
+        "commas: a certificate for one of them is not renewed",
+    )
 
+    allow_older_landlock: bool = Field(
+        False,
+        description="run packaged tasks on Linux 5.13 to 6.11: files and network stay closed to "
+        "them, signals and abstract sockets do not",
+    )
     require_second_approval: bool = Field(
         False, description="a release waits for the approval of somebody who did not create it"
+    )
+    audit_retention_days: int | None = Field(
+        None, ge=1, le=36_500, description="delete older audit entries; unset: keep all"
+    )
+    credential_retention_days: int | None = Field(
+        None,
+        ge=1,
+        le=36_500,
+        description="delete API tokens and unused claims this long after they expire; unset: never",
     )
 
     @property
@@ -112,7 +136,7 @@ class CloudSettings(ConnectionSettings):
     @property
     def host_names(self) -> tuple[str, ...]:
         """Names and addresses of this machine."""
-        return tuple(host.strip() for host in self.hosts.split(",") if host.strip())
+        return split_hosts(self.hosts)
 
     def shown(self) -> tuple[ShownSetting, ...]:
         """Describe the settings in force that are not secret."""

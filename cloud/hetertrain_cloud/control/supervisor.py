@@ -18,24 +18,31 @@ from multiprocessing.process import BaseProcess
 from typing import Any
 
 from pydantic import ValidationError
+from safetensors import SafetensorError
 from sqlalchemy import select
 from sqlalchemy.exc import SQLAlchemyError
 
+from hetertrain.arrays import LAYOUT_KEY
 from hetertrain.core.retry import RetryDelay
 from hetertrain.errors import HetertrainError, SettingsError
 from hetertrain.logging import configure, get_logger
 from hetertrain.service import Mailbox, Stop, end_with_parent
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.transport.database import own_directory
+from hetertrain_cloud.backup.resume import check_complete, take_up
+from hetertrain_cloud.checkpoints import metadata_of
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.authority import CERTIFICATE_FILE, Authority, write_own
 from hetertrain_cloud.control.broker_access import AGGREGATOR
 from hetertrain_cloud.control.jobs import JobSpecification, end_rollback, note_change
 from hetertrain_cloud.control.models import order_rollback
+from hetertrain_cloud.control.parameters import is_installed
+from hetertrain_cloud.control.parked import parked_nodes
 from hetertrain_cloud.control.service import now, run_control
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.file_service import FileService
+from hetertrain_cloud.job_folder import prepare_histories
 from hetertrain_cloud.options import JobOptions
 
 LOOK_SECONDS = 0.5
@@ -67,6 +74,7 @@ class Supervisor:
 
     def __init__(self, settings: CloudSettings) -> None:
         self._owner = own_directory(settings.directory)
+        check_complete(settings)
         self._settings = settings
         self._log = get_logger(part="supervisor")
         self._context = multiprocessing.get_context("spawn")
@@ -80,6 +88,8 @@ class Supervisor:
         """Supervise until stopped; return the exit code."""
         self._mailbox.stop_on_signals()
         self._database.migrate()
+        prepare_histories(self._settings.jobs_directory)
+        take_up(self._settings, self._database, now())
         authority = Authority(
             self._settings.authority, now(), self._settings.authority_passphrase_file
         )
@@ -147,6 +157,9 @@ class Supervisor:
         child = self._children.get(name)
         if child is not None and _parameters(child.argument) != _parameters(settings):
             self._end(name)  # The next one goes on from the journal, and tells the nodes.
+        if name not in self._children:
+            with self._database.read() as transaction:
+                settings["parked_nodes"] = parked_nodes(transaction, job, now())
         failure = self._keep(name, moment, run_aggregator, settings)
         if failure is not None:
             self._note(job, "failed", failure, restarts=job.restarts + 1)
@@ -158,8 +171,8 @@ class Supervisor:
         settings = self._settings
         authority = str(settings.authority / CERTIFICATE_FILE)
         options = specification.model_dump(include=set(JobOptions.model_fields))
-        options["task"] = None if specification.initial_model else specification.task
         file = specification.initial_model
+        options["task"] = specification.task if self._runs_task(specification) else None
         options["initial_model"] = None if file is None else settings.files_directory / file
         options["package"] = specification.package
         same = ("broker_host", "broker_port", "broker_websocket_path")
@@ -172,6 +185,19 @@ class Supervisor:
             | trusted
             | {"job": job.name, "state_directory": settings.jobs_directory}
         )
+
+    def _runs_task(self, specification: JobSpecification) -> bool:
+        """Tell whether the cloud builds the job's task. Plain weights for a task that is installed
+        here are a warm start: only the task knows their order and roles.
+        """
+        task, file = specification.task, specification.initial_model
+        if file is None or task is None or specification.package is not None:
+            return file is None
+        try:
+            is_plain = LAYOUT_KEY not in metadata_of(self._settings.files_directory / file)
+        except (OSError, SafetensorError):
+            return False  # The aggregator says what is wrong with it.
+        return is_plain and is_installed(task.partition(":")[0].partition(".")[0])
 
     def _keep(
         self, name: str, moment: float, target: Callable[[Any], str | None], argument: object
@@ -249,7 +275,9 @@ class Supervisor:
 
 
 def _parameters(settings: Any) -> Any:
-    return settings["parameters"]
+    """Return the options whose change takes effect while the job runs."""
+    evaluation = ("evaluation_seconds", "evaluation_nodes", "headline_metric", "headline_direction")
+    return [settings[name] for name in ("parameters", "pacing", *evaluation)]
 
 
 def _child(job: str) -> str:

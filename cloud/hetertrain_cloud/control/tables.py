@@ -48,7 +48,7 @@ def number_after(last: int, now: datetime) -> int:
 
 
 class UtcTime(TypeDecorator[datetime]):
-    """A time in UTC; SQLite forgets the zone, so it is put back."""
+    """A time in UTC; SQLite forgets the zone, and PostgreSQL answers in its session's."""
 
     impl = DateTime(timezone=True)
     cache_ok = True
@@ -62,9 +62,9 @@ class UtcTime(TypeDecorator[datetime]):
     def process_result_value(self, value: datetime | None, dialect: Dialect) -> datetime | None:
         """Read UTC."""
         del dialect
-        if value is None or value.tzinfo is not None:
-            return value
-        return value.replace(tzinfo=UTC)
+        if value is None:
+            return None
+        return value.replace(tzinfo=value.tzinfo or UTC).astimezone(UTC)
 
 
 class Table(DeclarativeBase):
@@ -271,7 +271,7 @@ class Job(Table):
 
 
 class VersionGroups(Table):
-    """What a version measured on its nodes' own data, by their labels."""
+    """Metrics by label of versions from before nodes' results were stored; it is only read."""
 
     __tablename__ = "version_groups"
 
@@ -300,7 +300,7 @@ class Release(Table):
     place_max: Mapped[int] = mapped_column(BigInteger, default=-1)
     """Vehicles up to this place are in the stage."""
     num_vehicles: Mapped[int] = mapped_column(default=0)
-    """How many these were when the stage began."""
+    """How many these are."""
     watch: Mapped[str] = mapped_column(Text)
     reports_min: Mapped[int] = mapped_column()
     vehicles_min: Mapped[int] = mapped_column()
@@ -321,6 +321,26 @@ class Release(Table):
     stages: Mapped[list[Any]] = mapped_column(JSON, default=list)
     """How each stage ended."""
     revision: Mapped[int] = mapped_column(default=1)
+    tally: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
+    """Set: it is retired, and these counts remain of its verdicts."""
+
+
+class ReleaseVerdict(Table):
+    """What one vehicle has said of one release (``core.rollout.Record``). A retired release keeps
+    only the rows of vehicles that still use it.
+    """
+
+    __tablename__ = "release_verdict"
+
+    release: Mapped[str] = mapped_column(ForeignKey("model_release.name"), primary_key=True)
+    node: Mapped[str] = mapped_column(_NAME, primary_key=True, index=True)
+    state: Mapped[str] = mapped_column(_NAME)
+    why: Mapped[str] = mapped_column(Text)
+    is_good: Mapped[bool | None] = mapped_column()
+    reports: Mapped[int] = mapped_column(BigInteger)
+    metrics: Mapped[dict[str, float]] = mapped_column(JSON)
+    heard_at: Mapped[datetime] = mapped_column(UtcTime)
+    progress_at: Mapped[datetime] = mapped_column(UtcTime)
 
 
 class AuditEntry(Table):

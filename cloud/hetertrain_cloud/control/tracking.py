@@ -2,25 +2,37 @@
 TensorBoard, and versions that are kept for good become versions of a registered model.
 
 It runs anywhere that the control plane can be reached from, and no aggregator knows of it.
+
+A version's figures may change while it is open for evaluation. Each poll therefore reads from the
+first open row, and a tracker logs the values that differ from those it has.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import os
+import re
+import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from datetime import datetime
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Protocol
 
-from hetertrain.errors import SettingsError
+from hetertrain.errors import ControlError, SettingsError, TransportError
 
 LOOK_SECONDS = 5.0
 METRICS_MAX = 5000
 BATCH = 100
+KEY_CHARACTERS_MAX = 200
+"""MLflow allows 250, which must also hold a tag's prefix."""
+_NAME_TAG = "hetertrain.metric."
+_TEMPORARY = ("control_unreachable", "store_unavailable", "too_often", "http_429", "http_5")
+"""Prefixes of the control plane's problems that are worth a retry."""
 Row = Mapping[str, Any]
 
 
@@ -28,10 +40,13 @@ class Tracker(Protocol):
     """Where a job is followed to."""
 
     version: int
-    """The newest one that was logged; -1: none."""
+    """All rows up to this version are final and logged; -1: none."""
 
-    def log(self, rows: Sequence[Row]) -> None:
-        """Take the measurements that follow."""
+    def log(self, rows: Sequence[Row]) -> int:
+        """Take all rows above ``version``, oldest first; return how many were new or changed."""
+
+    def describe(self, headline: Row) -> None:
+        """Record the name and direction of the job's headline metric."""
 
     def has(self, version: int) -> bool:
         """Tell whether a version is registered."""
@@ -40,47 +55,120 @@ class Tracker(Protocol):
         """Take a version that is kept for good, with what it is made of."""
 
 
+@contextmanager
+def _mlflow_errors() -> Iterator[None]:
+    """Raise MLflow's errors as ``TransportError`` if a retry may help, else ``SettingsError``."""
+    os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")
+    from mlflow.exceptions import MlflowException
+
+    try:
+        yield
+    except MlflowException as error:
+        temporary = ("INTERNAL_ERROR", "TEMPORARILY_UNAVAILABLE", "REQUEST_LIMIT_EXCEEDED")
+        kind = TransportError if error.error_code in temporary else SettingsError
+        raise kind(f"MLflow: {error}") from error
+    except OSError as error:  # Uploads of artifacts raise the HTTP library's own errors.
+        raise TransportError(f"MLflow: {error}") from error
+
+
 class MlflowTracker:
     """A run of an MLflow experiment, and a registered model, both with the job's name."""
 
+    @_mlflow_errors()
     def __init__(self, job: str, created_at: str, address: str) -> None:
-        """Go on with the run of this job, if there is one."""
+        """Go on with the run of this job, if there is one.
+
+        Raises:
+            SettingsError: the job's experiment was deleted.
+        """
         import mlflow
         from mlflow.exceptions import MlflowException
 
         self._client = mlflow.MlflowClient(address)
         self._job = job
         found = self._client.get_experiment_by_name(job)
+        if found is not None and found.lifecycle_stage == "deleted":
+            raise SettingsError(
+                f"the MLflow experiment {job} is deleted, and its name stays reserved: run 'mlflow "
+                f"experiments restore --experiment-id {found.experiment_id}', or remove it "
+                "permanently with 'mlflow gc'"
+            )
         experiment = self._client.create_experiment(job) if found is None else found.experiment_id
         mark = f"tags.`hetertrain.created_at` = '{created_at}'"
         runs = self._client.search_runs([experiment], mark)
         tags = {"hetertrain.created_at": created_at}
         run = runs[0] if runs else self._client.create_run(experiment, tags=tags, run_name=job)
         self._run: str = run.info.run_id
-        self.version = int(run.data.tags.get("hetertrain.version", -1))
+        self._tags: dict[str, str] = dict(run.data.tags)
+        self.version = int(self._tags.get("hetertrain.version", -1))
+        history = (
+            point
+            for key in run.data.metrics
+            for point in self._client.get_metric_history(self._run, key)
+            if point.step > self.version
+        )
+        self._points = {(p.key, p.step): p for p in sorted(history, key=lambda p: p.timestamp)}
+        """The newest point of each metric and version above ``version``."""
         with suppress(MlflowException):  # There is one already.
             self._client.create_registered_model(job)
 
-    def log(self, rows: Sequence[Row]) -> None:
+    @_mlflow_errors()
+    def log(self, rows: Sequence[Row]) -> int:
         """See ``Tracker``."""
+        count = 0
+        for start in range(0, len(rows), BATCH):
+            points = [point for row in rows[start : start + BATCH] for point in self._changes(row)]
+            if points:
+                self._client.log_batch(self._run, metrics=points)
+            self._points |= {(point.key, point.step): point for point in points}
+            count += len({point.step for point in points})
+        self.version = _last_final(rows, self.version)
+        self._tag("hetertrain.version", str(self.version))
+        self._points = {key: p for key, p in self._points.items() if p.step > self.version}
+        return count
+
+    def _changes(self, row: Row) -> Iterator[Any]:
         from mlflow.entities import Metric
 
-        for start in range(0, len(rows), BATCH):
-            batch = rows[start : start + BATCH]
-            metrics = [
-                Metric(name, value, _milliseconds(row["at"]), row["version"])
-                for row in batch
-                for name, value in row["metrics"].items()
-            ]
-            self._client.log_batch(self._run, metrics=metrics)
-            self.version = batch[-1]["version"]
-            self._client.set_tag(self._run, "hetertrain.version", str(self.version))
+        for name, value in _figures(row).items():
+            key, at = self._key(name), _milliseconds(row["at"])
+            before = self._points.get((key, row["version"]))
+            if before is None:
+                yield Metric(key, value, at, row["version"])
+            elif before.value != value:
+                # Of two values with one step and timestamp, MLflow would show the larger.
+                yield Metric(key, value, max(at, before.timestamp + 1), row["version"])
 
-    def has(self, version: int) -> bool:
+    def _key(self, name: str) -> str:
+        """Return a metric's own valid key; a tag keeps its name, and reserves the key for it."""
+        plain = re.sub(r"[^\w./: -]", "_", name.replace("@", "_at_"))[:KEY_CHARACTERS_MAX]
+        # Keys are also paths.
+        key = "/".join(part if part.strip(".") else "_" for part in plain.split("/"))
+        key = f"_{key}" if key.startswith("..") else key
+        while self._tags.get(_NAME_TAG + key, name) != name:
+            key += "_"
+        self._tag(_NAME_TAG + key, name)
+        return key
+
+    def _tag(self, key: str, value: str) -> None:
+        if self._tags.get(key) != value:
+            self._client.set_tag(self._run, key, value)
+            self._tags[key] = value
+
+    @_mlflow_errors()
+    def describe(self, headline: Row) -> None:
         """See ``Tracker``."""
-        known = self._client.search_model_versions(f"name = '{self._job}'")
+        for field in ("name", "direction"):
+            self._tag(f"hetertrain.headline.{field}", headline[field])
+
+    @_mlflow_errors()
+    def has(self, version: int) -> bool:
+        """See ``Tracker``; an earlier job of the same name has another run."""
+        query = f"name = '{self._job}' and run_id = '{self._run}'"
+        known = self._client.search_model_versions(query)
         return any(each.tags.get("hetertrain.version") == str(version) for each in known)
 
+    @_mlflow_errors()
     def register(self, version: Row, model: Path) -> None:
         """See ``Tracker``."""
         folder = f"version-{version['version']}"
@@ -100,29 +188,55 @@ class TensorBoardTracker:
 
         del created_at
         self._writer: Any = SummaryWriter(str(Path(address) / job), purge_step=0)
-        self._registered: set[int] = set()
+        self._texts: dict[tuple[int, str], str] = {}
+        self._figures: dict[int, dict[str, float]] = {}
+        """What was written for the rows of the last poll, by version."""
         self.version = -1
 
-    def log(self, rows: Sequence[Row]) -> None:
+    def log(self, rows: Sequence[Row]) -> int:
+        """See ``Tracker``; TensorBoard replaces a step only together with all later ones."""
+        figures = {row["version"]: _figures(row) for row in rows}
+        changed = [step for step in figures if figures[step] != self._figures.get(step, {})]
+        if changed:
+            if any(known and step >= changed[0] for step, known in self._figures.items()):
+                self._purge(changed[0])
+            for row in (row for row in rows if row["version"] >= changed[0]):
+                seconds = _milliseconds(row["at"]) / 1000
+                for name, value in figures[row["version"]].items():
+                    self._writer.add_scalar(name, value, row["version"], seconds)
+            self._writer.flush()
+        self._figures, self.version = figures, _last_final(rows, self.version)
+        return len(changed)
+
+    def _purge(self, first: int) -> None:
+        """Discard the scalars from step ``first`` on."""
+        from tensorboard.compat.proto import event_pb2  # type: ignore[import-untyped]  # no stubs
+
+        start = event_pb2.SessionLog(status=event_pb2.SessionLog.START)
+        self._writer.file_writer.add_event(event_pb2.Event(session_log=start), first)
+        for (step, tag), text in sorted(self._texts.items()):
+            if step >= first:
+                self._writer.add_text(tag, text, step)
+
+    def _text(self, step: int, tag: str, text: str) -> None:
+        if self._texts.get((step, tag)) != text:
+            self._texts[step, tag] = text
+            self._writer.add_text(tag, text, step)
+            self._writer.flush()
+
+    def describe(self, headline: Row) -> None:
         """See ``Tracker``."""
-        for row in rows:
-            seconds = _milliseconds(row["at"]) / 1000
-            for name, value in row["metrics"].items():
-                self._writer.add_scalar(name, value, row["version"], seconds)
-            self.version = row["version"]
-        self._writer.flush()
+        self._text(0, "headline", f"{headline['name']} ({headline['direction']})")
 
     def has(self, version: int) -> bool:
         """See ``Tracker``."""
-        return version in self._registered
+        return (version, "kept for good") in self._texts
 
     def register(self, version: Row, model: Path) -> None:
         """See ``Tracker``; there is no place for the model itself."""
         del model
         text = "\n".join(f"- {name}: {value}" for name, value in lineage(version).items())
-        self._writer.add_text("kept for good", text, version["version"])
-        self._writer.flush()
-        self._registered.add(version["version"])
+        self._text(version["version"], "kept for good", text)
 
 
 TRACKERS: dict[str, Callable[[str, str, str], Tracker]] = {
@@ -147,13 +261,14 @@ def lineage(version: Row) -> dict[str, str]:
 
 
 def follow(client: Any, job: str, tracker: Tracker) -> int:
-    """Bring a tracker up to date; return how many measurements were new."""
+    """Bring a tracker up to date; return how many measurements were new or changed."""
     from hetertrain_cloud.checkpoints import metadata_of  # Needs a library that trackers bring.
 
-    rows = client.get(f"/jobs/{job}/metrics", limit=METRICS_MAX)
-    new = [row for row in rows if row["version"] > tracker.version]
-    tracker.log(new)
-    for version in client.get(f"/jobs/{job}")["promoted"]:
+    shown = client.get(f"/jobs/{job}")
+    if shown.get("headline"):
+        tracker.describe(shown["headline"])
+    count = tracker.log(list(_rows_after(client, job, tracker.version)))
+    for version in shown["promoted"]:
         if not tracker.has(version):
             path = f"/jobs/{job}/versions/{version}"
             with tempfile.TemporaryDirectory(prefix="hetertrain-track-") as folder:
@@ -162,26 +277,75 @@ def follow(client: Any, job: str, tracker: Tracker) -> int:
                 # The best version is kept as a mean, which has a digest of its own.
                 digest = metadata_of(model)["digest"]
                 tracker.register(client.get(path) | {"digest": digest}, model)
-    return len(new)
+    return count
+
+
+def _rows_after(client: Any, job: str, after: int) -> Iterator[Row]:
+    while True:
+        page = client.get(f"/jobs/{job}/metrics", after=after, limit=METRICS_MAX)
+        rows = [row for row in page if row["version"] > after]  # An older cloud ignores `after`.
+        yield from rows
+        if len(rows) < METRICS_MAX:
+            return
+        after = rows[-1]["version"]
 
 
 def run_track(client: Any, a: argparse.Namespace) -> None:
-    """Follow a job until interrupted, or once.
+    """Follow a job until interrupted, retrying during outages; or once, without retries.
 
     Raises:
-        SettingsError: the tracker's library is not installed.
+        ControlError: the control plane refuses, or is unavailable with ``--once``.
+        SettingsError: the tracker's library is not installed, or the tracker refuses.
+        TransportError: the tracker is unavailable with ``--once``.
     """
-    job = client.get(f"/jobs/{a.job}")
-    try:
-        tracker = TRACKERS[a.to](a.job, job["created_at"], a.at or PLACES[a.to])
-    except ImportError as error:
-        raise SettingsError(f"pip install 'hetertrain[{a.to}]': {error}") from error
+    tracker: Tracker | None = None
+    created_at = reported = ""
     with suppress(KeyboardInterrupt):
         while True:
-            follow(client, a.job, tracker)
+            try:
+                job = client.get(f"/jobs/{a.job}")
+                if tracker is None or job["created_at"] != created_at:
+                    tracker, created_at = _open_tracker(a, job["created_at"]), job["created_at"]
+                follow(client, a.job, tracker)
+                reported = ""
+            except (ControlError, TransportError) as error:
+                if a.once or not _is_temporary(error):
+                    raise
+                if str(error) != reported:
+                    reported = str(error)
+                    sys.stderr.write(f"{error}; retrying every {LOOK_SECONDS:g} s\n")
             if a.once:
                 return
             time.sleep(LOOK_SECONDS)
+
+
+def _is_temporary(error: ControlError | TransportError) -> bool:
+    return isinstance(error, TransportError) or error.problem.startswith(_TEMPORARY)
+
+
+def _open_tracker(a: argparse.Namespace, created_at: str) -> Tracker:
+    try:
+        return TRACKERS[a.to](a.job, created_at, a.at or PLACES[a.to])
+    except ImportError as error:
+        raise SettingsError(
+            f"{error}: in Heter-Train's source folder, run pip install '.[{a.to}]'"
+        ) from error
+    except OSError as error:
+        raise SettingsError(f"cannot write for {a.to}: {error}; check --at") from error
+
+
+def _figures(row: Row) -> dict[str, float]:
+    """Return what to log of a row: nothing until enough nodes have answered."""
+    if not row.get("is_complete", True):
+        return {}
+    counts = {f"hetertrain/{name}": row.get(name) for name in ("nodes", "examples")}
+    return {name: value for name, value in (row["metrics"] | counts).items() if value is not None}
+
+
+def _last_final(rows: Sequence[Row], default: int) -> int:
+    """Return the last version before the first open row."""
+    final = takewhile(lambda row: not row.get("is_open"), rows)
+    return max((int(row["version"]) for row in final), default=default)
 
 
 def _milliseconds(at: str) -> int:

@@ -77,6 +77,13 @@ def digest_of(secret: str) -> str:
     return hashlib.sha256(secret.encode()).hexdigest()
 
 
+def csrf_token_of(session: str) -> str:
+    """Return the CSRF token of the session with this digest; it reveals neither that nor the
+    session's secret.
+    """
+    return digest_of(f"csrf {session}")
+
+
 _hasher = PasswordHasher()
 _nobodys_hash = _hasher.hash(secrets.token_urlsafe())
 """Compared for names that do not exist, so that timing does not tell which do."""

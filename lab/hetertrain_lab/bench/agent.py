@@ -45,7 +45,7 @@ ROUND_TRIPS = 15
 class VectorTask(DigitsTask):
     """A model as large as ResNet-18, that nobody trains."""
 
-    def model(self, node: Node | None) -> nn.Module:
+    def model(self, node: Node | None = None) -> nn.Module:
         """Build it."""
         del node
         return nn.Linear(RESNET18_PARAMETERS, 1, bias=False)
@@ -63,17 +63,18 @@ class VectorTask(DigitsTask):
 
 def run(bench: Bench) -> Results:
     """Start agents one after the other; watch the last one."""
+    directory = bench.new_directory()
     starts: list[float] = []
     num_starts = bench.choose(STARTS, STARTS_QUICK)
     idle_seconds = bench.choose(IDLE_SECONDS, IDLE_SECONDS_QUICK)
     with (
-        EmbeddedBroker(bench.directory / "broker") as broker,
+        EmbeddedBroker(directory / "broker") as broker,
         Monitor(broker.host, broker.port, JOB) as monitor,
     ):
         settings = {"job": JOB, "task": TASK, "broker_port": broker.port}
         while len(starts) < num_starts:
             node = f"car-{len(starts)}"
-            with running(bench.directory, "vehicle", node=node, **settings) as agent:
+            with running(directory, "vehicle", node=node, **settings) as agent:
                 starts.append(_await_heartbeat(monitor, node))
                 bench.on_progress(len(starts) / (num_starts + 1))
                 if len(starts) == num_starts:
@@ -85,7 +86,7 @@ def run(bench: Bench) -> Results:
         "start_seconds": round(median(starts), 2),
         "idle_rss_mib": round(rss_mib, 1),
         "idle_cpu_percent": round(100 * busy / idle_seconds, 2),
-        **_time_vectors(bench.directory),
+        **_time_vectors(directory),
     }
 
 

@@ -35,6 +35,8 @@ class Bench:
     directory: Path
     """For what it writes."""
     is_quick: bool = False
+    table: Path | None = None
+    """Real data, for a benchmark that takes some."""
     on_progress: Callable[[float], None] = lambda _share: None
     """Hears which share is done."""
 

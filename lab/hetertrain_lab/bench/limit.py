@@ -14,7 +14,7 @@ from statistics import median
 import numpy as np
 import torch
 
-from hetertrain.task import load_task
+from hetertrain.task import load_task, measure
 from hetertrain_lab.bench.schemes import TARGETS, TASK
 from hetertrain_lab.digits import BATCH_EXAMPLES, training_images
 from hetertrain_lab.driving import shuffled_batches
@@ -43,7 +43,7 @@ def steps_needed(num_gradients: int, learning_rate: float, seed: int) -> int:
         optimizer.step()
         if step >= evaluate_at:
             evaluate_at = step + max(GRADIENTS_BETWEEN / num_gradients, EVALUATION_SPACING * step)
-            last = [*last[1:], task.evaluate(model, None)["accuracy"]]
+            last = [*last[1:], measure(task, model, None)["accuracy"]]
         if np.mean(last) >= TARGETS["iid"] or step == STEPS_MAX:
             break
     return step

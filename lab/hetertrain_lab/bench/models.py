@@ -19,10 +19,10 @@ from hetertrain.errors import SettingsError
 from hetertrain.task import Node
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.schemes import NEVER, SECONDS_MAX
+from hetertrain_lab.dealing import deal_rows
 from hetertrain_lab.digits import NUM_DIGITS, DigitsTask
 from hetertrain_lab.scenario import Scenario, parse_scenario
 from hetertrain_lab.simulator import Result, simulate
-from hetertrain_lab.trial import deal_rows
 
 NUM_VEHICLES = 8
 VEHICLES = {
@@ -66,7 +66,7 @@ EVALUATION_SECONDS = 2.0
 class ResNetTask(DigitsTask):
     """The digits with a model that has 200 times as many parameters, and normalises by batches."""
 
-    def model(self, node: Node | None) -> nn.Module:
+    def model(self, node: Node | None = None) -> nn.Module:
         """Build a ResNet-18 of 11,175,370 parameters: (images, 1, 28, 28) to (images, 10)."""
         from transformers import ResNetConfig, ResNetForImageClassification
 

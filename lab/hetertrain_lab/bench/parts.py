@@ -35,7 +35,6 @@ from hetertrain_lab.digits import (
     training_images,
 )
 from hetertrain_lab.driving import shuffled_batches
-from hetertrain_lab.invariants import ViolationError
 from hetertrain_lab.scenario import parse_scenario
 from hetertrain_lab.simulator import simulate
 
@@ -77,7 +76,7 @@ class TwoExits(nn.Module):
 class PartsTask(SmallDigitsTask):
     """Digits, of which some vehicles train a part of the network."""
 
-    def model(self, node: Node | None) -> nn.Module:
+    def model(self, node: Node | None = None) -> nn.Module:
         """Build the network, and freeze what the node does not train."""
         network = TwoExits()
         frozen = {
@@ -120,6 +119,7 @@ class PartsTask(SmallDigitsTask):
         return {
             "accuracy": float(is_right.mean()),
             "weak": float(is_right[images.labels >= WEAK_DIGITS].mean()),
+            "examples": len(is_right),
         }
 
 
@@ -210,9 +210,7 @@ def run_one(part: str, learning_rate: float, seed: int, seconds: float) -> dict[
     found = {"way": (part, learning_rate)}
     try:
         result = simulate(scenario, seed, is_checked=False)
-    except ViolationError as error:
-        if not isinstance(error.__cause__, TrainError):
-            raise
+    except TrainError:
         return found | dict.fromkeys(FIGURES, 0.0) | {"seconds_to_target": seconds}
     last = result.evaluations[-FINAL_EVALUATIONS:]
     weak = sum(each.metrics["weak"] for each in last) / len(last)

@@ -6,9 +6,8 @@ import threading
 from datetime import UTC, datetime
 from pathlib import Path
 
-from hetertrain.core.messages import NodeState
+from hetertrain.core.messages import GATEWAY_ROLE, NodeState
 from hetertrain.wire import topics
-from hetertrain.wire.signing import GATEWAY_ROLE
 from hetertrain_cloud.control import jobs, users
 from hetertrain_cloud.control.authority import Authority
 from hetertrain_cloud.control.database import Database

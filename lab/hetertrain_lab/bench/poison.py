@@ -18,7 +18,6 @@ from hetertrain.task import Node
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.digits import NUM_DIGITS, SmallDigitsTask
 from hetertrain_lab.driving import Batch
-from hetertrain_lab.invariants import ViolationError
 from hetertrain_lab.scenario import is_attacker, parse_scenario
 from hetertrain_lab.simulator import simulate
 
@@ -98,8 +97,6 @@ def run_one(
     )
     try:
         final = simulate(scenario, seed, is_checked=False).final(FINAL_EVALUATIONS)
-    except ViolationError as error:
-        if not isinstance(error.__cause__, TrainError):
-            raise
+    except TrainError:
         final = 0.0
     return (attack, share, is_clipped, seed, steps), round(final, 4)

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from hetertrain.outputs import replacing
 from hetertrain_lab.bench.harness import Bench, Results, table
 from hetertrain_lab.bench.limit import constants, limit_seconds
 from hetertrain_lab.bench.schemes import (
@@ -56,12 +57,25 @@ _COLOURS = {
 def run(bench: Bench) -> Results:
     """Run all; write a page of tables and plots, and each entry with its trials."""
     scenarios = bench.choose(SCENARIOS, QUICK_SCENARIOS)
+    files = ["entries.jsonl", "speedup.md", "speedup.html", *(f"{name}.png" for name in scenarios)]
+    with replacing(bench.directory, files, _is_of_earlier_run):
+        return _run(bench, scenarios)
+
+
+def _is_of_earlier_run(path: Path) -> bool:
+    entries = path.with_name("entries.jsonl")
+    if not entries.is_file():
+        return False
+    content = entries.read_bytes()
+    return not content or (b'"scenario": ' in content and b'"trials": ' in content)
+
+
+def _run(bench: Bench, scenarios: tuple[str, ...]) -> Results:
     seeds = bench.choose(SEEDS, SEEDS[:1])
     names = tuple(contenders("paper"))
     jobs = [(scenario, name, seeds, bench.is_quick) for scenario in scenarios for name in names]
     # The longest first, so that both cores end together.
     jobs.sort(key=lambda job: not job[1].startswith("ssgd"))
-    bench.directory.mkdir(parents=True, exist_ok=True)
     entries: list[Entry] = []
     with (bench.directory / "entries.jsonl").open("w", encoding="utf-8", buffering=1) as file:
         for entry in bench.run_all(enter, jobs):

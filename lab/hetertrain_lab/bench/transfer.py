@@ -41,7 +41,7 @@ CONFIG = JobConfig(
 def run(bench: Bench) -> Results:
     """Send one model."""
     model_mib = bench.choose(MODEL_MIB, QUICK_MODEL_MIB)
-    with EmbeddedBroker(bench.directory / "broker", packet_bytes=PACKET_BYTES) as broker:
+    with EmbeddedBroker(bench.new_directory(), packet_bytes=PACKET_BYTES) as broker:
         jobs = [(name, broker.port, model_mib) for name in ("aggregator", "node")]
         ends = {name: figures for name, *figures in bench.run_all(run_end, jobs)}
     (began, aggregator_mib), (arrived, node_mib) = ends["aggregator"], ends["node"]

@@ -3,7 +3,8 @@
 All values are divided by one *step* and rounded to levels; what is under 0.6 of a step becomes
 zero, and costs next to nothing. So the step alone decides size and error. How many bytes a step
 leads to is estimated from a sample of the delta, by the entropy of the levels; where the estimate
-was wrong, it is corrected by what came out.
+was wrong, it is corrected by what came out. A *tolerance* sets a lower bound on the step, so that
+a budget is filled only if the delta needs it.
 """
 
 from __future__ import annotations
@@ -49,16 +50,20 @@ BORDERS = np.arange(1, HISTOGRAM_LEVELS + 1) - float(ROUNDING)
 STEPS_AT_ONCE = 16
 TRIES_MAX = 4
 """To come nearer to the budget; to come below it there are as many as it takes."""
+FLOOR_BITS, FLOOR_BYTES = 0.3, 4096
+"""No tolerance makes a payload shorter than about so many bits a value, and so many bytes. A few
+large values, such as BatchNorm's variances, can hold most of the norm and would starve the rest."""
 
 
-def encode(delta: Floats, budget_bytes: int | None) -> Encoded:
+def encode(delta: Floats, budget_bytes: int | None, tolerance: float = 0.0) -> Encoded:
     """Code ``delta``, shape ``(size,)``, in at most ``budget_bytes``; None means exactly.
 
+    ``tolerance``, in [0, 1), is the share of the squared norm that may be left out to save bytes.
     A budget too small for any value gives a payload that decodes to zeros.
 
     Raises:
-        ValueError: ``delta`` is not a float32 vector, or the budget is under
-            ``MINIMUM_BUDGET_BYTES``.
+        ValueError: ``delta`` is not a float32 vector, the budget is under
+            ``MINIMUM_BUDGET_BYTES``, or the tolerance is out of range.
         PayloadError: ``delta`` is not finite.
     """
     part = delta[:0]
@@ -69,21 +74,30 @@ def encode(delta: Floats, budget_bytes: int | None) -> Encoded:
         )
     if budget_bytes is not None and budget_bytes < MINIMUM_BUDGET_BYTES:
         raise ValueError(f"a budget is at least {MINIMUM_BUDGET_BYTES} bytes, got {budget_bytes}")
-    if budget_bytes is None or budget_bytes >= MINIMUM_BUDGET_BYTES + FLOAT_BYTES * delta.size:
+    if not 0 <= tolerance < 1:
+        raise ValueError(f"a tolerance is a share in [0, 1), got {tolerance}")
+    exact_bytes = FLOAT_BYTES * delta.size
+    may_save = tolerance > 0 and exact_bytes > FLOOR_BYTES
+    if budget_bytes is None or (
+        budget_bytes >= MINIMUM_BUDGET_BYTES + exact_bytes and not may_save
+    ):
         start, values = whole(delta[:])
         payload = b"".join((start, values))
         floats = np.frombuffer(payload, "<f4", offset=len(start)).astype(np.float32, copy=False)
         return Encoded(payload, Decoded(delta.size, floats))
-    return _fit(delta, budget_bytes)
+    return _fit(delta, budget_bytes, tolerance)
 
 
-def _fit(delta: Floats, budget_bytes: int) -> Encoded:
-    """Find the step whose payload fits, and is not much shorter than it may be."""
+def _fit(delta: Floats, budget_bytes: int, tolerance: float) -> Encoded:
+    """Find the step whose payload fits, and is not much shorter than it may or need be."""
     empty = Encoded(head(Decoded(delta.size)), Decoded(delta.size))
     peak = _peak(delta)
     if peak < LEAST:
         return empty
     body_bytes, sizes = budget_bytes - MINIMUM_BUDGET_BYTES, _SizeEstimate(delta, peak)
+    floor_bytes = max(FLOOR_BYTES, FLOOR_BITS * delta.size / 8)
+    if tolerance and body_bytes > floor_bytes:
+        sizes.least = sizes.step_within(tolerance, sizes.step_for(floor_bytes))
     best, tries = empty, 0
     too_small, fits = 0.0, 2 * peak  # With a step so large, nothing is left.
     step = sizes.step_for(AIM * body_bytes)
@@ -158,6 +172,21 @@ class _SizeEstimate:
         steps = kept / np.float32(step)
         over = float((steps - np.floor(steps + ROUNDING)).mean(dtype=np.float64))
         return float(np.float32(over * step))
+
+    def step_within(self, tolerance: float, largest: float) -> float:
+        """Return the largest step, up to ``largest``, whose error is within the tolerance."""
+        squares = np.square(self._ascending, dtype=np.float64)
+        allowed = tolerance * float(squares.sum())
+        low, high, step = self.least, largest, largest
+        while high > 1.01 * low:
+            first = np.searchsorted(self._ascending, np.float32((1 - ROUNDING) * step))
+            steps = self._ascending[first:] / np.float32(step)
+            # The shift takes away the mean of the rounding errors, and leaves their variance.
+            rounding = float((steps - np.floor(steps + ROUNDING)).var()) if steps.size else 0.0
+            error = float(squares[:first].sum()) + rounding * steps.size * step**2
+            low, high = (step, high) if error <= allowed else (low, step)
+            step = (low * high) ** 0.5
+        return low
 
     def step_for(self, num_bytes: float) -> float:
         """Return the least step that leads to no more than so many bytes."""

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
+from math import inf
 from typing import Any
 
 import numpy as np
@@ -51,7 +52,10 @@ from hetertrain.core.messages import (
 from hetertrain.core.partial_gate import believable, examine_partial
 from hetertrain.core.policy import JobConfig, Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.relay import read_bundle
+from hetertrain.core.server_step import ServerOptimizer
 from hetertrain.core.statistics import FleetStatistics
+from hetertrain.core.strategies import StrategyConfig
+from hetertrain.core.turns import TURN_NODES
 from hetertrain.core.update import (
     CONTRIBUTIONS_MAX,
     OPEN_GROUPS_MAX,
@@ -65,6 +69,8 @@ from hetertrain.core.update import (
 from hetertrain.errors import FrameError
 
 FULL = "the open version is full"
+UPDATES_PER_SECOND = 100
+"""What one aggregator asks for at most, where the pace is its own to choose."""
 Event = Content | NodeState | NodeGone | Flushed | SyncOrdered | Tick
 
 
@@ -108,9 +114,14 @@ class Aggregator(Collector):
     """Marks what is no parameter; None: all are."""
     fleet: FleetStatistics = field(default_factory=FleetStatistics)
     last_sync: int = 0
+    adapts_pace: bool = False
+    """Announce a slower pace to many nodes: those that take no turns obey nothing else."""
     open: Partial = field(default_factory=Partial)
+    optimizer: ServerOptimizer = field(init=False)
     _variances: NDArray[np.intp] = field(init=False)
     _refused: list[Verdict] = field(default_factory=list)
+    _crowd: int = 0
+    """The most nodes that trained at once since none did."""
     _newest_at: float | None = None
     """When the newest version came out."""
     _cut_due_at: float | None = None
@@ -120,12 +131,17 @@ class Aggregator(Collector):
 
     def __post_init__(self) -> None:
         self.statistics.setdefault(self.checkpoint.version, Statistics())
+        self.optimizer = ServerOptimizer(buffers=self.buffers)
         no_variances = np.empty(0, np.intp)
         marks = self.buffers
         self._variances = no_variances if marks is None else np.flatnonzero(marks == VARIANCE)
 
     def handle(self, event: Event, now: float) -> Ready:
-        """Take one event at time ``now`` (seconds of any monotonic clock)."""
+        """Take one event at time ``now`` (seconds of any monotonic clock).
+
+        Raises:
+            StrategyError: a cut failed. The model is intact; go on from the journal.
+        """
         persist: list[Record] = []
         verdict: Verdict | None = None
         match event:
@@ -134,7 +150,7 @@ class Aggregator(Collector):
                 if verdict.outcome is Outcome.MERGED:
                     persist.append(event)
             case NodeState() | NodeGone() | Flushed():
-                self.members.take(event)
+                self._take_member(event)
             case SyncOrdered():
                 self._sync_due_at = now
             case Tick():
@@ -150,25 +166,52 @@ class Aggregator(Collector):
             pulls = self.laggards(self.checkpoint.version)
         return Ready(tuple(persist), verdict, refused, sync, new_version, pulls, self._wake_at())
 
-    def adopt(self, policy: SyncPolicy, weights: WeightPolicy, run_id: str) -> ConfigRecord | None:
+    def _take_member(self, event: NodeState | NodeGone | Flushed) -> None:
+        members, before = self.members, self.members.num_active
+        members.take(event)
+        if members.num_active:
+            self._crowd = max(members.num_active, self._crowd if before else 0)
+        elif members.sync is None:
+            self._sync_due_at = None
+
+    def turn_weights(self, usual: WeightPolicy) -> WeightPolicy:
+        """Return the weights for nodes that take turns. They build on each other's work, so a cut
+        is measured against those that train at the same time, not against the whole fleet.
+        """
+        share = max(1.0, usual.fleet_share * self._crowd) / max(1, len(self.fleet.samples))
+        share = max(share, 1 / TURN_NODES)  # A large fleet has turns enough to average more.
+        return replace(usual, fleet_share=min(share, usual.fleet_share))
+
+    def adopt(
+        self,
+        policy: SyncPolicy,
+        weights: WeightPolicy,
+        run_id: str,
+        strategy: StrategyConfig | None = None,
+    ) -> ConfigRecord | None:
         """Change the job's configuration; return what must be made durable first, if anything."""
-        record = ConfigRecord(policy, weights, run_id)
+        record = ConfigRecord(policy, weights, run_id, strategy or self.optimizer.config)
         if record == self._config_record:
             return None
         self.policy, self.weights = policy, weights
+        self.optimizer.adopt(record.strategy)
         self.gate = replace(self.gate, max_lag=policy.max_lag, run_id=run_id)
         return record
 
     @property
     def _config_record(self) -> ConfigRecord:
-        return ConfigRecord(self.policy, self.weights, self.gate.run_id)
+        return ConfigRecord(self.policy, self.weights, self.gate.run_id, self.optimizer.config)
 
     def model(self, sync: int | None = None) -> Model:
         """Return the newest version as nodes are to have it."""
+        policy = self.policy
+        senders = min(self.members.num_active, len(self.members.active))
+        if self.adapts_pace and senders > UPDATES_PER_SECOND * (policy.pace_seconds or inf):
+            policy = replace(policy, pace_seconds=senders / UPDATES_PER_SECOND)
         config = JobConfig(
             layout=self.gate.layout,
             run_id=self.gate.run_id,
-            policy=self.policy,
+            policy=policy,
             weights=self.weights,
             statistics=dict(self.statistics),
             num_nodes=self.members.num_active,
@@ -184,8 +227,8 @@ class Aggregator(Collector):
             case Content():
                 self._accept(record)
                 return None
-            case ConfigRecord(policy, weights, run_id):
-                self.adopt(policy, weights, run_id)
+            case ConfigRecord(policy, weights, run_id, strategy):
+                self.adopt(policy, weights, run_id, strategy)
                 return None
             case SkipRecord(version):
                 self._skip_to(version)
@@ -321,7 +364,7 @@ class Aggregator(Collector):
             sync = self.members.sync
             self.members.end_sync()
             self._sync_closes_at = None
-            if self.policy.sync_seconds:
+            if self.policy.sync_seconds and self.members.num_active:
                 self._sync_due_at = now + self.policy.sync_seconds
             if self.open.contributions:
                 return self._cut(sync)
@@ -362,6 +405,7 @@ class Aggregator(Collector):
             max_lag=self.policy.max_lag,
             fleet_mass=self.fleet.mass(self.statistics[version].examples_cap),
             variances=self._variances,
+            optimizer=self.optimizer,
         )
         self.statistics[version + 1] = self.fleet.learn(
             closed, self.weights, self.statistics[version], version, self.policy.max_lag

@@ -10,6 +10,7 @@ from typing import Any
 
 from hetertrain.core.messages import Content
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
+from hetertrain.core.strategies import FEDAVG, StrategyConfig
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +60,13 @@ class ConfigRecord:
     policy: SyncPolicy
     weights: WeightPolicy
     run_id: str
+    strategy: StrategyConfig = FEDAVG
 
     @classmethod
     def from_plain(cls, plain: Mapping[str, Any]) -> ConfigRecord:
         """Read what ``asdict`` wrote."""
-        return cls(SyncPolicy(**plain["policy"]), WeightPolicy(**plain["weights"]), plain["run_id"])
+        policy, weights = SyncPolicy(**plain["policy"]), WeightPolicy(**plain["weights"])
+        return cls(policy, weights, plain["run_id"], StrategyConfig(**plain.get("strategy", {})))
 
 
 @dataclass(frozen=True, slots=True)

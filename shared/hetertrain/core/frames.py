@@ -24,10 +24,12 @@ import msgpack
 from pydantic import GetPydanticSchema, TypeAdapter, ValidationError
 from pydantic_core import core_schema
 
-from hetertrain.errors import FrameError
+from hetertrain.errors import FrameError, ProtocolError
 
 MAGIC = b"HT"
 PROTOCOL_VERSION = 1
+FIRST_PROTOCOL = "release 9092b99"
+"""It has the number 1 too, but other messages."""
 HEADER_BYTES_MAX = 1 << 22
 PAYLOAD = "payload"
 """The field of a message that follows its header."""
@@ -127,9 +129,7 @@ def unpack(frame: bytes | bytearray | memoryview, *, is_verified: bool = False) 
         raise FrameError("foreign", f"{len(view)} bytes that do not begin with {MAGIC!r}")
     magic, version, kind, header_bytes, payload_bytes, digest = HEAD.unpack(view[: HEAD.size])
     if version != PROTOCOL_VERSION:
-        raise FrameError(
-            "version", f"protocol {version}, expected {PROTOCOL_VERSION}: upgrade one side"
-        )
+        raise ProtocolError(f"version {version}", is_newer=version > PROTOCOL_VERSION)
     message_class = KINDS.get(kind)
     if message_class is None:
         raise FrameError("kind", f"unknown kind {kind}")
@@ -171,6 +171,9 @@ def _parse(message_class: type[Message], header: memoryview, payload: memoryview
     name = message_class.__name__
     try:
         plain = msgpack.unpackb(header, use_list=False, strict_map_key=False)
+        # No later header has this field. Validation would ignore it, and accept an old update.
+        if isinstance(plain, dict) and "lineage" in plain:
+            raise ProtocolError(FIRST_PROTOCOL, is_newer=False)
         if payload is not None and hasattr(message_class, PAYLOAD):
             plain[PAYLOAD] = payload
         elif payload:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from hetertrain import codec
-from hetertrain.core.layout import WHOLE
+from hetertrain.core.layout import LAYOUT_OF_RUN, WHOLE
 from hetertrain.core.messages import (
     DETAIL_CHARACTERS_MAX,
     Begin,
@@ -184,7 +184,8 @@ class Gate:
         base, lag = update.base_version, version - update.base_version
         if (update.node, update.seq) in seen:
             return duplicate(update)
-        if update.layout != self.layout or len(update.integers) != self.integer_size:
+        is_other = update.layout not in (self.layout, LAYOUT_OF_RUN)
+        if is_other or len(update.integers) != self.integer_size:
             detail = f"layout {update.layout} is not the job's {self.layout}"
             return reject(update, Reason.LAYOUT, detail)
         if update.run_id != self.run_id:

@@ -29,7 +29,7 @@ import numpy as np
 from hetertrain import codec
 from hetertrain.core.collector import Collector
 from hetertrain.core.events import NodeGone, Tick, Waiting, waiting_for_updates
-from hetertrain.core.gate import accept, reject
+from hetertrain.core.gate import Gate, accept, reject
 from hetertrain.core.local_merge import LocalMerge
 from hetertrain.core.messages import (
     Flushed,
@@ -151,7 +151,7 @@ class Gateway(Collector):
                 verdict = self._accept(event, now)
                 persist = event if verdict.outcome is Outcome.MERGED else None
             case Model():
-                done = self._change_run(event.config.run_id)
+                done = self._change_run(event)
                 pulls = self._learn(event)
             case Sync():
                 seconds = event.deadline_seconds * CELL_SHARE
@@ -193,7 +193,11 @@ class Gateway(Collector):
         self.in_flight = Batch(tuple(batch), self.gate.run_id)
 
     def add_to(self, partial: Partial, update: Update) -> None:
-        """Add an update that was accepted to a partial."""
+        """Add an update that was accepted to a partial, unless the model has changed its size."""
+        sizes = codec.announced_size(update.payload), len(update.integers)
+        if sizes != (self.gate.size, self.gate.integer_size):
+            self.num_orphaned += 1
+            return
         delta = codec.parse(update.payload, self.gate.size)
         partial.add(update, delta, self._statistics_at(update.base_version))
 
@@ -274,14 +278,16 @@ class Gateway(Collector):
                 self._first_at = -math.inf
         return tuple(key for key in batch.keys if key in known)
 
-    def _change_run(self, run_id: str) -> tuple[Key, ...]:
+    def _change_run(self, model: Model) -> tuple[Key, ...]:
         """Go over to another run of the job, if it is one; return the updates that have nowhere to
         go: the models that they started from no longer exist anywhere.
         """
-        if run_id == self.gate.run_id:
+        before, config, held = self.gate, model.config, model.checkpoint
+        sizes = held.vector.size, held.integers.size
+        self.gate = Gate(config.layout, *sizes, before.max_lag, config.run_id)
+        if config.run_id == before.run_id and sizes == (before.size, before.integer_size):
             return ()
         orphans, self.waiting, self._first_at = tuple(self.waiting.updates), UpdateQueue(), None
-        self.gate = replace(self.gate, run_id=run_id)
         self.num_orphaned += len(orphans)
         self.statistics = {}
         return orphans

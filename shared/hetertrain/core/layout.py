@@ -14,6 +14,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from difflib import get_close_matches
 from enum import StrEnum
 from fnmatch import fnmatchcase
 from math import prod
@@ -36,6 +37,9 @@ Range = tuple[int, int]
 WHOLE: Range = (0, 1 << 31)
 """All of any vector."""
 
+LAYOUT_OF_RUN = "of-run"
+"""In place of a digest, in work that ``upgrade`` converted without knowing the model. Its node had
+compared the layout with its run's; run and sizes are still checked."""
 VARIANCE = 2
 """Marks a variance, as BatchNorm has it under the name ``running_var``."""
 EVERYTHING = ("*",)
@@ -78,6 +82,11 @@ class TensorPlace:
     def size(self) -> int:
         """Number of elements."""
         return prod(self.shape)
+
+    @property
+    def is_variance(self) -> bool:
+        """Whether this is a normalisation layer's running variance."""
+        return self.role is Role.BUFFER and self.name.endswith("running_var")
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,8 +220,7 @@ class ParameterLayout:
         marks = np.zeros(self.size, np.uint8)
         for place in self.places:
             if place.role is Role.BUFFER:
-                is_variance = place.name.endswith("running_var")
-                marks[place.start : place.start + place.size] = VARIANCE if is_variance else 1
+                marks[place.start : place.start + place.size] = VARIANCE if place.is_variance else 1
         return marks
 
     def flatten(
@@ -239,9 +247,17 @@ class ParameterLayout:
             target[place.start : place.start + place.size] = tensor.reshape(-1)
         return vector, integers
 
-    def unflatten(self, vector: Vector, integers: Integers) -> dict[str, Array]:
+    def unflatten(
+        self, vector: Vector, integers: Integers, *, is_exact: bool = False
+    ) -> dict[str, Array]:
         """Return the tensors that travel by name, each under all its names. Floats are views of
         ``vector``; integers have the model's own dtype.
+
+        A variance with negative values is returned as a copy clamped at zero, unless ``is_exact``,
+        which is for files that carry the vector's digest. Gateway-local merges, lossy differences
+        and rebasing know no layout, and each can produce such values. The node's next delta then
+        includes the correction, which is intended: it leads from the negative value to the
+        variance that the node measured, and so repairs the model that it came from.
 
         Raises:
             LayoutError: the vectors are not of this layout's sizes.
@@ -257,6 +273,8 @@ class ParameterLayout:
                 span = slice(place.start, place.start + place.size)
                 is_integer = place.role is Role.INTEGER
                 flat = integers[span].astype(place.dtype) if is_integer else vector[span]
+                if place.is_variance and not is_exact and (vector[span] < 0).any():
+                    flat = np.maximum(vector[span], np.float32(0))
                 tensors[place.name] = flat.reshape(place.shape)
         return tensors
 
@@ -264,6 +282,24 @@ class ParameterLayout:
 def matches(name: str, patterns: Collection[str]) -> bool:
     """Tell whether one of the patterns (``"*.running_mean"``) is of this name."""
     return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
+def check_patterns(what: str, patterns: Collection[str], names: Collection[str]) -> None:
+    """Insist that each pattern of the option ``what`` matches a tensor.
+
+    Raises:
+        LayoutError: one does not; a tensor meant to stay on its node would leave it.
+    """
+    if isinstance(patterns, str):
+        raise LayoutError(f"{what} takes several patterns, as ({patterns!r},)")
+    for pattern in patterns:
+        if not any(fnmatchcase(name, pattern) for name in names):
+            modules = {f"{name.rpartition('.')[0]}.*" for name in names if "." in name}
+            near = get_close_matches(pattern, [*names, *modules], 1, cutoff=0.4)
+            raise LayoutError(
+                f"no array is named {pattern!r}, which {what} says: "
+                + (f"did you mean {near[0]!r}?" if near else "correct or remove the pattern")
+            )
 
 
 def _role(

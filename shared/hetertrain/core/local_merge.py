@@ -16,7 +16,8 @@ from numpy.typing import NDArray
 from hetertrain import codec
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import Statistics, WeightPolicy
-from hetertrain.core.update import RUN_VALUES, Checkpoint, Mass, Partial, divisors
+from hetertrain.core.server_step import server_step
+from hetertrain.core.update import RUN_VALUES, Checkpoint, Mass, Partial, blocks
 
 BASES_MAX = 4
 """Sums of more base versions are brought together."""
@@ -65,13 +66,15 @@ class LocalMerge:
 
         Each node's mass counts once, so the sum of all rounds' means comes out. The number stays
         the checkpoint's: what starts from this model is to the cloud as what starts from that one,
-        since deltas add.
+        since deltas add. A gateway knows no layout, so a variance may come out negative: nodes
+        clamp it in ``ParameterLayout.unflatten``.
+
+        No server optimiser takes part: its state is in the cloud, which applies it to this work.
         """
         self._move()
-        vector = np.empty_like(checkpoint.vector)
-        for start, end, divisor in divisors(vector.size, (1.0, self._mass)):
-            step = self.moves[start:end] / divisor
-            vector[start:end] = checkpoint.vector[start:end] + self.weights.server_rate * step
+        pieces = blocks(self.moves.size, (1.0, self._mass))
+        mean = ((run, self.moves[run] / divisor) for run, divisor in pieces)
+        vector = server_step(checkpoint.vector, mean, self.weights.server_rate)
         integers = checkpoint.integers
         if self._integers is not None and self._integers.size:
             integers = np.maximum(integers, self._integers)

@@ -68,21 +68,28 @@ class LocalModel:
         self.model = model
         self._send(difference.scaled(-1.0))
 
-    def rebase(self, model: Vector) -> None:
-        """Move onto another version, with all that is unsent."""
+    def rebase(self, model: Vector, share: float = 1.0) -> None:
+        """Move onto another version, with this ``share`` of what is unsent."""
         self._make_room(model.size)
         for run, reference in self._references():
-            self.vector[run] = model[run] + (self.vector[run] - reference)
+            self.vector[run] = model[run] + np.float32(share) * (self.vector[run] - reference)
+            if share < 1:
+                self._residual[run] = np.float32(share) * self._residual[run]
         self.model, self._sent = model, []
 
     def make_update(
-        self, budget_bytes: int | None, *, returns: bool, covers: Range = WHOLE
+        self,
+        budget_bytes: int | None,
+        *,
+        returns: bool,
+        covers: Range = WHOLE,
+        tolerance: float = 0.0,
     ) -> codec.Encoded:
         """Encode what is unsent; what does not fit stays. Then ``vector`` ``returns`` to the
         reference, and the trainer has to begin from there.
         """
         self._gather(covers)
-        encoded = codec.encode(self._residual, budget_bytes)
+        encoded = codec.encode(self._residual, budget_bytes, tolerance)
         for run, places, values in encoded.decoded.parts():
             left = self._residual[run].copy()
             left[... if places is None else places] -= values

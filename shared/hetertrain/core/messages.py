@@ -24,6 +24,10 @@ NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 """Of what stands in topics, paths and file names: nodes, jobs and cells."""
 NOT_ELIGIBLE = "not_eligible"
 """What a node does whose rules do not let it train."""
+STANDBY = "standby"
+"""What a node does that rests until its next turn."""
+GATEWAY_ROLE = "edge"
+"""What a gateway's certificate says of it, and its heartbeat."""
 DETAIL_CHARACTERS_MAX = 512
 ASSIGNED_MAX = 16
 """The jobs that a vehicle may choose among."""
@@ -46,6 +50,10 @@ Rules = Annotated[
 ]
 MetricName = Annotated[str, Field(min_length=1, max_length=METRIC_NAME_CHARACTERS_MAX)]
 Metrics = Annotated[dict[MetricName, Number], Field(max_length=METRICS_MAX)]
+RawMetrics = Annotated[dict[MetricName, float], Field(max_length=METRICS_MAX)]
+"""NaN and infinity included."""
+TENSORS_NAMED_MAX = 4
+TensorNames = Annotated[tuple[ShortText, ...], Field(max_length=TENSORS_NAMED_MAX)]
 
 
 @message(24)
@@ -55,8 +63,8 @@ class ReleaseState(Message):
     release: Digest
     """SHA-256 of its manifest."""
     state: Name
-    """``downloading``, ``ready``, ``waiting`` (for the owner's rule), ``in_use``, ``taken_back`` or
-    ``refused``.
+    """``downloading``, ``ready``, ``waiting`` (for the owner's rule), ``in_use``, ``damaged``,
+    ``replaced``, ``taken_back`` or ``refused``.
     """
     why: ShortText = ""
     is_good: bool | None = None
@@ -65,6 +73,31 @@ class ReleaseState(Message):
     """Of the vehicle's own program, since it uses the release."""
     metrics: Metrics = field(default_factory=dict)
     """Their means."""
+
+
+class Need(StrEnum):
+    """What a node has to learn."""
+
+    LEARNING = "learning"
+    NEW_DATA = "new_data"
+    """Its loss no longer falls, but its data has changed since its last update."""
+    SETTLED = "settled"
+    NOTHING = "nothing"
+    """Its rules or its job do not let it train."""
+    REPAIR = "repair"
+    """Its trainer fails; a version with other parameters may repair it."""
+
+
+class Mode(StrEnum):
+    """How a node takes part (``core.turns``)."""
+
+    FIXED = "fixed"
+    """At the policy's pace, whatever happens."""
+    CONTINUOUS = "continuous"
+    TURN = "turn"
+    REST = "rest"
+    DONE = "done"
+    """A node's word that it has taken its turn."""
 
 
 @message(1)
@@ -101,7 +134,7 @@ class NodeState(Message):
     bytes_up: Count = 0
     bytes_down: Count = 0
     metrics: Metrics = field(default_factory=dict)
-    """What a sync's model measured on the node's own held-out data, where the job asks for it."""
+    """Of the newest version that it evaluated on its own held-out data."""
     measured: Annotated[int, Field(ge=-1)] = -1
     """The version that was measured; -1: none."""
     follows: bool = True
@@ -129,6 +162,45 @@ class NodeState(Message):
     latitude: Latitude | None = None
     """In degrees, rounded to about 100 m; None: it does not say where it is."""
     longitude: Longitude | None = None
+    plan: Digest | None = None
+    """Digest of the ``EvaluationPlan`` that it holds; None: it is too old to know such plans."""
+    owes: bool = False
+    """Of a gateway: results of its cell are still to come."""
+    invitation: Annotated[int, Field(ge=0, lt=1 << 61)] | None = None
+    """Number of the ``Invitation`` that it holds; 0: none; None: it is too old to know them."""
+    mode: ShortText = ""
+    """A ``Mode``: that of its invitation."""
+    need: ShortText | None = None
+    """A ``Need``; None: it takes no turns."""
+    votes: tuple[Count, Count] | None = None
+    """Of a gateway: how many nodes of its cell can train, and how many of them still improve."""
+
+    @property
+    def evaluates(self) -> bool:
+        """Whether it evaluates models now, as it does between its turns too."""
+        return self.follows or self.doing == STANDBY
+
+
+@message(29)
+class Invitation(Message):
+    """Tells a node how to take part, before its first model and whenever that changes."""
+
+    number: Count
+    """A later one has a greater number."""
+    mode: ShortText
+    """A ``Mode``."""
+    steps: Count = 0
+    """Of a turn; 0: the job has none."""
+    heartbeat_seconds: Annotated[float, Field(ge=0, le=3600)] = 0.0
+    reason: Text = ""
+    """What a node that rests waits for."""
+    run_id: Digest = ""
+    version: Count = 0
+    """What a node catches up with before it trains."""
+    fleet: Count = 0
+    is_together: bool = False
+    is_learning: bool = False
+    """These three are for gateways: how the whole fleet stands."""
 
 
 @message(2)
@@ -302,7 +374,7 @@ class Assignment(Message):
     refuses.
     """
     releases: Annotated[tuple[bytes, ...], Field(max_length=RELEASES_MAX)] = ()
-    """The models that are to be at work in it, one for each job: frames of a ``Release``."""
+    """The models that are to be at work in it, one for each job (``wire.release_order``)."""
     signature: Signature = b""
     certificate: Certificate = b""
 
@@ -404,13 +476,20 @@ class TrainCommand(Message):
     parameters: str = "{}"
     """The task's, as JSON."""
     measures: bool = False
-    """Measure the model on the node's own held-out data first."""
+    """Evaluate the model that comes with this instead of training. The next command brings the
+    node's own model again."""
+    description: bytes = b""
+    """The job's ``ModelDescription``, with a trainer's first command once it is known."""
     integers: tuple[Integer, ...] = ()
     """Of the model that comes with this."""
     has_start: bool = False
     """A model comes with this: as the payload, or in the shared memory."""
     version: Annotated[int, Field(ge=-1)] = -1
     """The version that the node is on."""
+    proximal_mu: float = 0.0
+    """The weight of FedProx's term; 0: there is none."""
+    anchor: Payload = field(default=b"", repr=False)
+    """The global model for that term, as float32; empty: as before. A pipe sends it ahead."""
     payload: Payload = b""
 
 
@@ -422,10 +501,17 @@ class Trained(Message):
 
     steps: Count
     seconds: Seconds
-    loss: Number = 0.0
+    loss: Number | None = None
+    """The mean over the steps; None: not said."""
     integers: tuple[Integer, ...] = ()
-    metrics: Metrics = field(default_factory=dict)
-    """What the model measured that the command began with, where that asked for it."""
+    metrics: RawMetrics = field(default_factory=dict)
+    """Of the model that the command asked to evaluate."""
+    evaluated_examples: Count | None = None
+    """What the metrics rest on; None: not said."""
+    failure: Text = ""
+    """Why the evaluation failed."""
+    differing: TensorNames = ()
+    """Frozen tensors whose values are not the job's."""
     cpu_seconds: Seconds = 0.0
     """Processor time that the steps took, over all threads; 0: not measured."""
     examples: Count = 0

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 from hetertrain.errors import TrainError
 
 METRICS_MAX, METRIC_NAME_CHARACTERS_MAX = 32, 64
+EXAMPLES = "examples"
+"""Among a task's metrics: how many examples they rest on."""
 
 
 def check_metrics(metrics: Mapping[str, float]) -> dict[str, float]:
@@ -16,6 +18,10 @@ def check_metrics(metrics: Mapping[str, float]) -> dict[str, float]:
     Raises:
         TrainError: a name is too long, a value is no number, or there are too many.
     """
+    if not hasattr(metrics, "items"):
+        raise TrainError(
+            f'metrics are numbers by name, as {{"mae": 1.5}}, not a {type(metrics).__name__}'
+        )
     if len(metrics) > METRICS_MAX:
         raise TrainError(f"{len(metrics)} metrics are too many: {METRICS_MAX} can be sent")
     found = {}
@@ -27,12 +33,12 @@ def check_metrics(metrics: Mapping[str, float]) -> dict[str, float]:
             )
         try:
             found[name] = float(value)
-        except (TypeError, ValueError, RuntimeError) as error:  # the last is torch's
+        except (TypeError, ValueError, OverflowError, RuntimeError) as error:  # the last is torch's
             raise TrainError(f"metric {name!r} is no number: {error}") from error
     return found
 
 
-def mean_metrics(found: Sequence[Mapping[str, float]]) -> dict[str, float]:
-    """Return the mean of each metric that all of one or more nodes have."""
-    names = [name for name in found[0] if all(name in each for each in found)]
-    return {name: sum(each[name] for each in found) / len(found) for name in names}
+def examples_in(metrics: Mapping[str, float]) -> int | None:
+    """Return how many examples metrics say they rest on; None: they have no such count."""
+    count = float(metrics.get(EXAMPLES, -1))
+    return int(count) if 0 <= count < 1 << 53 and count.is_integer() else None

@@ -3,13 +3,14 @@
 One machine serves all synchronisation schemes; a scheme is a preset of these numbers. ``sap`` is
 Heter-Train's own (semi-asynchronous with global interval synchronisation, after Geng et al. 2024);
 ``fedavg`` (McMahan et al. 2017), ``fedbuff`` (Nguyen et al. 2022) and ``fedasync`` (Xie et al.
-2019), and ``ssgd`` (a message for each step) run on the same code, so they compare fairly.
+2019), and with a message for each step ``ssgd``, ``asgd`` and ``ssp`` (Ho et al. 2013), run on the
+same code, so they compare fairly.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from math import ceil, inf
+from math import ceil, inf, sqrt
 from typing import Annotated
 
 from pydantic import Field
@@ -41,10 +42,16 @@ PERIODS_MAX = 4
 ENOUGH_BYTES, ENOUGH_BYTES_MIN = 0.55, 4096
 """A parameter: four bits, and a little. More would tell a last per cent, which the next update or
 version brings anyway. And for a small model."""
+TOLERANCE_MAX, TOLERANCE_MIN, TOLERANCE_SECONDS = 0.4, 0.05, 2.0
+"""The share of a delta's squared norm that is left to error feedback: the most where messages are
+up to so many seconds apart, and the least where they are rare."""
+VERSION_TOLERANCE_MAX = 0.2
+"""What a version leaves out, all nodes learn a second time, and the model overshoots."""
 LATE_DAMPING = 0.5
-"""What a node keeps of a delta that was refused as too old."""
+"""What a node keeps of a delta that was rejected for another reason than its staleness."""
 HOLD_SECONDS = 3600.0
 """The longest that a node waits for a version, whatever happens to its aggregator."""
+SSP_CLOCK_BOUND = 3
 
 HEARTBEATS_PER_SECOND, HEARTBEAT_SECONDS_MAX = 1000, 600.0
 """A large fleet speaks less often: so many heartbeats are what one listener can take beside other
@@ -91,12 +98,12 @@ class SyncPolicy:
     hold_at_sync: bool = True
     """A node that has flushed waits for the sync's model; else it trains on meanwhile."""
     evaluate_on_nodes: bool = False
-    """Nodes measure each sync's model on their own held-out data, and say so in their heartbeat."""
+    """Nodes evaluate versions on their own held-out data (``wire.evaluation``)."""
     is_dense: bool = False
     """Updates and versions travel as float32, whatever the tier (uncompressed baselines)."""
     parameters: str = "{}"
-    """What the job sets of its task's ``Parameters``, as JSON. Nodes take it up with the model that
-    a synchronisation ends with, so all of them change together."""
+    """What the job sets of its task's ``Parameters``, as JSON. Nodes take it up with the next
+    version; older agents only with one that ends a synchronisation."""
     budget_seconds: float = 1.0
     """The time whose share of the link an update may fill, in schemes that pace by steps."""
 
@@ -109,6 +116,14 @@ class SyncPolicy:
             raise ValueError("max_lag and cut_gather cannot be negative")
         if self.cut_seconds <= 0 or self.sync_deadline_seconds <= 0:
             raise ValueError("cut_seconds and sync_deadline_seconds must be more than 0")
+
+    @property
+    def clock_bound(self) -> int | None:
+        """How many updates a vehicle may be ahead of the slowest (``clocks``); None: any number.
+
+        It is no field, because older nodes could not verify a signed model with one more.
+        """
+        return SSP_CLOCK_BOUND if self.name == "ssp" else None
 
     def period_seconds(self, bits_per_second: float, size: int) -> float:
         """Return the least time between two messages of a model of ``size`` on such a link.
@@ -135,6 +150,14 @@ class SyncPolicy:
         budget = tier.budget_bytes(seconds * (FLUSH_FACTOR if is_flush else 1.0), BUDGET_SHARE)
         enough = max(ceil(ENOUGH_BYTES * size), ENOUGH_BYTES_MIN)
         return codec.MINIMUM_BUDGET_BYTES + min(budget, enough)
+
+    def tolerance(self, seconds: float, *, is_version: bool = False) -> float:
+        """Return the share of its squared norm that an update or a version may leave out,
+        ``seconds`` after the last one: what it leaves out waits about as long for the next.
+        """
+        haste = sqrt(TOLERANCE_SECONDS / max(seconds, TOLERANCE_SECONDS))
+        most = VERSION_TOLERANCE_MAX if is_version else TOLERANCE_MAX
+        return 0.0 if self.is_dense else max(most * haste, TOLERANCE_MIN)
 
     def nodes_for_cut(self, num_active: int) -> int:
         """Return how many nodes must have reported before a cut."""
@@ -203,6 +226,11 @@ class JobConfig:
     """How many train."""
 
     @property
+    def terms(self) -> str:
+        """Changes with a rollback or other parameters, after which there is something to learn."""
+        return f"{self.run_id} {self.policy.parameters}"
+
+    @property
     def heartbeat_seconds(self) -> float:
         """How often a node says how it is, at most: the larger the fleet, the less often."""
         return min(self.num_nodes / HEARTBEATS_PER_SECOND, HEARTBEAT_SECONDS_MAX)
@@ -243,6 +271,10 @@ SYNC_PRESETS: dict[str, SyncPolicy] = {
     ),
 }
 SYNC_PRESETS["ssgd"] = replace(SYNC_PRESETS["fedavg"], name="ssgd", pace_steps=1)
+SYNC_PRESETS |= {
+    name: replace(SYNC_PRESETS["fedasync"], name=name, pace_steps=1, hold_after_update=True)
+    for name in ("asgd", "ssp")
+}
 """The synchronisation schemes by name."""
 
 WEIGHT_PRESETS: dict[str, WeightPolicy] = {
@@ -251,5 +283,7 @@ WEIGHT_PRESETS: dict[str, WeightPolicy] = {
     "fedbuff": WeightPolicy(lag_exponent=0.5, fleet_share=0.0),
     "fedasync": WeightPolicy(lag_exponent=0.5, server_rate=0.6, fleet_share=0.0),
     "ssgd": WeightPolicy(lag_exponent=0.5, fleet_share=0.0),
+    "asgd": WeightPolicy(lag_exponent=0.0, fleet_share=0.0),
+    "ssp": WeightPolicy(lag_exponent=0.0, fleet_share=0.0),
 }
 """The weights that go with each scheme."""

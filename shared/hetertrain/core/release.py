@@ -23,6 +23,9 @@ MANIFEST_BYTES_MAX = 8192
 FILES_MAX = 32
 SURE_ERRORS = 4.0
 """A mean that is worse by so many of its standard errors is worse before the time is over."""
+SILENT, FAILED, RECALLED = "no reports lately: ", "failed: ", "the control plane took it back"
+"""Protocol: how ``ReleaseState.why`` begins, or for the last one ends. Older gateways would drop a
+field of its own."""
 _RULE = re.compile(
     r"(?P<metric>[A-Za-z]\w{0,63})\s*(?P<sign><=|>=|<|>)\s*"
     r"(?:(?P<factor>\d+(?:\.\d+)?)\s*\*\s*)?(?P<limit>current|-?\d+(?:\.\d+)?(?:e-?\d+)?)"
@@ -101,7 +104,7 @@ class WatchRule:
             return Judgement(None, f"{here.num} of {reports_min} reports of {self.metric}")
         if self.limit is None and not before.num:
             text = f"{self.metric} is {here.value:.4g}; there is nothing to compare it with"
-            return Judgement(True, text)
+            return Judgement(True if seconds >= self.seconds else None, text)
         limit = self.factor * (before.value if self.limit is None else self.limit)
         text = f"{self.metric} is {here.value:.4g}, asked for is {self.sign} {limit:.4g}"
         if seconds >= self.seconds:
@@ -134,6 +137,14 @@ class ReleaseFile(BaseModel):
     bytes: int = Field(ge=0, lt=1 << 40)
 
 
+class Basis(BaseModel):
+    """What a metric rests on."""
+
+    nodes: int
+    examples: int = Field(description="0: the task does not say")
+    text: str
+
+
 class Manifest(BaseModel):
     """What a release is, as ``manifest.json`` in its folder says it. The publisher has signed these
     bytes, and with them all files.
@@ -143,6 +154,9 @@ class Manifest(BaseModel):
 
     job: Name
     number: int = Field(ge=1, description="counts the job's releases")
+    serial: int = Field(
+        default=0, ge=0, description="grows with time, even where a restore repeats a number"
+    )
     version: int = Field(ge=0, description="the job's version that it is made of")
     files: dict[Annotated[str, Field(pattern=f"^{NAME_PATTERN}$")], ReleaseFile] = Field(
         min_length=1, max_length=FILES_MAX
@@ -152,5 +166,29 @@ class Manifest(BaseModel):
     )
     reports: int = Field(20, ge=1, description="a vehicle judges by no fewer")
     metrics: Metrics = Field(
-        default_factory=dict, description="what the version measured in training"
+        default_factory=dict, description="of exactly this model, on held-out data"
     )
+    basis: dict[str, Basis] = Field(default_factory=dict, description="by metric")
+    headline: dict[str, str] | None = Field(None, description="its name, and direction")
+    caveat: str = Field("", description="why there are no metrics, or approximate ones")
+    parameters: dict[str, bool | int | float | str] = Field(
+        default_factory=dict, description="the job's, with which the model was built"
+    )
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """A later release of a job has a greater one."""
+        return self.serial, self.number
+
+    def text(self) -> str:
+        """Return the JSON to sign. Where it would be too long for vehicles, it leaves out details
+        that the control plane keeps too.
+
+        Raises:
+            ValueError: it is too long even so.
+        """
+        for left_out in (set(), {"basis"}, {"basis", "parameters"}):
+            text = self.model_dump_json(indent=1, exclude=left_out)
+            if len(text.encode()) <= MANIFEST_BYTES_MAX:
+                return text
+        raise ValueError(f"the manifest is longer than {MANIFEST_BYTES_MAX} bytes")

@@ -54,6 +54,10 @@ SMOOTHING = 0.5
 LARGE_BYTES, MOVE_AIRTIMES, MOVE_SECONDS_MAX = 1 << 24, 10, 600.0
 """A change of tier may need a whole model. With a large one, the link must be another tier's for so
 many of the model's airtimes."""
+SMALL_BYTES = 64_000
+"""A model up to this size is cheap to send whole."""
+BRIEF_SECONDS = 0.25
+"""An update that takes less leaves its link idle most of the time."""
 
 
 @dataclass(slots=True)
@@ -92,6 +96,14 @@ class BandwidthEstimator:
         seconds = min(MOVE_AIRTIMES * tier.seconds_for(model_bytes), MOVE_SECONDS_MAX)
         moves = model_bytes <= LARGE_BYTES or now >= self._differs_since + seconds
         return tier if moves else self.tier
+
+    def is_ample(self, bits_per_second: float, content_bytes: int, model_bytes: int) -> bool:
+        """Tell whether neither tier nor link held a transfer back. Such a short one measures mostly
+        jitter, and a move would cost a whole model for nothing.
+        """
+        is_short = 2 * content_bytes < self.tier.chunk_bytes
+        is_brief = 8 * content_bytes < BRIEF_SECONDS * bits_per_second
+        return is_short and is_brief and model_bytes > SMALL_BYTES
 
     def _link_tier(self, bits_per_second: float, num_chunks: int) -> Tier:
         before = self.goodput_bits_per_second or bits_per_second

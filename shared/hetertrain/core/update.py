@@ -25,6 +25,7 @@ from hetertrain import codec
 from hetertrain.core.layout import WHOLE, Integers, Range, Vector
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import JobConfig, Statistics, WeightPolicy
+from hetertrain.core.server_step import MeanDelta, ServerOptimizer, server_step
 
 DELTA_MAX = codec.VALUE_MAX
 CONTRIBUTIONS_MAX = 1 << 20
@@ -97,6 +98,13 @@ def divisors(size: int, *masses: tuple[float, Mass]) -> Iterator[tuple[int, int,
         least = PART_SHARE_MIN * ranges.total()
         largest = np.maximum(largest, factor * np.maximum(changes.cumsum()[:-1], least))
     return zip(bounds[:-1], bounds[1:], largest.tolist(), strict=True)
+
+
+def blocks(size: int, *masses: tuple[float, Mass]) -> Iterator[tuple[slice, float]]:
+    """Yield the pieces of ``divisors`` in blocks of at most ``RUN_VALUES``."""
+    for first, end, divisor in divisors(size, *masses):
+        for start in range(first, end, RUN_VALUES):
+            yield slice(start, min(start + RUN_VALUES, end)), divisor
 
 
 @dataclass(slots=True)
@@ -216,7 +224,7 @@ class Model:
     checkpoint: Checkpoint
     config: JobConfig
     sync: int | None = None
-    """The synchronisation that this model ends; it goes out as a key-frame."""
+    """The synchronisation that this model ends."""
     local: int = 0
     """Counts the models that a gateway without its cloud makes on a version; 0: the cloud's own."""
     difference: codec.Decoded | None = None
@@ -245,6 +253,7 @@ def cut(
     max_lag: int,
     fleet_mass: Mass | None = None,
     variances: NDArray[np.intp] | None = None,
+    optimizer: ServerOptimizer | None = None,
 ) -> Checkpoint:
     """Merge ``partial`` into the next version: ``checkpoint + η · Σ w·delta / Σ mass``.
 
@@ -260,6 +269,9 @@ def cut(
 
     ``variances`` are the places of values that are never below zero. Nodes that lower one without
     knowing of each other would take it there, and a model that divides by its root says NaN.
+
+    Raises:
+        StrategyError: the ``optimizer`` failed, and is as it was.
     """
     assert partial.contributions, "a cut has at least one update"
     fleet = weights.fleet_share, fleet_mass or Mass()
@@ -268,16 +280,17 @@ def cut(
         lag = min(checkpoint.version - version, max_lag)
         discount = _discount(weights, lag, mean_discount)
         terms.append((group.sums, discount * group.examples_cap * 2.0**-codec.FRACTION_BITS))
-    vector = np.empty_like(checkpoint.vector)
-    for first, end, divisor in divisors(vector.size, (1.0, partial.mass), fleet):
-        for start in range(first, end, RUN_VALUES):
-            run = slice(start, min(start + RUN_VALUES, end))
-            step = np.zeros(vector[run].shape, np.float64)
+
+    def mean() -> MeanDelta:
+        for run, divisor in blocks(checkpoint.vector.size, (1.0, partial.mass), fleet):
+            step = np.zeros(run.stop - run.start, np.float64)
             for sums, factor in terms:
                 step += sums[run] * (factor / divisor)
-            vector[run] = checkpoint.vector[run] + weights.server_rate * step
-    if variances is not None:
-        vector[variances] = np.maximum(vector[variances], 0.0)
+            yield run, step
+
+    vector = server_step(
+        checkpoint.vector, mean(), weights.server_rate, variances=variances, optimizer=optimizer
+    )
     integers = checkpoint.integers
     if partial.integers is not None and partial.integers.size:
         integers = np.maximum(integers, partial.integers)

@@ -12,7 +12,8 @@ sends itself.
                        FLUSHING --flush published, or nothing to flush--> HOLDING
 
 When a version arrives, the node rebases at its next step boundary: unsent progress survives
-(``local_model``).
+(``local_model``). A node that is dismissed, or has taken its turn, publishes what it has and trains
+no more until it is invited (``turns``).
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from hetertrain.core.local_model import LocalModel
 from hetertrain.core.messages import (
     Outcome,
     Pull,
+    Reason,
     Sync,
     TrainCommand,
     Trained,
@@ -38,7 +40,9 @@ from hetertrain.core.messages import (
 from hetertrain.core.policy import (
     HOLD_SECONDS,
     LATE_DAMPING,
+    PERIODS_MAX,
     SyncPolicy,
+    WeightPolicy,
 )
 from hetertrain.core.relay import plain_integers
 from hetertrain.core.retry import RetryDelay
@@ -47,6 +51,12 @@ from hetertrain.core.update import Model
 
 SLICE_SECONDS = 0.25
 """How much training is ordered at a time; a step boundary is at most one step away in any case."""
+TURN_SECONDS_MAX = 120.0
+"""A turn ends after so much training, however few its steps: the trip may be short."""
+UNSENT_SECONDS_MAX = 300.0
+"""Training pauses when so much of it waits for the link."""
+FRESH_LAG = 16
+"""Unsent progress that is further behind is discounted by its staleness."""
 
 
 class State(StrEnum):
@@ -68,7 +78,22 @@ class NotStored:
     """The disk did not take the update that was just made: it was not sent, and is no more."""
 
 
-Event = Model | Trained | TrainerReplaced | Verdict | NotStored | Sync | Pull | Tick
+@dataclass(frozen=True, slots=True)
+class Invited:
+    """Train: one update of so many ``steps``, or without them at the policy's pace."""
+
+    steps: int | None = None
+    is_bounded: bool = False
+    """Pause when much work waits for the link."""
+
+
+@dataclass(frozen=True, slots=True)
+class Dismissed:
+    """Publish what there is, and rest."""
+
+
+Notice = Sync | Pull | Invited | Dismissed
+Event = Model | Trained | TrainerReplaced | Verdict | NotStored | Notice | Tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +104,8 @@ class Progress:
     integers: Integers
     steps: int
     examples: int
+    version: int = -1
+    """What it was learnt on; -1: not known."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +140,16 @@ class Worker:
     num_updates: int = 0
     num_steps: int = 0
     local: LocalModel = field(default_factory=LocalModel)
+    is_dismissed: bool = False
+    _invited: Invited = field(default_factory=Invited)
+    _weights: WeightPolicy = field(default_factory=WeightPolicy)
+    _learnt_on: int = -1
+    """The version of the newest unsent step."""
+    _seconds_unsent: float = 0.0
+    _turn_steps: int = 0
+    """Made since the invitation."""
+    _is_late: bool = False
+    """Work came back as too stale: it waits for the next invitation, and so for a newer base."""
     _integers: Integers = field(default_factory=lambda: np.empty(0, np.int64))
     _pending: Model | None = None
     _is_training: bool = False
@@ -120,6 +157,8 @@ class Worker:
     _must_restart: bool = False
     _is_fresh: bool = False
     _parameters: str = "{}"
+    _is_untried: bool = False
+    """No step was made with changed parameters yet: an update would pass for work with them."""
     _covers: Range | None = None
     """Which values the trainer trains; None: it has not said so yet."""
     _steps_unsent: int = 0
@@ -150,23 +189,37 @@ class Worker:
                 self._settle(event, now)
             case NotStored():
                 self._take_back(now)
-            case Sync():
-                self._begin_flush(event, now)
-            case Pull():
-                self._is_pulled = True
+            case Sync() if self.is_dismissed or self._invited.steps is not None:
+                return Ready(flushed=event.sync)
             case Tick():
                 pass
+            case _:
+                self._take_notice(event, now)
         if self._is_training:
             interrupt = not self._is_interrupted and self._should_interrupt(now)
             self._is_interrupted = self._is_interrupted or interrupt
             return Ready(interrupt=interrupt)
         return self._at_boundary(now)
 
+    def _take_notice(self, notice: Notice, now: float) -> None:
+        match notice:
+            case Sync():
+                self._begin_flush(notice, now)
+            case Pull():
+                self._is_pulled = True
+            case Dismissed():
+                self.is_dismissed = True
+            case Invited():
+                if self.is_dismissed and not self._steps_unsent:
+                    self._published_at, self._is_pulled = now, False
+                self._turn_steps, self._is_late = 0, False
+                self._invited, self.is_dismissed = notice, False
+
     def _note_model(self, model: Model) -> None:
         """Keep a new version until the next step boundary."""
         before = self._pending
         leads_on = before is None or before.checkpoint.vector is self.local.model
-        if model.difference is not None and leads_on:
+        if model.difference is not None and leads_on and self.version != -1:
             self.local.follow(model.checkpoint.vector, model.difference)
         self._pending, self.policy = model, model.config.policy
 
@@ -175,6 +228,11 @@ class Worker:
             self._sync = notice.sync
             self._hold_until = now + notice.deadline_seconds
             self.state = State.FLUSHING
+
+    @property
+    def rests_on_work(self) -> bool:
+        """Whether it rests with steps that are in no update."""
+        return self.is_dismissed and not self._is_training and self._steps_unsent > 0
 
     def unsent(self) -> Progress | None:
         """Return what is in no update, the residual included; None: there is nothing. Not while the
@@ -185,7 +243,7 @@ class Worker:
         delta = self.local.unsent()
         if not self._steps_unsent and not delta.any():
             return None
-        return Progress(delta, self._integers, self._steps_unsent, self.examples)
+        return Progress(delta, self._integers, self._steps_unsent, self.examples, self.version)
 
     def take_up(self, progress: Progress) -> None:
         """Have what an earlier life had not sent; the first model is to come."""
@@ -193,10 +251,14 @@ class Worker:
         self.local.learn(codec.Decoded(progress.delta.size, progress.delta))
         self._integers = progress.integers
         self._steps_unsent += progress.steps
+        self._learnt_on = progress.version
         self.examples = self.examples or progress.examples
 
     def _should_interrupt(self, now: float) -> bool:
-        is_asked = self.state is State.FLUSHING or self._is_pulled
+        if self.is_dismissed:
+            return True
+        is_pulled = self._is_pulled and self._invited.steps is None
+        is_asked = self.state is State.FLUSHING or is_pulled
         can_answer = is_asked and self.in_flight is None
         must_hold = self.state is State.FLUSHING and self.policy.hold_at_sync
         return self._pending is not None or can_answer or must_hold or self._is_due(now)
@@ -209,7 +271,14 @@ class Worker:
         self.examples = report.examples or self.examples
         self._covers = report.covers
         if report.steps:
+            self._is_untried = False
             self._step_seconds = report.seconds / report.steps
+            self._learnt_on = self.version
+            self._seconds_unsent += report.seconds
+            self._turn_steps += report.steps
+            if (turn := self._invited.steps) is not None:
+                is_long = self._seconds_unsent >= TURN_SECONDS_MAX
+                self.is_dismissed |= self._turn_steps >= turn or is_long
 
     def keep_nothing_refused(self) -> None:
         """Let the update in flight not return if it is refused: another aggregator, to which it was
@@ -219,7 +288,7 @@ class Worker:
             self.in_flight = replace(self.in_flight, payload=b"")
 
     def _settle(self, verdict: Verdict, now: float) -> None:
-        """End the flight; a delta refused as too old returns, damped, to the unsent progress.
+        """End the flight; a rejected delta returns, discounted, to the unsent progress.
 
         A node that holds for the next version while its update was refused trains on: the version
         waits for an update of it.
@@ -237,8 +306,19 @@ class Worker:
             self._refused_until = now + wait
         if update is not None and update.payload:
             refused = codec.parse(update.payload, codec.announced_size(update.payload))
-            self.local.learn(refused.scaled(LATE_DAMPING))
-            self._steps_unsent = max(self._steps_unsent, 1)
+            is_stale = verdict.reason == Reason.LAG
+            self._is_late = is_stale and self.is_dismissed
+            factor = self._discount(update.base_version) if is_stale else LATE_DAMPING
+            self.local.learn(refused.scaled(factor))
+            if not self._steps_unsent:
+                self._learnt_on = update.base_version if is_stale else self.version
+            self._steps_unsent = max(self._steps_unsent + update.steps * is_stale, 1)
+
+    def _discount(self, base: int) -> float:
+        """Return what work that began on version ``base`` counts for on the present one."""
+        lag = self.version - base
+        is_stale = base >= 0 and lag > min(FRESH_LAG, self.policy.max_lag)
+        return self._weights.discount(lag) if is_stale else 1.0
 
     def _take_back(self, now: float) -> None:
         """Have an update's progress again as if it had not been made, and wait before the next."""
@@ -274,9 +354,18 @@ class Worker:
         if self.state in (State.HOLDING, State.FLUSHING) and self._is_hold_over(now):
             self._resume()
         trains_on = self.state is State.FLUSHING and not self.policy.hold_at_sync
-        if self.state is not State.TRAINING and not trains_on:
-            return Ready(publish, flushed, wake_at=self._hold_until)
+        if self._pauses or (self.state is not State.TRAINING and not trains_on):
+            retry_at = self._store_at if now < self._store_at else None
+            return Ready(publish, flushed, wake_at=self._hold_until or retry_at)
         return Ready(publish, flushed, self._train())
+
+    @property
+    def _pauses(self) -> bool:
+        if self.in_flight is not None and self.policy.clock_bound is not None:
+            return True  # The verdict is withheld while this node is too far ahead.
+        if self.is_dismissed or self.in_flight is None or not self._invited.is_bounded:
+            return self.is_dismissed
+        return self._seconds_unsent >= max(UNSENT_SECONDS_MAX, PERIODS_MAX * self._period_seconds())
 
     def _rebase(self, now: float) -> None:
         """Move onto the pending model, carrying the unsent progress."""
@@ -285,16 +374,21 @@ class Worker:
             return
         checkpoint = model.checkpoint
         ends_hold = self._sync is None or model.sync == self._sync
-        self.local.rebase(checkpoint.vector)
+        self._weights = model.config.weights
+        before = self._discount(self._learnt_on)
+        self.version, self.run_id = model.version, model.config.run_id
+        share = min(1.0, self._discount(self._learnt_on) / before) if self._steps_unsent else 1.0
+        self.local.rebase(checkpoint.vector, share)
         self._has_sent, self._refused_until = False, 0.0
         is_first = self._integers.shape != checkpoint.integers.shape
         integers = checkpoint.integers
         self._integers = integers if is_first else np.maximum(integers, self._integers)
-        self.version, self.run_id = model.version, model.config.run_id
         self._must_restart = True
         self._is_fresh = self._is_fresh or model.sync is not None
-        if model.sync is not None or self.state is State.JOINING:
+        if self._parameters != model.config.policy.parameters:
             self._parameters = model.config.policy.parameters
+            self._is_untried = self.state is not State.JOINING
+            self._is_fresh = self._is_fresh or self._is_untried
         if self.state is State.JOINING and not self._steps_unsent:
             # The first update spans a period, as all others do: one of a single step would show the
             # fleet a norm that is usual for nobody. Progress of an earlier life goes at once.
@@ -313,6 +407,8 @@ class Worker:
     def _is_due(self, now: float) -> bool:
         if self.in_flight is not None or not self._may_publish(now):
             return False
+        if self.is_dismissed or self._invited.steps is not None:
+            return self.is_dismissed and not self._is_late
         if self._is_pulled:
             return True
         policy = self.policy
@@ -327,7 +423,11 @@ class Worker:
         aggregator that takes it.
         """
         has_progress = self._steps_unsent > 0 and self.examples > 0 and self._covers is not None
-        return has_progress and now >= max(self._store_at, self._refused_until)
+        return (
+            has_progress
+            and not self._is_untried
+            and now >= max(self._store_at, self._refused_until)
+        )
 
     def _period_seconds(self) -> float:
         rate = self.tier.rate_bits_per_second
@@ -339,11 +439,14 @@ class Worker:
             return None
         assert self._covers is not None, "else it may not publish"
         restarts = not self.policy.is_dense
-        waited = now - self._published_at
+        # What the last update before a rest leaves out waits long, or is lost with the power.
+        waited = HOLD_SECONDS if self.is_dismissed else now - self._published_at
         budget = self.policy.budget_bytes(
             self.tier, self.local.size, waited, is_flush=sync is not None
         )
-        encoded = self.local.make_update(budget, returns=restarts, covers=self._covers)
+        encoded = self.local.make_update(
+            budget, returns=restarts, covers=self._covers, tolerance=self.policy.tolerance(waited)
+        )
         self._must_restart = self._must_restart or restarts
         update = Update(
             node=self.node,
@@ -361,20 +464,21 @@ class Worker:
         self.next_seq += 1
         self.num_updates += 1
         self.in_flight, self._has_sent = update, True
-        self._steps_unsent = 0
+        self._steps_unsent, self._seconds_unsent = 0, 0.0
         self._published_at = now
         self._is_pulled = False
         return update
 
     def _train(self) -> TrainCommand:
         steps = max(1, round(SLICE_SECONDS / max(self._step_seconds, 1e-6)))
-        if self.policy.pace_steps is not None:
+        if self._invited.steps is not None:
+            steps = max(1, min(steps, self._invited.steps - self._turn_steps))
+        elif self.policy.pace_steps is not None:
             steps = max(1, min(steps, self.policy.pace_steps - self._steps_unsent))
         command = TrainCommand(
             steps=steps,
             is_fresh=self._is_fresh,
             parameters=self._parameters,
-            measures=self.policy.evaluate_on_nodes and self._is_fresh and self._must_restart,
             integers=plain_integers(self._integers) if self._must_restart else (),
             has_start=self._must_restart,
             version=self.version,
@@ -383,11 +487,21 @@ class Worker:
         self._is_training = True
         return command
 
+    def with_start(self, command: TrainCommand) -> TrainCommand:
+        """Return a command for a trainer that has held another model since its last one."""
+        return replace(command, has_start=True, integers=plain_integers(self._integers))
+
     def waiting_for(self) -> Waiting:
         """Say what the node does or waits for, for people and programs."""
         match self.state:
             case State.JOINING:
                 return Waiting("model", "the first model")
+            case State.TRAINING if self.is_dismissed:
+                return Waiting("model", "the newest version")
+            case State.TRAINING if self._pauses and self.policy.clock_bound is not None:
+                return Waiting("slowest", "the slowest vehicle of its cell")
+            case State.TRAINING if self._pauses:
+                return Waiting("verdict", "its last update to be acknowledged")
             case State.TRAINING:
                 return Waiting("nothing", f"trains on version {self.version}")
             case State.FLUSHING:

@@ -11,7 +11,6 @@ REFUSED_SECONDS_MAX = 7200.0
 """Whoever is refused for good reason, as with a revoked credential, asks ever less often: with the
 jitter, once in an hour or two.
 """
-SHORT_SECONDS = 10.0
 
 
 class Backoff:
@@ -19,15 +18,13 @@ class Backoff:
 
     def __init__(self) -> None:
         """Begin without any."""
-        self.num_short = 0
-        """How many connections in a row broke soon after the broker had accepted them."""
         self._num_failed = 0
         self._num_refused = 0
-        self._accepted_at: float | None = None
+        self._was_accepted = False
 
-    def accepted(self, now: float) -> None:
+    def accepted(self) -> None:
         """The broker has taken our credential."""
-        self._accepted_at = now
+        self._was_accepted = True
 
     def refused(self) -> None:
         """Our credential is not good for anything there."""
@@ -37,17 +34,15 @@ class Backoff:
         """All that we need of the broker is there."""
         self._num_failed = self._num_refused = 0
 
-    def broke(self, now: float, return_seconds: float = 0.0) -> float:
+    def broke(self, return_seconds: float = 0.0) -> float:
         """Note that there is no connection; return how many seconds to wait. One that there was may
         have broken for a whole fleet, which comes back within ``return_seconds``, at random.
         """
-        accepted_at, self._accepted_at = self._accepted_at, None
-        is_short = accepted_at is not None and now < accepted_at + SHORT_SECONDS
-        self.num_short = self.num_short + 1 if is_short else 0
+        was_accepted, self._was_accepted = self._was_accepted, False
         self._num_failed += 1
         ceiling = seconds_max(self._num_failed, self._num_refused)
         jitter = random.uniform(0.5, 1.0)  # noqa: S311  # spreads reconnects, guards nothing
-        spread = random.uniform(0.0, return_seconds if accepted_at is not None else 0.0)  # noqa: S311
+        spread = random.uniform(0.0, return_seconds if was_accepted else 0.0)  # noqa: S311
         return max(ceiling * jitter, spread)
 
 

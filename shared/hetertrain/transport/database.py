@@ -21,13 +21,15 @@ from functools import partial
 from io import TextIOWrapper
 from pathlib import Path
 
-from hetertrain.errors import StoreError
+from hetertrain.errors import FormatError, StoreError
 from hetertrain.transport.files import sync
 
 LOCK_FILE = "owner.lock"
 PAGE_BYTES = 1 << 16
 """The largest there is: contents are long, and with SQLite's own 4 KiB one of a model's size takes
 1.7 times as long. Where many are short, a file has smaller ones: each commit writes whole pages."""
+DAMAGED_KEPT = 3
+"""Damaged files that stay beside a store; a worn disk may make one at every start."""
 _DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 _TEXT = partial(str, encoding="utf-8", errors="replace")
 """A damaged text reaches its reader, who notices; else it would end each start."""
@@ -125,11 +127,10 @@ def _snapshot(path: Path, ladder: tuple[str, ...]) -> sqlite3.Connection:
         # A transaction begins with what it reads first.
         (schema,) = database.execute("PRAGMA user_version").fetchone()
         if schema > len(ladder):
-            raise StoreError(
-                f"{path} has schema {schema} of a later release, this one knows {len(ladder)}: "
-                "upgrade hetertrain, or give it another state directory"
-            )
-        database.execute("SELECT count(*) FROM sqlite_master").fetchone()
+            raise FormatError.of(path, f"schema {schema}")
+        (num_tables,) = database.execute("SELECT count(*) FROM sqlite_master").fetchone()
+        if schema < 0 or (num_tables and not schema):
+            raise FormatError.of(path, f"schema {schema}")
     except (sqlite3.Error, StoreError):
         database.close()
         raise
@@ -191,6 +192,12 @@ def _set_aside(path: Path) -> Path:
     for end in ("", "-wal", "-shm"):
         with suppress(FileNotFoundError):
             path.with_name(path.name + end).rename(aside.with_name(aside.name + end))
+    # The first has the most history, and the clock may have gone back since any of them.
+    ours = path.parent.glob(f"{path.name}.damaged-*")
+    earlier = sorted(p for p in ours if p != aside and p.name.rpartition("damaged-")[2].isdigit())
+    for old in earlier[1:][::-1][DAMAGED_KEPT - 2 :]:
+        for end in ("-wal", "-shm", ""):
+            old.with_name(old.name + end).unlink(missing_ok=True)
     return aside
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 from collections.abc import Iterable
 from contextlib import suppress
@@ -17,9 +18,11 @@ def write_whole(
     parts: Iterable[bytes | memoryview],
     temporary: Path | None = None,
     mode: int = 0o666,
+    like: os.stat_result | None = None,
 ) -> None:
     """Write a file of ``parts`` one after the other: to ``temporary``, synced, then renamed.
-    ``mode``: who may read and write it, within the process's umask.
+    ``mode``: who may read and write it, within the process's umask. ``like``: a file whose owner
+    and mode it gets instead.
 
     Raises:
         StoreError: the disk is full or broken; a file that was there is untouched.
@@ -30,6 +33,10 @@ def write_whole(
         temporary.unlink(missing_ok=True)  # A kill may have left it, with other rights.
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         with os.fdopen(descriptor, "wb") as file:
+            if like is not None:
+                if os.geteuid() == 0:  # Nobody else may give a file away.
+                    os.fchown(descriptor, like.st_uid, like.st_gid)
+                os.fchmod(descriptor, like.st_mode & 0o777)
             for part in parts:
                 file.write(part)
             file.flush()
@@ -43,6 +50,11 @@ def write_whole(
             temporary.unlink(missing_ok=True)  # Half a file takes space that may be missing.
 
 
+def reserved_temporary(path: Path) -> Path:
+    """Return a temporary name for a file in a folder where ``NAME.tmp`` may be the user's."""
+    return path.with_name(f".{path.name}.hetertrain.tmp")
+
+
 def sync(path: Path) -> None:
     """Have a file, or the names in a directory, on the disk; raises ``OSError``."""
     descriptor = os.open(path, os.O_RDONLY)
@@ -50,6 +62,15 @@ def sync(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def sha256_of(path: Path) -> str:
+    """Return the SHA-256 of a file; empty: it is missing or cannot be read."""
+    try:
+        with path.open("rb") as file:
+            return hashlib.file_digest(file, "sha256").hexdigest()
+    except OSError:
+        return ""
 
 
 def takes_writes(directory: Path) -> bool:

@@ -72,10 +72,12 @@ def forget_before(database: sqlite3.Connection, version: int) -> None:
     database.execute("DELETE FROM records WHERE id < ?", (end,))
 
 
-def records_since(read: Read, version: int) -> Iterator[bytes]:
-    """Read the records that were accepted into a version and later ones, oldest first."""
+def records_since(read: Read, version: int, end: int | None = None) -> Iterator[bytes]:
+    """Read the records that were accepted into ``version`` to before ``end``, oldest first."""
     # From the end: the journal of a whole job may be long.
     before = "SELECT id FROM records WHERE version < ? ORDER BY id DESC LIMIT 1"
     last = next((each for (each,) in read(before, (version,))), 0)
-    for (content,) in read("SELECT content FROM records WHERE id > ? ORDER BY id", (last,)):
-        yield content
+    query = "SELECT version, content FROM records WHERE id > ? ORDER BY id"
+    for accepted_into, content in read(query, (last,)):
+        if end is None or accepted_into < end:
+            yield content

@@ -18,7 +18,8 @@ import ssl
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any, Protocol
 
 import paho.mqtt.client as paho
@@ -31,7 +32,7 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 from hetertrain.errors import LinkError
 from hetertrain.transport.backoff import Backoff
 from hetertrain.transport.endpoint import Endpoint as Endpoint
-from hetertrain.transport.endpoint import trust_of
+from hetertrain.transport.endpoint import tls_context, trust_of
 from hetertrain.transport.frame_queue import FrameQueue
 from hetertrain.transport.link_error import (
     CREDENTIAL_ADVICE,
@@ -44,17 +45,17 @@ from hetertrain.wire.events import Outgoing
 KEEPALIVE_SECONDS = 30
 REFUSALS = frozenset({0x86, 0x87, 0x8A, 0x8C})
 """CONNACK reason codes: bad user name or password, not authorised, banned, bad method."""
+MISSING_FEATURES = {0x84: "MQTT 5", 0x9A: "retained messages", 0x9B: "QoS 1"}
+"""What a broker lacks that refuses a connection with this reason code."""
 POLL_SECONDS_MAX = 0.5
 INFLIGHT_MAX = 64
+"""Unacknowledged frames; fewer if the broker's Receive Maximum says so (MQTT-3.3.4-7)."""
 FRAME_OVERHEAD_BYTES = 60
 """TCP/IP and MQTT headers of one packet, as ``bytes_up`` and ``bytes_down`` count them."""
 PACKET_HEAD_BYTES = 16
 """What MQTT adds to a frame and its topic at most."""
 SESSION_TAKEN_OVER = 0x8E
-SHORT_LIVES_MAX = 3
-"""After this many short connections in a row the client is replaced: what it repeats may be the
-reason why the broker ends them, for example when its limits have changed.
-"""
+RENEWED_POLL_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,17 +153,15 @@ class Connection(threading.Thread):
         self._wake_read, self._wake_write = socket.socketpair()
         for end in (self._wake_read, self._wake_write):
             end.setblocking(False)
-        self._tokens: dict[int, int | None] = {}
-        """Of what this connection has sent, by paho's number."""
         self._unacknowledged: dict[int, Outgoing] = {}
-        """What paho has, of earlier connections too."""
+        """What this connection has sent, by paho's number."""
+        self._window = INFLIGHT_MAX
         self._is_ready = self._is_answered = False
         self._has_session = endpoint.keeps_session
         self._is_taken_over = False
         self._backoff = Backoff()
-        self._tls: ssl.SSLContext | None = None
         self._will = will
-        self._client = self._build_client()
+        self._client = self._build_client(trust_of(endpoint))
 
     def publish(self, outgoing: tuple[Outgoing, ...]) -> None:
         """Queue frames; any thread may call it. Never blocks."""
@@ -194,9 +193,12 @@ class Connection(threading.Thread):
         """Own the client until stopped."""
         try:
             while not self._stopping.is_set() and not self._is_taken_over:
+                certificate = self._certificate_stamp()
                 if self._connect():
                     self._serve()
-                self._back_off()
+                    if self._is_ready:  # Its certificate was not why it ended.
+                        certificate = self._certificate_stamp()
+                self._back_off(certificate)
             ending = None if self._endpoint.keeps_session else _expiry(PacketTypes.DISCONNECT, 0)
             self._client.disconnect(properties=ending)
             self._client.loop_write()
@@ -208,7 +210,7 @@ class Connection(threading.Thread):
             for end in (self._wake_read, self._wake_write):
                 end.close()
 
-    def _build_client(self) -> paho.Client:
+    def _build_client(self, tls: ssl.SSLContext | None) -> paho.Client:
         endpoint, will = self._endpoint, self._will
         client = paho.Client(
             CallbackAPIVersion.VERSION2,
@@ -221,11 +223,9 @@ class Connection(threading.Thread):
             client.ws_set_options(path=endpoint.websocket_path)
         if endpoint.username is not None:
             client.username_pw_set(endpoint.username, endpoint.password)
-        self._tls = trust_of(endpoint)
-        if self._tls is not None:
-            client.tls_set_context(self._tls)
+        if tls is not None:
+            client.tls_set_context(tls)
         client.max_inflight_messages_set(INFLIGHT_MAX)
-        client.max_queued_messages_set(2 * INFLIGHT_MAX)
         if will is not None:
             client.will_set(will.topic, will.frame, qos=1, retain=will.retain)
         client.on_connect = self._connected
@@ -237,7 +237,9 @@ class Connection(threading.Thread):
 
     def _connect(self) -> bool:
         try:
-            self._load_certificate()
+            # A new client each time: certificates may have been renewed, and an old one would
+            # repeat its frames regardless of the limits that the broker has now.
+            self._client = self._build_client(tls_context(self._endpoint))
             if self._claim is not None and self._claim.has_owner(self._stopping):
                 self._refuse()
                 return False
@@ -264,11 +266,13 @@ class Connection(threading.Thread):
             self._backoff.refused()
         self._on_event(Disconnected(error.reason, error=error))
 
-    def _load_certificate(self) -> None:
-        """Take our certificate as it is on the disk now: it may have been renewed."""
-        endpoint = self._endpoint
-        if self._tls is not None and endpoint.certificate_file is not None:
-            self._tls.load_cert_chain(endpoint.certificate_file, endpoint.key_file)
+    def _certificate_stamp(self) -> int | None:
+        """Return what changes when our certificate is renewed; None: there is none."""
+        file = self._endpoint.certificate_file
+        try:
+            return None if file is None else Path(file).stat().st_mtime_ns
+        except OSError:
+            return None
 
     def _refuse(self) -> None:
         self._is_taken_over = True
@@ -311,7 +315,7 @@ class Connection(threading.Thread):
             with self._lock:
                 added, self._added = self._added, ()
             self._subscribe(added)
-        while self._is_ready and len(self._tokens) < INFLIGHT_MAX:
+        while self._is_ready and len(self._unacknowledged) < self._window:
             item = self._queue.take()
             if item is None:
                 return
@@ -319,31 +323,26 @@ class Connection(threading.Thread):
                 self._on_event(Denied(item.topic, "larger than the broker's packets", item.token))
                 continue
             info = self._client.publish(item.topic, item.frame, qos=1, retain=item.retain)
-            if info.rc == paho.MQTT_ERR_QUEUE_SIZE:
-                # It is full of what earlier connections left unacknowledged, and sends that first.
-                self._queue.put_back((item,))
-                return
-            self._tokens[info.mid] = item.token
             self._unacknowledged[info.mid] = item
             self.bytes_up += len(item.frame) + len(item.topic) + FRAME_OVERHEAD_BYTES
 
     def _fits(self, item: Outgoing) -> bool:
         """Tell whether the broker takes the packet; a larger one would end the session, and
-        paho would send it again after each reconnect.
+        be sent again after each reconnect.
         """
         size = len(item.frame) + len(item.topic.encode()) + PACKET_HEAD_BYTES
         return self.packet_bytes_max is None or size <= self.packet_bytes_max
 
-    def _back_off(self) -> None:
+    def _back_off(self, certificate: int | None) -> None:
+        """Wait before the next try, unless the ``certificate`` of the last one is replaced."""
         self._is_ready = False
-        self._tokens.clear()
-        seconds = self._backoff.broke(time.monotonic(), self.return_seconds)
-        if self._backoff.num_short >= SHORT_LIVES_MAX and not self._stopping.is_set():
-            self._backoff.num_short = 0
-            self._client = self._build_client()
-            self._queue.put_back(tuple(self._unacknowledged.values()))
-            self._unacknowledged.clear()
-        self._stopping.wait(seconds)
+        # Senders count deliveries anew on each connection.
+        self._queue.put_back([replace(each, token=None) for each in self._unacknowledged.values()])
+        self._unacknowledged.clear()
+        until = time.monotonic() + self._backoff.broke(self.return_seconds)
+        while (left := until - time.monotonic()) > 0 and certificate == self._certificate_stamp():
+            if self._stopping.wait(min(left, RENEWED_POLL_SECONDS)):
+                return
 
     def _connected(
         self, _client: paho.Client, _data: Any, _flags: Any, code: ReasonCode, properties: Any
@@ -352,11 +351,14 @@ class Connection(threading.Thread):
         if code.is_failure:
             is_refusal = code.value in REFUSALS
             advice = CREDENTIAL_ADVICE if is_refusal else "look at the broker's log"
+            if code.value in MISSING_FEATURES:
+                advice = f"use a broker that supports {MISSING_FEATURES[code.value]}"
             reason = f"the broker refused us: {code}"
             self._fail(LinkError("mqtt", reason, advice, is_refusal=is_refusal))
             return
-        self._backoff.accepted(time.monotonic())
+        self._backoff.accepted()
         self.packet_bytes_max = getattr(properties, "MaximumPacketSize", None)
+        self._window = min(INFLIGHT_MAX, getattr(properties, "ReceiveMaximum", INFLIGHT_MAX))
         with self._lock:
             wanted, self._added = self._subscriptions, ()
         self._asked.clear()
@@ -414,8 +416,8 @@ class Connection(threading.Thread):
     def _published(
         self, _client: Any, _data: Any, mid: int, code: ReasonCode, _properties: Any
     ) -> None:
-        token = self._tokens.pop(mid, None)
-        self._unacknowledged.pop(mid, None)
+        sent = self._unacknowledged.pop(mid, None)
+        token = None if sent is None else sent.token
         if code.is_failure:
             self._on_event(Denied(f"publish {mid}", str(code), token))
         elif token is not None:

@@ -6,6 +6,7 @@ memory.
     agent                                    trainer
       | <------------------- TrainerReady(size) |
       | MemoryShared(size), descriptor -------> |   with the first order, where both can
+      | AnchorGiven(size), descriptor --------> |   with FedProx: the global model
       | TrainCommand -------------------------> |   ``has_start``: to train from what is there
       | InterruptCommand (perhaps) -----------> |
       | <------------------------------ Trained |   what was trained is there
@@ -27,7 +28,8 @@ from typing import Annotated
 import numpy as np
 from pydantic import Field
 
-from hetertrain.core.frames import Message, message, pack, unpack
+from hetertrain.core.description import ModelDescription
+from hetertrain.core.frames import Message, Payload, message, pack, unpack
 from hetertrain.core.layout import Vector
 from hetertrain.core.local_model import Memory
 from hetertrain.core.messages import Count, Digest, Text, TrainCommand, Trained
@@ -37,6 +39,7 @@ from hetertrain.transport.shared_memory import (
     ITEM_BYTES,
     SharedMemory,
     map_shared,
+    new_memory,
 )
 
 VECTOR_SIZE_MAX = 1 << 31
@@ -59,6 +62,21 @@ class TrainerReady(Message):
     label: Text
     shares_memory: bool = False
     """It can take a vector's memory."""
+    description: bytes = b""
+    """Of its own layout, as ``ModelDescription``."""
+    adapts: bool = False
+    """It can take the job's layout, and so a vector of another size."""
+    stamp: Digest = ""
+    """Changes with its data."""
+
+
+@message(61)
+class DataChanged(Message):
+    """From a trainer, unasked: what data it holds now."""
+
+    examples: Count
+    stamp: Digest
+    """Changes with the data."""
 
 
 @message(52)
@@ -84,6 +102,16 @@ class MemoryShared(Message):
     size: Count
 
 
+@message(60)
+class AnchorGiven(Message):
+    """To a trainer: the global model for FedProx. Without a payload it stands in shared memory,
+    whose descriptor follows this frame.
+    """
+
+    size: Count
+    payload: Payload = b""
+
+
 class AgentEnd:
     """The agent's end. One thread sends, another may receive."""
 
@@ -91,15 +119,16 @@ class AgentEnd:
         self._connection = connection
         self._size = 0
         """Of the trainer's vector; 0: it is not ready."""
-        self._can_share = False
+        self._can_share = self._adapts = False
         self._vector: Memory | None = None
         """The trainer's now; None: no order is open."""
         self._shared: Memory | None = None
+        self._anchor: Memory | None = None
 
     def accept(self, ready: TrainerReady) -> None:
         """Learn what a trainer that is ready has."""
         self._size = ready.size
-        self._can_share = ready.shares_memory
+        self._can_share, self._adapts = ready.shares_memory, ready.adapts
 
     def order(self, command: TrainCommand, vector: Memory) -> None:
         """Send an order, and leave ``vector`` to the trainer until it reports. A trainer that has
@@ -108,6 +137,8 @@ class AgentEnd:
         Raises:
             LayoutError: ``vector`` is not of the trainer's size.
         """
+        if self._adapts and command.description:
+            self._size = vector.size
         if vector.size != self._size:
             raise LayoutError(
                 f"the job's model has {vector.size} parameters, the trainer's {self._size}: "
@@ -117,9 +148,23 @@ class AgentEnd:
         if self._can_share and isinstance(vector, SharedMemory):
             self._share(vector)
         elif command.has_start:
+            self._shared = None
             payload = np.ascontiguousarray(vector[:]).data.cast("B")
         self._vector = vector
-        self._send(replace(command, payload=payload))
+        if command.anchor:
+            self._give_anchor(command.anchor)
+        self._send(replace(command, payload=payload, anchor=b""))
+
+    def _give_anchor(self, anchor: bytes | memoryview) -> None:
+        if self._can_share and (self._anchor is None or self._anchor.size != self._size):
+            self._anchor = new_memory(self._size)
+        if not isinstance(self._anchor, SharedMemory):
+            self._send(AnchorGiven(size=self._size, payload=anchor))
+            return
+        self._anchor[:] = _floats(anchor, self._size)
+        self._send(AnchorGiven(size=self._size))
+        with suppress(OSError):
+            send_handle(self._connection, self._anchor.fileno(), None)
 
     def _share(self, vector: SharedMemory) -> None:
         if self._shared is not vector:
@@ -132,7 +177,7 @@ class AgentEnd:
         """Ask the trainer to stop at its next step boundary."""
         self._send(InterruptCommand())
 
-    def receive(self) -> TrainerReady | TrainFailed | Trained:
+    def receive(self) -> TrainerReady | TrainFailed | Trained | DataChanged:
         """Wait for what the trainer says; after a report, the vector of the order has what was
         trained.
 
@@ -152,13 +197,13 @@ class AgentEnd:
                 if not (said.is_shared and self._shared is vector):
                     vector[:] = _floats(said.payload, self._size)
                 return replace(said, payload=b"")
-            case TrainFailed():
+            case TrainFailed() | DataChanged():
                 pass
             case _:
                 raise FrameError("direction", f"{type(said).__name__} from a trainer")
         return said
 
-    def _send(self, command: TrainCommand | InterruptCommand | MemoryShared) -> None:
+    def _send(self, command: TrainCommand | InterruptCommand | MemoryShared | AnchorGiven) -> None:
         with suppress(OSError):
             self._connection.send_bytes(pack(command))
 
@@ -178,7 +223,9 @@ class TrainerEnd:
         self._connection = connection
         self._size = size
         self._memory: Vector | None = None
-        self._is_shared = False
+        self._is_shared = self._adapts = False
+        self.anchor: Vector = np.empty(0, np.float32)
+        """The global model, during an order with a ``proximal_mu``."""
 
     @property
     def vector(self) -> Vector:
@@ -195,13 +242,14 @@ class TrainerEnd:
         Raises:
             OSError: the agent has gone; so too from all that follows.
         """
+        self._adapts = ready.adapts
         self._connection.send_bytes(pack(replace(ready, shares_memory=CAN_SHARE_MEMORY)))
 
     def poll(self, seconds: float = 0.0) -> bool:
         """Wait at most so long; return whether there is something to receive, or an end."""
         return self._connection.poll(seconds)
 
-    def receive(self) -> TrainCommand | InterruptCommand | MemoryShared:
+    def receive(self) -> TrainCommand | InterruptCommand | MemoryShared | AnchorGiven:
         """Wait for what the agent says, and take it into ``vector`` or as ``vector``.
 
         Raises:
@@ -210,26 +258,38 @@ class TrainerEnd:
         """
         said = unpack(self._connection.recv_bytes())
         match said:
-            case MemoryShared(size=size) if size == self._size:
-                descriptor = recv_handle(self._connection)
-                try:
-                    self._memory, self._is_shared = map_shared(descriptor, size), True
-                finally:
-                    os.close(descriptor)
+            case MemoryShared(size=size) if size == self._size or self._adapts:
+                self._memory, self._is_shared = self._map(size), True
+            case AnchorGiven(size=size, payload=payload):
+                self.anchor = _floats(payload, size).copy() if payload else self._map(size)
             case TrainCommand():
-                if said.has_start and not self._is_shared:
-                    self.vector[:] = _floats(said.payload, self._size)
+                if self._adapts and said.description:
+                    self._size = ModelDescription.from_bytes(said.description).layout.size
+                if said.has_start and (said.payload or not self._is_shared):
+                    self._memory = _floats(said.payload, self._size).copy()
+                    self._is_shared = False
             case InterruptCommand():
                 pass
             case _:
                 raise FrameError("direction", f"{type(said).__name__} from an agent")
         return said
 
+    def _map(self, size: int) -> Vector:
+        descriptor = recv_handle(self._connection)
+        try:
+            return map_shared(descriptor, size)
+        finally:
+            os.close(descriptor)
+
     def report(self, report: Trained) -> None:
         """Answer an order; ``vector`` is the local model."""
         payload = b"" if self._is_shared else self.vector.data.cast("B")
         report = replace(report, is_shared=self._is_shared, payload=payload)
         self._connection.send_bytes(pack(report))
+
+    def tell(self, change: DataChanged) -> None:
+        """Say that the data has changed."""
+        self._connection.send_bytes(pack(change))
 
     def fail(self, failed: TrainFailed) -> None:
         """Say that the user's code failed: there is nothing more to report."""

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from hetertrain.errors import LinkError
 from hetertrain.transport import mqtt
 from hetertrain.transport.link_error import RIGHTS_ADVICE
+from hetertrain.wire.events import Outgoing
 
 CONNECT_SECONDS = 10.0
 SETTLE_SECONDS = 0.3
@@ -35,6 +36,8 @@ class SingleInstance:
     is_online: Callable[[bytes], bool] | None = None
     """Whether a retained frame is of a process that may live: else there is nothing to wait for.
     None: nothing is retained."""
+    probe: str = ""
+    """Where an empty message asks for a sign of life; empty: they come by themselves."""
     is_repeated: bool = False
     """Listen before each connection, not only before the first."""
     _is_granted: bool = field(default=False, init=False)
@@ -53,7 +56,7 @@ class SingleInstance:
         listener = mqtt.Connection(endpoint, (self.topic,), events.put)
         listener.start()
         try:
-            is_owned = self._hears(events, stopping)
+            is_owned = self._hears(listener, events, stopping)
         finally:
             listener.stop()
         self._is_granted = not is_owned
@@ -63,12 +66,17 @@ class SingleInstance:
         """Tell a sign of life from a last will, or from an empty message of a doctor."""
         return self.is_online is None or self.is_online(frame)
 
-    def _hears(self, events: queue.SimpleQueue[mqtt.Event], stopping: threading.Event) -> bool:
+    def _hears(
+        self,
+        listener: mqtt.Connection,
+        events: queue.SimpleQueue[mqtt.Event],
+        stopping: threading.Event,
+    ) -> bool:
         began = time.monotonic()
         ends_at, is_connected = began + CONNECT_SECONDS, False
-        while not stopping.is_set() and time.monotonic() < ends_at:
+        while not stopping.is_set() and (left := ends_at - time.monotonic()) > 0:
             try:
-                event = events.get(timeout=POLL_SECONDS)
+                event = events.get(timeout=min(POLL_SECONDS, left))
             except queue.Empty:
                 continue
             match event:
@@ -81,9 +89,11 @@ class SingleInstance:
                     if not is_retained:
                         return True
                     ends_at = began + self.seconds
+                    listener.publish((Outgoing(self.probe, b""),) if self.probe else ())
                 case mqtt.Denied(what, reason):
                     reason = f"we must read {what} to see whether another process lives: {reason}"
-                    raise LinkError("acl", reason, RIGHTS_ADVICE, is_refusal=True)
+                    advice = f"{RIGHTS_ADVICE} Upgrade the cloud if it is older than this node."
+                    raise LinkError("acl", reason, advice, is_refusal=True)
                 case mqtt.Disconnected(reason, error=error):
                     raise error or LinkError("tcp", reason, "")
         if not is_connected and not stopping.is_set():

@@ -3,8 +3,8 @@
 Per tier it keeps the model that the tier's nodes hold and broadcasts the compressed difference to
 it, with error feedback: the kept model moves by what was decoded, so what a budget left out goes
 with the next difference. All nodes of a tier hold bit-identical models, checked by digest
-(``feed``). A whole model restarts a tier's feed at a synchronisation; a node whose heartbeat
-shows that it fell behind is given what it lacks, alone.
+(``feed``). A whole model starts a tier's feed, and restarts it in a new run; a node whose
+heartbeat shows that it fell behind is given what it lacks, alone.
 """
 
 from __future__ import annotations
@@ -14,11 +14,19 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 from hetertrain import codec
+from hetertrain.codec.payload import head as payload_head
 from hetertrain.core.frames import Message, pack_head
 from hetertrain.core.layout import Vector
-from hetertrain.core.messages import Begin, Missing, ModelContent, NodeState, TierConfirmed
+from hetertrain.core.messages import (
+    GATEWAY_ROLE,
+    Begin,
+    Missing,
+    ModelContent,
+    NodeState,
+    TierConfirmed,
+)
 from hetertrain.core.policy import BUDGET_SHARE
-from hetertrain.core.tiers import Tier
+from hetertrain.core.tiers import SMALL_BYTES, Tier
 from hetertrain.core.update import Checkpoint, Model, model_digest
 from hetertrain.errors import FrameError
 from hetertrain.wire import topics
@@ -40,6 +48,8 @@ DUE_HEARTBEATS = 2
 """A node that lacks a difference so many heartbeats after its broadcast has missed it."""
 SNAPSHOT_IDLE_SECONDS = 60.0
 """A whole model that nobody asked for so long is no longer kept ready."""
+IDLE_SECONDS = 1200.0
+"""How long a machine sleeps that waits for nothing."""
 SERVE_SECONDS = 0.1
 """A crowd that needs whole models is served a burst at a time, so often."""
 
@@ -58,6 +68,7 @@ class Broadcaster:
     """Sends a message on a topic."""
     traffic: Traffic
     sign: Sign | None = None
+    takes_turn: Callable[[str], bool] = lambda _node: False
     model: Model | None = None
     """The newest version."""
     feeds: dict[str, TierFeed] = field(default_factory=dict)
@@ -67,6 +78,10 @@ class Broadcaster:
     """Numbers everything that goes out in chunks."""
     _served_until: dict[str, float] = field(default_factory=dict)
     """Until then a node has what it was given last under way."""
+    _fetching: dict[str, int] = field(default_factory=dict)
+    """The number of the content whose chunks each node asked for last."""
+    _has_gateways: bool = False
+    """One has been heard. Only gateways need the statistics of earlier versions."""
 
     def connected(self, packet_bytes_max: int | None) -> None:
         """The connection stands; nothing larger than the broker takes is offered from now on."""
@@ -78,9 +93,7 @@ class Broadcaster:
             feed.sending = feed.sent_snapshot = feed.snapshot = None
 
     def announce(self, model: Model, now: float) -> None:
-        """Announce a version: to each tier when its link is free, at once and whole where it ends a
-        sync.
-        """
+        """Announce a version: to each tier when its link is free, at once if it ends a sync."""
         self.model = model
         for feed in self.feeds.values():
             if feed.held is None:
@@ -92,7 +105,7 @@ class Broadcaster:
     def tick(self, now: float) -> float:
         """Send what is due; return when to come again."""
         wakes = [self._tick_feed(feed, now) for feed in self.feeds.values()]
-        return min(wakes, default=now + self.heartbeat_seconds)
+        return min(wakes, default=now + IDLE_SECONDS)
 
     def hear(self, state: NodeState, before: NodeState | None, now: float) -> None:
         """Take a node's heartbeat, and the one before it: is it in its tier, and does it hold what
@@ -105,6 +118,9 @@ class Broadcaster:
             self._leave(before.tier)
         if before is not None and before.model != state.model:
             self._served_until.pop(state.node, None)  # It has what it was given.
+        if state.role == GATEWAY_ROLE and not self._has_gateways:
+            self._has_gateways = True
+            self.forget_offers()  # They lack the statistics.
         if state.proposed_tier:
             self._confirm(state, now)
         feed = self.feeds.get(state.tier)
@@ -118,19 +134,35 @@ class Broadcaster:
         if state.model == feed.digest:
             feed.behind.pop(state.node, None)
             self._served_until.pop(state.node, None)
+            self._confirm_model(feed, state, now)
         elif now >= self._served_until.get(state.node, 0.0):
             self._catch_up(feed, state, now)
+
+    def _confirm_model(self, feed: TierFeed, state: NodeState, now: float) -> None:
+        """Send a signed head alone to a node that has the right values, but not their version."""
+        if state.need is not None and feed.held is not None and state.version < feed.held.version:
+            nothing = payload_head(codec.Decoded(feed.held.vector.size))
+            head = self._head(feed.held, feed.digest, None, feed.digest)
+            content = SplitBytes(pack_head(head, nothing), memoryview(nothing))
+            self._give(feed, state.node, self._offer(feed, content, feed.digest, now), now)
+
+    def forget_offers(self) -> None:
+        """Give nodes that are behind nothing that was prepared before now."""
+        for feed in self.feeds.values():
+            feed.restart()
+            feed.snapshot = None
 
     def forget(self, node: str) -> None:
         """A node is gone."""
         self._served_until.pop(node, None)
+        self._fetching.pop(node, None)
         for feed in self.feeds.values():
             if feed.sending is not None:
                 feed.sending.forget(node)
 
     def _tick_feed(self, feed: TierFeed, now: float) -> float:
         """Do what is due in one tier; return when to come again."""
-        wake_at = now + self.heartbeat_seconds
+        wake_at = now + IDLE_SECONDS
         if feed.behind and self.model is not None:
             if now >= feed.serve_at:
                 self._serve(feed, now)
@@ -168,14 +200,15 @@ class Broadcaster:
 
     def _serve(self, feed: TierFeed, now: float) -> None:
         """Give those who need a whole model one: each alone, or by broadcast if most do."""
-        behind = [node for node in feed.behind if node in self.nodes]
+        behind = [node for node in feed.behind if node in self.nodes and self.nodes[node].follows]
         feed.behind.clear()
         num_nodes = len(self._nodes_of(feed))
         assert self.model is not None, "there is a version to give"
         is_current = feed.newest is not None and feed.newest[0] == self.model.config.run_id
         # Those whom a broadcast has just not reached are not sent another one.
         may_broadcast = now > feed.snapshot_until + SNAPSHOT_IDLE_SECONDS
-        are_most = may_broadcast and 2 * len(behind) > num_nodes
+        # A broadcast ends the chain of differences on which parked nodes depend.
+        are_most = may_broadcast and 2 * sum(not self.takes_turn(n) for n in behind) > num_nodes
         # Full models for nodes that cannot keep up take at most half of the link's time.
         is_due = feed.is_overtaken and now > feed.snapshot_until + feed.snapshot_airtime
         if feed.held is None or not is_current or are_most or is_due:
@@ -201,9 +234,13 @@ class Broadcaster:
         return feed.snapshot
 
     def _give(self, feed: TierFeed, node: str, offer: Offer, now: float) -> None:
-        """Offer a content to one node, with its first chunks."""
+        """Offer a content to one node, with its first chunks unless it is fetching them already.
+
+        A node asks for more after each window, so a repeated window would double all later ones.
+        """
         self.publish(topics.inbox(node), offer.begin)
-        self._send_to(feed, node, offer, range(offer.num_chunks), now)
+        is_fetching = self._fetching.get(node) == offer.begin.seq
+        self._send_to(feed, node, offer, () if is_fetching else range(offer.num_chunks), now)
 
     def resend(self, node: str, asked: Missing, now: float) -> None:
         """Send the next chunks that a node misses; it asks again when it has them."""
@@ -224,6 +261,7 @@ class Broadcaster:
             feed.behind[node] = None
             feed.is_overtaken |= state.model != feed.digest and feed.after(state.model) is None
             return
+        self._fetching[node] = asked.seq
         missing = missing_chunks(asked, offer.num_chunks)
         self._send_to(feed, node, offer, missing, now)
 
@@ -285,15 +323,14 @@ class Broadcaster:
         if all(feed.leads_on(state.model) for state in nodes):
             feed.sent_snapshot = None  # Nobody misses chunks of it.
         policy = config.policy
-        whole_bytes = 4 * checkpoint.vector.size + codec.MINIMUM_BUDGET_BYTES
         budget = policy.budget_bytes(
             feed.tier, checkpoint.vector.size, now - feed.sent_at, is_flush=sync is not None
         )
-        fits_sync = feed.tier.seconds_for(whole_bytes) <= policy.sync_deadline_seconds
         is_whole = (
             feed.held is None
             or feed.needs_snapshot
-            or (sync is not None and fits_sync)
+            or (feed.newest is not None and feed.newest[0] != config.run_id)
+            or (sync is not None and _syncs_whole(self.model, feed.tier, nodes))
             or budget is None
         )
         if is_whole:
@@ -301,7 +338,11 @@ class Broadcaster:
         else:
             assert feed.held is not None, "a difference has a base"
             base = feed.digest
-            encoded = codec.encode(_Difference(checkpoint.vector, feed.held.vector), budget)
+            # A gateway compresses once more for its cell, and the errors would add up.
+            is_relayed = any(state.role == GATEWAY_ROLE for state in nodes)
+            tolerance = 0.0 if is_relayed else policy.tolerance(now - feed.sent_at, is_version=True)
+            difference = _Difference(checkpoint.vector, feed.held.vector)
+            encoded = codec.encode(difference, budget, tolerance)
             vector, payload = feed.held.vector.copy(), encoded.payload
             encoded.decoded.add_to(vector)
         held = Checkpoint(checkpoint.version, vector, checkpoint.integers)
@@ -372,7 +413,12 @@ class Broadcaster:
 
     def _head(self, held: Checkpoint, digest: str, sync: int | None, base: str) -> ModelContent:
         assert self.model is not None, "what is on offer is a version"
-        head = head_of(replace(self.model, checkpoint=held, sync=sync), base, digest)
+        config = self.model.config
+        if not self._has_gateways:
+            # A gateway that listens before it is heard can still weigh updates of this version.
+            own = {v: each for v, each in config.statistics.items() if v == held.version}
+            config = replace(config, statistics=own)
+        head = head_of(replace(self.model, checkpoint=held, config=config, sync=sync), base, digest)
         return signed(head, self.job, self.cell, self.sign)
 
 
@@ -389,6 +435,17 @@ class _Difference:
 
     def __getitem__(self, run: slice, /) -> Vector:
         return self.to[run] - self.start[run]
+
+
+def _syncs_whole(model: Model, tier: Tier, nodes: Sequence[NodeState]) -> bool:
+    """Tell whether a synchronisation ends with the exact model: it is small, or older agents
+    evaluate on it. There may be some behind any gateway.
+    """
+    policy, num_bytes = model.config.policy, model.checkpoint.vector.nbytes
+    if tier.seconds_for(num_bytes + codec.MINIMUM_BUDGET_BYTES) > policy.sync_deadline_seconds:
+        return False
+    has_older = any(state.plan is None or state.role == GATEWAY_ROLE for state in nodes)
+    return num_bytes <= SMALL_BYTES or (policy.evaluate_on_nodes and has_older)
 
 
 def _key(model: Model) -> VersionKey:

@@ -8,10 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from hetertrain.core.clocks import Clocks
 from hetertrain.core.events import NodeGone
 from hetertrain.core.frames import HEADER_BYTES_MAX, Message, pack, unpack
 from hetertrain.core.gate import quarantine
 from hetertrain.core.messages import (
+    GATEWAY_ROLE,
     Begin,
     Bundle,
     Chunk,
@@ -28,13 +30,18 @@ from hetertrain.core.messages import (
 )
 from hetertrain.core.queue import SUMS_BYTES_MAX
 from hetertrain.core.tiers import TIERS, Tier
+from hetertrain.core.turns import Turns
 from hetertrain.core.update import Model
-from hetertrain.errors import FrameError
+from hetertrain.errors import FrameError, ProtocolError
 from hetertrain.wire import topics
-from hetertrain.wire.broadcast import Broadcaster
+from hetertrain.wire.broadcast import IDLE_SECONDS, Broadcaster
+from hetertrain.wire.evaluation import EvaluationReport
+from hetertrain.wire.evaluation_server import EvaluationServer
 from hetertrain.wire.events import FrameRefused, LinkReady, Outgoing, TransferDeferred
+from hetertrain.wire.files import FileRequest
+from hetertrain.wire.outdated import NOTICE, OUTDATED, OutdatedNodes
 from hetertrain.wire.reports import CELL_NODES_MAX
-from hetertrain.wire.signing import GATEWAY_ROLE, Check, Sign, check_signature, signed
+from hetertrain.wire.signing import Check, Sign, check_signature, signed
 from hetertrain.wire.traffic import Traffic
 from hetertrain.wire.transfer import Receiver
 from hetertrain.wire.uplink import HEARTBEAT_SECONDS
@@ -55,8 +62,19 @@ AWAY_MAX = 64
 when its node does."""
 STALLED_SECONDS = 60.0
 """A transfer of which nothing came for so long takes no room from others."""
+CERTIFICATE_SECONDS = 60.0
+"""How often to look whether our certificate has been renewed."""
 
-DownlinkEvent = NodeState | NodeGone | Flushed | Content | Verdict | TransferDeferred | FrameRefused
+DownlinkEvent = (
+    NodeState
+    | NodeGone
+    | Flushed
+    | Content
+    | EvaluationReport
+    | Verdict
+    | TransferDeferred
+    | FrameRefused
+)
 """A verdict is one that this end had to give: the content could not be read."""
 DownlinkReady = LinkReady[DownlinkEvent]
 
@@ -82,10 +100,16 @@ class Downlink:
     room_bytes: int | None = None
     """How much more may be taken, what is under way included; None: there is no limit."""
     traffic: Traffic = field(default_factory=Traffic)
+    turns: Turns = field(default_factory=Turns)
+    _clocks: Clocks = field(default_factory=Clocks)
+    _outdated: OutdatedNodes = field(default_factory=OutdatedNodes)
     _certified: set[str] = field(default_factory=set)
     """Gateways that have shown their certificate, where signatures are asked for."""
     _uncertified: dict[str, NodeState] = field(default_factory=dict)
     """What nodes said that call themselves gateways and have not shown one: each counts for one."""
+    _certificate: bytes = b""
+    """With which all that is kept on offer was signed."""
+    _certificate_at: float = 0.0
     _heard_at: dict[str, float] = field(default_factory=dict)
     _silence_at: float = 0.0
     """When to look next for those who fell silent: not at each frame of a fleet of thousands."""
@@ -95,9 +119,12 @@ class Downlink:
     _away: dict[str, None] = field(default_factory=dict)
     """Nodes that are away with a transfer half arrived, the longest first."""
     _verdicts: dict[str, Verdict] = field(default_factory=dict)
+    _unreadable: dict[str, Begin] = field(default_factory=dict)
+    """Each node's last transfer of another protocol, which is not asked for again."""
     _send: list[Outgoing] = field(default_factory=list)
     _events: list[DownlinkEvent] = field(default_factory=list)
     broadcaster: Broadcaster = field(init=False)
+    evaluation: EvaluationServer = field(init=False)
 
     def __post_init__(self) -> None:
         self.broadcaster = Broadcaster(
@@ -109,6 +136,13 @@ class Downlink:
             self._publish,
             self.traffic,
             sign=self.sign,
+            takes_turn=self.turns.takes_turn,
+        )
+        self.evaluation = EvaluationServer(
+            self.nodes,
+            self._publish,
+            lambda plan: signed(plan, self.job, self.cell, self.sign),
+            self.traffic,
         )
 
     @property
@@ -140,6 +174,13 @@ class Downlink:
 
     def announce(self, model: Model, now: float) -> DownlinkReady:
         """Announce a version."""
+        before = self.broadcaster.model
+        if before is not None and before.config.terms != model.config.terms:
+            self.turns.renew(now)
+        if self._clocks.bound != model.config.policy.clock_bound:
+            self._clocks.bound = model.config.policy.clock_bound
+            for state in self.nodes.values():  # A gateway hears them before it knows the policy.
+                self._clocks.hear(state)
         self.broadcaster.announce(model, now)
         return self.tick(now)
 
@@ -158,6 +199,7 @@ class Downlink:
     def answer(self, verdict: Verdict, now: float) -> DownlinkReady:
         """Acknowledge a content; call it only when what the verdict says is durable."""
         self._verdicts[verdict.node] = verdict
+        self._clocks.count(verdict, now)
         self._send_verdict(verdict)
         return self.tick(now)
 
@@ -165,6 +207,8 @@ class Downlink:
         """Send a verdict that fits through the broker: of many known updates the first are named,
         and the next try is told of more.
         """
+        if self._clocks.withholds(verdict.node):
+            return
         room_bytes = (self.broadcaster.packet_bytes_max or PACKET_BYTES) // 2
         longest = max((len(node) + SEQ_BYTES for node, _ in verdict.known), default=1)
         shown = replace(verdict, known=verdict.known[: room_bytes // longest])
@@ -173,32 +217,69 @@ class Downlink:
     def received(self, topic: str, frame: bytes, now: float) -> DownlinkReady:
         """A frame arrived; a bad one becomes a ``FrameRefused``."""
         try:
-            self._take(topic, unpack(frame), now)
+            if not topics.is_first_state(topic):
+                self._take(topic, unpack(frame), now)
+            elif node := self._outdated.hear(self.job, topic, frame, now):
+                self._send.append(Outgoing(topics.inbox(node), NOTICE))
+                self._refuse(OUTDATED, node)
         except FrameError as error:
             sender = topics.sender_of(topic)
-            known = sender if topics.is_name(sender) else ""
-            self._events.append(FrameRefused(f"frame_{error.reason}", str(error), known))
+            self._refuse(error, sender if topics.is_name(sender) else "")
         return self.tick(now)
+
+    def _refuse(self, error: FrameError, node: str) -> None:
+        detail = str(error)
+        if isinstance(error, ProtocolError):
+            is_cloud = self.cell == topics.CLOUD_CELL
+            detail = error.between("the node", "the cloud" if is_cloud else f"gateway {self.cell}")
+        self._events.append(FrameRefused(f"frame_{error.reason}", detail, node))
 
     def tick(self, now: float) -> DownlinkReady:
         """Broadcast what is due, and notice who fell silent."""
+        self._notice_renewal(now)
         if now >= self._silence_at:
             # As long as we were busy ourselves, what nodes say is still to be read.
             busy_seconds = now - self._silence_at
-            self._silence_at = now + self.heartbeat_seconds / 2
+            period = min((s.heartbeat_seconds for s in self.nodes.values()), default=IDLE_SECONDS)
+            longest = (
+                STALLED_SECONDS / 4 if len(self._receivers) > len(self._away) else IDLE_SECONDS
+            )
+            self._silence_at = now + max(self.heartbeat_seconds, min(period, longest)) / 2
             heard = self._heard_at.items()
             self._heard_at = {node: min(now, at + busy_seconds) for node, at in heard}
             for node, heard_at in list(self._heard_at.items()):
                 if now > heard_at + self.silence_seconds(node):
-                    self._forget(node)
+                    self._forget(node, now)
             for node, receiver in list(self._receivers.items()):
                 if now > receiver.moved_at + STALLED_SECONDS and node not in self._away:
                     self._set_aside(node)
-        wake_at = min(self.broadcaster.tick(now), self._silence_at)
-        ready = LinkReady(tuple(self._send), tuple(self._events), wake_at)
+        for verdict in self._clocks.due(now):
+            self._send_verdict(verdict)
+        self._invite(now)
+        wake_at = min(self.broadcaster.tick(now), self.evaluation.tick(now), self._silence_at)
+        ready = LinkReady(tuple(self._send), tuple(self._events), min(wake_at, self.turns.wake_at))
         self._send.clear()
         self._events.clear()
         return ready
+
+    def _notice_renewal(self, now: float) -> None:
+        """Drop what was signed with an earlier certificate. In a quiet job it would outlast that,
+        and a node that was parked would be offered it, and refuse it, for ever.
+        """
+        if self.sign is None or now < self._certificate_at:
+            return
+        self._certificate_at = now + CERTIFICATE_SECONDS
+        _, certificate = self.sign(b"")
+        if self._certificate not in (b"", certificate):
+            self.broadcaster.forget_offers()
+            self.evaluation.forget_signed()
+        self._certificate = certificate
+
+    def _invite(self, now: float) -> None:
+        model = self.broadcaster.model
+        run_id, version = ("", 0) if model is None else (model.config.run_id, model.version)
+        for node, invitation in self.turns.due(now):
+            self._publish(topics.inbox(node), replace(invitation, run_id=run_id, version=version))
 
     def _publish(self, topic: str, message: Message) -> None:
         self._send.append(Outgoing(topic, pack(message)))
@@ -212,6 +293,9 @@ class Downlink:
             raise FrameError("identity", f"{sender} sent {type(message).__name__} on {topic}")
         if sender in self._heard_at:
             self._heard_at[sender] = now  # Whatever it says, it is there.
+        self._dispatch(sender, message, now)
+
+    def _dispatch(self, sender: str, message: Message, now: float) -> None:
         match message:
             case NodeState():
                 self._hear(message, now)
@@ -221,6 +305,11 @@ class Downlink:
                 self._take_chunk(message, now)
             case Missing():
                 self.broadcaster.resend(sender, message, now)
+            case FileRequest():
+                self.evaluation.ask(message)
+            case EvaluationReport():
+                check_signature(message, self.job, self.cell, self.check)
+                self._events.append(message)
             case Flushed():
                 self._events.append(message)
             case _:
@@ -251,6 +340,10 @@ class Downlink:
             num_updates = _num_updates(found)
             self._events.append(found)
         except FrameError as error:
+            if error.reason == "version":
+                # No verdict: its node keeps the work, and sends it converted after its upgrade.
+                self._unreadable[begin.node] = begin
+                raise
             verdict = quarantine(begin, Reason.CONTENT, str(error))
             self._verdicts[verdict.node] = verdict
             self._send_verdict(verdict)
@@ -262,7 +355,7 @@ class Downlink:
             raise FrameError("identity", f"{state.node} says here that it is in {state.cell}")
         if not state.is_online:
             if state.node in self._heard_at:
-                self._forget(state.node)
+                self._forget(state.node, now)
             return
         if state.tier not in self.tiers:
             raise FrameError("tier", f"unknown tier {state.tier!r}")
@@ -270,9 +363,20 @@ class Downlink:
         num_active = self._num_active(state)
         if num_active != state.active:
             state = replace(state, active=num_active)
+        if state.votes is not None:
+            most = 1 if state.node in self._uncertified else CELL_NODES_MAX
+            state = replace(state, votes=(min(state.votes[0], most), state.votes[1]))
+        if not self.turns.hear(state, now) and (state.follows or state.active):
+            state = replace(state, follows=False, active=0)  # It is about to be told to rest.
+        self._invite(now)
+        period = max(self.heartbeat_seconds, state.heartbeat_seconds)
+        self._silence_at = min(self._silence_at, now + period / 2)
         self.nodes[state.node] = state
+        self._clocks.hear(state)
         self._heard_at[state.node] = now
         self._events.append(state)
+        if (report := self.evaluation.hear(state, before, now)) is not None:
+            self._events.append(report)
         self.broadcaster.hear(state, before, now)
 
     def _num_active(self, state: NodeState) -> int:
@@ -294,11 +398,14 @@ class Downlink:
             self._certified.add(announced.node)
             self._hear(heard, now)
 
-    def _forget(self, node: str) -> None:
+    def _forget(self, node: str, now: float) -> None:
+        self.turns.gone(node, now)
+        self._clocks.forget(node)
         del self._heard_at[node]
         self._uncertified.pop(node, None)
         self.nodes.pop(node, None)
         self.broadcaster.forget(node)
+        self.evaluation.forget(node)
         if node in self._receivers:
             self._set_aside(node)
         self._events.append(NodeGone(node))
@@ -314,8 +421,11 @@ class Downlink:
     def _begin(self, announced: Begin, now: float) -> None:
         check_signature(announced, self.job, self.cell, self.check)
         self._certify(announced, now)
+        self._silence_at = min(self._silence_at, now + self.heartbeat_seconds / 2)
         # A signature is another one each time; what is announced stays the same.
         begin = replace(announced, signature=b"", certificate=b"")
+        if self._unreadable.get(begin.node) == begin:
+            return
         verdict = self._verdicts.get(begin.node)
         if verdict is not None and verdict.seq == begin.seq:
             self._send_verdict(verdict)

@@ -12,6 +12,8 @@ from hetertrain.core.messages import Certificate, Count, Name, Signature
 from hetertrain.core.release import FILES_MAX, MANIFEST_BYTES_MAX
 from hetertrain.wire.files import FileName
 
+RECALLED_MAX = 32
+
 
 @message(20)
 class Publishers(Message):
@@ -57,3 +59,13 @@ class Release(Message):
     ] = ()
     """How its files come: a file, the file of an earlier release that it is a difference to (None:
     none), and what is fetched. Each must become what the manifest says."""
+
+
+@message(62)
+class Recall(Message):
+    """The releases that a vehicle is to leave. It travels inside a signed ``Assignment``."""
+
+    releases: Annotated[tuple[tuple[Name, FileName], ...], Field(max_length=RECALLED_MAX)] = ()
+    """Taken back for good: the job, and the SHA-256 of the manifest."""
+    unfit: Annotated[tuple[FileName, ...], Field(max_length=RECALLED_MAX)] = ()
+    """Meant for other labels: the release on offer replaces them even if it is older."""

@@ -42,6 +42,11 @@ class Reassembly:
     _by_topic: dict[str, _Arrival] = field(default_factory=dict)
     _reports: list[Missing] = field(default_factory=list)
 
+    @property
+    def awaited_bytes(self) -> int:
+        """How much is still to come."""
+        return sum(arrival.receiver.missing_bytes for arrival in self._by_topic.values())
+
     def clear(self) -> None:
         """Give up all of it."""
         self._by_topic.clear()

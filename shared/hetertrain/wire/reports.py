@@ -22,6 +22,8 @@ from hetertrain.core.messages import (
 MEMBERS_PART_MAX, MEMBER_PARTS_MAX = 512, 64
 CELL_NODES_MAX = 10_000
 """A gateway stands for so many nodes at most."""
+LAST_SECOND = 253_402_300_799
+"""Of the year 9999: no certificate ends later."""
 LOG_LINES_MAX, LOG_LINE_CHARACTERS_MAX = 100, 500
 
 
@@ -122,3 +124,8 @@ class CellMembers(Message):
     part: Annotated[int, Field(ge=0, lt=MEMBER_PARTS_MAX)]
     parts: Annotated[int, Field(ge=1, le=MEMBER_PARTS_MAX)]
     members: Annotated[tuple[Member, ...], Field(max_length=MEMBERS_PART_MAX)] = ()
+    certificate_ends: Annotated[int, Field(ge=0, le=LAST_SECOND)] | None = None
+    """Of the certificate that the cell's broker presents, in seconds since 1970; 0: none is known;
+    None: the gateway is too old to look."""
+    certificate_error: Text = ""
+    """Why the gateway's last look at it failed; empty: it did not."""

@@ -17,25 +17,33 @@ from dataclasses import replace
 from typing import TypeVar
 
 from hetertrain.core.frames import header_bytes, normal
-from hetertrain.core.messages import Assignment, Begin, JobOrder, ModelContent, Sync
+from hetertrain.core.messages import GATEWAY_ROLE, Assignment, Begin, JobOrder, ModelContent, Sync
 from hetertrain.errors import FrameError
 from hetertrain.wire import topics
+from hetertrain.wire.evaluation import EvaluationPlan, EvaluationReport
 from hetertrain.wire.reports import LogRequest
 
 CLOUD_SIGNER = "aggregator"
 CONTROL_SIGNER = "control"
 RESERVED_NAMES = frozenset({CLOUD_SIGNER, CONTROL_SIGNER, topics.CLOUD_CELL, "state"})
 """No node may have them: the cloud's own parts do, and ``state`` is a level of topics."""
-GATEWAY_ROLE = "edge"
-"""What a gateway's certificate says of it, and its heartbeat."""
 Sign = Callable[[bytes], tuple[bytes, bytes]]
 """Returns the signature of some bytes, and the certificate of the key."""
 Check = Callable[[str, str | None, bytes, bytes, bytes], bool]
 """Tells whether a signer, of a role (None: of any), signed bytes, by signature and certificate.
 Raises ``FrameError`` where nothing but our clock is against that certificate."""
 
-Signable = ModelContent | Sync | JobOrder | Assignment | LogRequest | Begin
-S = TypeVar("S", ModelContent, Sync, JobOrder, Assignment, LogRequest, Begin)
+Signable = (
+    ModelContent
+    | Sync
+    | JobOrder
+    | Assignment
+    | LogRequest
+    | Begin
+    | EvaluationPlan
+    | EvaluationReport
+)
+S = TypeVar("S", bound=Signable)
 
 
 def signed(message: S, job: str, cell: str, sign: Sign | None) -> S:
@@ -60,11 +68,11 @@ def check_signature(message: Signable, job: str, cell: str, check: Check | None)
     match message:
         case JobOrder() | Assignment() | LogRequest():
             signer = CONTROL_SIGNER
-        case Begin():
+        case Begin() | EvaluationReport():
             signer, role = message.node, GATEWAY_ROLE if message.relays else None
-        case ModelContent() | Sync() if cell == topics.CLOUD_CELL:
+        case ModelContent() | Sync() | EvaluationPlan() if cell == topics.CLOUD_CELL:
             signer = CLOUD_SIGNER
-        case ModelContent() | Sync():
+        case ModelContent() | Sync() | EvaluationPlan():
             signer, role = cell, GATEWAY_ROLE
     covered = _covered(message, job, cell)
     if not check(signer, role, covered, message.signature, message.certificate):

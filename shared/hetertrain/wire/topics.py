@@ -112,3 +112,18 @@ def state(node: str, job: str = ANY, cell: str = ANY) -> str:
     and a cell: in whatever it is.
     """
     return f"{ROOT}/node/{node}/state/{job}/{cell}"
+
+
+def first_state(node: str) -> str:
+    """Where a node of release 9092b99 sends its heartbeat."""
+    return f"{ROOT}/node/{node}/state"
+
+
+def is_first_state(topic: str) -> bool:
+    """Tell whether a topic is some node's ``first_state``."""
+    return topic.startswith(f"{ROOT}/node/") and topic.split("/")[4:] == ["state"]
+
+
+def probe(node: str, cell: str) -> str:
+    """An empty message here asks a resting node for a heartbeat: is its name in use?"""
+    return state(node, "_probe", cell)  # No job has such a name.

@@ -246,6 +246,11 @@ class Receiver:
         """How many chunks were announced."""
         return self._is_missing.size
 
+    @property
+    def missing_bytes(self) -> int:
+        """How much has not arrived, to within a chunk."""
+        return min(self.begin.size_bytes, self._num_missing * self.begin.chunk_bytes)
+
     def take(self, chunk: Chunk, now: float) -> memoryview | None:
         """Take one chunk; return the content when it is whole, for the caller to keep.
 

@@ -18,10 +18,12 @@ from dataclasses import dataclass, field, replace
 
 from hetertrain.core.frames import Message, pack, unpack
 from hetertrain.core.messages import (
+    GATEWAY_ROLE,
     Assignment,
     Begin,
     Chunk,
     Flushed,
+    Invitation,
     JobOrder,
     Missing,
     ModelContent,
@@ -32,28 +34,25 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.core.tiers import TIERS, BandwidthEstimator, Tier
+from hetertrain.core.turns import QUIET_SECONDS
 from hetertrain.core.update import Checkpoint, Model, model_digest
-from hetertrain.errors import FrameError, LayoutError, PayloadError
+from hetertrain.errors import FrameError, LayoutError, PayloadError, ProtocolError
 from hetertrain.wire import topics
+from hetertrain.wire.evaluation import BlobChunk, EvaluationPlan, EvaluationReport, ReportTaken
+from hetertrain.wire.evaluation_client import EvaluationClient, Fetched
 from hetertrain.wire.events import FrameRefused, LinkReady, Outgoing
+from hetertrain.wire.heartbeat import Heartbeat
 from hetertrain.wire.log_share import LogShare
 from hetertrain.wire.model_content import VersionFloor, read_model
 from hetertrain.wire.reassembly import Reassembly
 from hetertrain.wire.reports import LogRequest
-from hetertrain.wire.signing import (
-    GATEWAY_ROLE,
-    Check,
-    Sign,
-    Signable,
-    check_signature,
-    signed,
-)
+from hetertrain.wire.signing import Check, Sign, Signable, check_signature, signed
 from hetertrain.wire.transfer import Sender, chunk_bytes_for
 
 HEARTBEAT_SECONDS = 2.0
 EARLY_MAX = 6
 """So many differences wait for the model that they apply to: they take less than a model does."""
-Heard = Model | Sync | Pull | JobOrder | Assignment | Verdict | Tier
+Heard = Model | Sync | Pull | JobOrder | Assignment | Verdict | Tier | Fetched | Invitation
 """What concerns the node. A tier: the one that it is in now, whose updates have another byte
 budget.
 """
@@ -81,6 +80,9 @@ class Uplink:
     check: Check | None = None
     """Insists on signatures of versions and notices; None: they are taken on trust."""
     log_share: LogShare = field(default_factory=LogShare)
+    evaluation: EvaluationClient = field(default_factory=EvaluationClient)
+    mismatch: str = ""
+    """The first tensor in which ``layout`` is not the job's; empty: not known."""
     version_floor: VersionFloor | None = None
     """What was held last, in an earlier life too; None: nothing yet."""
     is_connected: bool = False
@@ -88,15 +90,18 @@ class Uplink:
     """After an outage, connect again at random within this time, as our aggregator asks."""
     packet_bytes_max: int | None = None
     """The largest packet that the broker takes; None: it does not say."""
+    invitation: Invitation | None = None
+    """The newest of the present cell."""
     _sender: Sender | None = None
-    _beat_seconds: float = field(init=False)
+    _heartbeat: Heartbeat = field(init=False)
+    _is_kept: bool = False
+    """The model is from the disk: differences apply to it, but no aggregator has confirmed it."""
     _order: int = -1
     """Number of the newest order."""
     _model: Model | None = None
     _digest: str = ""
     _early: dict[str, memoryview] = field(default_factory=dict)
     """Differences to models that have not arrived yet, by the model that each applies to."""
-    _heartbeat_at: float = 0.0
     _send: list[Outgoing] = field(default_factory=list)
     _events: list[Heard | FrameRefused] = field(default_factory=list)
     _resubscribes: bool = False
@@ -104,7 +109,7 @@ class Uplink:
     _reassembly: Reassembly = field(init=False)
 
     def __post_init__(self) -> None:
-        self._beat_seconds = self.heartbeat_seconds
+        self._heartbeat = Heartbeat(self.heartbeat_seconds)
         self._estimator = BandwidthEstimator(self.tiers, self.tier)
         self._reassembly = Reassembly(self.tier)
 
@@ -112,7 +117,7 @@ class Uplink:
     def subscriptions(self) -> tuple[str, ...]:
         """The topics that the driver subscribes to."""
         if not self.state.follows:
-            return self.quiet_subscriptions
+            return (*self.quiet_subscriptions, topics.probe(self.state.node, self.state.cell))
         sync = topics.sync(self.state.job, self.state.cell)
         mine = (self._down(self.tier.name), sync, *self.quiet_subscriptions)
         # Listen before the proposal is confirmed, so that no difference is missed between.
@@ -138,6 +143,21 @@ class Uplink:
         return tuple({self._down(name) for name in self.tiers} - set(self.subscriptions))
 
     @property
+    def offered_bytes(self) -> int:
+        """The size of the content that waits for its verdict; 0: none does."""
+        return 0 if self._sender is None else len(self._sender.content)
+
+    @property
+    def model_bytes(self) -> int:
+        """The size of the model that is held; 0: none is."""
+        return 0 if self._model is None else self._model.checkpoint.vector.nbytes
+
+    @property
+    def awaited_bytes(self) -> int:
+        """How much is still to come of the versions that are arriving."""
+        return self._reassembly.awaited_bytes
+
+    @property
     def will(self) -> Outgoing:
         """The last will: the broker says offline where we no longer can."""
         return self.farewell("offline", "the node, which is not connected")
@@ -151,7 +171,22 @@ class Uplink:
 
     def hold(self, model: Model) -> None:
         """Begin with a model that the node has from elsewhere: installed with it, or kept."""
-        self._model, self.version_floor = model, VersionFloor.of(model).newer(self.version_floor)
+        self.keep(model)
+        self._is_kept, self.version_floor = False, VersionFloor.of(model).newer(self.version_floor)
+
+    @property
+    def model(self) -> Model | None:
+        """The version that the node holds."""
+        return None if self._is_kept else self._model
+
+    @property
+    def kept(self) -> Model | None:
+        """The model given to ``keep``, until a version arrives."""
+        return self._model if self._is_kept else None
+
+    def keep(self, model: Model) -> None:
+        """Accept differences to a model of an earlier life, which may be outdated in any way."""
+        self._model, self._is_kept = model, True
         checkpoint, run_id = model.checkpoint, model.config.run_id
         self._digest = model_digest(checkpoint.vector, checkpoint.integers, run_id)
 
@@ -162,12 +197,13 @@ class Uplink:
             LayoutError: the one that is held has another.
         """
         self.layout = layout
-        if self._model is not None:
-            self._check_layout(self._model.config.layout)
+        if self.model is not None:
+            self._check_layout(self.model.config.layout)
 
     def _check_layout(self, layout: str) -> None:
         if self.layout is not None and layout != self.layout:
-            raise LayoutError(f"the job's layout {layout} is not this task's {self.layout}")
+            text = f"the job's layout {layout} is not this task's {self.layout}"
+            raise LayoutError(f"{text}: {self.mismatch}" if self.mismatch else text)
 
     def connected(self, now: float, packet_bytes_max: int | None = None) -> UplinkReady:
         """The connection stands and the subscriptions are made."""
@@ -180,11 +216,12 @@ class Uplink:
                 # Another broker, with a lower limit: the transfer starts again.
                 self._sender = self._make_sender(sender.seq, sender.content)
         self._reassembly.resume(now)
+        self.evaluation.resume()
         return self.beat(now)
 
     def beat(self, now: float) -> UplinkReady:
         """Send the heartbeat at once."""
-        self._heartbeat_at = now
+        self._heartbeat.due_at = now
         return self.tick(now)
 
     def disconnected(self, now: float) -> UplinkReady:
@@ -193,20 +230,22 @@ class Uplink:
         return self.tick(now)
 
     def follow(self, follows: bool, now: float) -> UplinkReady:
-        """Take versions from now on, or none; what is offered is sent in either case."""
+        """Take versions from now on, or none, and say so; what is offered is sent anyway."""
         if follows != self.state.follows:
             self.state = replace(self.state, follows=follows)
             self._reassembly.clear()
             self._resubscribes = True
-        return self.tick(now)
+        return self.beat(now)
 
     def move(self, cell: str, now: float) -> UplinkReady:
         """Go over to another cell's aggregator; what is under way starts again there."""
         self._send.append(self.farewell("offline", f"the node, which went over to {cell}"))
-        self.state = replace(self.state, cell=cell, proposed_tier="")
+        self.state = replace(self.state, cell=cell, proposed_tier="", mode="")
+        self.invitation = None
+        self.evaluation.plan = None  # The next aggregator may lack what this one was given.
         self._reassembly.clear()
         self._resubscribes = True
-        self._heartbeat_at = 0.0
+        self._heartbeat.due_at = 0.0
         if self._sender is not None:
             self._sender = self._make_sender(self._sender.seq, self._sender.content)
         return self.tick(now)
@@ -237,12 +276,14 @@ class Uplink:
         """Replace the heartbeat's figures; they go out with the next one."""
         self.state = replace(
             state,
-            version=self._model.version if self._model else -1,
+            version=self.model.version if self.model else -1,
             model=self._digest,
+            plan="" if self.evaluation.plan is None else self.evaluation.plan.digest,
             run_id=self.version_floor.run_id if self.version_floor else "",
-            heartbeat_seconds=self._beat_seconds,
+            invitation=0 if self.invitation is None else self.invitation.number,
             goodput_bits_per_second=round(self._estimator.goodput_bits_per_second),
         )
+        self._heartbeat.notice(self.state)
 
     def delivered(self, token: int, now: float) -> UplinkReady:
         """The broker has taken the frame of this token."""
@@ -263,16 +304,24 @@ class Uplink:
             return
         num_bytes = 0 if self._model is None else self._model.checkpoint.vector.nbytes
         tier = self._estimator.measured(goodput.bits_per_second, goodput.num_chunks, num_bytes, now)
+        if self._estimator.is_ample(goodput.bits_per_second, len(sender.content), num_bytes):
+            self._estimator.settle(tier := self.tier)
         proposed = tier.name if self.follows_link and tier != self.tier else ""
         if proposed != self.state.proposed_tier:
             self.state = replace(self.state, proposed_tier=proposed)
-            self._heartbeat_at = now
+            self._heartbeat.due_at = now
             self._resubscribes = True
 
     def received(self, topic: str, frame: bytes, now: float) -> UplinkReady:
         """A frame arrived; a bad one becomes a ``FrameRefused``."""
+        if topic == topics.probe(self.state.node, self.state.cell):
+            return self.beat(now)
         try:
             self._take(topic, unpack(frame), now)
+        except ProtocolError as error:
+            cell = self.state.cell
+            sender = "the cloud" if cell == topics.CLOUD_CELL else f"gateway {cell}"
+            self._events.append(FrameRefused("frame_version", error.between(sender, "this node")))
         except (FrameError, PayloadError, LayoutError) as error:
             reason = error.reason if isinstance(error, FrameError) else error.code
             self._events.append(FrameRefused(f"frame_{reason}", str(error)))
@@ -280,12 +329,10 @@ class Uplink:
 
     def tick(self, now: float) -> UplinkReady:
         """Send what is due."""
-        wake_at = self._heartbeat_at
         if self.is_connected:
-            if now >= self._heartbeat_at:
-                self._heartbeat_at = wake_at = now + self._beat_seconds
-                self.report(self.state)
-                self._publish(self._state_topic, self.state, retain=True)
+            if now >= self._heartbeat.due_at:
+                self._send_heartbeat(now)
+            wake_at = self._heartbeat.due_at
             if self._sender is not None:
                 for message in self._sender.due(now):
                     self._publish(self._up, message, token=self._sender.seq)
@@ -293,13 +340,27 @@ class Uplink:
             for missing in self._reassembly.due(now):
                 self._publish(self._up, missing)
             wake_at = min(wake_at, max(self._reassembly.wake_at, now + 0.05))
+            for due in self.evaluation.due(self.state, self.tier, self.packet_bytes_max, now):
+                self._publish(self._up, due)
+            wake_at = min(wake_at, self.evaluation.wake_at(self.state))
         else:
-            wake_at = now + self.heartbeat_seconds
+            is_gateway = self.state.role == GATEWAY_ROLE
+            wake_at = now + (self.heartbeat_seconds if is_gateway else QUIET_SECONDS)
         ready = LinkReady(tuple(self._send), tuple(self._events), wake_at, self._resubscribes)
         self._send.clear()
         self._events.clear()
         self._resubscribes = False
         return ready
+
+    def _send_heartbeat(self, now: float) -> None:
+        self.report(self.state)
+        asked = max(
+            self.model.config.heartbeat_seconds if self.model else 0.0,
+            self.invitation.heartbeat_seconds if self.invitation else 0.0,
+        )
+        seconds = self._heartbeat.send(self.state, asked, now)
+        self.state = replace(self.state, heartbeat_seconds=seconds)
+        self._publish(self._state_topic, self.state, retain=True)
 
     def _down(self, tier: str) -> str:
         return topics.down(self.state.job, self.state.cell, tier)
@@ -315,7 +376,7 @@ class Uplink:
     def _publish(
         self, topic: str, message: Message, *, retain: bool = False, token: int | None = None
     ) -> None:
-        if isinstance(message, Begin):
+        if isinstance(message, Begin | EvaluationReport):
             message = signed(message, self.state.job, self.state.cell, self.sign)
         self._send.append(Outgoing(topic, pack(message), retain, token))
 
@@ -335,6 +396,20 @@ class Uplink:
                 self._tell_log(message, now)
             case JobOrder():
                 self._take_order(message)
+            case _:
+                self._take_notice(message, now)
+
+    def _take_notice(self, message: Message, now: float) -> None:
+        match message:
+            case EvaluationPlan() | BlobChunk() | ReportTaken():
+                if isinstance(message, EvaluationPlan):
+                    self._check(message)
+                if self.evaluation.take(message, now):
+                    self._events.append(Fetched())
+            case Invitation():
+                if self.invitation is None or message.number > self.invitation.number:
+                    self.invitation, self.state = message, replace(self.state, mode=message.mode)
+                    self._events.append(message)
             case Sync() | Assignment() | Pull():
                 if not isinstance(message, Pull):
                     self._check(message)
@@ -383,7 +458,7 @@ class Uplink:
         self.state = replace(self.state, tier=tier.name, proposed_tier="")
         if self._sender is not None:
             self._sender.window = tier.window_chunks
-        self._heartbeat_at = 0.0
+        self._heartbeat.due_at = 0.0
         self._resubscribes = True
         self._events.append(tier)
 
@@ -398,7 +473,7 @@ class Uplink:
             topic, content = arrived
             self._take_arrived(content)
             if topic == topics.inbox(self.state.node):
-                self._heartbeat_at = now  # There may be more to be given.
+                self._heartbeat.due_at = now  # There may be more to be given.
 
     def _settle(self, verdict: Verdict, now: float) -> None:
         sender = self._sender
@@ -430,16 +505,15 @@ class Uplink:
             if len(self._early) < EARLY_MAX:
                 self._early[head.base] = content
             return
-        is_newer = self._model is None or head.version > self._model.version
+        is_newer = self.model is None or head.version > self.model.version
         if head.model == self._digest and head.sync is None and not is_newer:
             return  # Sent again for somebody else of this tier.
         vector, integers, difference = read_model(head, self._model)
         if model_digest(vector, integers, head.config.run_id) != head.model:
             self._digest = ""
             raise FrameError("model", f"version {head.version} is not what its aggregator holds")
-        self._digest = head.model
+        self._digest, self._is_kept = head.model, False
         self.return_seconds = head.config.return_seconds
-        self._beat_seconds = max(self.heartbeat_seconds, head.config.heartbeat_seconds)
         checkpoint = Checkpoint(head.version, vector, integers)
         self._model = Model(checkpoint, head.config, head.sync, head.local)
         self.version_floor = VersionFloor.of(self._model).newer(self.version_floor)

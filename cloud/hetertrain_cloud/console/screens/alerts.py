@@ -28,6 +28,7 @@ PLACES = {
     "nodes_pending": "/claims",
     "certificates_expiring": "/claims",
     "claim_expiring": "/claims",
+    "token_expiring": "/tokens",
     "no_job": "/new-job",
     "no_admin": "/users",
 }

@@ -1,17 +1,17 @@
-"""Compare: the curves of several jobs, a chart for each metric, and each job's best values."""
+"""Compare: the curves of several jobs, a chart for each metric, and each job's best version."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-from hetertrain_cloud.console import words
+from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.charts import (
     COLOURS,
     UNMEASURED,
     Chart,
     by_metric,
-    is_better_low,
+    initial,
     lines,
     titled,
 )
@@ -26,47 +26,42 @@ JOBS = 200
 JOBS_MAX = len(COLOURS)
 """There is a colour for each."""
 COLUMNS = (
-    Column("Metric", "title"),
+    Column("Headline", "title"),
     Column("Job", "job", "link"),
-    Column("Best", "best", "number"),
+    Column("Best", "best", "link"),
     Column("At version", "version", "number", phone=False),
     Column("After", "after", "seconds"),
     Column("Data received", "received", "bytes"),
-    Column("Latest", "latest", "number"),
+    Column("Latest", "latest", "link"),
 )
-Runs = Mapping[str, Sequence[Mapping[str, Any]]]
-"""The measurements of each job."""
 
 
-def best_rows(runs: Runs) -> list[dict[str, Any]]:
-    """Return the best value of each job by metric, the best job first."""
-    found = []
-    for metric in sorted(
-        {name for rows in runs.values() for row in rows for name in row["metrics"]}
-    ):
-        sign = 1 if is_better_low(metric) else -1
-        of_metric = []
-        for job, rows in runs.items():
-            with_it = [row for row in rows if metric in row["metrics"]]
-            if with_it:
-                best = min(with_it, key=lambda row: sign * row["metrics"][metric])
-                of_metric.append(_best_row(job, metric, best, with_it[-1]))
-        found += sorted(of_metric, key=lambda row: sign * row["best"])
-    return found
+def best_rows(jobs: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Return each job's best version; among jobs with one headline, the best first.
+
+    A job's ``reached`` is the measurement of its best version.
+    """
+    ranked = (j for j in jobs if j["headline"] and j["headline"]["name"] in j["best_metrics"])
+    return [_best_row(job) for job in sorted(ranked, key=_rank)]
 
 
-def _best_row(
-    job: str, metric: str, best: Mapping[str, Any], latest: Mapping[str, Any]
-) -> dict[str, Any]:
+def _rank(job: Mapping[str, Any]) -> tuple[str, str, float]:
+    name, direction = job["headline"]["name"], job["headline"]["direction"]
+    value = job["best_metrics"][name]
+    return name, direction, value if direction == "min" else -value
+
+
+def _best_row(job: Mapping[str, Any]) -> dict[str, Any]:
+    metric, latest = job["headline"]["name"], (job["newest"] or {}).get("metrics")
     return {
-        "key": f"{metric} {job}",
-        "title": f"{titled(metric)}, {'lowest' if is_better_low(metric) else 'highest'}",
-        "job": {"text": job, "href": to(f"/jobs/{job}")},
-        "best": best["metrics"][metric],
-        "version": best["version"],
-        "after": best["elapsed_seconds"],
-        "received": best["uplink_bytes"],
-        "latest": latest["metrics"][metric],
+        "key": job["name"],
+        "title": evaluations.metric_title(metric, job["headline"]),
+        "job": {"text": job["name"], "href": to(f"/jobs/{job['name']}")},
+        "best": evaluations.headline_cell(metric, job["best_metrics"], job["best_evaluation"]),
+        "version": job["best"],
+        "after": job["reached"].get("elapsed_seconds"),
+        "received": job["reached"].get("uplink_bytes"),
+        "latest": evaluations.headline_cell(metric, latest, job["newest_evaluation"]),
     }
 
 
@@ -95,8 +90,9 @@ class Compare:
                 Field("Add a job", kind="select", options=options, on_value=self._add)
         self._legend()
         self._missing = Region(self._show_missing)
+        self._notices = Region(evaluations.show_notices, "stack")
         self._grid = Region(self._make_charts, "grid")
-        with card("Best values", "card-flush"):
+        with card("Best versions", "card-flush"):
             self._table = Table("The best of each job", COLUMNS, key="key")
         await view.live(self._refresh, CURVE_SECONDS)
 
@@ -117,19 +113,30 @@ class Compare:
         if job:
             self._view.go("/compare", jobs=[*self._jobs, job])
 
+    async def _read_job(self, name: str) -> dict[str, Any]:
+        job, rows = await self._view.api.get(f"/jobs/{name}"), []
+        if job["best"] is not None:  # A thinned curve may lack the best version.
+            rows = await self._view.api.get(f"/jobs/{name}/metrics", after=job["best"] - 1, limit=1)
+        return {**job, "reached": rows[0] if rows else {}}
+
     async def _refresh(self) -> None:
+        jobs = []
         for job in self._jobs:
             try:
                 path = f"/jobs/{job}/metrics"
                 self._runs[job] = await self._view.api.get(path, points=CURVE_POINTS)
+                jobs.append(await self._read_job(job))
             except ProblemAnswer as problem:
                 if problem.status not in (404, 422):
                     raise
                 self._runs[job] = []
-        self._missing.show([job for job, rows in self._runs.items() if not rows])
-        self._grid.show(sorted({name for rows in self._runs.values() for name in by_metric(rows)}))
+        self._missing.show([job for job, rows in self._runs.items() if not by_metric(rows)])
+        self._notices.show([(j["name"], text, "warning") for j in jobs for text in j["warnings"]])
+        headlines = {job["headline"]["name"] for job in jobs if job["headline"]}
+        names = {name for rows in self._runs.values() for name in by_metric(rows)}
+        self._grid.show(sorted(names & headlines) + sorted(names - headlines))
         self._draw()
-        self._table.show(best_rows(self._runs))
+        self._table.show(best_rows(jobs))
 
     def _show_missing(self, jobs: list[str]) -> None:
         if jobs:
@@ -150,9 +157,9 @@ class Compare:
         for metric, chart in self._charts.items():
             # A job without the metric keeps its place, and with it its colour.
             label = f"{words.plain(metric)} of {', '.join(self._jobs)}"
-            chart.draw(
-                label, lines({job: of.get(metric, []) for job, of in curves.items()}, across)
-            )
+            points = {job: of.get(metric, []) for job, of in curves.items()}
+            starts = [value for rows in self._runs.values() for value in initial(rows, metric)]
+            chart.draw(label, lines(points, across, starts))
 
 
 async def build(view: View) -> None:

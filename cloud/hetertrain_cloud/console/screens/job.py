@@ -6,7 +6,10 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from hetertrain_cloud.console import words
+from nicegui import ui
+
+from hetertrain_cloud import figure_text
+from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.charts import (
     ACROSS,
     TIME,
@@ -14,7 +17,7 @@ from hetertrain_cloud.console.charts import (
     Plot,
     bars,
     by_metric,
-    leading,
+    initial,
     lines,
     titled,
 )
@@ -32,6 +35,7 @@ from hetertrain_cloud.console.screens.jobs import (
     traffic,
 )
 from hetertrain_cloud.console.screens.nodes import work_shares
+from hetertrain_cloud.console.screens.releases import JobLinks
 from hetertrain_cloud.console.screens.versions import show_rollback
 from hetertrain_cloud.console.specification import form_of, without_defaults, written
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
@@ -40,11 +44,60 @@ CURVE_POINTS = 500
 CURVE_SECONDS = 6.0
 LAGS_SHOWN = 12
 ON_NODES = (
-    Column("Metric", lambda each: titled(each["metric"])),
-    Column("Mean of all nodes", "mean", "number"),
-    Column("Lowest", "least", "number"),
-    Column("Nodes that measured", "nodes", "number"),
+    Column("Metric", "title"),
+    Column("Version", "version", "number"),
+    Column("Mean", "mean", "link"),
+    Column("Range over nodes", "range"),
 )
+
+
+def node_rows(job: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the figures of the newest complete evaluation on nodes."""
+    evaluation, headline, rows = job["node_evaluation"], job["headline"], []
+    for name, figure in evaluation["figures"].items() if evaluation else ():
+        ends = [figure_text.number(figure[end]) for end in ("least", "most")]
+        if headline and headline["name"] == name:
+            ends[1 if headline["direction"] == "min" else 0] += " (worst)"
+        rows.append(
+            {
+                "metric": name,
+                "title": evaluations.metric_title(name, headline),
+                "version": evaluation["version"],
+                "mean": evaluations.headline_cell(name, None, evaluation),
+                "range": " to ".join(ends),
+            }
+        )
+    return rows
+
+
+class Parameters:
+    """The card with a job's parameters and its task's defaults."""
+
+    def __init__(self, view: View, name: str) -> None:
+        self._view, self._name = view, name
+        self._given: Mapping[str, Any] = {}
+        self._defaults: dict[str, str] = {}
+        with card("Parameters"):
+            self._values = Region(lambda values: facts(values) if values else None, "stack")
+            self._note = Region(lambda text: tag("p", text, "note"))
+        self._note.show("Reading the task's defaults …")
+        # The first request loads the task, which takes seconds: the page does not wait for it.
+        ui.timer(0, self._read_defaults, once=True)
+
+    def show(self, given: Mapping[str, Any]) -> None:
+        """Show what the job sets, and the default of everything else."""
+        self._given = given
+        values = {name: ", ".join(written(value)) or "empty" for name, value in given.items()}
+        self._values.show(self._defaults | values)
+
+    async def _read_defaults(self) -> None:
+        schema = (await self._view.api.get("/job-schema", job=self._name))["parameters"]
+        for name, field in schema["properties"].items() if schema else ():
+            if "default" in field:
+                self._defaults[name] = f"{', '.join(written(field['default']))} (default)"
+        unknown = "The task declares no parameters, or cannot be loaded here."
+        self._note.show("A change takes effect from the next version." if schema else unknown)
+        self.show(self._given)
 
 
 def by_lag(counts: Mapping[str, int]) -> dict[str, Any]:
@@ -60,34 +113,41 @@ def by_lag(counts: Mapping[str, int]) -> dict[str, Any]:
 class Curves:
     """The card with a metric's curve, over time or something else."""
 
-    def __init__(self, view: View, name: str) -> None:
-        self._view, self._name = view, name
+    def __init__(self, view: View, job: Mapping[str, Any]) -> None:
+        self._view, self._name = view, job["name"]
+        self.job = job
+        self._first = ""
         self._rows: list[dict[str, Any]] = []
         with card():
             with tag("div", "", "row"):
-                tag("h2", "Model quality")
+                self._title = Region(lambda text: tag("h2", text))
                 with tag("div", "", "row row-end"):
                     self._metric = Field("Metric", kind="select", on_value=self._redraw)
                     self._across = axis_field(self._redraw)
             self._plot = Plot(UNMEASURED)
+            self._note = Region(lambda text: text and tag("p", text, "note"), "stack")
 
     async def refresh(self) -> None:
         """Read the measurements again."""
         path = f"/jobs/{self._name}/metrics"
         self._rows = await self._view.api.get(path, points=CURVE_POINTS)
-        names = sorted({name for row in self._rows for name in row["metrics"]})
-        self._metric.change(options=[(name, words.plain(name)) for name in names])
-        if self._metric.value not in names:
-            self._metric.set(leading(names))
+        headline = self.job["headline"]
+        names = figure_text.ordered(by_metric(self._rows), headline)
+        self._title.show(evaluations.quality_title(self.job["newest_evaluation"]))
+        self._metric.change(options=[(n, evaluations.metric_title(n, headline)) for n in names])
+        first = next(iter(names), "")
+        if self._metric.value not in names or first != self._first:
+            self._metric.set(first)
+        self._first = first
         self._redraw()
 
     def _redraw(self, _: str = "") -> None:
         metric, across = self._metric.value, self._across.value
-        if metric:
-            points = by_metric(self._rows, across)[metric]
-            self._plot.draw(
-                f"{words.plain(metric)} of {self._name}", lines({metric: points}, across)
-            )
+        points = by_metric(self._rows, across).get(metric)
+        chart = lines({metric: points}, across, initial(self._rows, metric)) if points else {}
+        self._plot.draw(f"{words.plain(metric)} of {self._name}", chart)
+        note = evaluations.curve_note(self._rows, self.job["newest_evaluation"])
+        self._note.show(note if metric == self._first else "")
 
 
 def axis_field(on_value: Any) -> Field:
@@ -99,7 +159,7 @@ async def build(view: View) -> None:
     """Make the screen."""
     name = view.path["name"]
     path = f"/jobs/{name}"
-    await view.api.get(path)  # One that does not exist is said so before anything is drawn.
+    first = await view.api.get(path)
     options = (await form_of(view.api)).options
 
     async def refresh() -> None:
@@ -114,16 +174,15 @@ async def build(view: View) -> None:
         work.show(job["nodes_by_doing"])
         counts = live.get("updates_by_lag")
         lags.draw("updates by lag", by_lag(counts) if counts else {})
-        own_data.set_visibility(bool(job["on_nodes"]))
-        on_nodes.show(job["on_nodes"])
-        specification.show(without_defaults(job["specification"], options))
-
-    def show_work(by_doing: dict[str, int]) -> None:
-        if by_doing:
-            work_shares(by_doing)
-            link("Show these nodes", to("/nodes", job=name))
-        else:
-            empty("No node yet", "Nodes that work on this job appear here.")
+        notices.show(evaluations.job_notices(job))
+        links.show(job)
+        rows = node_rows(job)
+        own_data.set_visibility(bool(rows))
+        on_nodes.show(rows)
+        parameters.show(job["specification"]["parameters"])
+        specification.show(without_defaults(job["specification"] | {"parameters": {}}, options))
+        if curves is not None:
+            curves.job = job
 
     crumbs(("Jobs", "/jobs"), here=name)
     actions = job_actions(view, refresh)
@@ -134,17 +193,38 @@ async def build(view: View) -> None:
     waits = Region(show_status)
     restarts = Region(show_restarts)
     rollback = Region(show_rollback)
+    notices = Region(evaluations.show_notices, "stack")
     with card():
         numbers = Region(stats)
-    curves = Curves(view, name) if view.may("versions:read") else None
+        links = JobLinks(view, name)
+    curves = Curves(view, first) if view.may("versions:read") else None
     with tag("div", "", "grid"):
         with card("Nodes"):
-            work = Region(show_work)
+            work = Region(partial(show_work, name))
         with card("Lag of updates"):
             lags = Plot(("Nothing merged yet", "Updates are counted here while the job runs."))
-    own_data = card("Quality on the nodes' own data", "card-flush")
+    own_data = card("Latest evaluation on the nodes' own data", "card-flush")
     with own_data:
         on_nodes = Table("What nodes measured on their own data", ON_NODES, key="metric")
+    parameters = Parameters(view, name)
+    specification = specification_card(view, path)
+    await view.live(refresh)
+    await view.live(links.read_releases, CURVE_SECONDS)
+    if curves is not None:
+        await view.live(curves.refresh, CURVE_SECONDS)
+
+
+def show_work(job: str, by_doing: dict[str, int]) -> None:
+    """Show what a job's nodes do."""
+    if by_doing:
+        work_shares(by_doing)
+        link("Show these nodes", to("/nodes", job=job))
+    else:
+        empty("No node yet", "Nodes that work on this job appear here.")
+
+
+def specification_card(view: View, path: str) -> Region:
+    """Make the card of a job's options, and return the part that lists them."""
     with card():
         with tag("div", "", "row"):
             tag("h2", "Specification")
@@ -153,9 +233,7 @@ async def build(view: View) -> None:
                     link("Edit", to(f"{path}/edit"), "button button-small")
         specification = Region(show_specification)
         tag("p", "Options that are not listed have the defaults of the scheme.", "note")
-    await view.live(refresh)
-    if curves is not None:
-        await view.live(curves.refresh, CURVE_SECONDS)
+    return specification
 
 
 def show_restarts(num: int) -> None:

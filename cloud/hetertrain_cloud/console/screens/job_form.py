@@ -131,7 +131,8 @@ class SpecificationForm:
     def _field(self, option: Option, entry: str | bool) -> Field:
         more: dict[str, Any] = {"required": True} if option.is_required else {}
         if option.kind == "choice":
-            more["options"] = [(choice, choice) for choice in option.choices]
+            unset = [] if option.default else [("", "not set")]
+            more["options"] = unset + [(choice, choice) for choice in option.choices]
         if option.kind in ("whole", "number"):
             more["inputmode"] = "decimal"
         if option.name == "policy":

@@ -6,8 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
-from hetertrain_cloud.console import words
-from hetertrain_cloud.console.charts import leading, titled
+from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.elements import Stat, Tone, callout, card, link, pill, tag
 from hetertrain_cloud.console.list_screen import Action, Column, List
 from hetertrain_cloud.console.view import Screen, View, tabs, to
@@ -21,7 +20,6 @@ TONES: dict[str, Tone] = {
     "completed": "good",
     "failed": "bad",
 }
-METRICS_SHOWN = 2
 AT_WORK = ("updates", "flush")
 """What a job waits for while it merges, by the API's codes."""
 NOTHING = (
@@ -85,17 +83,10 @@ def can(action: str, job: Job) -> bool:
     return action in actions_of(job)
 
 
-def measured(metrics: Mapping[str, float] | None) -> str:
-    """Write metrics in a line: the one that tells most first, and how many more there are."""
-    first = leading(sorted(metrics or {}))
-    found = sorted((metrics or {}).items(), key=lambda item: (item[0] != first, item[0]))
-    # A name stays with its value where the line breaks.
-    texts = [
-        f"{words.plain(name)} {value:.4g}".replace(" ", "\xa0")
-        for name, value in found[:METRICS_SHOWN]
-    ]
-    more = len(found) - len(texts)
-    return ", ".join(texts) + (f", {more}\xa0more" if more else "")
+def latest_cell(job: Job) -> dict[str, str] | None:
+    """Return the figure of a job's latest evaluated version."""
+    metrics = (job["newest"] or {}).get("metrics")
+    return evaluations.metrics_cell(metrics, job["newest_evaluation"], job["headline"])
 
 
 def status(job: Job) -> tuple[str, bool]:
@@ -139,12 +130,10 @@ def online(job: Job) -> tuple[int, int]:
 
 def figures(job: Job) -> list[Stat]:
     """Return the figures that matter most."""
-    live, newest = job["live"] or {}, job["newest"]
+    live = job["live"] or {}
     num, eligible = online(job)
     found = [("Version", "none yet" if job["version"] is None else f"{job['version']:,}", "")]
-    if name := leading(sorted(newest["metrics"])) if newest else "":
-        value = f"{newest['metrics'][name]:.4g}"
-        found.append((titled(name), value, f"version {newest['version']:,}"))
+    found += evaluations.headline_stats(job)
     found.append(("Nodes online", f"{num:,}", f"of {eligible:,} that may take part"))
     seconds = live.get("sync_in_seconds")
     if live.get("is_syncing") or seconds is not None:
@@ -186,7 +175,7 @@ COLUMNS = (
     ),
     Column("Status", lambda job: status(job)[0]),
     Column("Version", "version", "number"),
-    Column("Metrics", lambda job: measured((job["newest"] or {}).get("metrics"))),
+    Column("Latest metrics", latest_cell, "link"),
     Column("Nodes online", lambda job: "{:,} of {:,}".format(*online(job))),
 )
 

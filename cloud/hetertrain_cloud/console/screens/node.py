@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from hetertrain.wire.signing import GATEWAY_ROLE
+from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.wire.topics import NO_JOB
+from hetertrain_cloud import figure_text
 from hetertrain_cloud.console import forms, words
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.elements import (
@@ -27,6 +28,7 @@ from hetertrain_cloud.console.elements import (
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.list_screen import Action, Column, List, buttons
 from hetertrain_cloud.console.screens.nodes import cell_cell
+from hetertrain_cloud.console.screens.releases import VEHICLE_TONES
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 
 Node = Mapping[str, Any]
@@ -108,7 +110,9 @@ def groups(node: Node) -> dict[str, dict[str, Any]]:
         backlog = f"{words.many(updates, 'update')}, {size}" if updates else "nothing"
         failed = words.many(live["train_failures"], "time")
         to_job = partial(link, live["job"], to(f"/jobs/{live['job']}"))
-        metrics = ", ".join(f"{name} {value:.4g}" for name, value in live["metrics"].items())
+        metrics = figure_text.listed(live["metrics"])
+        if metrics and live["measured"] >= 0:
+            metrics += f" (version {live['measured']:,})"
         found["Training"] = {
             "Job": "none yet" if live["job"] == NO_JOB else to_job,
             "Jobs not taken": "; ".join(f"{j}: {why}" for j, why in live["refused_jobs"].items()),
@@ -116,7 +120,8 @@ def groups(node: Node) -> dict[str, dict[str, Any]]:
             "Steps": live["steps"]
             and f"{live['steps']:,}, {words.duration(live['step_seconds'])} each",
             "Own data": metrics,
-            "Failed": live["train_failures"] and f"{failed}, last: {live['failure']}",
+            "Failed": live["train_failures"] and failed,
+            "Last problem": live["failure"],
         }
         found["Network"] = {
             "Cell": lambda: way_to(cell_cell(live["cell"])),
@@ -153,6 +158,20 @@ def show_facts(node: Node) -> None:
     for name, rows in groups(node).items():
         with card(name):
             facts(rows)
+
+
+def show_releases(releases: list[dict[str, Any]]) -> None:
+    """Show which release the vehicle uses, or is about to."""
+    with card("Release"):
+        if not releases:
+            tag("p", "The node reports no release.", "muted")
+        for each in releases:
+            with tag("div", "", "row"):
+                link(each["name"], to(f"/releases/{each['name']}"))
+                tag("span", f"version {each['version']:,}")
+                pill(words.plain(each["state"]), VEHICLE_TONES.get(each["state"], "quiet"))
+            if each["why"]:
+                tag("p", each["why"], "note")
 
 
 def show_refusals(found: Mapping[str, Any]) -> None:
@@ -221,11 +240,19 @@ class OneNode:
                         )
                         with tag("div", "", "row"):
                             button("Show the last lines", self._ask_log, "button-small")
-            self._facts = Region(show_facts, "stack")
+            with tag("div", "", "stack"):
+                self._releases = Region(show_releases, "stack")
+                self._facts = Region(show_facts, "stack")
         await view.live(self._refresh)
         await view.live(events.refresh, HISTORY_SECONDS)
         if view.may("jobs:read"):
             await view.live(self._look_for_refusals, HISTORY_SECONDS)
+        if view.may("releases:read") and not is_gateway:
+            await view.live(self._read_releases, HISTORY_SECONDS)
+
+    async def _read_releases(self) -> None:
+        if self._node["live"] is not None:
+            self._releases.show((await self._view.api.get(f"{self._path}/releases"))["items"])
 
     async def _refresh(self) -> None:
         self._node = node = await self._view.api.get(self._path)
@@ -266,8 +293,12 @@ class OneNode:
 
         async def order(action: str, done: str) -> None:
             request = self._view.api.send("POST", f"{self._path}/{action}")
-            if await self._view.attempt(request, f"{name} {done}."):
-                await self._refresh()
+            node = await self._view.attempt(request)
+            if node and node["warning"]:
+                self._view.say(f"{name} {done}, but {node['warning']}.", is_bad=True)
+            elif node:
+                self._view.say(f"{name} {done}.")
+            await self._refresh()
 
         def ask(action: str, text: str, done: str) -> None:
             label = action.capitalize()

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from hetertrain_cloud.console import words
+from hetertrain_cloud import figure_text
+from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.charts import (
     TIME,
     UNMEASURED,
     Plot,
     by_metric,
-    leading,
+    initial,
     lines,
     online_over,
-    titled,
 )
 from hetertrain_cloud.console.elements import Region, card, empty, icon, link, stats, tag
 from hetertrain_cloud.console.screens.alerts import alert_item
@@ -27,6 +27,7 @@ from hetertrain_cloud.console.screens.jobs import (
 )
 from hetertrain_cloud.console.screens.nodes import NOTHING as NO_NODE
 from hetertrain_cloud.console.screens.nodes import work_shares
+from hetertrain_cloud.console.screens.releases import JobLinks
 from hetertrain_cloud.console.view import Screen, View, to
 
 JOBS = 20
@@ -37,6 +38,7 @@ HELD = {
     "offline": ("is offline", "are offline"),
     "no_job": ("has no job", "have no job"),
     "resting": ("waits for its job to run", "wait for their job to run"),
+    "standby": ("rests until its next turn", "rest until their next turn"),
     "link_closed": ("keeps its link closed", "keep their links closed"),
     "train_failed": ("has a failing trainer", "have failing trainers"),
 }
@@ -52,36 +54,42 @@ HOURS = 24
 class JobCard:
     """One job: how it stands, its figures and its curve."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, view: View, name: str) -> None:
         self._name = name
+        self._headline: figure_text.Headline = None
         with card():
             with tag("div", "", "row"):
                 with tag("h2"):
                     link(name, to(f"/jobs/{name}"))
                 self._state = Region(state_pill, name="span")
             self._status = Region(show_status)
+            self._notices = Region(evaluations.show_notices, "stack")
             with tag("div", "", "split"):
                 with tag("div", "", "stack"):
-                    self._metric = Region(lambda name: tag("h3", titled(name), "muted"))
+                    self._metric = Region(lambda text: tag("h3", text, "muted"))
                     self._plot = Plot(UNMEASURED)
                 with tag("div", "", "stack"):
                     self._figures = Region(stats)
                     self._nodes = Region(work_shares)
+            self.links = JobLinks(view, name)
 
     def show(self, job: Mapping[str, Any]) -> None:
         """Show the job as it is now."""
+        self._headline = job["headline"]
+        self._notices.show(evaluations.job_notices(job))
+        self.links.show(job)
         self._state.show(job["state"])
         self._status.show(status(job))
         self._figures.show(figures(job))
         self._nodes.show(job["nodes_by_doing"])
 
     def draw(self, rows: list[dict[str, Any]]) -> None:
-        """Draw the curve of its leading metric."""
+        """Draw the curve of its headline metric."""
         curves = by_metric(rows, TIME)
-        if name := leading(list(curves)):
-            self._metric.show(name)
+        if name := next(iter(figure_text.ordered(curves, self._headline)), ""):
+            self._metric.show(evaluations.metric_title(name, self._headline))
             label = f"{words.plain(name)} of {self._name} over time"
-            self._plot.draw(label, lines({name: curves[name]}, TIME))
+            self._plot.draw(label, lines({name: curves[name]}, TIME, initial(rows, name)))
 
 
 def show_fleet(counts: Mapping[str, Any]) -> None:
@@ -165,14 +173,14 @@ class Overview:
         names = [job["name"] for job in page["items"]]
         are_others = names != list(self._cards)
         self._jobs.show(names)
-        if are_others:
-            await self._draw()
         self._more.set_visibility(page["next_cursor"] is not None)
         for job in page["items"]:
             self._cards[job["name"]].show(job)
+        if are_others:
+            await self._draw()
 
     def _make_cards(self, names: list[str]) -> None:
-        self._cards = {name: JobCard(name) for name in names}
+        self._cards = {name: JobCard(self._view, name) for name in names}
         if not names:
             with card():
                 empty(*self._view.offer("jobs:write", *NOTHING))
@@ -181,6 +189,7 @@ class Overview:
         for name, each in self._cards.items():
             path = f"/jobs/{name}/metrics"
             each.draw(await self._view.api.get(path, points=CURVE_POINTS))
+            await each.links.read_releases()
 
     def _show_alerts(self, found: list[dict[str, Any]]) -> None:
         for alert in found[:ALERTS]:

@@ -8,7 +8,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from hetertrain_cloud.console import words
+from hetertrain_cloud import figure_text
+from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.elements import (
     Copy,
     Region,
@@ -25,9 +26,8 @@ from hetertrain_cloud.console.elements import (
 )
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.list_screen import Action, Column, List, Table, buttons
-from hetertrain_cloud.console.screens.jobs import measured
 from hetertrain_cloud.console.screens.nodes import node_cell
-from hetertrain_cloud.console.screens.versions import GROUPS
+from hetertrain_cloud.console.screens.versions import GROUPS, show_quality
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 
 Release = Mapping[str, Any]
@@ -47,6 +47,8 @@ VEHICLE_TONES: dict[str, Tone] = {
     "ready": "busy",
     "waiting": "warning",
     "in_use": "good",
+    "damaged": "bad",
+    "replaced": "quiet",
     "taken_back": "bad",
     "refused": "bad",
 }
@@ -90,9 +92,10 @@ VEHICLES = (
         },
         "pill",
     ),
+    Column("Verdict", lambda each: {True: "good", False: "worse"}.get(each["is_good"], "")),
     Column("Why", "why"),
     Column("Reports", "reports", "number"),
-    Column("Measured", lambda each: measured(each["metrics"])),
+    Column("Reported in use", lambda each: figure_text.listed(each["metrics"])),
 )
 STAGES = (
     Column("Share", lambda stage: f"{stage['share']:.0%}"),
@@ -110,6 +113,47 @@ NOTHING = (
     "A release sends a version's model to work in vehicles. Create one where the publisher's key "
     "is: hetertrain release create JOB",
 )
+
+
+def current(releases: Sequence[Release]) -> list[Release]:
+    """Return a job's newest release, and its newest complete one if that is another."""
+    complete = next((each for each in releases if each["state"] == "complete"), None)
+    return [each for index, each in enumerate(releases) if not index or each is complete]
+
+
+class JobLinks:
+    """A row with a job's best version, its release, and its open candidate."""
+
+    def __init__(self, view: View, job: str) -> None:
+        self._view, self._job = view, job
+        with tag("div", "", "row"):
+            self._best = Region(self._show_best, "row")
+            self._releases = Region(self._show_releases, "row")
+            self._candidate = Region(
+                lambda text: text and tag("span", text, "muted"), "row row-end"
+            )
+
+    def show(self, job: Mapping[str, Any]) -> None:
+        """Show the job as it is now."""
+        self._best.show(job["best"])
+        self._candidate.show(evaluations.candidate_text(job))
+
+    async def read_releases(self) -> None:
+        """Read the job's releases, if the viewer may."""
+        if self._view.may("releases:read"):
+            page = await self._view.api.get("/releases", job=self._job)
+            self._releases.show(current(page["items"]))
+
+    def _show_best(self, version: int | None) -> None:
+        if version is not None:
+            tag("span", "Best:", "muted")
+            link(f"version {version:,}", to(f"/jobs/{self._job}/versions/{version}"))
+
+    def _show_releases(self, releases: Sequence[Release]) -> None:
+        tag("span", "Release:" if releases else "No release yet", "muted")
+        for each in releases:
+            link(f"{each['name']} (version {each['version']:,})", to(f"/releases/{each['name']}"))
+            pill(words.plain(each["state"]), TONES.get(each["state"], "quiet"))
 
 
 async def build(view: View) -> None:
@@ -176,6 +220,12 @@ def show_news(release: Release) -> None:
     elif state == "waiting_for_approval":
         text = f"{release['created_by']} has created it. Somebody else must approve it."
         callout("It waits for approval.", text, "warning")
+    elif release["is_stalled"]:
+        callout("The rollout is stalled.", words.sentence(release["waiting_for"]), "warning")
+    elif release["waiting_for"]:
+        tag("p", words.sentence(release["waiting_for"]), "note")
+    for warning in release["warnings"]:
+        callout(words.sentence(warning), tone="warning")
 
 
 def show_facts(release: Release) -> None:
@@ -192,9 +242,6 @@ def show_facts(release: Release) -> None:
             "By": release["created_by"],
             "Signed by": release["publisher"] or "nobody yet",
             "Approved by": release["approved_by"] or "",
-            "Measured in training": ", ".join(
-                f"{words.plain(name)} {value:.4g}" for name, value in origin["metrics"].items()
-            ),
             "Parameters": ", ".join(words.label_texts(origin["parameters"])),
             "Code": origin["package"] and (lambda: tag("code", origin["package"])),
             "Digest of the model": lambda: tag("code", origin["digest"]),
@@ -226,7 +273,7 @@ async def build_one(view: View) -> None:
     async def refresh() -> None:
         now = await view.api.get(path)
         head.show({key: now[key] for key in ("name", "state")})
-        news.show({key: now[key] for key in ("name", "state", "reason", "created_by")})
+        news.show({key: now[key] for key in NEWS})
         standing.show({"vehicles": now["vehicles"]})
         stages.show(now["stages"])
         stages.set_visibility(bool(now["stages"]))
@@ -242,6 +289,11 @@ async def build_one(view: View) -> None:
     with view.head(name):
         head = Region(show_head, "row")
     news = Region(show_news)
+    with card():
+        show_quality(origin)
+        if origin["caveat"]:
+            callout(words.sentence(origin["caveat"]), tone="warning")
+        tag("p", "As recorded when the release was created.", "note")
     with card("Vehicles"):
         standing = Region(show_vehicles)
     with card("", "card-flush"):
@@ -257,13 +309,14 @@ async def build_one(view: View) -> None:
     with card("What it is"):
         about = Region(show_facts)
     if origin["groups"]:
-        with card("Quality on the nodes' own data", "card-flush"):
+        with card("On the nodes' own data, by label", "card-flush"):
             Table("By label", GROUPS, key="label").show(group_rows(origin["groups"]))
     with card("Who trained it", "card-flush"):
         Table("Contributors by share", CONTRIBUTORS).show(contributor_rows(origin))
     await view.live(refresh, SECONDS)
 
 
+NEWS = ("name", "state", "reason", "created_by", "waiting_for", "is_stalled", "warnings")
 FACTS = (
     *("job", "version", "origin", "labels", "watch", "created_at", "created_by"),
     *("publisher", "approved_by"),

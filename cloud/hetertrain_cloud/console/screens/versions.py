@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
-from hetertrain_cloud.console import words
-from hetertrain_cloud.console.charts import Plot, bars, leading, titled
+from hetertrain_cloud import figure_text
+from hetertrain_cloud.console import evaluations, words
+from hetertrain_cloud.console.charts import Plot, bars
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.elements import (
     Region,
@@ -22,7 +23,7 @@ from hetertrain_cloud.console.elements import (
     tag,
 )
 from hetertrain_cloud.console.list_screen import ROWS, Action, Column, List, Table, buttons
-from hetertrain_cloud.console.screens.jobs import job_tabs, measured, rollback_of, state_pill
+from hetertrain_cloud.console.screens.jobs import job_tabs, rollback_of, state_pill
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 
@@ -44,7 +45,7 @@ def kept(version: Version) -> dict[str, str] | None:
     return {"text": note, "tone": "warning"} if note else None
 
 
-def columns(job: str) -> tuple[Column, ...]:
+def columns(job: str, headline: figure_text.Headline) -> tuple[Column, ...]:
     """Return the columns of a job's versions."""
 
     def number(version: Version) -> dict[str, str]:
@@ -54,9 +55,13 @@ def columns(job: str) -> tuple[Column, ...]:
     return (
         Column("Version", number, "link"),
         Column("Kept", kept, "pill"),
-        Column("Metrics", lambda version: measured(version["metrics"])),
+        Column(
+            "Metrics",
+            lambda v: evaluations.metrics_cell(v["metrics"], v["evaluation"], headline),
+            "link",
+        ),
         Column("Updates", "num_updates", "number"),
-        Column("Nodes", "num_nodes", "number"),
+        Column("Contributors", "num_nodes", "number"),
         Column("Synchronisation", "sync", "number", phone=False),
         Column("Created", "at", "ago"),
     )
@@ -138,7 +143,7 @@ async def build(view: View) -> None:
     """Make the screen."""
     name = view.path["name"]
     path, asked = f"/jobs/{name}", {"is_kept": True}
-    await view.api.get(path)  # One that does not exist is said so before anything is drawn.
+    headline = (await view.api.get(path))["headline"]
     crumbs(("Jobs", "/jobs"), (name, path), here="versions")
     with view.head(name):
         state = Region(state_pill, name="span")
@@ -166,7 +171,7 @@ async def build(view: View) -> None:
             view,
             f"Versions of {name}",
             read,
-            columns(name),
+            columns(name, headline),
             actions.all(),
             key="version",
             nothing=("No version yet", "The first appears when the job has started."),
@@ -201,7 +206,14 @@ def share(contribution: Mapping[str, Any]) -> dict[str, Any] | None:
 GROUPS = (
     Column("Nodes with", "label"),
     Column("Nodes", "nodes", "number"),
-    Column("Measured", lambda group: measured(group["metrics"])),
+    Column("Metrics", figure_text.group_figures),
+    Column("Problems", figure_text.problems),
+)
+RESULTS = (
+    Column("Node", lambda each: node_cell(each["node"]), "link"),
+    Column("Metrics", lambda each: figure_text.listed(each["metrics"])),
+    Column("Examples", "examples", "number"),
+    Column("Problem", "problem"),
 )
 CONTRIBUTIONS = (
     Column("Node", lambda each: node_cell(each["node"]), "link"),
@@ -213,19 +225,43 @@ CONTRIBUTIONS = (
 )
 
 
-def figures(version: Version) -> list[tuple[str, str, str]]:
-    """Return what a version measured, and what it was made of."""
-    metrics = version["metrics"] or {}
-    first = leading(sorted(metrics))
-    names = sorted(metrics, key=lambda name: (name != first, name))
-    return [
-        *((titled(name), f"{metrics[name]:.4g}", "") for name in names),
-        (
-            "Updates",
-            f"{version['num_updates']:,}",
-            f"of {words.many(version['num_nodes'], 'node')}",
-        ),
-    ]
+def show_quality(shown: Mapping[str, Any]) -> None:
+    """Show the ``metrics`` of a version or a release, with its ``evaluation`` and ``headline``."""
+    evaluation = shown["evaluation"]
+    tag("h2", evaluations.quality_title(evaluation))
+    if found := evaluations.metric_stats(shown["metrics"], evaluation, shown["headline"]):
+        stats(found)
+    else:
+        tag("p", "No metrics.", "muted")
+    evaluations.show_notices(evaluations.notices(evaluation))
+
+
+class NodeResults:
+    """The cards with a version's results on the nodes' data, which late answers change."""
+
+    def __init__(self, view: View, path: str) -> None:
+        self._view, self._path = view, path
+        with card("On the nodes' own data, by label", "card-flush") as self._by_label:
+            self._groups = Table("By label", GROUPS, key="label")
+        with card("On the nodes' own data, by node", "card-flush") as self._by_node:
+            self._results = List(
+                view, "By node", self._read, RESULTS, key="node", nothing=("No result",)
+            )
+        self._counted: object = self
+
+    async def refresh(self, evaluation: figure_text.Evaluation) -> None:
+        """Read the results; groups cost a pass over the fleet, so only if they may have changed."""
+        await self._results.refresh()
+        if evaluation != self._counted:
+            groups = (await self._view.api.get(f"{self._path}/groups"))["items"]
+            self._counted = evaluation
+            self._by_label.set_visibility(bool(groups))
+            self._groups.show(groups)
+
+    async def _read(self, **query: object) -> Any:
+        page = await self._view.api.get(f"{self._path}/results", **query)
+        self._by_node.set_visibility(bool(page["items"]))
+        return page
 
 
 def origin(job: str, version: Version) -> dict[str, Any]:
@@ -237,12 +273,15 @@ def origin(job: str, version: Version) -> dict[str, Any]:
         "Rolled back to": back is not None and (lambda: link(f"version {back:,}", address)),
         "Created": lambda: moment(version["at"], ago=False),
         "After": after,
+        "Updates": f"{version['num_updates']:,} from {words.many(version['num_nodes'], 'node')}",
         "Took": version["seconds"] is not None and words.duration(version["seconds"]),
         "Synchronisation": version["sync"] is not None and f"number {version['sync']:,}",
         "Parameters": ", ".join(words.label_texts(version["parameters"])),
         "Code": version["package"] and (lambda: tag("code", version["package"])),
         "Run": lambda: tag("code", version["run_id"]),
-        "Digest": lambda: tag("code", version["digest"]),
+        "Digest as merged": lambda: tag("code", version["digest"]),
+        "Digest as evaluated": version["evaluation"]
+        and (lambda: tag("code", version["evaluation"]["digest"])),
     }
 
 
@@ -256,6 +295,8 @@ async def build_one(view: View) -> None:
 
     def show_actions(shown: tuple[Version, bool]) -> None:
         is_kept, is_promoted = shown[0]["is_kept"], shown[0]["is_promoted"]
+        if shown[0]["is_best"]:
+            pill("the best", "good")
         pill(f"kept for {'good' if is_promoted else 'now'}" if is_kept else "no longer kept")
         buttons(actions.all(), shown[0], f"version {number}")
 
@@ -266,21 +307,26 @@ async def build_one(view: View) -> None:
             link(f"Version {number + 1:,} →", to(f"{versions}/{number + 1}"))
 
     async def refresh() -> None:
-        """Show what changes of a version: whether its model is kept, and what came after it."""
-        actions.newest = newest = (await view.api.get(job))["version"]
+        """Show what changes of a version: its evaluation, its model, and what came after it."""
+        now = await view.api.get(job)
+        actions.newest = newest = now["version"]
         # In the list it comes without its contributions, which may be thousands.
         listed = (await view.api.get(versions, limit=1, cursor=number + 1))["items"]
         if not listed or listed[0]["version"] != number:
             raise ProblemAnswer(404, "not_found", "this version is no longer in the job's history")
         head.show((listed[0], number == newest))
         beside.show(number < newest)
+        quality.show(listed[0] | {"headline": now["headline"]})
+        records = (now["candidate"], now["node_evaluation"], listed[0]["evaluation"])
+        await results.refresh(next((e for e in records if e and e["version"] == number), None))
 
     actions = VersionActions(view, name, refresh)
     with view.head(f"Version {number:,}"):
         head = Region(show_actions, "row")
     beside = Region(show_neighbours, "row")
     with card():
-        stats(figures(version))
+        quality = Region(show_quality, "stack")
+    results = NodeResults(view, f"{versions}/{number}")
     with tag("div", "", "grid"):
         with card("Where it comes from"):
             facts(origin(name, version))
@@ -296,10 +342,6 @@ async def build_one(view: View) -> None:
         following = str(end) if end < total else None
         return {"items": contributions[start:end], "next_cursor": following, "total": total}
 
-    groups = (await view.api.get(f"{versions}/{number}/groups"))["items"]
-    if groups:
-        with card("Quality on the nodes' own data", "card-flush"):
-            Table("By label", GROUPS, key="label").show(groups)
     with card("Contributions", "card-flush"):
         nothing = ("No contribution", "No update was merged into this version.")
         listed = List(

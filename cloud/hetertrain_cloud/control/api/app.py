@@ -16,6 +16,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from hetertrain import __version__
 from hetertrain.errors import StoreError
 from hetertrain_cloud.control.api import (
+    brokers,
     claims,
     files,
     fleet,
@@ -39,7 +40,7 @@ from hetertrain_cloud.control.fields import expected
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError
 
-PARTS = (users, claims, nodes, fleet, jobs, files, versions, releases, system)
+PARTS = (users, claims, brokers, nodes, fleet, jobs, files, versions, releases, system)
 BODY_BYTES_MAX = 64 << 10
 SAFE_METHODS = ("GET", "HEAD", "OPTIONS")
 HEADERS = {

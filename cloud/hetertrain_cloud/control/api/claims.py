@@ -193,7 +193,9 @@ async def enrol(body: EnrolmentRequest, plane: Plane, response: Response) -> Enr
 def _enrol(plane: ControlPlane, body: EnrolmentRequest) -> Enrolment:
     with plane.change("enrolment") as change:
         enrolled = enrolment.enrol(change, plane.authority, body.claim, body.request)
-    problem = plane.update_access(enrolled.node) if enrolled.is_changed else None
+    # A repeated request may follow one whose rights did not reach the broker.
+    needs_rights = enrolled.is_changed or enrolled.node.state == "active"
+    problem = plane.update_access(enrolled.node) if needs_rights else None
     if problem is not None:
         raise problem
     return _enrolment(plane, enrolled.node)

@@ -7,6 +7,7 @@ rules, in one transaction, and answers after that is committed. What it refuses 
 
 from __future__ import annotations
 
+import hmac
 from collections.abc import Callable, Sequence
 from typing import Annotated, Any, Generic, TypeVar, cast
 from urllib.parse import urlsplit
@@ -29,7 +30,7 @@ from hetertrain_cloud.control.fields import Body
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError
 from hetertrain_cloud.control.tables import Claim, Table, Token
-from hetertrain_cloud.control.users import Principal, by_session, by_token
+from hetertrain_cloud.control.users import Principal, by_session, by_token, csrf_token_of
 
 SESSION_COOKIE = "hetertrain_session"
 PAGE_MAX = 200
@@ -87,6 +88,7 @@ _cookie = APIKeyCookie(name=SESSION_COOKIE, auto_error=False, scheme_name="sessi
 
 
 def caller_of(
+    request: Request,
     plane: Plane,
     bearer: Annotated[HTTPAuthorizationCredentials | None, Depends(_bearer)],
     cookie: Annotated[str | None, Depends(_cookie)],
@@ -94,7 +96,7 @@ def caller_of(
     """Return who calls.
 
     Raises:
-        ProblemError: 401, no valid credential.
+        ProblemError: 401, no valid credential; 403, a change with a wrong CSRF token.
     """
     principal = None
     with plane.database.read() as transaction:
@@ -109,6 +111,13 @@ def caller_of(
             "log in at /api/v1/sessions, or send a valid API token as 'Authorization: Bearer "
             "TOKEN'",
         )
+    given = request.headers.get("x-csrf-token")
+    # The header is optional: changes from other sites are refused by their origin.
+    if given is not None and principal.session and request.method not in ("GET", "HEAD"):
+        expected = csrf_token_of(principal.session)
+        if not hmac.compare_digest(given.encode(), expected.encode()):
+            text = "X-CSRF-Token is not this session's: send the csrf_token of /api/v1/me"
+            raise ProblemError(403, "csrf_token_missing", text)
     return principal
 
 

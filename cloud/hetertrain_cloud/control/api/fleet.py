@@ -10,7 +10,7 @@ from fastapi import APIRouter, Query
 from pydantic import Field
 from sqlalchemy import select
 
-from hetertrain.wire.signing import GATEWAY_ROLE
+from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain_cloud.control.api.convention import (
     Limit,
     NameCursor,

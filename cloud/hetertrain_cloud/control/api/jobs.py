@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from datetime import UTC, datetime
-from pathlib import Path as FilePath
-from statistics import fmean
 from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Path, Query, Response
 from pydantic import Field
 from sqlalchemy import select
 
+from hetertrain.core.evaluation import Headline
 from hetertrain_cloud.control import jobs as rules
 from hetertrain_cloud.control.api.convention import (
     Caller,
@@ -25,6 +25,11 @@ from hetertrain_cloud.control.api.convention import (
     page_of,
     set_etag,
 )
+from hetertrain_cloud.control.api.evaluations import (
+    EvaluationShown,
+    HeadlineShown,
+    evaluation_shown,
+)
 from hetertrain_cloud.control.database import find
 from hetertrain_cloud.control.fields import Body, Name, like
 from hetertrain_cloud.control.fleet import most, position_of
@@ -32,8 +37,12 @@ from hetertrain_cloud.control.models import best
 from hetertrain_cloud.control.parameters import check_parameters, schema_of
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError
+from hetertrain_cloud.control.stored_package import StoredPackage
+from hetertrain_cloud.control.strategies import check_strategy
 from hetertrain_cloud.control.tables import Job
+from hetertrain_cloud.evaluation.record import Record
 from hetertrain_cloud.history import JobHistory
+from hetertrain_cloud.options import StopRule
 from hetertrain_cloud.refusal_help import explanation
 
 RATE_SECONDS, RATE_SECONDS_MIN = 3600.0, 5.0
@@ -80,6 +89,9 @@ class Measurement(Body):
         description="updates received by then, since the job began", examples=[48_203_118]
     )
     metrics: dict[str, float] = Field(examples=[{"r2": 0.93}])
+    nodes: int | None = Field(description="that the first metric rests on; null: not recorded")
+    examples: int | None = Field(description="that it rests on; null: not recorded")
+    is_open: bool = Field(description="nodes are still asked, so the metrics may change")
 
 
 class JobLive(Body):
@@ -118,12 +130,12 @@ class JobLive(Body):
 
 
 class OnNodes(Body):
-    """What nodes measured on their own held-out data."""
+    """One metric of ``node_evaluation``."""
 
     metric: str
-    mean: float = Field(description="over nodes, each counted once")
+    mean: float = Field(description="weighted by examples")
     least: float
-    nodes: int = Field(description="how many of those that are online have measured")
+    nodes: int = Field(description="how many have a value")
 
 
 class JobShown(Body):
@@ -155,6 +167,13 @@ class JobShown(Body):
     on_nodes: list[OnNodes] = Field(description="if the job asks nodes to measure")
     live: JobLive | None = Field(description="null: its aggregator does not run")
     best: int | None = Field(description="the best version so far; null: nothing was measured")
+    headline: HeadlineShown | None = Field(description="null: not known before an evaluation")
+    best_metrics: dict[str, float] = Field(description="of the best version")
+    best_evaluation: EvaluationShown | None = Field(description="what they rest on")
+    newest_evaluation: EvaluationShown | None = Field(description="what `newest` rests on")
+    node_evaluation: EvaluationShown | None = Field(description="the newest complete one on nodes")
+    candidate: EvaluationShown | None = Field(description="the one that waits for more answers")
+    warnings: list[str] = Field(description="why the job's figures or its end may mislead")
     promoted: list[int]
     rollback_to: int | None = Field(
         description="a rollback that is not carried out yet: a job that does not run continues "
@@ -254,17 +273,20 @@ def create_job(body: rules.NewJob, caller: Caller, plane: Plane) -> JobShown:
 
 
 def _check(plane: ControlPlane, wanted: rules.JobSpecification) -> None:
-    """Refuse files that are not here, and parameters that a task does not take."""
+    """Refuse missing files, a broken strategy, and parameters that a task does not take."""
     for name in rules.FILE_OPTIONS:
         file = getattr(wanted, name)
         if file is not None and not (plane.files_directory / file).exists():
             raise ProblemError(422, "file_unknown", f"{name}: upload the file {file} first")
+    check_strategy(wanted.strategy_config())
     if wanted.task is not None:
         check_parameters(wanted.task, _package(plane, wanted.package), wanted.parameters)
 
 
-def _package(plane: ControlPlane, name: str | None) -> FilePath | None:
-    return None if name is None else plane.files_directory / name
+def _package(plane: ControlPlane, name: str | None) -> StoredPackage | None:
+    if name is None:
+        return None
+    return StoredPackage(plane.files_directory / name, plane.allow_older_landlock)
 
 
 @router.get("/jobs/{name}", dependencies=READ)
@@ -285,8 +307,8 @@ def change_job(
     response: Response,
     if_match: IfMatch = None,
 ) -> JobShown:
-    """Give a job other options. A running one takes up parameters of its task at the next sync, and
-    the others at its next start.
+    """Give a job other options. A running one takes up parameters of its task from the next version
+    on, and the others at its next start.
     """
     _check(plane, body)
     with plane.change(caller.name) as change:
@@ -372,23 +394,68 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     census, history = plane.fleet.census(plane.now()), plane.history(job.name)
     nodes = census.job(job.name)
     code, text = rules.why_waiting(job, census, plane.live)
-    newest, status = history.metrics(1), plane.live.status(job.name)
+    newest = next(iter(measurements(history, history.metrics(1))), None)
+    status, top, headline = (
+        plane.live.status(job.name),
+        best(plane.jobs_directory / job.name),
+        history.headline(),
+    )
+    versions = (-1 if top is None else top, -1 if newest is None else newest.version)
+    of_best, of_newest = map(history.evaluations(versions).get, versions)
+    rounds = history.newest_evaluations("nodes", 3)
+    on_nodes = next((each for each in rounds if each.is_complete), None)
     return JobShown.of(
         job,
         version=history.newest(),
-        best=best(plane.jobs_directory / job.name),
+        best=top,
+        headline=None if headline is None else HeadlineShown.of(headline),
+        best_metrics={} if top is None else history.measured(top),
+        best_evaluation=evaluation_shown(of_best),
+        newest_evaluation=evaluation_shown(of_newest),
+        node_evaluation=evaluation_shown(on_nodes),
+        candidate=evaluation_shown(next((e for e in rounds[:1] if not e.is_complete), None)),
+        warnings=_pending(job, history) + _warnings(job, headline, of_newest),
         versions_per_hour=_versions_per_hour(job, history, plane.now()),
         waiting_for=WaitingFor(code=code, text=text),
         nodes_eligible=census.num_eligible(job),
         nodes_online=nodes.online,
         nodes_by_doing=most(nodes.by_doing),
-        newest=measurement(newest[-1]) if newest else None,
+        newest=newest,
         on_nodes=[
-            OnNodes(metric=name, mean=fmean(values), least=min(values), nodes=len(values))
-            for name, values in sorted(nodes.metrics.items())
+            OnNodes.of(figure, metric=name)
+            for name, figure in sorted(on_nodes.summary.figures.items() if on_nodes else ())
         ],
         live=None if status is None else JobLive.of(status),
     )
+
+
+def _pending(job: Job, history: JobHistory) -> list[str]:
+    trained = history.parameters(history.newest() or -1)
+    if trained is None or json.loads(trained) == job.specification.get("parameters", {}):
+        return []
+    return [f"the job's parameters have not taken effect yet: its newest version has {trained}"]
+
+
+def _warnings(job: Job, headline: Headline | None, newest: Record | None) -> list[str]:
+    found = [headline.warning] if headline is not None and headline.warning else []
+    if newest is None:
+        return found
+    summary, rule = newest.summary, job.specification.get("stop_when")
+    lacks = f"version {newest.version} has no value of"
+    has = f"(it has {', '.join(summary.figures) or 'no metric'})"
+    if headline is not None and headline.name not in summary.figures:
+        found.append(f"{lacks} the headline metric {headline.name} {has}, so it cannot be the best")
+    if rule and (metric := StopRule.parse(rule).metric) not in summary.figures:
+        found.append(f"{lacks} {metric} {has}, so stop_when cannot end the job")
+    if summary.differing:
+        names = ", ".join(summary.differing)
+        found.append(f"no node has the job's frozen tensors ({names}), so a release is refused")
+    if summary.approximate:
+        found.append(
+            f"{summary.approximate} of {summary.answered} nodes have an older agent, which "
+            "evaluates its own copy of a version, so figures are approximate: update the agents"
+        )
+    return found
 
 
 def _versions_per_hour(job: Job, history: JobHistory, now: datetime) -> float | None:
@@ -404,14 +471,23 @@ def _versions_per_hour(job: Job, history: JobHistory, now: datetime) -> float | 
     return round(num * RATE_SECONDS / seconds, 1) if seconds >= RATE_SECONDS_MIN else None
 
 
-def measurement(row: dict[str, Any]) -> Measurement:
-    """Describe a measurement by its row in the history."""
+def measurements(history: JobHistory, rows: list[dict[str, Any]]) -> list[Measurement]:
+    """Describe measurements by their rows in the history."""
+    records = history.evaluations(row["version"] for row in rows) if rows else {}
+    return [_measurement(row, records.get(row["version"])) for row in rows]
+
+
+def _measurement(row: dict[str, Any], record: Record | None) -> Measurement:
+    first = None if record is None else next(iter(record.summary.figures.values()), None)
     return Measurement(
         version=row["version"],
         at=time_of(row["at"]),
         elapsed_seconds=row["elapsed_seconds"],
         uplink_bytes=row["traffic"]["uplink_bytes"],
         metrics=row["metrics"],
+        nodes=None if first is None else first.nodes,
+        examples=None if first is None else first.examples or None,
+        is_open=record is not None and record.is_open,
     )
 
 

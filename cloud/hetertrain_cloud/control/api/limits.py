@@ -42,6 +42,20 @@ class Limiter:
                 self._levels.popitem(last=False)
         return max(0, wait_seconds)
 
+    def longest_wait(self, kind: str, limit: int, seconds: float) -> int:
+        """Return the most seconds that ``take`` would tell any caller to wait; count nothing."""
+        now = self._clock()
+        with self._lock:
+            levels = [each for key, each in self._levels.items() if key[0] == kind]
+        waits = ((level + 1 - limit) * seconds / limit - (now - at) for level, at in levels)
+        return max(0, math.ceil(round(max(waits, default=0.0), 3)))
+
+    def forget(self, kind: str) -> None:
+        """Take back all calls of a kind."""
+        with self._lock:
+            for key in [key for key in self._levels if key[0] == kind]:
+                del self._levels[key]
+
     def give_back(self, kind: str, caller: str) -> None:
         """Take back one call that was counted."""
         with self._lock:

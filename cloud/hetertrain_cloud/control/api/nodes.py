@@ -10,6 +10,7 @@ from fastapi import APIRouter, Path, Query, Response
 from pydantic import Field, model_validator
 from sqlalchemy import select
 from sqlalchemy.exc import OperationalError
+from sqlalchemy.orm import load_only
 
 from hetertrain_cloud.control import diagnosis, enrolment, events
 from hetertrain_cloud.control.api.convention import (
@@ -39,7 +40,7 @@ from hetertrain_cloud.control.fleet import EnrolmentState, NodeQuery, doing_now
 from hetertrain_cloud.control.node_logs import NodeLogs
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError, conflict
-from hetertrain_cloud.control.tables import Job, Node, number_after
+from hetertrain_cloud.control.tables import Job, Node, Release, ReleaseVerdict, number_after
 
 NODES_MAX = 500
 DONE = "done"
@@ -77,7 +78,9 @@ class LiveState(Body):
     backlog_updates: int = Field(description="updates that it still has to deliver")
     backlog_bytes: int
     train_failures: int = Field(description="how often training failed since its start")
-    failure: str = Field(description="how it failed last; empty: it has not")
+    failure: str = Field(
+        description="which tensors do not match the job's, else how it failed last; or empty"
+    )
     agent: str = Field(description="version of its software", examples=["0.1.0"])
     rss_mib: int = Field(description="memory without the trainer's; 0: not known")
     refused_jobs: dict[str, str] = Field(
@@ -106,12 +109,25 @@ class NodeShown(Body):
         examples=["training"],
     )
     live: LiveState | None = Field(description="null: nothing heard since the server's start")
+    warning: str = Field(
+        "", description="of a revoked or decommissioned node: where it may still have access"
+    )
 
 
 class NodePage(Page[NodeShown]):
     """Some of the nodes that match; ask for the rest with ``cursor``."""
 
     total: int = Field(description="how many match")
+
+
+class NodeRelease(Body):
+    """A release, as a node last reported it."""
+
+    name: str = Field(examples=["driving-3"])
+    job: str
+    version: int
+    state: str = Field(description="downloading, ready, waiting, in_use, taken_back or refused")
+    why: str
 
 
 class Check(Body):
@@ -184,11 +200,11 @@ class ActionResult(Body):
     node: str
     is_done: bool
     code: str = Field(
-        description="`done`, or why not; `broker_unreachable`: it is done, and the broker is told "
-        "as soon as it is reached",
+        description="`done`, or why not; `broker_unreachable`: it is saved, but not in force until "
+        "the broker is reached",
         examples=["node_unknown"],
     )
-    detail: str
+    detail: str = Field(description="why not; if it is done, the node's `warning`")
 
 
 class ActionResults(Body):
@@ -236,6 +252,21 @@ def explain_node(name: NodeName, plane: Plane) -> Explanation:
     case = diagnosis.Case(node, jobs, plane.live, plane.now(), plane.access_error)
     found = diagnosis.explain(case)
     return Explanation.of(found, checks=[Check.of(check) for check in found.checks])
+
+
+@router.get("/nodes/{name}/releases", dependencies=[needs("nodes:read", "releases:read")])
+def list_node_releases(name: NodeName, plane: Plane) -> Page[NodeRelease]:
+    """List the releases that a node has reported and not replaced, newest first."""
+    own = ReleaseVerdict.node == name, ReleaseVerdict.state != "replaced"
+    query = select(Release, ReleaseVerdict).join(ReleaseVerdict).where(*own)
+    query = query.options(load_only(Release.job, Release.version))
+    with plane.database.read() as transaction:
+        find(transaction, Node, name)
+        items = [
+            NodeRelease.of(row, state=said.state, why=said.why)
+            for row, said in transaction.execute(query.order_by(Release.created_at.desc()))
+        ]
+    return Page(items=items, next_cursor=None)
 
 
 @router.get("/nodes/{name}/events", dependencies=READ)
@@ -288,7 +319,9 @@ def approve_node(name: NodeName, caller: Caller, plane: Plane) -> NodeShown:
 
 @router.post("/nodes/{name}/revoke", dependencies=WRITE)
 def revoke_node(name: NodeName, caller: Caller, plane: Plane) -> NodeShown:
-    """Take all rights from a node at once, as from a stolen one; its session at the broker ends."""
+    """Take all rights from a node at once, as from a stolen one; its session at the broker ends.
+    503 `broker_unreachable`: it is saved, but the broker has not confirmed it.
+    """
     return _order(plane, caller.name, NodeActions(action="revoke", nodes=[name]))
 
 
@@ -299,10 +332,11 @@ def decommission_node(name: NodeName, caller: Caller, plane: Plane) -> NodeShown
 
 
 def _order(plane: ControlPlane, actor: str, wanted: NodeActions) -> NodeShown:
-    """Act on one node. If the broker cannot be told now, it is told as soon as it is reached."""
+    """Act on one node. It is a success only once the broker has confirmed it."""
     with plane.change(actor) as change:
         node = _act(change, plane, wanted, wanted.nodes[0])
-    plane.update_access(node)
+    if (problem := plane.update_access(node)) is not None:
+        raise problem
     return _shown(plane, node)
 
 
@@ -311,20 +345,23 @@ def act_on_nodes(body: NodeActions, caller: Caller, plane: Plane) -> ActionResul
     """Approve, revoke, decommission or label many nodes, each by itself."""
     names = list(dict.fromkeys(body.nodes))
     results: list[ActionResult] = []
+    unconfirmed: ProblemError | None = None
     try:
         for name in names:
             # In a transaction of its own: two that lock several nodes can deadlock.
             try:
                 with plane.change(caller.name) as change:
                     node = _act(change, plane, body, name)
-                problem = None if body.action == "label" else plane.update_access(node)
-                results.append(_result(name, True, problem))
+                if body.action != "label":
+                    # After one failure upkeep tells the broker: 500 timeouts would take hours.
+                    unconfirmed = unconfirmed or plane.update_access(node)
+                results.append(_result(name, unconfirmed, plane.unenforced(node)))
             except ProblemError as error:
-                results.append(_result(name, False, error))
+                results.append(_result(name, error))
     except OperationalError as error:  # What is done is told all the same.
         problem = store_unavailable(error)
-        results += [_result(name, False, problem) for name in names[len(results) :]]
-    if body.action == "label":
+        results += [_result(name, problem) for name in names[len(results) :]]
+    if body.action == "label" or unconfirmed is not None:
         plane.access_changed.set()
     return ActionResults(results=results)
 
@@ -348,9 +385,9 @@ def _act(change: Change, plane: ControlPlane, wanted: NodeActions, name: str) ->
             return node
 
 
-def _result(name: str, is_done: bool, problem: ProblemError | None) -> ActionResult:
-    code, detail = (DONE, "") if problem is None else (problem.problem, problem.detail)
-    return ActionResult(node=name, is_done=is_done, code=code, detail=detail)
+def _result(name: str, problem: ProblemError | None, warning: str = "") -> ActionResult:
+    code, detail = (DONE, warning) if problem is None else (problem.problem, problem.detail)
+    return ActionResult(node=name, is_done=problem is None, code=code, detail=detail)
 
 
 @router.get("/nodes/{name}/log", dependencies=[needs("logs:read")])
@@ -394,4 +431,6 @@ def _shown(plane: ControlPlane, node: Node) -> NodeShown:
         seconds_ago = round(plane.live.clock() - seen.at, 1)
         more = {"is_online": is_online, "seconds_ago": seconds_ago, "via": seen.via}
         live = LiveState.of(seen.state, **more)
-    return NodeShown.of(node, live=live, doing=doing_now(seen, is_online))
+    return NodeShown.of(
+        node, live=live, doing=doing_now(seen, is_online), warning=plane.unenforced(node)
+    )

@@ -8,15 +8,17 @@ from typing import Annotated, Any
 from fastapi import APIRouter, Path, Query
 from pydantic import Base64Bytes, Field
 from sqlalchemy import select
+from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.frames import unpack_as
-from hetertrain.core.messages import ReleaseState
+from hetertrain.core.rollout import OFFERED
 from hetertrain.errors import HetertrainError
 from hetertrain.packages import check_release, digest_of
 from hetertrain.wire.package import Publishers
 from hetertrain.wire.package import Release as SignedRelease
 from hetertrain_cloud.checkpoints import metadata_of
 from hetertrain_cloud.control import releases as rules
+from hetertrain_cloud.control import verdicts
 from hetertrain_cloud.control.api.convention import (
     Caller,
     Limit,
@@ -26,14 +28,20 @@ from hetertrain_cloud.control.api.convention import (
     needs,
     page_of,
 )
+from hetertrain_cloud.control.api.evaluations import (
+    EvaluationShown,
+    HeadlineShown,
+    evaluation_shown,
+)
 from hetertrain_cloud.control.database import find
+from hetertrain_cloud.control.evidence import evidence_for
 from hetertrain_cloud.control.fields import Body, LongLine, Name, like
-from hetertrain_cloud.control.groups import check_worst, read_groups
+from hetertrain_cloud.control.groups import check_worst
 from hetertrain_cloud.control.jobs import promote
 from hetertrain_cloud.control.models import best, model_file
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError, conflict, not_found
-from hetertrain_cloud.control.tables import Job, Release
+from hetertrain_cloud.control.tables import Job, Release, ReleaseVerdict
 
 VERSIONS_COUNTED = 500
 """Of these, up to the released one, contributors' shares are counted."""
@@ -69,6 +77,12 @@ class Origin(Body):
         f"{CONTRIBUTORS_MAX}"
     )
     num_contributors: int
+    headline: HeadlineShown | None = None
+    evaluation: EvaluationShown | None = Field(
+        None, description="what the metrics rested on when the release was created"
+    )
+    caveat: str = Field("", description="why it has no metrics, or approximate ones")
+    without_metrics: bool = Field(False, description="whoever created it has waived them")
 
 
 class ReleaseShown(Body):
@@ -91,7 +105,7 @@ class ReleaseShown(Body):
     num_vehicles: int = Field(description="in the present stage")
     vehicles: dict[str, int] = Field(
         description="by what they say: downloading, ready, waiting for their rule, in_use, "
-        "taken_back, refused; offered: nothing yet",
+        "damaged, replaced, taken_back, refused; offered: nothing yet",
         examples=[{"in_use": 3, "waiting": 2}],
     )
     good: int = Field(description="vehicles that found it good")
@@ -112,6 +126,9 @@ class ReleaseStory(ReleaseShown):
     publisher: str | None = Field(description="who signed it")
     origin: Origin
     stages: list[StageEnded]
+    waiting_for: str = Field(description="why its stage has not ended; empty: none is under way")
+    is_stalled: bool = Field(description="its stage cannot end, or has not moved for a day")
+    warnings: list[str] = Field(description="where it is less protected than one may think")
 
 
 class NewSignature(Body):
@@ -155,25 +172,37 @@ def list_releases(
         query = query.where(Release.job == job)
     with plane.database.read() as transaction:
         rows = transaction.scalars(query.limit(limit + 1)).all()
-    found, next_cursor = page_of(rows, limit, lambda _row: start + limit)
-    standings = rules.standings(plane.live.states())
-    return Page(items=[_shown(row, standings) for row in found], next_cursor=next_cursor)
+        found, next_cursor = page_of(rows, limit, lambda _row: start + limit)
+        items = [ReleaseShown.of(row, **_standing(transaction, row)) for row in found]
+    return Page(items=items, next_cursor=next_cursor)
 
 
 @router.post("/releases", status_code=201, dependencies=WRITE)
 def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> ReleaseStory:
     """Create a release. It is exported next, and then waits for a publisher's signature."""
     with plane.database.read() as transaction:
-        find(transaction, Job, body.job)
+        job = find(transaction, Job, body.job)
     directory = plane.jobs_directory / body.job
     version = best(directory) if body.version is None else body.version
     if version is None:
         raise conflict("nothing_measured", f"{body.job} has no best version: name one")
     origin = _origin(plane, body.job, version)
+    digest = metadata_of(model_file(directory, version))["digest"]
+    evidence = evidence_for(plane, job, version, digest, is_waived=body.without_metrics)
     if body.worst is not None:
-        check_worst(origin["groups"], body.worst)
-    model = model_file(directory, version, is_promoted=True)
-    origin["digest"] = metadata_of(model)["digest"]
+        check_worst(evidence.groups, body.worst)
+    if metadata_of(model_file(directory, version, is_promoted=True))["digest"] != digest:
+        raise conflict("version_changed", f"version {version} was evaluated just now: try again")
+    shown, headline = evaluation_shown(evidence.record), plane.history(body.job).headline()
+    origin |= {
+        "digest": digest,
+        "metrics": evidence.metrics,
+        "groups": evidence.groups,
+        "headline": headline and HeadlineShown.of(headline).model_dump(),
+        "evaluation": shown and shown.model_dump(),
+        "caveat": evidence.caveat,
+        "without_metrics": body.without_metrics,
+    }
     with plane.change(caller.name) as change:
         promote(change, body.job, version)
         release = rules.create(change, body, version, origin)
@@ -191,8 +220,6 @@ def _origin(plane: ControlPlane, job: str, version: int) -> dict[str, Any]:
     return {
         "package": row["package"],
         "parameters": row["parameters"] or {},
-        "metrics": row["metrics"] or {},
-        "groups": read_groups(plane.database, job, version),
         "contributors": dict(list(shares.items())[:CONTRIBUTORS_MAX]),
         "num_contributors": len(shares),
     }
@@ -202,7 +229,8 @@ def _origin(plane: ControlPlane, job: str, version: int) -> dict[str, Any]:
 def show_release(name: ReleaseName, plane: Plane) -> ReleaseStory:
     """Show a release: what it is made of, who approved it, and how it does."""
     with plane.database.read() as transaction:
-        return _story(plane, find(transaction, Release, name))
+        release = find(transaction, Release, name)
+    return _story(plane, release)
 
 
 @router.get("/releases/{name}/vehicles", dependencies=READ)
@@ -211,19 +239,13 @@ def list_vehicles(
 ) -> Page[VehicleShown]:
     """List the vehicles that have said how a release is getting on in them."""
     with plane.database.read() as transaction:
-        release = rules.digest_of(find(transaction, Release, name))
-    found: list[tuple[str, ReleaseState]] = sorted(
-        (
-            (state.node, said)
-            for state in plane.live.states()
-            for said in state.releases
-            if said.release == release and state.node > (cursor or "")
-        ),
-        key=lambda each: each[0],
-    )
-    page, next_cursor = page_of(found, limit, lambda each: each[0])
+        find(transaction, Release, name)
+        node = ReleaseVerdict.node
+        query = select(ReleaseVerdict).where(ReleaseVerdict.release == name, node > (cursor or ""))
+        rows = transaction.scalars(query.order_by(node).limit(limit + 1)).all()
+    page, next_cursor = page_of(rows, limit, lambda row: row.node)
     return Page(
-        items=[VehicleShown.of(said, name=node) for node, said in page], next_cursor=next_cursor
+        items=[VehicleShown.of(row, name=row.node) for row in page], next_cursor=next_cursor
     )
 
 
@@ -275,23 +297,24 @@ def take_back_release(
     return _story(plane, release)
 
 
-def _shown(release: Release, standings: dict[str, rules.Standing]) -> ReleaseShown:
-    return ReleaseShown.of(release, **_standing(release, standings))
-
-
-def _standing(release: Release, standings: dict[str, rules.Standing]) -> dict[str, Any]:
-    standing = standings.get(rules.digest_of(release), rules.Standing())
-    shown = standing.shown()
-    silent = release.num_vehicles - standing.by_state.total()
-    if release.state in rules.OFFERED and silent > 0:
+def _standing(transaction: Transaction, release: Release) -> dict[str, Any]:
+    shown = verdicts.tally(transaction, release)
+    silent = release.num_vehicles - sum(shown["vehicles"].values())
+    if release.state in OFFERED and silent > 0:
         shown["vehicles"] = {"offered": silent} | shown["vehicles"]
     return shown
 
 
 def _story(plane: ControlPlane, release: Release) -> ReleaseStory:
     signed = None if release.frame is None else unpack_as(SignedRelease, release.frame)
-    return ReleaseStory.of(
-        release,
-        publisher=None if signed is None else signed.publisher,
-        **_standing(release, rules.standings(plane.live.states())),
-    )
+    with plane.database.read() as transaction:
+        is_open = release.state == "rolling_out"
+        step = rules.next_step(transaction, release, plane.now()) if is_open else None
+        return ReleaseStory.of(
+            release,
+            publisher=None if signed is None else signed.publisher,
+            waiting_for="" if step is None or step.ends_stage else step.reason,
+            is_stalled=step is not None and step.is_stalled,
+            warnings=rules.warnings(transaction, release),
+            **_standing(transaction, release),
+        )

@@ -30,7 +30,6 @@ from hetertrain_cloud.control.api.convention import (
     listed,
     needs,
 )
-from hetertrain_cloud.control.authority import expires_at
 from hetertrain_cloud.control.fields import Body, Name, Time, like
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.tables import AuditEntry, Job
@@ -49,7 +48,7 @@ class AlertShown(Body):
     code: str = Field(description="stable, for programs", examples=["job_stalled"])
     severity: alerts.Severity
     kind: str = Field(
-        description="what it is about: job, node, broker, authority, claim, server or user",
+        description="what it is about: job, node, broker, authority, claim, token, server or user",
         examples=["job"],
     )
     name: str = Field(description="of the one thing that it is about", examples=["driving"])
@@ -248,7 +247,8 @@ def show_settings(plane: Plane) -> SettingsShown:
     whole is a call of its own: ``/api/v1/audit/verification``.
     """
     share, num_bytes = alerts.disk_free(plane.jobs_directory)
-    certificates = ((name, expires_at(path)) for name, path in plane.certificates.items())
+    brokers = {name: each.expires_at for name, each in plane.broker_certificates().items()}
+    certificates = (plane.own_expiries() | brokers).items()
     authority = plane.authority
     return SettingsShown(
         version=__version__,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hmac
 import math
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Path, Query, Request, Response
@@ -25,6 +25,7 @@ from hetertrain_cloud.control.api.convention import (
     listed,
     needs,
     newest_first,
+    page_of,
     plane_of,
     set_etag,
 )
@@ -58,6 +59,10 @@ class UserShown(Body):
     name: str
     role: UserRole
     is_active: bool
+    locked_until: datetime | None = Field(
+        description="until when an address that sent too many wrong passwords cannot log in as "
+        "this user; null: none is locked out"
+    )
     created_at: datetime
     revision: int
 
@@ -105,6 +110,7 @@ class PasswordChange(Body):
 class SessionShown(Body):
     """A session; its secret is in the cookie."""
 
+    csrf_token: str = Field(description="may be sent as X-CSRF-Token; a wrong one is refused")
     expires_at: datetime
 
 
@@ -113,6 +119,7 @@ class Me(Body):
 
     name: str
     rights: list[str]
+    csrf_token: str | None = Field(description="of the session; null with an API token")
 
 
 class TokenShown(Body):
@@ -161,7 +168,7 @@ class Filters(Body):
 @router.post(
     "/bootstrap", status_code=201, dependencies=[Depends(limited("bootstrap", LOGINS_PER_MINUTE))]
 )
-def create_first_admin(body: FirstAdmin, plane: Plane) -> UserShown:
+def create_first_admin(body: FirstAdmin, plane: Plane, request: Request) -> UserShown:
     """Create the first admin, with the one-time token that the server wrote at its first start."""
     expected = plane.bootstrap_token() or ""
     is_token = hmac.compare_digest(expected.encode(), body.token.encode()) and bool(expected)
@@ -174,7 +181,7 @@ def create_first_admin(body: FirstAdmin, plane: Plane) -> UserShown:
             raise ProblemError(403, "bootstrap_refused", text)
         user = users.create_user(change, body.name, password_hash, "admin")
     plane.bootstrap_file.unlink(missing_ok=True)
-    return UserShown.of(user)
+    return _shown(request, user)
 
 
 @router.post(
@@ -193,7 +200,20 @@ def log_in(body: Credentials, plane: Plane, request: Request, response: Response
     response.set_cookie(
         SESSION_COOKIE, secret, secure=True, httponly=True, samesite="lax", path="/"
     )
-    return SessionShown(expires_at=session.expires_at)
+    return SessionShown(
+        csrf_token=users.csrf_token_of(session.digest), expires_at=session.expires_at
+    )
+
+
+def _guesses_at(name: str) -> str:
+    """Return the kind under which the limiter counts wrong passwords for a name."""
+    return f"password {name}"
+
+
+def _shown(request: Request, user: User) -> UserShown:
+    seconds = limiter_of(request).longest_wait(_guesses_at(user.name), GUESSES_MAX, GUESS_SECONDS)
+    until = plane_of(request).now() + timedelta(seconds=seconds) if seconds else None
+    return UserShown.of(user, locked_until=until)
 
 
 def _prove(request: Request, name: str, password: str) -> User | None:
@@ -208,7 +228,7 @@ def _prove(request: Request, name: str, password: str) -> User | None:
     plane, limiter = plane_of(request), limiter_of(request)
     address = caller_network(request)
     with users.room_to_compare():
-        guess = ("password", f"{name} {address}")
+        guess = (_guesses_at(name), address)
         wait_seconds = limiter.take(*guess, GUESSES_MAX, GUESS_SECONDS)
         if wait_seconds:
             minutes = many(math.ceil(wait_seconds / 60), "minute")
@@ -236,7 +256,8 @@ def log_out(caller: Caller, plane: Plane, response: Response) -> None:
 @router.get("/me")
 def who_am_i(caller: Caller) -> Me:
     """Say who calls, and what they may do."""
-    return Me(name=caller.name, rights=sorted(caller.rights))
+    csrf_token = caller.session and users.csrf_token_of(caller.session)
+    return Me(name=caller.name, rights=sorted(caller.rights), csrf_token=csrf_token)
 
 
 @router.put("/me/password", status_code=204)
@@ -256,10 +277,15 @@ def change_own_password(
 
 
 @router.get("/users", dependencies=[needs("users:read")])
-def list_users(plane: Plane, limit: Limit = 50, cursor: NameCursor = None) -> Page[UserShown]:
+def list_users(
+    plane: Plane, request: Request, limit: Limit = 50, cursor: NameCursor = None
+) -> Page[UserShown]:
     """List users, by name."""
     query = select(User).order_by(User.name).where(User.name > (cursor or ""))
-    return listed(plane, query, limit, "name", UserShown)
+    with plane.database.read() as transaction:
+        rows = transaction.scalars(query.limit(limit + 1)).all()
+    page, next_cursor = page_of(rows, limit, lambda user: user.name)
+    return Page(items=[_shown(request, user) for user in page], next_cursor=next_cursor)
 
 
 @router.post("/users", status_code=201, dependencies=[needs("users:write")])
@@ -269,7 +295,7 @@ def create_user(body: NewUser, caller: Caller, plane: Plane, request: Request) -
     password_hash = users.hash_password(body.password)
     with plane.change(caller.name) as change:
         user = users.create_user(change, body.name, password_hash, body.role)
-    return UserShown.of(user)
+    return _shown(request, user)
 
 
 def _require_password(request: Request, caller: Principal, password: str) -> None:
@@ -284,12 +310,12 @@ UserName = Annotated[Name, Path(description="the user's name")]
 
 
 @router.get("/users/{name}", dependencies=[needs("users:read")])
-def show_user(name: UserName, plane: Plane, response: Response) -> UserShown:
+def show_user(name: UserName, plane: Plane, request: Request, response: Response) -> UserShown:
     """Show a user."""
     with plane.database.read() as transaction:
         user = find(transaction, User, name)
     set_etag(response, user.revision)
-    return UserShown.of(user)
+    return _shown(request, user)
 
 
 @router.patch("/users/{name}", dependencies=[needs("users:write")])
@@ -311,8 +337,10 @@ def change_user(
         users.change_user(
             change, user, role=body.role, is_active=body.is_active, password_hash=password_hash
         )
+    if password_hash is not None:
+        limiter_of(request).forget(_guesses_at(name))
     set_etag(response, user.revision)
-    return UserShown.of(user)
+    return _shown(request, user)
 
 
 @router.get("/tokens")

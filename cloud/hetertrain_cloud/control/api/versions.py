@@ -14,18 +14,23 @@ from hetertrain_cloud.control import jobs as rules
 from hetertrain_cloud.control.api.convention import (
     Caller,
     Limit,
+    NameCursor,
     NumberCursor,
     Page,
     Plane,
     needs,
     page_of,
 )
+from hetertrain_cloud.control.api.evaluations import (
+    EvaluationShown,
+    evaluation_shown,
+)
 from hetertrain_cloud.control.api.jobs import (
     JobName,
     JobShown,
     Measurement,
     job_shown,
-    measurement,
+    measurements,
     time_of,
 )
 from hetertrain_cloud.control.database import find
@@ -33,8 +38,9 @@ from hetertrain_cloud.control.fields import Body, LabelKey
 from hetertrain_cloud.control.groups import read_groups
 from hetertrain_cloud.control.models import best, kept, model_file
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.problems import not_found
+from hetertrain_cloud.control.problems import ProblemError, not_found
 from hetertrain_cloud.control.tables import Job
+from hetertrain_cloud.evaluation.record import Record
 
 router = APIRouter(prefix="/api/v1", tags=["jobs"])
 READ, WRITE = [needs("versions:read")], [needs("versions:write")]
@@ -71,9 +77,10 @@ class VersionShown(Body):
     elapsed_seconds: float = Field(description="since the first node")
     sync: int | None = Field(description="the synchronisation that ended with it, if any")
     run_id: str
+    lineage: str = Field(description="another name for run_id")
     digest: str
     parameters: dict[str, bool | int | float | str] = Field(
-        description="what the job set of its task's when the version was made",
+        description="the job's parameters with which it was trained",
         examples=[{"learning_rate": 0.0003}],
     )
     package: str | None = Field(
@@ -81,11 +88,12 @@ class VersionShown(Body):
     )
     rolled_back_to: int | None = Field(description="it is the model of this version again")
     metrics: dict[str, float] | None
+    evaluation: EvaluationShown | None = Field(description="what the metrics rest on")
     num_updates: int
     num_nodes: int = Field(description="whose updates went into it", examples=[23])
     is_kept: bool = Field(description="its model can be downloaded, and rolled back to")
     is_promoted: bool
-    is_best: bool = Field(description="it has the highest headline metric so far")
+    is_best: bool = Field(description="it has the best headline metric so far")
 
 
 class VersionWithContributions(VersionShown):
@@ -99,7 +107,18 @@ class Group(Body):
 
     label: str = Field(examples=["region=north"])
     nodes: int
-    metrics: dict[str, float] = Field(description="means")
+    metrics: dict[str, float] = Field(description="means, weighted by examples")
+    basis: dict[str, str] = Field({}, description="by metric, its nodes and examples in words")
+    problems: dict[str, str] = Field({}, description="by node, why it lacks a value")
+
+
+class ResultShown(Body):
+    """One node's evaluation of a version."""
+
+    node: str
+    metrics: dict[str, float | None] = Field(description="null: not finite")
+    examples: int = Field(description="its weight")
+    problem: str = Field(description="why it lacks a value; empty: it does not")
 
 
 @router.get("/jobs/{name}/versions", dependencies=READ)
@@ -123,8 +142,11 @@ def list_versions(
     else:
         rows = history.page(cursor, limit + 1)
     items, next_cursor = page_of(rows, limit, lambda row: int(row["version"]))
+    records = history.evaluations(row["version"] for row in items)
     return Page(
-        items=[VersionShown.model_validate(_version(job, row, having, top)) for row in items],
+        items=[
+            VersionShown.model_validate(_version(job, row, having, top, records)) for row in items
+        ],
         next_cursor=next_cursor,
     )
 
@@ -144,13 +166,21 @@ def list_metrics(
             description="all of the job's, thinned evenly to at most this many; without limit",
         ),
     ] = None,
+    after: Annotated[
+        int | None,
+        Query(ge=-1, lt=1 << 62, description="the oldest above this version; -1: from the first"),
+    ] = None,
 ) -> list[Measurement]:
     """List a job's measurements, oldest first, to be drawn."""
     with plane.database.read() as transaction:
         find(transaction, Job, name)
     history = plane.history(name)
+    if after is not None:
+        if points is not None:
+            raise ProblemError(422, "request_invalid", "give after or points, not both")
+        return measurements(history, history.metrics_after(after, limit))
     rows = history.metrics(limit) if points is None else history.thinned_metrics(points)
-    return [measurement(row) for row in rows]
+    return measurements(history, rows)
 
 
 @router.get("/jobs/{name}/versions/{version}", dependencies=READ)
@@ -162,7 +192,9 @@ def show_version(name: JobName, version: VersionNumber, plane: Plane) -> Version
     if row is None:
         raise not_found("version", version)
     directory = plane.jobs_directory / name
-    shown = _version(job, row, kept(directory), best(directory))
+    shown = _version(
+        job, row, kept(directory), best(directory), plane.history(name).evaluations([version])
+    )
     total = sum(weight for *_, weight in row["contributions"])
     contributions = [
         Contribution(
@@ -192,13 +224,42 @@ def list_groups(
     """List what nodes measured of a version, by their labels."""
     with plane.database.read() as transaction:
         find(transaction, Job, name)
-    found = read_groups(plane.database, name, version)
+    found = read_groups(plane.database, plane.history(name), name, version)
     items = [
-        Group(label=label, nodes=each["nodes"], metrics=each["metrics"])
+        Group(label=label, **each)
         for label, each in found.items()
         if by is None or label.startswith(f"{by}=")
     ]
     return Page(items=items, next_cursor=None)
+
+
+@router.get("/jobs/{name}/versions/{version}/results", dependencies=READ)
+def list_results(
+    name: JobName,
+    version: VersionNumber,
+    plane: Plane,
+    limit: Limit = 50,
+    cursor: NameCursor = None,
+) -> Page[ResultShown]:
+    """List each node's evaluation of a version; results are kept as long as its model."""
+    with plane.database.read() as transaction:
+        find(transaction, Job, name)
+    history = plane.history(name)
+    if history.row(version) is None:
+        raise not_found("version", version)
+    record = history.evaluations([version], "nodes").get(version)
+    names = [] if record is None else list(record.summary.figures)
+    rows = history.results(version, cursor or "", limit + 1)
+    results, next_cursor = page_of(rows, limit, lambda result: result.node)
+    items = [
+        ResultShown.of(
+            each,
+            metrics={metric: each.value(metric) for metric in each.metrics},
+            problem=each.problem(dict.fromkeys([*names, *each.metrics])),
+        )
+        for each in results
+    ]
+    return Page(items=items, next_cursor=next_cursor)
 
 
 @router.head(
@@ -258,14 +319,18 @@ def _require_model(
     return model_file(plane.jobs_directory / name, version, is_promoted=is_promoted)
 
 
-def _version(job: Job, row: dict[str, Any], having: set[int], top: int | None) -> dict[str, Any]:
+def _version(
+    job: Job, row: dict[str, Any], having: set[int], top: int | None, records: dict[int, Record]
+) -> dict[str, Any]:
     same = (
         *("version", "seconds", "elapsed_seconds", "sync", "run_id", "digest", "package"),
         *("rolled_back_to", "metrics", "num_updates", "num_nodes"),
     )
     return {name: row[name] for name in same} | {
+        "lineage": row["run_id"],
         "at": time_of(row["at"]),
         "parameters": row["parameters"] or {},
+        "evaluation": evaluation_shown(records.get(row["version"])),
         "is_kept": row["version"] in having,
         "is_promoted": row["version"] in job.promoted,
         "is_best": row["version"] == top,

@@ -1,9 +1,8 @@
-"""The newest version that a gateway was given, on its disk: after a restart without the cloud its
-cell is served from it, and with the cloud only what is new comes down.
+"""The newest version that a node was given, on its disk: after a restart without a link it works
+from that, and with one only what is new comes down.
 
-A version comes every second or two, which would wear out a disk. So it is written at first, when
-the link to the cloud breaks, at the end, and seldom between these: a power cut costs a few
-versions.
+A version comes every second or two, which would wear out a disk. So it is written seldom: a power
+cut costs a few versions.
 """
 
 from __future__ import annotations
@@ -57,7 +56,11 @@ class ModelCache:
         model, self._unsaved = self._unsaved, None
         if model is not None:
             self._save_at = now + pause_seconds(model.checkpoint.vector)
-            self.write_file(lambda: self._write(model), now)
+            self.write(model, now)
+
+    def write(self, model: Model, now: float) -> None:
+        """Write a version now."""
+        self.write_file(lambda: self._write(model), now)
 
     def _write(self, model: Model) -> None:
         try:

@@ -1,0 +1,122 @@
+"""Reconciles a restored installation with a fleet that has moved on since the backup.
+
+``amend`` and ``mark_job`` run in the restore, on any release's state, so they touch only what all
+releases have. ``take_up`` runs when the cloud next starts, on the current schema.
+"""
+
+from __future__ import annotations
+
+import secrets
+import sqlite3
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+
+from sqlalchemy import delete, inspect, select, update
+
+from hetertrain.errors import BackupError
+from hetertrain.transport.store import FILE
+from hetertrain_cloud.control.audit import Change
+from hetertrain_cloud.control.database import Database
+from hetertrain_cloud.control.enrolment import CERTIFICATE_LIFETIME, ENROLLED
+from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.control.tables import (
+    Certificate,
+    Claim,
+    Job,
+    Node,
+    Session,
+    Token,
+    number_after,
+)
+from hetertrain_cloud.history import RESTORED_FILE, note_newest
+
+INCOMPLETE_FILE = ".hetertrain-restore-incomplete"
+"""In the state directory, from a restore's first write to its last."""
+ACTOR = "restore"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Revocations:
+    """What was revoked after the backup, and must not come back with it."""
+
+    nodes: tuple[str, ...] = ()
+    credentials: bool = False
+    """All API tokens and claims."""
+
+
+def check_complete(settings: CloudSettings) -> None:
+    """Refuse half-restored state, for which a start would make a new authority or database.
+
+    Raises:
+        BackupError: a restore is under way, or was interrupted.
+    """
+    if (settings.state_directory / INCOMPLETE_FILE).exists():
+        text = f"a restore into {settings.state_directory} has not finished"
+        raise BackupError("incomplete", f"{text}: wait for it, or run hetertrain restore again")
+
+
+def amend(change: Change, revoked: Revocations) -> None:
+    """End all logins, revoke, and put the jobs' orders ahead of those that nodes hold.
+
+    Raises:
+        BackupError: a node to revoke is not in the backup.
+    """
+    connection, now = change.transaction.connection(), change.now
+    connection.execute(delete(Session))
+    _renumber_orders(change)
+    for name in revoked.nodes:
+        out = update(Node).where(Node.name == name)
+        out = out.values(state="revoked", certificate=None, expires_at=None)
+        if not connection.execute(out.values(revision=Node.revision + 1)).rowcount:
+            text = f"the backup has no node {name!r}; one that enrolled later needs no --revoke"
+            raise BackupError("unknown_node", text)
+        certificates = update(Certificate).where(Certificate.node == name)
+        connection.execute(certificates.values(revoked_at=now, is_barred=True))
+        change.record("node_revoked", Node.noun(), name, after={"state": "revoked"})
+    if revoked.credentials:
+        for table in (Token, Claim):
+            valid = update(table).where(table.revoked_at.is_(None))
+            connection.execute(valid.values(revoked_at=now))
+
+
+def _renumber_orders(change: Change) -> None:
+    connection, number = change.transaction.connection(), number_after(0, change.now)
+    if any(each["name"] == "order_number" for each in inspect(connection).get_columns("job")):
+        connection.execute(update(Job).where(Job.order_number < number).values(order_number=number))
+
+
+def mark_job(folder: Path) -> None:
+    """Have a job continue as a new run: nodes hold later versions of the one in the backup."""
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / RESTORED_FILE).touch()
+    # A release that does not know the mark begins a new run if it finds that versions are missing.
+    uri = f"{(folder / FILE).absolute().as_uri()}?immutable=1&mode=ro"
+    newest = "SELECT run_id, version FROM versions ORDER BY version DESC LIMIT 1"
+    with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as store:
+        for run_id, version in store.execute(newest):
+            note_newest(folder, run_id, version + 1)
+
+
+def take_up(settings: CloudSettings, database: Database, now: datetime) -> None:
+    """At the first start after a restore, allow for all that the lost cloud did until now."""
+    mark = settings.directory / RESTORED_FILE
+    if not mark.exists():
+        return
+    with database.begin() as transaction:
+        _renumber_orders(Change(transaction, ACTOR, now))
+        # Any node may hold a certificate that we do not know. A row stands in for it, so that a
+        # revoked node's name goes to no other key while that certificate may be valid.
+        nodes = select(Node.name, Node.public_key, Node.state)
+        transaction.add_all(
+            Certificate(
+                serial=secrets.token_hex(19).zfill(40),
+                node=name,
+                public_key=public_key,
+                expires_at=now + CERTIFICATE_LIFETIME,
+                is_barred=state not in ENROLLED,
+            )
+            for name, public_key, state in transaction.execute(nodes).all()
+        )
+    mark.unlink()

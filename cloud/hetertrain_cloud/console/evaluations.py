@@ -1,0 +1,124 @@
+"""How screens show an evaluation: its figures, what they rest on, and what qualifies them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from hetertrain_cloud import figure_text
+from hetertrain_cloud.console import words
+from hetertrain_cloud.console.charts import titled
+from hetertrain_cloud.console.elements import Stat, Tone, callout
+from hetertrain_cloud.figure_text import Evaluation, Headline
+
+Metrics = Mapping[str, float] | None
+Notice = tuple[str, str, Tone]
+SOURCES = {"cloud": "on the cloud's data", "nodes": "on the nodes' own data"}
+
+
+def quality_title(evaluation: Evaluation) -> str:
+    """Return a heading that says whose data figures are of."""
+    return f"Quality {SOURCES[evaluation['source']]}" if evaluation else "Model quality"
+
+
+def metric_title(name: str, headline: Headline) -> str:
+    """Name a metric; only the headline has a known direction."""
+    if headline and headline["name"] == name:
+        return f"{titled(name)}, {figure_text.direction(headline)}"
+    return titled(name)
+
+
+def metric_stats(metrics: Metrics, evaluation: Evaluation, headline: Headline) -> list[Stat]:
+    """Return all of a version's figures, the headline first."""
+    values = figure_text.means(metrics, evaluation)
+    return [
+        (
+            metric_title(name, headline),
+            figure_text.number(values[name]),
+            figure_text.basis(evaluation, name),
+        )
+        for name in figure_text.ordered(values, headline)
+    ]
+
+
+def headline_cell(name: str, metrics: Metrics, evaluation: Evaluation) -> dict[str, str]:
+    """Return one metric's value with its basis."""
+    value = figure_text.means(metrics, evaluation).get(name)
+    note = "" if value is None else figure_text.basis(evaluation, name)
+    return {"text": figure_text.number(value), "note": note}
+
+
+def metrics_cell(
+    metrics: Metrics, evaluation: Evaluation, headline: Headline
+) -> dict[str, str] | None:
+    """Return a table cell with a version's first figure; None: it has none."""
+    names = figure_text.ordered(figure_text.means(metrics, evaluation), headline)
+    if not names:
+        return None
+    cell = headline_cell(names[0], metrics, evaluation)
+    more = f", {len(names) - 1}\xa0more" if names[1:] else ""
+    return cell | {"text": f"{words.plain(names[0])}\xa0{cell['text']}{more}"}
+
+
+def headline_stats(job: Mapping[str, Any]) -> list[Stat]:
+    """Return the headline metric of a job's best and latest evaluated versions."""
+    if job["headline"] is None:
+        return []
+    name, newest, found = job["headline"]["name"], job["newest"] or {}, []
+    for label, version, metrics, evaluation in (
+        ("Best", job["best"], job["best_metrics"], job["best_evaluation"]),
+        ("Latest", newest.get("version"), newest.get("metrics"), job["newest_evaluation"]),
+    ):
+        if version is not None:
+            cell = headline_cell(name, metrics, evaluation)
+            title = f"{label} {words.plain(name)}, version\xa0{version:,}"
+            found.append((title, cell["text"], cell["note"]))
+    return found
+
+
+def job_notices(job: Mapping[str, Any]) -> list[Notice]:
+    """Return a job's warnings, and the nodes that lack a value."""
+    found: list[Notice] = [("Warning", text, "warning") for text in job["warnings"]]
+    for versions, text in figure_text.job_problems(job).items():
+        found.append((f"Missing values in {versions}", text, "warning"))
+    return found
+
+
+def notices(evaluation: Evaluation) -> list[Notice]:
+    """Return what qualifies one evaluation."""
+    if evaluation is None:
+        return []
+    older = evaluation["approximate"]
+    copies = f"{words.many(older, 'older agent')} evaluated a local copy of the model."
+    found: list[Notice] = [
+        ("The evaluation is incomplete", figure_text.waiting(evaluation), "busy"),
+        ("Missing values", figure_text.problems(evaluation), "warning"),
+        ("The figures are approximate", copies if older else "", "warning"),
+    ]
+    return [notice for notice in found if notice[1]]
+
+
+def show_notices(found: Sequence[Notice]) -> None:
+    """Show each notice in a box."""
+    for notice in found:
+        callout(*notice)
+
+
+def candidate_text(job: Mapping[str, Any]) -> str:
+    """Say whom a job's open candidate waits for; empty: there is none."""
+    if (candidate := job["candidate"]) is None:
+        return ""
+    return f"Evaluation of version {candidate['version']:,}: {figure_text.waiting(candidate)}."
+
+
+def curve_note(rows: Sequence[Mapping[str, Any]], evaluation: Evaluation) -> str:
+    """Say what the points of the headline's curve rest on."""
+    if evaluation is None:
+        return ""
+    parts = []
+    for noun in ("example",) if evaluation["source"] == "cloud" else ("node", "example"):
+        if counts := sorted({row[f"{noun}s"] for row in rows} - {None}):
+            is_weight = noun == "example" and not evaluation["is_held_out"]
+            most = words.many(counts[-1], f"training {noun}" if is_weight else noun)
+            parts.append(f"{counts[0]:,} to {most}" if counts[1:] else most)
+    return f"Each point rests on {' and '.join(parts)}." if parts else ""

@@ -1,0 +1,64 @@
+"""How the API shows an evaluation, wherever it shows one."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from pydantic import Field
+
+from hetertrain.core.evaluation import NAMED_MAX
+from hetertrain_cloud.control.fields import Body
+from hetertrain_cloud.evaluation.record import Record
+
+
+class HeadlineShown(Body):
+    """The metric that picks a job's best version."""
+
+    name: str = Field(examples=["mae"])
+    direction: Literal["min", "max"]
+
+
+class FigureShown(Body):
+    """One metric, over the nodes that have a finite value for it."""
+
+    mean: float = Field(description="weighted by examples")
+    least: float
+    most: float
+    nodes: int
+    examples: int = Field(description="0: the task does not say")
+    basis: str = Field(description="the same in words", examples=["2 of 3 nodes, 410 examples"])
+
+
+class EvaluationShown(Body):
+    """A version's metrics, and what they rest on."""
+
+    version: int
+    source: Literal["cloud", "nodes"] = Field(description="whose held-out data")
+    digest: str = Field(description="of the evaluated model, an average of recent versions")
+    figures: dict[str, FigureShown] = Field(description="by metric, the headline first")
+    is_held_out: bool = Field(description="examples are evaluated ones; else training examples")
+    is_complete: bool = Field(description="enough nodes have answered")
+    is_open: bool = Field(description="nodes are still asked, so figures may change")
+    answered: int
+    needed: int = Field(description="answers that complete it")
+    num_absent: int = Field(description="nodes that take part and have not answered")
+    absent: list[str] = Field(description=f"the first {NAMED_MAX} of them")
+    num_problems: int = Field(description="nodes that answered, and lack a value")
+    problems: dict[str, str] = Field(
+        description=f"why, for the first {NAMED_MAX}", examples=[{"car-7": "auc is nan"}]
+    )
+    approximate: int = Field(description="older agents, which evaluated their own copy")
+
+
+def evaluation_shown(record: Record | None) -> EvaluationShown | None:
+    """Describe an evaluation of the history; None: there is none."""
+    if record is None:
+        return None
+    summary, figures = record.summary, {}
+    for name, figure in summary.figures.items():
+        counted = f", {figure.examples:,} examples" if figure.examples else ""
+        basis = summary.basis(name) if record.source == "nodes" else f"the cloud's data{counted}"
+        figures[name] = FigureShown.of(figure, basis=basis)
+    same = ("is_held_out", "answered", "num_problems", "problems", "approximate")
+    more = {name: getattr(summary, name) for name in same}
+    return EvaluationShown.of(record, figures=figures, absent=list(record.absent), **more)

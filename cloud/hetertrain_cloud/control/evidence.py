@@ -1,0 +1,79 @@
+"""What may be claimed of a model that is released: only figures of exactly that model."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from hetertrain.arrays import load_initial
+from hetertrain.core.layout import Role
+from hetertrain_cloud.control.groups import Groups, read_groups
+from hetertrain_cloud.control.models import best
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.problems import conflict
+from hetertrain_cloud.control.tables import Job
+from hetertrain_cloud.evaluation.record import Record
+
+
+@dataclass(frozen=True, slots=True)
+class Evidence:
+    """The figures that go with a release."""
+
+    metrics: dict[str, float] = field(default_factory=dict)
+    groups: Groups = field(default_factory=dict)
+    record: Record | None = None
+    caveat: str = ""
+
+
+def evidence_for(
+    plane: ControlPlane, job: Job, version: int, digest: str, *, is_waived: bool
+) -> Evidence:
+    """Return the figures of the model with this digest, or why there are none.
+
+    Raises:
+        ProblemError: 409, no node has the frozen tensors that the release would have.
+    """
+    if is_waived:
+        return Evidence(caveat="released without metrics, as asked")
+    history = plane.history(job.name)
+    groups = read_groups(plane.database, history, job.name, version)
+    record = history.evaluations([version]).get(version)
+    if record is None:
+        # An earlier release kept the evaluated model only of the best version, in the cloud.
+        is_best = version == best(plane.jobs_directory / job.name)
+        if is_best and not job.specification.get("initial_model"):
+            return Evidence(history.measured(version), groups)
+        return Evidence(
+            groups=groups, caveat=f"no metrics: this model of version {version} was not evaluated"
+        )
+    summary = record.summary
+    if summary.differing:
+        raise conflict(
+            "frozen_tensors_differ",
+            f"the nodes evaluated other frozen tensors than the release would have: "
+            f"{', '.join(summary.differing)}. Let the task build them alike everywhere",
+        )
+    if record.digest != digest:
+        return Evidence(caveat=f"no metrics: those of version {version} are of an averaged model")
+    if not record.is_complete:
+        return Evidence(caveat=f"no metrics: nodes are still evaluating version {version}")
+    if names := _local_arrays(plane, job):
+        text = f"no metrics: the file lacks the nodes' own {', '.join(names[:4])}"
+        return Evidence(groups=groups, caveat=text)
+    return Evidence(summary.metrics, groups, record, _weakness(record))
+
+
+def _weakness(record: Record) -> str:
+    summary = record.summary
+    if summary.approximate:
+        return f"approximate metrics: {summary.approximate} older agents evaluated their own copies"
+    nodes = next((figure.nodes for figure in summary.figures.values()), 0)
+    fleet = summary.answered + record.num_absent
+    return f"the metrics rest on only {nodes} of {fleet} nodes" if 2 * nodes <= fleet else ""
+
+
+def _local_arrays(plane: ControlPlane, job: Job) -> list[str]:
+    """Name what the loops of a job without a task keep to themselves."""
+    if job.specification["task"] is not None:
+        return []
+    _, layout = load_initial(plane.files_directory / job.specification["initial_model"])
+    return [place.name for place in layout.places if place.role is Role.LOCAL]

@@ -1,0 +1,102 @@
+"""Keeps the cloud's own certificates current, and with them what the control plane has signed."""
+
+from __future__ import annotations
+
+import ssl
+from dataclasses import replace
+from pathlib import Path
+
+from cryptography import x509
+from sqlalchemy import update
+
+from hetertrain.certificate_watch import CertificateWatch
+from hetertrain.errors import CredentialError, HetertrainError
+from hetertrain.logging import get_logger
+from hetertrain.security import read_certificate
+from hetertrain.transport.endpoint import Endpoint
+from hetertrain_cloud.control.authority import CLOCK_SKEW, write_own, write_server
+from hetertrain_cloud.control.broker_access import AGGREGATOR, CONTROL
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.control.tables import Job, number_after
+
+API = "the API"
+
+
+class OwnCertificates:
+    """Those of API, control plane and aggregators; the upkeep thread owns it."""
+
+    def __init__(self, settings: CloudSettings, plane: ControlPlane) -> None:
+        self._settings, self._plane = settings, plane
+        self._directory = settings.directory / "credentials"
+        self._api_file = certificate_files(settings)[API]
+        self._served: x509.Certificate | None = None
+        self._signing: x509.Certificate | None = None
+
+    def renew(self, context: ssl.SSLContext | None) -> None:
+        """Renew what is due, and let the API's ``context`` serve what is on the disk, whoever put
+        it there. A failure becomes the plane's ``renewal_error``.
+        """
+        plane, error = self._plane, ""
+        try:
+            write_own(plane.authority, self._directory, plane.now())
+            if self._settings.tls_directory is None:
+                hosts = self._settings.host_names
+                write_server(plane.authority, self._directory, "api", hosts, plane.now())
+            if context is not None:
+                self._serve(context)
+        except HetertrainError as failure:
+            error = str(failure)
+            get_logger(part="control").error("certificate_not_renewed", error=error)
+        plane.renewal_error = error
+
+    def _serve(self, context: ssl.SSLContext) -> None:
+        certificate, key = read_certificate(self._api_file), self._api_file.with_suffix(".key")
+        if certificate == self._served:
+            return
+        try:
+            # On a spare one first: a pair that does not match leaves a context without a key.
+            for each in (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), context):
+                each.load_cert_chain(self._api_file, key)
+        except OSError as error:
+            raise CredentialError(f"cannot serve {self._api_file} with {key}: {error}") from error
+        self._served = certificate
+        self._plane.served = {API: certificate.not_valid_after_utc}
+
+    def outdate_orders(self) -> bool:
+        """Return whether all orders must be signed again, because our certificate is new: brokers
+        retain them for longer than the old one lasts. Jobs' orders get greater numbers, since a
+        gateway passes no others on.
+
+        Raises:
+            CredentialError: the certificate cannot be read.
+        """
+        certificate = read_certificate(self._directory / f"{CONTROL}.crt")
+        if certificate == self._signing:
+            return False
+        number = number_after(0, certificate.not_valid_before_utc + CLOCK_SKEW)
+        with self._plane.database.begin() as transaction:
+            transaction.execute(
+                update(Job).where(Job.order_number < number).values(order_number=number)
+            )
+        self._signing = certificate
+        return True
+
+
+def certificate_files(settings: CloudSettings) -> dict[str, Path]:
+    """Return where the cloud's own certificates are, by what they are for."""
+    own = settings.directory / "credentials"
+    api = own / "api.crt" if settings.tls_directory is None else settings.tls_directory / "tls.crt"
+    return {API: api} | {f"the {user}": own / f"{user}.crt" for user in (CONTROL, AGGREGATOR)}
+
+
+def broker_watches(settings: CloudSettings, endpoint: Endpoint) -> dict[str, CertificateWatch]:
+    """Return watches, not yet started, on the broker as we reach it and as nodes do."""
+    if endpoint.ca_file is None:
+        return {}
+    host = settings.advertised_host or endpoint.host
+    port = settings.advertised_port or endpoint.port
+    watches = {"the broker": CertificateWatch(endpoint)}
+    if (advertised := replace(endpoint, host=host, port=port)) != endpoint:
+        watches[f"the broker at {host}:{port}"] = CertificateWatch(advertised)  # A proxy, maybe.
+    return watches

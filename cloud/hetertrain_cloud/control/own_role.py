@@ -1,0 +1,20 @@
+"""Completes the control plane's own role at a broker that an earlier release set up."""
+
+from __future__ import annotations
+
+import json
+
+from hetertrain.wire.events import Outgoing
+from hetertrain_cloud.control.broker_access import CONTROL, WATCHED
+from hetertrain_cloud.control.dynamic_security import TOPIC, initial_configuration
+
+
+def complete_role(denied: str) -> tuple[Outgoing, ...]:
+    """Return what to publish after the broker has denied us a topic: all rules that a new broker
+    gives us. It refuses those that it has, and disconnects us, so that we subscribe again.
+    """
+    if denied not in WATCHED:
+        return ()
+    (role,) = json.loads(initial_configuration())["roles"]
+    commands = [{"command": "addRoleACL", "rolename": CONTROL} | rule for rule in role["acls"]]
+    return (Outgoing(TOPIC, json.dumps({"commands": commands}).encode()),)

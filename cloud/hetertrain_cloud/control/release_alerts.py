@@ -1,0 +1,60 @@
+"""What needs a human in releases that vehicles have."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+
+from sqlalchemy import or_, select
+from sqlalchemy.orm import Session as Transaction
+from sqlalchemy.orm import load_only
+
+from hetertrain.core.messages import NodeState
+from hetertrain.core.release import FAILED, RECALLED, SILENT
+from hetertrain.core.rollout import OFFERED
+from hetertrain_cloud.control import releases, verdicts
+from hetertrain_cloud.control.problems import many
+from hetertrain_cloud.control.tables import Node, Release, ReleaseVerdict
+
+Found = tuple[str, str, str]
+"""An alert's code, its release and its text."""
+
+
+def release_alerts(
+    transaction: Transaction, states: Iterable[NodeState], now: datetime
+) -> Iterator[Found]:
+    """Look at rollouts, at stored verdicts, and at the vehicles' last heartbeats."""
+    for release in transaction.scalars(select(Release).where(Release.state == "rolling_out")).all():
+        step = releases.next_step(transaction, release, now)
+        if step.is_stalled:
+            yield "release_stalled", release.name, f"{release.name} is stalled: {step.reason}."
+    yield from _troubled(transaction)
+    yield from _unknown(transaction, states)
+
+
+def _troubled(transaction: Transaction) -> Iterator[Found]:
+    why, offered = ReleaseVerdict.why, select(Release.name).where(Release.state.in_(OFFERED))
+    is_active = ReleaseVerdict.node.in_(select(Node.name).where(releases.IS_VEHICLE))
+    has_returned = why.endswith(RECALLED) & ReleaseVerdict.release.in_(offered)
+    may_fail = or_(ReleaseVerdict.state == "damaged", *map(why.startswith, (SILENT, FAILED)))
+    for code, which, text in (
+        ("release_returned", has_returned, "is offered again after a restore, and refused by"),
+        ("release_failing", may_fail, "has a problem in"),
+    ):
+        found = defaultdict(list)
+        for name, node, record in verdicts.read(transaction, which, is_active):
+            if record.is_failing or which is has_returned:
+                found[name].append(f"{node}: {record.why}")
+        for name, nodes in found.items():
+            yield code, name, f"{name} {text} {many(len(nodes), 'vehicle')} ({min(nodes)})."
+
+
+def _unknown(transaction: Transaction, states: Iterable[NodeState]) -> Iterator[Found]:
+    used = [(s.node, each.release) for s in states for each in s.releases if each.state == "in_use"]
+    rows = transaction.scalars(select(Release).options(load_only(Release.manifest))) if used else ()
+    known = set(map(releases.digest_of, rows))
+    nodes = {node for node, digest in used if digest not in known}
+    if nodes and (nodes := nodes & releases.active_vehicles(transaction).keys()):
+        where = f"{many(len(nodes), 'vehicle')}, such as {min(nodes)}"
+        yield "release_unknown", "", f"A release that this database lacks is in use in {where}."

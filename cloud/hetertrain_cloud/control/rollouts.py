@@ -1,0 +1,133 @@
+"""The driver of ``core.rollout``: heartbeats into the database, and orders out of it.
+
+The upkeep thread owns it, and is the only writer of verdicts. It keeps a copy of them, which
+changes only after the database has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from sqlalchemy import delete, select
+
+from hetertrain.core import rollout as machine
+from hetertrain.core.rollout import Labels, Record, Rollout, VehicleOrder
+from hetertrain.wire.release_order import frames_of
+from hetertrain_cloud.control import releases, verdicts
+from hetertrain_cloud.control.plane import BATCH, ControlPlane
+from hetertrain_cloud.control.tables import Node, Release, ReleaseVerdict
+
+ACTOR = "control plane"
+IS_SIGNED = Release.frame.is_not(None) & Release.state.in_((*machine.OFFERED, "taken_back"))
+
+
+class Rollouts:
+    """All signed releases of a control plane. A call that the database fails can be repeated."""
+
+    def __init__(self, plane: ControlPlane) -> None:
+        self._plane = plane
+        self.revision = 0
+        """Grows whenever the order of some vehicle may have changed."""
+        self._revisions: dict[str, int] = {}
+        self._rollouts: dict[str, Rollout] = {}
+        """By digest, the newest first."""
+        self._records: dict[str, dict[str, Record]] = {}
+        """By vehicle and digest."""
+        self._is_loaded = False
+        self._orders: dict[str, tuple[Labels, VehicleOrder]] = {}
+
+    def hear(self) -> None:
+        """Catch up with the releases in the database, and store what vehicles have said."""
+        queue = self._plane.live.release_news
+        news, now = queue.peek(), self._plane.now().timestamp()
+        self._refresh()
+        changed = {}
+        for node, states in news.items():
+            records = before = self._records.get(node, {})
+            for state in states:
+                records = machine.hear(
+                    records, state.releases, self._rollouts, now, is_online=state.is_online
+                )
+            if records != before:
+                changed[node] = records
+        names = sorted(changed)
+        for start in range(0, len(names), BATCH):
+            self._store({node: changed[node] for node in names[start : start + BATCH]})
+        queue.forget(news)
+
+    def advance(self) -> None:
+        """Begin next stages, take releases back, and retire old ones."""
+        self.hear()
+        fleet: machine.Fleet = {}
+        if any(each.state == "rolling_out" for each in self._rollouts.values()):
+            with self._plane.database.read() as transaction:
+                fleet = releases.active_vehicles(transaction)
+        by_digest: dict[str, dict[str, Record]] = {digest: {} for digest in self._rollouts}
+        for node, records in self._records.items():
+            for digest, record in records.items():
+                by_digest[digest][node] = record
+        for digest, rollout in self._rollouts.items():
+            step = machine.step(rollout, fleet, by_digest[digest], self._plane.now().timestamp())
+            if step.rollout != rollout:
+                with self._plane.change(ACTOR) as change:
+                    release = change.find(Release, rollout.name)
+                    if release.revision == self._revisions[release.name]:  # Else a user was first.
+                        releases.apply(change, release, step)
+        self._refresh()
+        for rollout in list(machine.to_retire(list(self._rollouts.values()))):
+            self._retire(rollout.name)
+
+    def frames(self, node: str, labels: Labels, jobs: Sequence[str]) -> tuple[bytes, ...]:
+        """Return ``Assignment.releases`` for a vehicle, after ``hear``; ``jobs``: all of them."""
+        if node not in self._orders or self._orders[node][0] != labels:
+            self._orders[node] = labels, self._order(node, labels)
+        own = sorted({self._rollouts[digest].job for digest in self._records.get(node, ())})
+        return frames_of(self._orders[node][1], [*own, *jobs])
+
+    def _order(self, node: str, labels: Labels) -> VehicleOrder:
+        rollouts = list(self._rollouts.values())
+        return machine.order_for(node, labels, rollouts, self._records.get(node, {}))
+
+    def _refresh(self) -> None:
+        with self._plane.database.read() as transaction:
+            query = select(Release.name, Release.revision).where(IS_SIGNED)
+            revisions = {row.name: row.revision for row in transaction.execute(query)}
+            if self._is_loaded and self._revisions == revisions:
+                return
+            newest = select(Release).where(IS_SIGNED).order_by(Release.number.desc(), Release.job)
+            rows = transaction.scalars(newest).all()
+            named = {row.name: releases.rollout_of(row) for row in rows}
+            if not self._is_loaded:
+                self._records = {}
+                for name, node, record in verdicts.read(transaction):
+                    self._records.setdefault(node, {})[named[name].digest] = record
+        self._rollouts = {each.digest: each for each in named.values()}
+        self._revisions = {row.name: row.revision for row in rows}
+        self._is_loaded, self._orders = True, {}
+        self.revision += 1
+
+    def _store(self, changed: dict[str, dict[str, Record]]) -> None:
+        rows = {}
+        with self._plane.database.begin() as transaction:
+            query = select(Node.name).where(releases.IS_VEHICLE, Node.name.in_(changed))
+            nodes = transaction.scalars(query).all()
+            for node in nodes:
+                old, new = self._records.get(node, {}), changed[node]
+                for digest in old.keys() | new.keys():
+                    if old.get(digest) != new.get(digest):
+                        rows[self._rollouts[digest].name, node] = new.get(digest)
+            verdicts.write(transaction, rows)
+        for node in nodes:
+            self._records[node] = changed[node]
+            if (told := self._orders.get(node)) and told[1] != self._order(node, told[0]):
+                del self._orders[node]
+                self.revision += 1
+
+    def _retire(self, name: str) -> None:
+        self._is_loaded = False
+        with self._plane.change(ACTOR) as change:
+            release = change.find(Release, name)
+            with change.to(release, "release_retired"):
+                release.tally = verdicts.tally(change.transaction, release)
+            past = ReleaseVerdict.release == name, ReleaseVerdict.state.not_in(machine.PRESENT)
+            change.transaction.execute(delete(ReleaseVerdict).where(*past))

@@ -1,0 +1,36 @@
+"""A package in the cloud's store, whose code the control plane runs in a sandbox."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from hetertrain.core.frames import unpack_as
+from hetertrain.errors import StoreError, TaskError
+from hetertrain.packages import unpack_archive
+from hetertrain.sandbox import kernel_refusal
+from hetertrain.stored_files import StoredFile
+from hetertrain.wire.package import TaskPackage
+
+
+@dataclass(frozen=True, slots=True)
+class StoredPackage:
+    """A package's file, and the kernels on which its code may run."""
+
+    file: Path
+    allow_older_landlock: bool
+
+    def unpack(self, folder: Path) -> None:
+        """Verify the file, and write its code into a new folder.
+
+        Raises:
+            FrameError: the file is no package.
+            TaskError: it is damaged, or this kernel cannot hold its sandbox.
+        """
+        if refusal := kernel_refusal(allow_older_landlock=self.allow_older_landlock):
+            raise TaskError(f"the cloud cannot run the task: {refusal}")
+        try:
+            content = StoredFile(self.file).read()
+        except StoreError as error:
+            raise TaskError(f"{error}; copy it from a backup") from error
+        unpack_archive(unpack_as(TaskPackage, content).payload, folder)

@@ -1,0 +1,187 @@
+"""What the commands print of jobs, versions and releases. An older cloud sends no evaluations."""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+import sys
+from collections.abc import Iterable, Iterator
+
+from hetertrain.text import printable
+from hetertrain_cloud import figure_text
+from hetertrain_cloud.control.calls import Row, print_json, show
+
+Line = tuple[str, str]
+"""A label and its text; an empty text is not printed."""
+
+
+def show_job(a: argparse.Namespace, job: Row) -> None:
+    """Print a job's state, its figures and the next step."""
+    if a.json:
+        print_json(job)
+    else:
+        _print(a, f"Job {job['name']}: {_state(job)}", _job_lines(job), _job_step(job))
+
+
+def _state(job: Row) -> str:
+    state, wanted = str(job["state"]), job["wanted"]
+    if wanted == "running":
+        return "starting" if state in ("stopped", "paused") else state
+    if state in ("running", "starting", "paused") and state != wanted:
+        return "pausing" if wanted == "paused" else "stopping"
+    return state
+
+
+def _job_lines(job: Row) -> Iterator[Line]:
+    state, waits = _state(job), job["waiting_for"]
+    if state != "starting" or waits["code"] not in ("aggregator_starting", f"job_{job['state']}"):
+        yield "Waiting for" if waits["code"] in ("updates", "flush") else "Status", waits["text"]
+    yield "Nodes", f"{job['nodes_online']:,} online, {job['nodes_eligible']:,} eligible"
+    yield "Activity", _counts(job["nodes_by_doing"])
+    yield "Version", "none yet" if job["version"] is None else str(job["version"])
+    if job["rollback_to"] is not None:
+        yield "Rollback", f"to version {job['rollback_to']}, pending"
+    yield "Promoted", ", ".join(map(str, job["promoted"]))
+    yield "Parameters", _pairs(job["specification"]["parameters"])
+    yield from _job_figures(job)
+    yield "Refused", _pairs((job["live"] or {}).get("refused", {}))
+    yield "Restarts", str(job["restarts"] or "")
+    for versions, text in figure_text.job_problems(job).items():
+        yield "Problems", f"{versions}: {text}"
+    for text in job.get("warnings", ()):
+        yield "Warning", text
+
+
+def _job_figures(job: Row) -> Iterator[Line]:
+    headline, newest, on_nodes = job.get("headline"), job["newest"], job.get("node_evaluation")
+    if headline:
+        yield "Headline", f"{headline['name']}, {figure_text.direction(headline)}"
+    if job["best"] is not None:
+        text = figure_text.figures(job.get("best_metrics"), job.get("best_evaluation"), headline)
+        yield "Best", f"version {job['best']}" + (f": {text}" if text else "")
+    if newest:
+        yield "Latest", f"version {newest['version']}: {latest_figures(job) or 'no metrics'}"
+    if on_nodes and on_nodes != job.get("newest_evaluation"):
+        text = figure_text.figures(None, on_nodes, headline) or "no metrics"
+        yield "On nodes", f"version {on_nodes['version']}: {text}"
+    if candidate := job.get("candidate"):
+        yield "Candidate", f"version {candidate['version']}: {figure_text.waiting(candidate)}"
+
+
+def _job_step(job: Row) -> str:
+    name, code, state = job["name"], job["waiting_for"]["code"], _state(job)
+    if state == "failed" or code == "broker_unreachable":
+        return "alerts"
+    # Version 0 is the initial model: while it is the best, there is nothing to release.
+    if job["best"] and job["wanted"] != "paused" and state != "starting":
+        may_be_released = job["best"] in job["promoted"]
+        return f"release list --job {name}" if may_be_released else f"release create {name}"
+    if job["wanted"] != "running":
+        return f"job start {name}"
+    if state == "completed":
+        return f"version list {name}"
+    if not job["nodes_eligible"]:
+        labels = job["specification"]["eligible_labels"].items()
+        return shlex.join(["claim", "create", *(f"--label={k}={v}" for k, v in labels)])
+    is_idle = code in ("nodes_held", "no_active_nodes", "nodes_elsewhere")
+    return (
+        "node list" if is_idle or "train_failed" in job["nodes_by_doing"] else f"job status {name}"
+    )
+
+
+def latest_figures(job: Row) -> str:
+    """Write the metrics of a job's latest evaluated version."""
+    metrics = (job["newest"] or {}).get("metrics")
+    return figure_text.figures(metrics, job.get("newest_evaluation"), job.get("headline"))
+
+
+def version_row(version: Row) -> Row:
+    """Replace a version's metrics and evaluation with text."""
+    evaluation = version.get("evaluation")
+    notes = (figure_text.waiting(evaluation), figure_text.problems(evaluation))
+    return version | {
+        "metrics": figure_text.figures(version["metrics"], evaluation) or None,
+        "evaluation": "; ".join(filter(None, notes)) or (evaluation and "complete"),
+    }
+
+
+def show_version(a: argparse.Namespace, version: Row) -> None:
+    """Print one version."""
+    show(a, version if a.json else version_row(version))
+
+
+def group_row(group: Row) -> Row:
+    """Replace a group's metrics and problems with text."""
+    return group | {
+        "metrics": figure_text.group_figures(group),
+        "problems": figure_text.problems(group) or None,
+    }
+
+
+def node_row(node: Row) -> Row:
+    """Replace one node's metrics with text."""
+    return node | {"metrics": figure_text.listed(node["metrics"]) or None}
+
+
+def show_release(a: argparse.Namespace, release: Row) -> None:
+    """Print a release, its figures and the next step."""
+    if a.json:
+        print_json(release)
+        return
+    name, state = release["name"], release["state"]
+    steps = {
+        "exporting": f"release show {name}",
+        "unsigned": f"release sign {name}",
+        "waiting_for_approval": f"release approve {name}",
+        "failed": f"job status {release['job']}",
+    }
+    title = f"Release {name}: {state.replace('_', ' ')}"
+    _print(a, title, _release_lines(release), steps.get(state, f"release vehicles {name}"))
+
+
+def _release_lines(release: Row) -> Iterator[Line]:
+    origin = release["origin"]
+    evaluation, headline = origin.get("evaluation"), origin.get("headline")
+    yield "Reason", release["reason"]
+    yield "Stalled" if release.get("is_stalled") else "Waiting", release.get("waiting_for", "")
+    for warning in release.get("warnings", ()):
+        yield "Warning", warning
+    yield "Model", f"{release['job']}, version {release['version']}"
+    if headline:
+        yield "Headline", f"{headline['name']}, {figure_text.direction(headline)}"
+    yield "Metrics", figure_text.figures(origin["metrics"], evaluation, headline) or "none"
+    yield "Caveat", origin.get("caveat", "")
+    yield "Problems", figure_text.problems(evaluation)
+    yield "Parameters", _pairs(origin["parameters"])
+    yield "Code", origin["package"] or ""
+    yield "For", _pairs(release["labels"]) or "all vehicles"
+    if release["watch"]:
+        least = f"reports: {release['reports_min']}, vehicles: {release['vehicles_min']}"
+        yield "Rule", f"{release['watch']} (minimum {least})"
+    shares = [f"{100 * share:g}%" for share in release["shares"]]
+    yield "Stage", f"{release['stage'] + 1} of {len(shares)} ({', '.join(shares)})"
+    for stage in release["stages"]:
+        yield "Stage ended", f"{100 * stage['share']:g}% at {stage['ended_at']}: {_verdicts(stage)}"
+    yield "Vehicles", f"{_counts(release['vehicles']) or 'none yet'}; {_verdicts(release)}"
+    yield "Created", f"{release['created_at']} by {release['created_by']}"
+    yield "Signed by", release["publisher"] or ""
+    yield "Approved by", release["approved_by"] or ""
+
+
+def _verdicts(stage: Row) -> str:
+    return f"{stage['good']:,} found it good, {stage['worse']:,} worse"
+
+
+def _counts(by_state: Row) -> str:
+    return ", ".join(f"{num:,} {state.replace('_', ' ')}" for state, num in by_state.items())
+
+
+def _pairs(values: Row) -> str:
+    return ", ".join(f"{name}={value}" for name, value in values.items())
+
+
+def _print(a: argparse.Namespace, title: str, lines: Iterable[Line], step: str) -> None:
+    url = f" --url {shlex.quote(a.url)}" if a.url else ""
+    body = (f"  {label:<12} {text}" for label, text in lines if text)
+    for line in (title, *body, f"Next: hetertrain {step}{url}"):
+        sys.stdout.write(f"{printable(line)}\n")

@@ -1,0 +1,54 @@
+"""The stored records of ``core.rollout``: what each vehicle has found of each release."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict
+from datetime import UTC, datetime
+
+from sqlalchemy import ColumnElement, delete, func, insert, select, tuple_
+from sqlalchemy.orm import Session as Transaction
+
+from hetertrain.core.rollout import Record
+from hetertrain_cloud.control.tables import Json, Release, ReleaseVerdict
+
+TIMES = ("heard_at", "progress_at")
+
+
+def read(
+    transaction: Transaction, *which: ColumnElement[bool]
+) -> Iterator[tuple[str, str, Record]]:
+    """Yield records, each after the names of its release and its vehicle."""
+    for row in transaction.execute(select(ReleaseVerdict.__table__).where(*which)).mappings():
+        plain = dict(row) | {name: row[name].timestamp() for name in TIMES}
+        yield plain.pop("release"), plain.pop("node"), Record(**plain)
+
+
+def write(transaction: Transaction, records: Mapping[tuple[str, str], Record | None]) -> None:
+    """Replace records, by release and vehicle; None deletes one."""
+    key = tuple_(ReleaseVerdict.release, ReleaseVerdict.node)
+    transaction.execute(delete(ReleaseVerdict).where(key.in_(list(records))))
+    rows = [
+        asdict(record)
+        | {name: datetime.fromtimestamp(getattr(record, name), UTC) for name in TIMES}
+        | {"release": release, "node": node}
+        | {"why": record.why.replace("\0", " ")}  # PostgreSQL would refuse the whole batch.
+        for (release, node), record in records.items()
+        if record is not None
+    ]
+    if rows:
+        transaction.execute(insert(ReleaseVerdict), rows)
+
+
+def tally(transaction: Transaction, release: Release) -> Json:
+    """Count a release's vehicles by state, and those that found it good and worse."""
+    if release.tally is not None:
+        return dict(release.tally)
+    kinds = ReleaseVerdict.state, ReleaseVerdict.is_good
+    query = select(*kinds, func.count()).where(ReleaseVerdict.release == release.name)
+    states, found = Counter[str](), Counter[bool | None]()
+    for state, is_good, num in transaction.execute(query.group_by(*kinds)):
+        states[state] += num
+        found[is_good] += num
+    return {"vehicles": dict(sorted(states.items())), "good": found[True], "worse": found[False]}

@@ -1,0 +1,112 @@
+"""The files of evaluated models. What is evaluated is an average, which no checkpoint has; it is
+kept so that a download or a release is the model that a version's metrics are of.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from hetertrain.core.description import ModelDescription
+from hetertrain.core.update import Checkpoint
+from hetertrain.errors import StoreError
+from hetertrain.logging import Logger
+from hetertrain.task import FROZEN_KEY, PARAMETERS_KEY
+from hetertrain.transport.database import store_errors
+from hetertrain.transport.files import sync
+from hetertrain_cloud.checkpoints import (
+    BEST,
+    EVALUATED,
+    OLDER,
+    checkpoint_path,
+    kept_versions,
+    read_model,
+    write_model,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Subject:
+    """A model that is evaluated under a version's number."""
+
+    checkpoint: Checkpoint
+    parameters: str
+    """The task's, as JSON, with which it was trained."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelFiles:
+    """Of one job; one thread at a time writes. A failure is logged, and ends no training."""
+
+    directory: Path
+    description: ModelDescription
+    _log: Logger
+
+    @property
+    def best(self) -> int | None:
+        """The best version on disk."""
+        return max(kept_versions(self.directory / BEST), default=None)
+
+    def metadata(self, parameters: str) -> dict[str, str]:
+        """Return what ``load_model`` needs beside the weights."""
+        return {PARAMETERS_KEY: parameters, FROZEN_KEY: json.dumps(dict(self.description.frozen))}
+
+    def has(self, version: int) -> bool:
+        """Tell whether a version's evaluated model is kept."""
+        return any(self._path(folder, version).exists() for folder in (EVALUATED, BEST))
+
+    def write(self, subject: Subject) -> bool:
+        """Keep a model; False: the disk did not take it."""
+        model, metadata = subject.checkpoint, self.metadata(subject.parameters)
+        try:
+            write_model(
+                self._path(EVALUATED, model.version), self.description.layout, model, metadata
+            )
+        except StoreError as error:
+            self._log.error("evaluated_model_not_kept", version=model.version, error=str(error))
+            return False
+        return True
+
+    def read(self, version: int) -> Checkpoint | None:
+        """Return a model; None: it is lost or damaged."""
+        folder = BEST if self._path(BEST, version).exists() else EVALUATED
+        try:
+            return read_model(self._path(folder, version), self.description.layout)
+        except StoreError as error:
+            self._log.error("evaluated_model_unusable", version=version, error=str(error))
+            return None
+
+    def crown(self, version: int) -> bool:
+        """Make a kept model the best, in place of the one before; False: that failed."""
+        target = self._path(BEST, version)
+        try:
+            with store_errors("keep the best version"):
+                target.parent.mkdir(exist_ok=True)
+                if not target.exists():
+                    os.link(self._path(EVALUATED, version), target)
+                    sync(target.parent)
+                for old in set(kept_versions(target.parent)) - {version}:
+                    # Late answers may make it the best again.
+                    if not self._path(EVALUATED, old).exists():
+                        os.link(self._path(BEST, old), self._path(EVALUATED, old))
+                    self._path(BEST, old).unlink()
+        except StoreError as error:
+            self._log.error("best_version_not_kept", version=version, error=str(error))
+            return False
+        return True
+
+    def prune(self, wanted: Collection[int]) -> None:
+        """Delete the models that are neither wanted nor of a checkpoint that is kept."""
+        store = self.directory / "checkpoints"
+        kept = {*wanted, *kept_versions(store), *kept_versions(store / OLDER)}
+        # The newest stays: its checkpoint may be the next file to be written.
+        for version in set(kept_versions(self.directory / EVALUATED)[:-1]) - kept:
+            with suppress(OSError):
+                self._path(EVALUATED, version).unlink()
+
+    def _path(self, folder: str, version: int) -> Path:
+        return checkpoint_path(self.directory / folder, version)

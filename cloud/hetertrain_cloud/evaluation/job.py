@@ -1,0 +1,167 @@
+"""A job's evaluation as its driver sees it: averages versions, has them evaluated in the cloud or
+on the nodes, and keeps the best. Where both evaluate, the cloud's data decides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from math import inf
+
+from hetertrain.cell import Cell
+from hetertrain.core.aggregator import NewVersion
+from hetertrain.core.description import Fingerprint
+from hetertrain.core.evaluation import Result, is_better
+from hetertrain.core.update import Checkpoint
+from hetertrain.logging import Logger
+from hetertrain.transport.store import Store
+from hetertrain.wire.broadcast import IDLE_SECONDS
+from hetertrain.wire.evaluation import Blob, EvaluationPlan, EvaluationReport
+from hetertrain.wire.topics import CLOUD_CELL
+from hetertrain_cloud.evaluation.files import ModelFiles, Subject
+from hetertrain_cloud.evaluation.on_nodes import NodeEvaluation
+from hetertrain_cloud.evaluation.record import Record
+from hetertrain_cloud.evaluation.standing import Standing
+from hetertrain_cloud.evaluator import Average, Evaluated
+from hetertrain_cloud.history import JobHistory
+from hetertrain_cloud.options import JobOptions
+
+TICK_SECONDS, TICK_NODES = 0.5, 1000
+"""A tick walks over the fleet, so a larger one has them less often."""
+IDLE_SHARE = 0.25
+"""Ticks are this share of the time since the last version or result apart."""
+WRITE_SECONDS = 10.0
+"""The cloud's best model is written so often at most: at first each version is the best."""
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationSetup:
+    """How a job is evaluated."""
+
+    options: JobOptions
+    frozen: Mapping[str, Fingerprint] = field(default_factory=dict)
+    in_cloud: Callable[[Checkpoint], None] | None = None
+    """Asks for an evaluation on the cloud's data, which comes to ``take_cloud``."""
+
+
+class JobEvaluation:
+    """The thread that owns the job's driver owns it."""
+
+    def __init__(
+        self,
+        setup: EvaluationSetup,
+        cell: Cell,
+        store: Store,
+        files: ModelFiles,
+        elapsed: Callable[[float], float],
+        log: Logger,
+    ) -> None:
+        self._cell, self._store, self._files, self._in_cloud = cell, store, files, setup.in_cloud
+        options, self._history = setup.options, JobHistory(files.directory)
+        self._log = log
+        self._wanted = options.sync_policy().parameters
+        self.standing = Standing(store, options, "cloud" if setup.in_cloud else "nodes", log)
+        self.on_nodes: NodeEvaluation | None = None
+        if options.evaluate_on_nodes:
+            self.on_nodes = NodeEvaluation(cell, store, files, self.standing, options, elapsed)
+        else:
+            blob = Blob(tail=files.description.to_bytes())
+            cell.downlink.evaluation.offer(
+                EvaluationPlan(description=blob.name()), {blob.name(): blob}
+            )
+        self.wakes_at = self._soonest_at = 0.0
+        self._busy_at = inf
+        self._average, self._parameters = Average(), ""
+        self._best: dict[str, Result] = {}
+        if (best := files.best) is not None:
+            self._best = {CLOUD_CELL: Result(node=CLOUD_CELL, metrics=self._history.measured(best))}
+        self._unwritten: Subject | None = None
+        self._write_at = inf
+
+    def wake(self) -> None:
+        """Tick at the full rate again."""
+        self.wakes_at, self._busy_at = self._soonest_at, inf
+
+    def resume(self, first: NewVersion, parameters: str, now: float) -> None:
+        """Take the version that the job starts from, unless an earlier life has evaluated it: its
+        average is gone, and another model must not take its number.
+        """
+        version, history = first.model.version, self._history
+        is_known = (
+            self._files.has(version) or history.evaluations([version]) or history.measured(version)
+        )
+        is_offered = self.on_nodes is not None and version in self.on_nodes.kept
+        if not is_offered and (not version or (history.row(version) and not is_known)):
+            self.take_version(first, parameters, now, is_kept=False)
+
+    def take_version(self, new: NewVersion, parameters: str, now: float, *, is_kept: bool) -> None:
+        """Take a durable version, trained with ``parameters``; ``is_kept``: as a checkpoint."""
+        on_nodes, model, ends_sync = self.on_nodes, new.model.checkpoint, new.model.sync is not None
+        if on_nodes is None and self._in_cloud is None:
+            return
+        self.wake()
+        if parameters != self._parameters:
+            self._average, self._parameters = Average(), parameters
+        average = self._average.add(model, (each.node for each in new.contributions))
+        is_raw = ends_sync and on_nodes is not None and on_nodes.has_older_agents(now)
+        subject = Subject(model if is_raw else average, parameters)
+        # The cloud's task is built with the job's newest parameters.
+        if self._in_cloud is not None and parameters == self._wanted:
+            self._in_cloud(subject.checkpoint)
+            if is_kept:
+                self._write(subject, now, is_best=False)
+        if on_nodes is not None:
+            on_nodes.count(new.contributions)
+            on_nodes.propose(subject, now, ends_sync=ends_sync)
+
+    def take_cloud(self, found: Evaluated, now: float) -> None:
+        """Take a result on the cloud's data."""
+        self.wake()
+        standing, results = self.standing, {CLOUD_CELL: found.result}
+        standing.fix_headline([found.result])
+        summary = standing.summarise([found.result])
+        standing.record(
+            Record(
+                version=found.checkpoint.version,
+                source="cloud",
+                digest=found.digest,
+                summary=summary,
+            )
+        )
+        if standing.headline is not None and is_better(standing.headline, results, self._best):
+            self._best, self._unwritten = results, Subject(found.checkpoint, self._wanted)
+            self._write_at = min(self._write_at, now + WRITE_SECONDS)
+
+    def take_report(self, report: EvaluationReport, now: float) -> None:
+        """Take nodes' results, and acknowledge them once they are durable."""
+        self.wake()
+        if self.on_nodes is not None:
+            self.on_nodes.take(report, now)
+        self._store.then(lambda now: self._cell.acknowledge(report, now), now)
+
+    def tick(self, now: float, *, is_last: bool = False) -> None:
+        """Do what is due; ``is_last``: write all that waits."""
+        self._soonest_at, self._busy_at = now + TICK_SECONDS, min(self._busy_at, now)
+        if self.on_nodes is not None:
+            self.on_nodes.tick(now)
+            rounds = self.on_nodes.rounds
+            self._soonest_at += TICK_SECONDS * len(rounds.roster) / TICK_NODES
+            if is_last and rounds.is_open:
+                self._log.warning("evaluation_left_open", version=rounds.challenger)
+        idle_seconds = min(IDLE_SHARE * (now - self._busy_at), IDLE_SECONDS)
+        self.wakes_at = max(self._soonest_at, now + idle_seconds)
+        subject = self._unwritten
+        if subject is not None and (is_last or now >= self._write_at):
+            self._unwritten, self._write_at = None, inf
+            # After its metrics, so that whoever sees a best version finds them.
+            self._store.then(lambda now: self._write(subject, now, is_best=True), now)
+
+    def _write(self, subject: Subject, now: float, *, is_best: bool) -> None:
+        files, kept = self._files, () if self.on_nodes is None else self.on_nodes.kept
+
+        def write() -> None:
+            files.prune(kept)
+            if files.write(subject) and is_best:
+                files.crown(subject.checkpoint.version)
+
+        self._store.write_file(write, now)

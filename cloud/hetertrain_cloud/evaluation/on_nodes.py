@@ -1,0 +1,337 @@
+"""Drives a job's ``Rounds`` with its cell and its store, without thread or clock.
+
+A candidate is on disk before nodes hear of it, and a result before it is acknowledged, so a round
+outlives any restart.
+
+An older agent cannot fetch candidates: it reports on its own copy of each synchronisation's model.
+While there are such agents, candidates are those versions, not averaged, and the reports count as
+approximate.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import Callable, Iterable
+from dataclasses import asdict, replace
+from functools import partial
+
+from hetertrain.cell import Cell
+from hetertrain.core.evaluation import NAMED_MAX, Result
+from hetertrain.core.messages import GATEWAY_ROLE, STANDBY
+from hetertrain.core.update import Contribution
+from hetertrain.transport.store import Store
+from hetertrain.wire.evaluation import Blob, Candidate, EvaluationPlan, EvaluationReport
+from hetertrain_cloud.checkpoints import BEST, EVALUATED, kept_versions
+from hetertrain_cloud.evaluation.files import ModelFiles, Subject
+from hetertrain_cloud.evaluation.record import Record
+from hetertrain_cloud.evaluation.rounds import (
+    FRESH_SECONDS,
+    ROSTER_SECONDS,
+    SPACING_SECONDS_MAX,
+    Entry,
+    Rounds,
+    spacing_seconds,
+)
+from hetertrain_cloud.evaluation.standing import Standing
+from hetertrain_cloud.history import JobHistory, add_result, add_row, forget_results
+from hetertrain_cloud.options import JobOptions
+
+ROUNDS_NOTE = "rounds"
+SPACING_SECONDS_MIN = 10.0
+PATIENCE_SECONDS, PATIENCE_AIRTIMES = 600.0, 8
+"""A round with enough answers waits this long for a node that is online, and for this many
+transfers of the model on its link."""
+OLDER_PATIENCE_SECONDS = 30.0
+"""An older agent answers at once or never."""
+
+
+class NodeEvaluation:
+    """One job's evaluation on its nodes' held-out data."""
+
+    def __init__(
+        self,
+        cell: Cell,
+        store: Store,
+        files: ModelFiles,
+        standing: Standing,
+        options: JobOptions,
+        elapsed: Callable[[float], float],
+    ) -> None:
+        """Resume the stored round. ``elapsed`` turns the driver's time into the job's."""
+        self._cell, self._store, self._files, self._standing = cell, store, files, standing
+        self._options, self._elapsed = options, elapsed
+        self._sync_seconds = options.sync_policy().sync_seconds
+        self._server = cell.downlink.evaluation
+        self._description = Blob(tail=files.description.to_bytes())
+        self._blobs: dict[str, Blob] = {}
+        self.rounds = Rounds()
+        self._next: Subject | None = None
+        self._opening: int | None = None
+        """The version that is on its way to the disk, to be the next challenger."""
+        self._changed: set[int] = set()
+        self._best = files.best
+        self._older: dict[str, Result] = {}
+        """The newest report of each older agent; it may come before its round opens."""
+        self._older_at = float("-inf")
+        self._examples: dict[str, int] = {}
+        """Their training examples, which only their updates say."""
+        self._is_last = self._is_over = False
+        self._recover()
+        entries = self.rounds.entries
+        self._stops_after = max((v for v in entries if entries[v].is_complete), default=0)
+        """Neither version 0 nor what ended the job before is a reason to end it now."""
+        self._offer()
+
+    def _recover(self) -> None:
+        history, rounds = JobHistory(self._files.directory), self.rounds
+        rounds.roster = history.roster()
+        noted = json.loads(self._store.noted(ROUNDS_NOTE) or "[null, null, []]")
+        rounds.challenger, rounds.incumbent, entries = noted
+        for plain, digest, at, is_complete in entries:
+            results = {each.node: each for each in history.results(plain["version"])}
+            entry = Entry(
+                Candidate(**plain), digest, min(at, self._elapsed(0)), is_complete, results
+            )
+            rounds.entries[entry.candidate.version] = entry
+        if not entries and self._standing.source == "nodes":
+            rounds.incumbent = self._best  # Chosen without rounds: it is evaluated like any other.
+        rounds.challenger = self._load(rounds.challenger, history)
+        rounds.incumbent = self._load(rounds.incumbent, history)
+        self._changed = set(rounds.entries)
+
+    def _load(self, version: int | None, history: JobHistory) -> int | None:
+        """Offer a stored candidate again; None: its file is lost."""
+        model = None if version is None else self._files.read(version)
+        if model is None:
+            return None
+        blob = Blob.of(model)
+        self._blobs[name := blob.name()] = blob
+        parameters = history.parameters(model.version) or "{}"
+        candidate = Candidate(request=1, version=model.version, blob=name, parameters=parameters)
+        entry = self.rounds.entries.setdefault(model.version, Entry(candidate, model.digest(), 0.0))
+        if not entry.results and model.version == self._best and self._standing.source == "nodes":
+            entry.inherited = history.measured(model.version)
+        return version
+
+    @property
+    def kept(self) -> set[int]:
+        """The versions whose files are needed."""
+        return {*self.rounds.entries, *(() if self._opening is None else (self._opening,))}
+
+    def has_older_agents(self, now: float) -> bool:
+        """Tell whether candidates must be versions that end a synchronisation."""
+        seconds = self._sync_seconds
+        return seconds is not None and now < self._older_at + 2 * seconds + OLDER_PATIENCE_SECONDS
+
+    def propose(self, subject: Subject, now: float, *, ends_sync: bool) -> None:
+        """Take the newest version; it is the next challenger unless a newer one comes first."""
+        self._next = subject
+        is_first = self.rounds.challenger is None
+        if is_first or (ends_sync and self._is_due(now)):
+            self._open(now)
+
+    def count(self, contributions: Iterable[Contribution]) -> None:
+        """Learn how many training examples nodes have."""
+        self._examples.update((each.node, each.examples) for each in contributions)
+
+    def take(self, report: EvaluationReport, now: float) -> None:
+        """Store results; they count from the next ``tick``."""
+        for result in report.results:
+            if result.request is None:
+                self._older[result.node], self._older_at = result, now
+            else:
+                self._enlist(result.node, now)
+            self._take(result)
+
+    def _take(self, result: Result) -> None:
+        if result.request is None and not result.is_held_out:
+            result = replace(result, examples=self._examples.get(result.node, 0))
+        if self.rounds.take(result):
+            self._changed.add(result.version)
+            self._store.write(
+                partial(add_result, result=self.rounds.entries[result.version].results[result.node])
+            )
+
+    def _enlist(self, node: str, now: float) -> None:
+        at, roster = self._elapsed(now), self.rounds.roster
+        if node not in roster or at > roster[node] + FRESH_SECONDS:
+            roster[node] = at
+            self._changed |= {entry.candidate.version for entry in self.rounds.on_offer}
+            self._store.write(partial(add_row, table="roster", row={"node": node, "at": at}))
+
+    def finish(self) -> bool:
+        """Have the last version evaluated by the nodes that are online; True: that is over."""
+        self._is_last = True
+        return self._is_over
+
+    def _has_only_older_agents(self, now: float) -> bool:
+        return not self.rounds.roster and self.has_older_agents(now)
+
+    def tick(self, now: float) -> None:
+        """Complete the round, record what has changed, and open the next round if it is due."""
+        rounds = self.rounds
+        for state in self._cell.downlink.nodes.values():
+            if (state.active or state.doing == STANDBY) and state.role != GATEWAY_ROLE:
+                if state.plan is None:
+                    self._older_at = now
+                else:
+                    self._enlist(state.node, now)
+        if rounds.is_open and len(rounds.answered()) >= self._needed(now) and not self._awaits(now):
+            for entry in rounds.on_offer:
+                entry.is_complete = bool(entry.results)
+                self._changed.add(entry.candidate.version)
+            self._save()
+        if self._changed:
+            self._record(now)
+        self._go_on(now)
+
+    def _go_on(self, now: float) -> None:
+        if self._is_last:
+            if not self._has_only_older_agents(now):
+                self._open(now)
+            is_waiting = self.rounds.is_open and self._awaits(now)
+            self._is_over = self._opening is None and not is_waiting
+        elif not self.has_older_agents(now) and self._is_due(now):
+            self._open(now)
+
+    def _needed(self, now: float) -> int:
+        # A job that ends without a best version is better judged by few than by none.
+        by_default = (
+            1 if self._is_last and self._best is None else self.rounds.needed(self._elapsed(now))
+        )
+        return self._options.evaluation_nodes or by_default
+
+    def _awaits(self, now: float) -> bool:
+        """Tell whether a node that is online may still answer in time."""
+        downlink, age = self._cell.downlink, self.rounds.age(self._elapsed(now))
+        num_bytes = PATIENCE_AIRTIMES * 4 * self._files.description.layout.size
+        tiers = {downlink.tiers[downlink.nodes[node].tier] for node in self._server.awaited()}
+        if any(age < PATIENCE_SECONDS + tier.seconds_for(num_bytes) for tier in tiers):
+            return True
+        if not self.has_older_agents(now) or age >= OLDER_PATIENCE_SECONDS:
+            return False
+        return any(
+            s.plan is None and s.role != GATEWAY_ROLE and s.active
+            for s in downlink.nodes.values()
+            if max(s.measured, 0) < (self.rounds.challenger or 0)
+        )
+
+    def _is_due(self, now: float) -> bool:
+        rounds, elapsed = self.rounds, self._elapsed(now)
+        if rounds.is_open:
+            # One that older agents have missed would never complete.
+            version = rounds.challenger or 0
+            is_missed = not version or any(r.version > version for r in self._older.values())
+            if not (self.has_older_agents(now) and is_missed) or self._awaits(now):
+                return False
+            results = rounds.on_offer[0].results
+            return not results or self._needed(now) > len(rounds.roster.keys() | results.keys())
+        if self._has_only_older_agents(now) and not self._options.evaluation_seconds:
+            return True  # Their reports cost no download.
+        least = min(self._sync_seconds or SPACING_SECONDS_MIN, SPACING_SECONDS_MIN)
+        spacing = max(least, spacing_seconds(elapsed))
+        if not any(r.metrics or r.failure for e in rounds.on_offer for r in e.results.values()):
+            spacing = max(spacing, min(elapsed / 2, SPACING_SECONDS_MAX))  # Nobody evaluates.
+        return rounds.age(elapsed) >= (self._options.evaluation_seconds or spacing)
+
+    def _open(self, now: float) -> None:
+        subject = self._next
+        if subject is None or self._opening is not None:
+            return
+        model, names = subject.checkpoint, list[str]()
+        self._next, self._opening = None, model.version
+        blob, kept = Blob.of(model), self.kept
+
+        def write() -> None:
+            self._files.prune(kept)
+            if self._files.write(subject):
+                names.extend((blob.name(), model.digest()))
+
+        def begin(now: float) -> None:
+            self._opening = None
+            if names:
+                self._blobs[names[0]] = blob
+                candidate = Candidate(
+                    request=0, version=model.version, blob=names[0], parameters=subject.parameters
+                )
+                self._begin(candidate, names[1], now)
+
+        self._store.write_file(write, now, begin)
+
+    def _begin(self, candidate: Candidate, digest: str, now: float) -> None:
+        rounds, elapsed = self.rounds, self._elapsed(now)
+        before = {entry.candidate.version: entry for entry in rounds.on_offer}
+        rounds.begin(candidate, digest, self._standing.headline, elapsed)
+        for entry in before.values():
+            self._record_entry(entry, now)
+        self._changed.add(candidate.version)
+        for result in self._older.values():
+            self._take(result)
+        since, kept = elapsed - ROSTER_SECONDS, self.kept
+        rounds.roster = {node: at for node, at in rounds.roster.items() if at >= since}
+
+        def forget(database: sqlite3.Connection) -> None:
+            folders = (self._files.directory / name for name in (EVALUATED, BEST, "promoted"))
+            forget_results(database, kept.union(*map(kept_versions, folders)), since)
+
+        self._store.write(forget)
+        self._save()
+        self._offer()
+        self._cell.tick(now)
+
+    def _save(self) -> None:
+        rounds = self.rounds
+        entries = [
+            (asdict(each.candidate), each.digest, each.requested_at, each.is_complete)
+            for each in rounds.entries.values()
+        ]
+        self._store.note(ROUNDS_NOTE, json.dumps([rounds.challenger, rounds.incumbent, entries]))
+
+    def _offer(self) -> None:
+        entries, name = self.rounds.on_offer, self._description.name()
+        candidates = tuple(entry.candidate for entry in entries)
+        self._blobs = {each.blob: self._blobs[each.blob] for each in candidates}
+        plan = EvaluationPlan(description=name, candidates=candidates)
+        self._server.offer(plan, self._blobs | {name: self._description})
+        for entry in entries:
+            self._server.note(entry.results.values())
+
+    def _record(self, now: float) -> None:
+        rounds, standing = self.rounds, self._standing
+        changed, self._changed = self._changed & rounds.entries.keys(), set()
+        for version in sorted(changed):
+            self._record_entry(rounds.entries[version], now)
+        best = rounds.winner(standing.headline)
+        # The initial model is the best only once it has beaten a trained one.
+        is_earned = best or any(v and entry.is_complete for v, entry in rounds.entries.items())
+        if standing.source == "nodes" and best is not None and is_earned and best != self._best:
+            self._best = best
+            crown = partial(self._crown, best)
+            self._store.then(lambda now: self._store.write_file(crown, now), now)
+
+    def _crown(self, version: int) -> None:
+        if not self._files.crown(version):
+            self._best = None  # The next answer tries again.
+
+    def _record_entry(self, entry: Entry, now: float) -> None:
+        rounds, standing, version = self.rounds, self._standing, entry.candidate.version
+        if entry.inherited and not entry.results:
+            return
+        if entry.is_complete and standing.source == "nodes":
+            standing.fix_headline(entry.results.values())
+        absent = rounds.absent(entry.results, self._elapsed(now))
+        record = Record(
+            version=version,
+            source="nodes",
+            digest=entry.digest,
+            summary=standing.summarise(entry.results.values()),
+            is_complete=entry.is_complete,
+            is_open=version in (rounds.challenger, rounds.incumbent),
+            needed=self._needed(now),
+            num_absent=len(absent),
+            absent=tuple(absent[:NAMED_MAX]),
+        )
+        num_failed = sum(bool(result.failure) for result in entry.results.values())
+        is_sound = 2 * num_failed < len(entry.results)
+        standing.record(record, may_stop=is_sound and version > self._stops_after)

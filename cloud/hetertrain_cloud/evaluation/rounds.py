@@ -1,0 +1,140 @@
+"""Which versions the nodes evaluate, when enough have answered, and which is best. Pure.
+
+A *round* compares a new version, the challenger, with the best so far, the incumbent::
+
+    open --more than half of the roster answered, and nobody online still will--> complete
+      ^                                                                              |
+      +------------ the next is due: this one's winner is its incumbent -------------+
+
+The *roster* lists recent participants, online or not, so a round may stay open for days. A
+complete round still takes late answers, which may change its winner. Times are the job's elapsed
+seconds: they stand still while it is stopped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field, replace
+
+from hetertrain.core.evaluation import Headline, Result, is_better
+from hetertrain.wire.evaluation import Candidate
+
+ROSTER_SECONDS = 7 * 86_400.0
+FRESH_SECONDS = 3600.0
+"""Held-out data changes, so an incumbent with older results is evaluated again."""
+SPACING, LATER_SPACING, YOUNG_SECONDS = 0.1, 0.5, 60.0
+SPACING_SECONDS_MAX = 3 * 86_400.0
+ENTRIES_KEPT = 4
+"""The newest candidates keep their files and take late answers, beside the incumbent."""
+
+
+def spacing_seconds(age: float) -> float:
+    """Return the time between rounds in a job of this age: each costs a node whole models."""
+    return min(max(SPACING * age, LATER_SPACING * (age - YOUNG_SECONDS)), SPACING_SECONDS_MAX)
+
+
+@dataclass(slots=True)
+class Entry:
+    """A candidate, and each node's newest result for it."""
+
+    candidate: Candidate
+    digest: str
+    requested_at: float
+    is_complete: bool = False
+    results: dict[str, Result] = field(default_factory=dict)
+    inherited: dict[str, float] = field(default_factory=dict)
+    """The metrics of a best version that was chosen before results were stored."""
+
+    def current(self) -> dict[str, Result]:
+        """Return the results that answer the newest request."""
+        wanted = (self.candidate.request, None)
+        return {node: each for node, each in self.results.items() if each.request in wanted}
+
+
+@dataclass(slots=True)
+class Rounds:
+    """One job's evaluations on its nodes."""
+
+    entries: dict[int, Entry] = field(default_factory=dict)
+    """By version."""
+    challenger: int | None = None
+    incumbent: int | None = None
+    roster: dict[str, float] = field(default_factory=dict)
+    """When each node last took part."""
+
+    @property
+    def on_offer(self) -> list[Entry]:
+        """The present round's candidates, the challenger first."""
+        return [self.entries[v] for v in (self.challenger, self.incumbent) if v is not None]
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a challenger waits for answers."""
+        return self.challenger is not None and not self.entries[self.challenger].is_complete
+
+    def age(self, now: float) -> float:
+        """Return the seconds since the present round opened."""
+        if self.challenger is None:
+            return float("inf")
+        return now - self.entries[self.challenger].requested_at
+
+    def begin(
+        self, candidate: Candidate, digest: str, headline: Headline | None, now: float
+    ) -> None:
+        """Open the next round; the candidate gets its request's number here."""
+        self.incumbent, self.challenger = self.winner(headline), candidate.version
+        request = 1 + max((e.candidate.request for e in self.entries.values()), default=0)
+        self.entries[candidate.version] = Entry(replace(candidate, request=request), digest, now)
+        for best in self.on_offer[1:]:
+            has_failures = any(result.failure for result in best.current().values())
+            if has_failures or now - best.requested_at > FRESH_SECONDS:
+                best.candidate = replace(best.candidate, request=request + 1)
+                best.requested_at = now
+        kept = {*sorted(self.entries)[-ENTRIES_KEPT:], self.incumbent}
+        self.entries = {version: e for version, e in self.entries.items() if version in kept}
+
+    def take(self, result: Result) -> bool:
+        """Count a result in place of its node's earlier one; False: it answers no request."""
+        entry = self.entries.get(result.version)
+        if entry is None or (result.request or 0) > entry.candidate.request:
+            return False
+        before = entry.results.get(result.node)
+        if before is not None and (before.request or 0) >= (result.request or 0):
+            return False
+        if before is not None and before.metrics and result.failure:
+            result = replace(before, request=result.request)
+        entry.results[result.node] = result
+        return True
+
+    def answered(self) -> set[str]:
+        """Name the nodes that have answered all of the round, as far as their agents can."""
+        if self.challenger is None:
+            return set()
+        first, *others = (entry.current() for entry in self.on_offer)
+        return {
+            node
+            for node, result in first.items()
+            if result.request is None or all(node in other for other in others)
+        }
+
+    def absent(self, answered: Collection[str], now: float) -> list[str]:
+        """Name the nodes of the roster that are not among those."""
+        recent = (node for node, at in self.roster.items() if now - at <= ROSTER_SECONDS)
+        return sorted(node for node in recent if node not in answered)
+
+    def needed(self, now: float) -> int:
+        """Return how many answers are enough by default."""
+        answered = self.answered()
+        return (len(answered) + len(self.absent(answered, now))) // 2 + 1
+
+    def winner(self, headline: Headline | None) -> int | None:
+        """Return the best version so far; None: none has a value of the headline metric."""
+        if headline is None or self.challenger is None or self.is_open:
+            return self.incumbent
+        first, *others = self.on_offer
+        known: dict[str, Result] = {}
+        for best in others:
+            inherited = {"": Result(node="", metrics=best.inherited)}
+            known = best.current() or best.results or inherited
+        wins = is_better(headline, first.current(), known)
+        return self.challenger if wins else self.incumbent

@@ -1,0 +1,77 @@
+"""What follows from a job's evaluations, wherever they are made: its headline metric, its history
+of metrics, and whether ``stop_when`` holds.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection
+from dataclasses import asdict
+
+from hetertrain.core.evaluation import Headline, Result, Summary, choose_headline, summarise
+from hetertrain.logging import Logger
+from hetertrain.transport.store import Store
+from hetertrain_cloud.evaluation.record import Record, Source
+from hetertrain_cloud.history import HEADLINE_NOTE, add_evaluation, add_metrics
+from hetertrain_cloud.options import JobOptions, StopRule
+
+
+class Standing:
+    """Of one job; only evaluations from its ``source`` decide anything."""
+
+    def __init__(self, store: Store, options: JobOptions, source: Source, log: Logger) -> None:
+        self._store, self._options, self._log = store, options, log
+        self.source = source
+        self.metrics: dict[str, float] = {}
+        """Of the newest version whose evaluation is complete."""
+        self._version = -1
+        self._rule = None if options.stop_when is None else StopRule.parse(options.stop_when)
+        self._held_before = self._held = 0
+        """For how many evaluations in a row the rule held, before the newest and with it."""
+        self.headline: Headline | None = None
+        self._name, direction = options.headline_metric, options.headline_direction
+        if (noted := store.noted(HEADLINE_NOTE)) is not None:
+            known = Headline(**json.loads(noted))
+            if self._name in (None, known.name):
+                self._name, self.headline = known.name, None if direction else known
+        self.fix_headline(())
+
+    @property
+    def outcome(self) -> str:
+        """Why the job is complete; empty: it is not."""
+        if self._rule is None or self._held < self._rule.times:
+            return ""
+        return f"{self._options.stop_when} holds: {self.metrics[self._rule.metric]:g}"
+
+    def fix_headline(self, results: Collection[Result]) -> None:
+        """Fix the headline for the job's life, unless that is done or cannot be yet."""
+        if self.headline is None:
+            self.headline = choose_headline(results, self._name, self._options.headline_direction)
+            if self.headline is not None:
+                self._store.note(HEADLINE_NOTE, json.dumps(asdict(self.headline)))
+                if self.headline.warning:
+                    self._log.warning("headline_guessed", detail=self.headline.warning)
+
+    def summarise(self, results: Collection[Result]) -> Summary:
+        """Combine results, the headline first."""
+        return summarise(results, self._name if self.headline is None else self.headline.name)
+
+    def record(self, record: Record, *, may_stop: bool = True) -> None:
+        """Write an evaluation into the history, in place of an earlier state of it."""
+        version, metrics = record.version, record.summary.metrics
+        can_wait = record.source == "cloud"
+        self._store.write(lambda database: add_evaluation(database, record), can_wait=can_wait)
+        if record.source != self.source or not record.is_complete:
+            return
+        self._store.write(
+            lambda database: add_metrics(database, version, metrics), can_wait=can_wait
+        )
+        rule = self._rule
+        if rule is not None and metrics and not self.metrics and rule.metric not in metrics:
+            self._log.warning("stop_metric_missing", metric=rule.metric, metrics=list(metrics))
+        if version > self._version:
+            self._version, self._held_before = version, self._held
+        if version == self._version:
+            self.metrics = metrics
+            holds = may_stop and rule is not None and rule.holds(metrics)
+            self._held = self._held_before + 1 if holds else 0

@@ -1,0 +1,107 @@
+"""The API's evaluations as text, the same in the console and on the command line."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+Evaluation = Mapping[str, Any] | None
+"""None: metrics that an earlier release stored or serves have no evaluation record."""
+Headline = Mapping[str, str] | None
+NOT_RECORDED = "nodes and examples not recorded"
+
+
+def number(value: float | None) -> str:
+    """Write a metric's value with at least four significant digits."""
+    if value is None:
+        return "no value"
+    if abs(value) < 1e12 and (abs(value) >= 999.95 or value == int(value)):
+        return f"{value:,.0f}"
+    return f"{value:#.4g}"
+
+
+def ordered(names: Iterable[str], headline: Headline) -> list[str]:
+    """Put the headline metric first, and keep the order of the others."""
+    first = headline["name"] if headline else None
+    return sorted(dict.fromkeys(names), key=lambda name: name != first)
+
+
+def direction(headline: Mapping[str, str]) -> str:
+    """Say which way the headline metric improves."""
+    return f"{'lower' if headline['direction'] == 'min' else 'higher'} is better"
+
+
+def means(metrics: Mapping[str, float] | None, evaluation: Evaluation) -> dict[str, float]:
+    """Return a version's values; a candidate has provisional ones in its evaluation only."""
+    if evaluation is None:
+        return dict(metrics or {})
+    return {name: figure["mean"] for name, figure in evaluation["figures"].items()}
+
+
+def basis(evaluation: Evaluation, name: str) -> str:
+    """Say whose data, and how much of it, a metric rests on."""
+    if evaluation is None or name not in evaluation["figures"]:
+        return NOT_RECORDED
+    text: str = evaluation["figures"][name]["basis"]
+    return text if evaluation["is_complete"] else f"{text}, provisional"
+
+
+def figures(
+    metrics: Mapping[str, float] | None, evaluation: Evaluation, headline: Headline = None
+) -> str:
+    """Write a version's metrics, as "mae 12.74, r2 0.9100 (3 nodes, 410 examples)"."""
+    values = means(metrics, evaluation)
+    return _by_basis(values, {name: basis(evaluation, name) for name in ordered(values, headline)})
+
+
+def group_figures(group: Mapping[str, Any]) -> str:
+    """Write the metrics of the nodes that have one label."""
+    metrics, known = group["metrics"], group.get("basis", {})
+    text = _by_basis(metrics, {name: known.get(name, "examples not recorded") for name in metrics})
+    return text or ("no value" if group["nodes"] else "no answer")
+
+
+def _by_basis(values: Mapping[str, float], bases: Mapping[str, str]) -> str:
+    shared: dict[str, dict[str, float]] = {}
+    for name, text in bases.items():
+        shared.setdefault(text, {})[name] = values[name]
+    return "; ".join(f"{listed(metrics)} ({text})" for text, metrics in shared.items())
+
+
+def listed(metrics: Mapping[str, float | None]) -> str:
+    """Write metrics without a basis, such as one node's."""
+    return ", ".join(f"{name} {number(value)}" for name, value in metrics.items())
+
+
+def problems(evaluation: Evaluation) -> str:
+    """Name the nodes of an evaluation or a group that lack a value, and why."""
+    if evaluation is None:
+        return ""
+    named = [f"{node}: {why}" for node, why in evaluation.get("problems", {}).items()]
+    return "; ".join(_with_rest(named, evaluation.get("num_problems", 0)))
+
+
+def job_problems(job: Mapping[str, Any]) -> dict[str, str]:
+    """Return the problems of a job's evaluations, by the versions that have them in common."""
+    found: dict[str, set[int]] = {}
+    for key in ("best_evaluation", "newest_evaluation", "node_evaluation", "candidate"):
+        if text := problems(job.get(key)):
+            found.setdefault(text, set()).add(job[key]["version"])
+    return {
+        f"version{'s' * (len(versions) > 1)} {', '.join(map(str, sorted(versions)))}": text
+        for text, versions in found.items()
+    }
+
+
+def waiting(evaluation: Evaluation) -> str:
+    """Say whom an evaluation waits for; empty: it is complete."""
+    if evaluation is None or evaluation["is_complete"]:
+        return ""
+    text = f"{evaluation['answered']:,} answered, {evaluation['needed']:,} needed"
+    absent = ", ".join(_with_rest(evaluation["absent"], evaluation["num_absent"]))
+    verb = "waiting for" if evaluation["is_open"] else "no answer from"
+    return f"{text}; {verb} {absent}" if absent else text
+
+
+def _with_rest(named: list[str], total: int) -> list[str]:
+    return [*named, f"and {total - len(named):,} more"] if total > len(named) else named

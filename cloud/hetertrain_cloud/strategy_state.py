@@ -1,0 +1,46 @@
+"""A server optimiser's state on disk. It has a file of its own, whose digest is in its checkpoint,
+so no copy of a model includes it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from pathlib import Path
+
+from safetensors.numpy import load_file
+
+from hetertrain.core.strategies import State
+from hetertrain.errors import StoreError
+from hetertrain.transport.files import write_whole
+from hetertrain_cloud.tensor_file import tensor_file
+
+
+def write_state(path: Path, state: State) -> str:
+    """Write a state atomically, and return its digest.
+
+    Raises:
+        StoreError: the disk is full or broken.
+    """
+    parts = tensor_file(state, {})
+    write_whole(path, parts)
+    return _digest(parts)
+
+
+def read_state(path: Path, digest: str) -> State:
+    """Read what ``write_state`` wrote.
+
+    Raises:
+        StoreError, SafetensorError, OSError: the file is altered, torn or missing.
+    """
+    state = load_file(path)
+    if _digest(tensor_file(state, {})) != digest:
+        raise StoreError(f"{path} was altered: its digest is not {digest}")
+    return state
+
+
+def _digest(parts: Iterable[bytes | memoryview]) -> str:
+    hasher = hashlib.blake2b(digest_size=16)
+    for part in parts:
+        hasher.update(part)
+    return hasher.hexdigest()

@@ -1,0 +1,111 @@
+"""A real enrolled agent whose traffic and disk writes are counted from outside."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import astuple, dataclass
+from pathlib import Path
+
+from hetertrain.control import ControlClient
+from hetertrain.enrolment import enrol
+from hetertrain.errors import HetertrainError
+from hetertrain_lab.bench.harness import STOP_SECONDS
+from hetertrain_lab.proxy import ShapingProxy
+
+
+@dataclass(frozen=True, slots=True)
+class Cost:
+    """What a car used in a span of time; all but ``seconds`` are bytes."""
+
+    seconds: float
+    up: int
+    down: int
+    written: int
+
+    def __sub__(self, before: Cost) -> Cost:
+        return Cost(*(a - b for a, b in zip(astuple(self), astuple(before), strict=True)))
+
+    @property
+    def traffic(self) -> int:
+        """Both directions together."""
+        return self.up + self.down
+
+
+class MeteredCar:
+    """A vehicle with default settings and the label ``name``, behind a counting proxy."""
+
+    def __init__(
+        self, name: str, directory: Path, client: ControlClient, proxy: ShapingProxy
+    ) -> None:
+        """Enrol it."""
+        claim = client.post("/claims", {"role": "vehicle", "labels": {"name": name}})
+        self._settings = enrol(
+            url=client.url,
+            claim=claim["secret"],
+            node=name,
+            directory=directory / name,
+            job=None,
+            wait_seconds=0,
+            on_waiting=lambda: None,
+        ).settings
+        self._log = directory / f"{name}.log"
+        self._proxy = proxy
+
+    @contextmanager
+    def trip(self) -> Iterator[None]:
+        """Run the agent for the time of a ``with`` block; then kill it, and so its trainer."""
+        command = [sys.executable, "-m", "hetertrain", "vehicle", f"--config={self._settings}"]
+        command.append(f"--broker-port={self._proxy.port}")
+        self._last = Cost(time.monotonic(), self._proxy.bytes_up, self._proxy.bytes_down, 0)
+        with self._log.open("ab") as log:
+            self.agent = subprocess.Popen(command, stdout=log, stderr=log)  # noqa: S603  # ours
+        try:
+            yield
+        finally:
+            self._proxy.cut()  # Else the broker notices only at its keep-alive.
+            self.agent.kill()
+            self.agent.wait(STOP_SECONDS)
+
+    def read(self) -> Cost:
+        """Return the cost since the last reading, or since the trip began.
+
+        Raises:
+            HetertrainError: the agent has ended, or its writes are not counted.
+        """
+        if self.agent.poll() is not None:
+            raise HetertrainError(f"the agent ended while it was measured: see {self._log}")
+        written = _written_bytes(self.agent.pid)
+        if not written:
+            raise HetertrainError(
+                f"Linux counts no writes in {self._log.parent}: give --output on a real disk"
+            )
+        before, proxy = self._last, self._proxy
+        self._last = Cost(time.monotonic(), proxy.bytes_up, proxy.bytes_down, written)
+        return self._last - before
+
+
+def _written_bytes(root: int) -> int:
+    """Add up ``write_bytes`` of a process and its descendants. Linux adds the count of one that
+    has ended to its parent's.
+    """
+    children: dict[int, list[int]] = {}
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):
+            parent = int(stat.read_bytes().rpartition(b")")[2].split()[1])
+            children.setdefault(parent, []).append(int(stat.parent.name))
+    total, pending = 0, [root]
+    while pending:
+        pid = pending.pop()
+        pending += children.get(pid, ())
+        try:
+            words = Path(f"/proc/{pid}/io").read_bytes().split()
+        except (FileNotFoundError, ProcessLookupError):
+            continue
+        except OSError as error:
+            raise HetertrainError(f"cannot count the writes of process {pid}: {error}") from error
+        total += int(words[words.index(b"write_bytes:") + 1])
+    return total

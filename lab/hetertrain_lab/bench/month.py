@@ -1,0 +1,120 @@
+"""How well does a fleet learn that drives 40 minutes a day, and what does a month cost a car?
+
+``pilot`` has 10 cars that never drive together, ``city`` 300. Jobs have their defaults. Quality is
+that of the averaged model at midnight, on data that no car holds. Figures are medians over seeds.
+"""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from hetertrain.errors import TableError
+from hetertrain_lab.bench.harness import Bench, Results, tables
+from hetertrain_lab.bench.month_run import FLEETS, POOLED_STEPS, pooled_quality, run_one
+from hetertrain_lab.bench.month_tasks import read_minutes
+from hetertrain_lab.page import BLUE, ORANGE, draw, image, section, write_page
+from hetertrain_lab.schedule import MONTH_DAYS
+
+SEEDS = 5
+QUICK_DAYS = {"pilot": 4, "city": 1}
+QUICK_POOLED_STEPS = 3000
+COST_TASKS = ("404kb", "404kb_evaluated")
+COSTS = ("megabytes_per_node_month", "written_megabytes_per_node_month")
+FIGURES = ("quality", "quality_pooled", "worst_late", "worst_late_raw", *COSTS)
+
+
+def run(bench: Bench) -> Results:
+    """Run every fleet, task and seed; each run is in ``runs.jsonl`` as soon as it ends.
+
+    Raises:
+        TableError: the table cannot be used.
+    """
+    tasks = ["driving", "digits"]
+    if bench.table is not None:
+        (_, targets), _ = read_minutes(str(bench.table))
+        if len(targets) < FLEETS["city"]:
+            raise TableError(f"{bench.table} has {len(targets)} training rows: each car needs one")
+        tasks.append("table")
+    cases = [(fleet, task) for fleet in reversed(FLEETS) for task in tasks]
+    cases += [("pilot", task) for task in COST_TASKS]
+    seeds = range(1, bench.choose(SEEDS, 1) + 1)
+    jobs = [(*case, seed, bench.is_quick, bench.table) for seed in seeds for case in cases]
+    directory, runs = bench.new_directory(), []
+    for done in bench.run_all(_measure, jobs):
+        runs.append(done)
+        strict = json.loads(json.dumps(done), parse_constant=lambda _: None)
+        with (directory / "runs.jsonl").open("a", encoding="utf-8") as file:
+            file.write(json.dumps(strict) + "\n")
+    results = {
+        "seeds": len(seeds),
+        "digits_model": "SmallDigitsTask, 13,258 weights",
+        "table": "left out: name one with --table" if bench.table is None else bench.table.name,
+        **summarise(runs, tasks),
+    }
+    return results | {"report": str(_write_report(directory, runs, tasks, results))}
+
+
+def _measure(fleet: str, task: str, seed: int, is_quick: bool, table: Path | None) -> Results:
+    days = QUICK_DAYS[fleet] if is_quick else MONTH_DAYS
+    found = run_one(fleet, task, seed, days=days, table=table)
+    if task not in COST_TASKS:
+        steps = QUICK_POOLED_STEPS if is_quick else POOLED_STEPS
+        found["quality_pooled"] = pooled_quality(fleet, task, seed, table=table, steps=steps)
+    return found
+
+
+def summarise(runs: list[Results], tasks: list[str]) -> Results:
+    """Return medians over seeds. Under a fleet's name stands its driving task."""
+    cost_keys = ("quality", *COSTS, "megabytes_busiest_node_month")
+    return {
+        **{fleet: _medians(runs, fleet, "driving", FIGURES) for fleet in FLEETS},
+        "other_tasks": [
+            {"fleet": fleet} | _medians(runs, fleet, task, FIGURES)
+            for task in tasks[1:]
+            for fleet in FLEETS
+        ],
+        "pilot_404kb": [_medians(runs, "pilot", task, cost_keys) for task in COST_TASKS],
+    }
+
+
+def _seeds_of(runs: list[Results], fleet: str, task: str) -> list[Results]:
+    return [each for each in runs if (each["fleet"], each["task"]) == (fleet, task)]
+
+
+def _medians(runs: list[Results], fleet: str, task: str, keys: tuple[str, ...]) -> Results:
+    """One seed without a value leaves the median without one."""
+    own = _seeds_of(runs, fleet, task)
+    medians = {key: float(np.median([each[key] for each in own])) for key in keys}
+    return {key: own[0][key] for key in ("task", "metric", "days")} | medians
+
+
+def _write_report(directory: Path, runs: list[Results], tasks: list[str], results: Results) -> Path:
+    title = "A month of driving"
+    parts = [f"<h1>{title}</h1><p>Lines are medians; bands span all seeds.</p>"]
+    for task in tasks:
+        png = draw(partial(_draw, runs=runs, task=task), (8.6, 3.9))
+        (directory / f"{task}.png").write_bytes(png)
+        parts.append(f"<section>{image(png, f'quality of {task} by day')}</section>")
+    page = directory / "month.html"
+    write_page(page, title, [*parts, *map(section, tables("month", results))])
+    return page
+
+
+def _draw(axes: Any, runs: list[Results], task: str) -> None:
+    for fleet, colour in zip(FLEETS, (BLUE, ORANGE), strict=True):
+        own = _seeds_of(runs, fleet, task)
+        values = np.array([each["by_day"] for each in own])
+        days, median = np.arange(values.shape[1]) + 1, np.median(values, axis=0)
+        pooled = np.median([each["quality_pooled"] for each in own])
+        axes.plot(days, median, "o-", color=colour, ms=3, label=f"{fleet} {median[-1]:.4g}")
+        axes.fill_between(days, values.min(0), values.max(0), color=colour, alpha=0.15, lw=0)
+        axes.axhline(pooled, color=colour, ls="--", lw=1, label=f"{fleet} pooled {pooled:.4g}")
+        axes.set_title(f"{task}: {own[0]['metric']} of the averaged model at each day's end")
+    axes.set_xlabel("days")
+    axes.xaxis.get_major_locator().set_params(integer=True)
+    axes.legend(frameon=False, loc="center left", bbox_to_anchor=(1.0, 0.5))

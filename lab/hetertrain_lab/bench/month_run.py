@@ -1,0 +1,171 @@
+"""One run of ``bench month``: a fleet, a task and a seed, and the pooled model to compare with."""
+
+from __future__ import annotations
+
+import math
+import random
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from hetertrain.core.update import Checkpoint
+from hetertrain.errors import SettingsError
+from hetertrain.task import build_model, find_task, make_task, measure
+from hetertrain_lab.bench.harness import Results
+from hetertrain_lab.bench.month_tasks import EnergyTask
+from hetertrain_lab.digits import DigitsTask
+from hetertrain_lab.driving import DrivingTask, shuffled_batches
+from hetertrain_lab.scenario import Scenario, parse_scenario
+from hetertrain_lab.schedule import DAY_SECONDS, MONTH_DAYS
+from hetertrain_lab.simulator import SimulatedFleet, memory_directory
+
+FLEETS = {"pilot": 10, "city": 300}
+_OWN = "hetertrain_lab.bench.month_tasks"
+TASKS = {
+    "driving": "hetertrain_lab.driving:DrivingTask",
+    "digits": "hetertrain_lab.digits:SmallDigitsTask",
+    "table": f"{_OWN}:EnergyTask",
+    "404kb": f"{_OWN}:WideDrivingTask",
+    "404kb_evaluated": f"{_OWN}:WideDrivingTask",
+}
+DRIFT = 0.5
+RAW_VERSIONS_MAX = 300
+"""Of the second half's versions, a random sample of this many is evaluated."""
+POOLED_STEPS, POOLED_BATCH_EXAMPLES, POOLED_CANDIDATES = 10_000, 64, 10
+
+
+def month_scenario(
+    fleet: str, task: str, days: int = MONTH_DAYS, table: Path | None = None
+) -> Scenario:
+    """Describe a fleet of ``FLEETS`` that learns one of ``TASKS`` with a job's defaults.
+
+    Raises:
+        SettingsError: a name is unknown, or the task needs a table.
+    """
+    if fleet not in FLEETS or task not in TASKS:
+        raise SettingsError(f"fleets are {', '.join(FLEETS)}; tasks are {', '.join(TASKS)}")
+    learning = {"task": TASKS[task], "averages": True, "arrives": True, "drift": DRIFT}
+    if (fleet, task) == ("city", "driving"):
+        learning["task"] = f"{_OWN}:CityDrivingTask"
+    if task == "table":
+        if table is None:
+            raise SettingsError("the task 'table' needs a table")
+        learning |= {"task_parameters": {"table": str(table)}, "drift": 1.0}
+    cars = {
+        "count": FLEETS[fleet],
+        "step_seconds": (0.05, 0.5),
+        "rate_bits_per_second": (1e6, 100e6),
+        "schedule": {"never_together": fleet == "pilot"},
+    }
+    sync = {"evaluate_on_nodes": True} if task == "404kb_evaluated" else {}
+    return parse_scenario(
+        {"name": fleet, "days": days, "vehicles": [cars], "learning": learning, "sync": sync}
+    )
+
+
+def run_one(
+    fleet: str,
+    task: str,
+    seed: int,
+    *,
+    days: int = MONTH_DAYS,
+    table: Path | None = None,
+    changes: Mapping[str, Any] | None = None,
+) -> Results:
+    """Simulate one fleet; a figure without a finite value is NaN. ``changes`` replaces keys of the
+    scenario, for experiments: ``{"strategy": "fedavgm", "learning": {"drift": 0}}``.
+    """
+    plain = month_scenario(fleet, task, days, table).model_dump(exclude_unset=True)
+    for key, value in (changes or {}).items():
+        plain[key] = plain.get(key, {}) | value if isinstance(value, dict) else value
+    began = time.process_time()
+    with memory_directory() as directory:
+        world = SimulatedFleet(parse_scenario(plain), seed, directory, is_checked=False)
+        late = _sample_late_versions(world)
+        result = world.run()
+    assert result.headline is not None, "these tasks name their headline"
+    metric, sign = result.headline.name, result.headline.score(1.0)
+    curve = dict(result.curve())
+    by_day = [curve.get(day * DAY_SECONDS, math.nan) for day in range(1, days + 1)]
+    raw = [world.lesson.measure(version).get(metric, math.nan) for version in late]
+    traffic = [use.bytes_up + use.bytes_down for use in result.vehicles.values()]
+    return {
+        "fleet": fleet,
+        "task": task,
+        "seed": seed,
+        "days": days,
+        "metric": metric,
+        "quality": by_day[-1],
+        "worst_late": worst(by_day[days // 2 :], sign),
+        "worst_late_raw": worst(raw, sign),
+        "megabytes_per_node_month": result.monthly_megabytes(sum(traffic)),
+        "megabytes_up_per_node_month": result.monthly_megabytes(result.bytes_up),
+        "megabytes_busiest_node_month": result.monthly_megabytes(max(traffic) * len(traffic)),
+        "written_megabytes_per_node_month": result.monthly_megabytes(
+            result.bytes_written or math.nan
+        ),
+        "versions": result.versions,
+        "updates": result.updates,
+        "steps": result.steps,
+        "frames": result.frames,
+        "refused": result.refused,
+        "cpu_seconds": round(time.process_time() - began, 1),
+        "by_day": by_day,
+    }
+
+
+def worst(values: Sequence[float], sign: float) -> float:
+    """Return the worst value, or NaN if one is missing. ``sign`` is -1 where lower is better."""
+    if not values or not all(map(math.isfinite, values)):
+        return math.nan
+    return min(values, key=lambda value: sign * value)
+
+
+def _sample_late_versions(world: SimulatedFleet) -> list[Checkpoint]:
+    """Return a list that the run fills, by reservoir sampling."""
+    sample: list[Checkpoint] = []
+    rng, count = random.Random(world.seed), 0  # noqa: S311  # replayed, not secret
+
+    def offer(version: Checkpoint) -> None:
+        nonlocal count
+        if world.clock.now < world.scenario.seconds / 2:
+            return
+        count += 1
+        if count <= RAW_VERSIONS_MAX:
+            sample.append(version)
+        elif (place := rng.randrange(count)) < RAW_VERSIONS_MAX:
+            sample[place] = version
+
+    world.on_version = offer
+    return sample
+
+
+def pooled_quality(
+    fleet: str, task: str, seed: int, *, table: Path | None = None, steps: int = POOLED_STEPS
+) -> float:
+    """Train on all data that the fleet holds at the end, in batches that mix vehicles, with the
+    task's optimiser and a cosine decay. Return the best headline of ten evenly spaced models.
+    """
+    torch.set_num_threads(1)
+    learning = month_scenario(fleet, task, table=table).learning
+    made = make_task(find_task(str(learning.task)), learning.task_parameters)
+    assert isinstance(made, DrivingTask | DigitsTask | EnergyTask), "it is one of TASKS"
+    shares = [made.all_examples(node) for node in learning.nodes(FLEETS[fleet], seed)]
+    inputs, targets = (torch.cat(parts) for parts in zip(*shares, strict=True))
+    batches = shuffled_batches(inputs, targets, POOLED_BATCH_EXAMPLES, seed)
+    model = build_model(made, None, seed)
+    optimizer = made.optimizer(model)
+    decay = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
+    values = []
+    for _ in range(POOLED_CANDIDATES):
+        for _ in range(steps // POOLED_CANDIDATES):
+            optimizer.zero_grad()
+            torch.autograd.backward(made.loss(model, next(batches)))
+            optimizer.step()
+            decay.step()
+        values.append(measure(made, model, None).get(str(made.headline_metric), math.nan))
+    best = min if made.headline_direction == "min" else max
+    return best(filter(math.isfinite, values), default=math.nan)

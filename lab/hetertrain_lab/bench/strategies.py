@@ -1,0 +1,48 @@
+"""Does each strategy learn with its default options? Eight vehicles in virtual time, no tuning."""
+
+from __future__ import annotations
+
+from statistics import median
+
+from hetertrain.core.strategies import BUILT_IN
+from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.scenario import parse_scenario
+from hetertrain_lab.simulator import simulate
+
+TASKS = {
+    "digits": "hetertrain_lab.digits:SmallDigitsTask",
+    "driving": "hetertrain_lab.driving:DrivingTask",
+}
+CASES = (("digits", "sap"), ("digits", "fedavg"), ("driving", "sap"))
+STEPS = 3200
+FINAL_EVALUATIONS = 3
+
+
+def run(bench: Bench) -> Results:
+    """Measure a row for each strategy: the median headline metric in each case."""
+    seeds = range(bench.choose(3, 1))
+    results: Results = {}
+    for strategy in BUILT_IN:
+        results[strategy] = {
+            f"{task}_{policy}": median(
+                final(task, policy, seed, strategy=strategy) for seed in seeds
+            )
+            for task, policy in CASES
+        }
+        bench.on_progress(len(results) / len(BUILT_IN))
+    return results
+
+
+def final(task: str, policy: str, seed: int, **choices: object) -> float:
+    """Return the headline metric at the end of one simulation."""
+    scenario = {
+        "name": "strategies",
+        "policy": policy,
+        "seconds": 600,
+        "steps": STEPS,
+        "evaluation_seconds": 2,
+        "vehicles": [{"count": 8, "step_seconds": (0.06, 0.24)}],
+        "learning": {"task": TASKS[task]},
+    }
+    result = simulate(parse_scenario(scenario | choices), seed, is_checked=False)
+    return result.final(FINAL_EVALUATIONS)

@@ -1,0 +1,171 @@
+"""A user's task on many vehicles in one process. As in a real fleet, each vehicle has its own task
+object, model and personal tensors, and the cloud has its own.
+"""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Any
+
+from torch import nn
+
+from hetertrain.core.description import differing
+from hetertrain.core.evaluation import Headline, Result, choose_headline, is_better
+from hetertrain.core.layout import matches
+from hetertrain.core.update import Checkpoint
+from hetertrain.errors import HetertrainError, TaskError, TrainError
+from hetertrain.task import (
+    Node,
+    Task,
+    build_model,
+    evaluate,
+    find_task,
+    frozen_of,
+    layout_of,
+    make_task,
+    read_tensors,
+    write_tensors,
+)
+from hetertrain.wire.topics import CLOUD_CELL
+from hetertrain_vehicle.trainer import Trainer
+
+
+class FleetTask:
+    """Builds the vehicles' trainers, and evaluates models on their data or on the cloud's."""
+
+    def __init__(
+        self, reference: str, parameters: Mapping[str, Any], seed: int, names: Mapping[str, str]
+    ) -> None:
+        """``names``: what messages call a vehicle, by node id."""
+        self._class, self._parameters = find_task(reference), parameters
+        self._seed, self._names = seed, names
+        with attributed_to("the cloud"):
+            self.task = make_task(self._class, parameters)
+            self._model = build_model(self.task, None, seed)
+        self.layout = layout_of(self.task, self._model)
+        self.initial = Checkpoint(0, *self.layout.flatten(read_tensors(self._model)))
+        self._frozen = frozen_of(self.task, self._model)
+
+    def name(self, node: Node) -> str:
+        """Return what messages call a vehicle."""
+        return self._names.get(node.id, node.id)
+
+    def new_task(self) -> Task:
+        """Build a task object that has seen no vehicle's data."""
+        return make_task(self._class, self._parameters)
+
+    def trainer(self, node: Node, learning_rate: float | None = None) -> Trainer:
+        """Build a vehicle's trainer.
+
+        Raises:
+            TaskError: the task fails on this vehicle, or builds another model there.
+        """
+        with attributed_to(self.name(node)):
+            trainer = Trainer(
+                self.new_task(),
+                node,
+                learning_rate=learning_rate,
+                model_seed=self._seed,
+                job_frozen=self._frozen,
+            )
+            if trainer.layout.digest != self.layout.digest:
+                raise TaskError("model(node) has other tensor names or shapes than model(None)")
+            return trainer
+
+    def in_cloud(self, checkpoint: Checkpoint) -> Result:
+        """Evaluate a version on the cloud's held-out data."""
+        write_tensors(self._model, self.layout.unflatten(checkpoint.vector, checkpoint.integers))
+        return self.result(self._model, None)
+
+    def on_vehicle(self, checkpoint: Checkpoint, vehicle: Trainer) -> Result:
+        """Evaluate a version with a vehicle's data and personal tensors; its training goes on."""
+        model, layout = vehicle.model, self.layout
+        before = layout.flatten(read_tensors(model))
+        write_tensors(model, layout.unflatten(checkpoint.vector, checkpoint.integers))
+        result = self.result(model, vehicle)
+        write_tensors(model, layout.unflatten(*before))
+        return result
+
+    def result(self, model: nn.Module, vehicle: Trainer | None) -> Result:
+        """Evaluate any model on a vehicle's data, or the cloud's; a failure is in the result."""
+        name = CLOUD_CELL if vehicle is None else vehicle.node.id
+        try:
+            if vehicle is None:
+                metrics, examples = evaluate(self.task, model, None)
+                weight = examples or 0
+            else:
+                metrics, examples = evaluate(vehicle.task, model, vehicle.node)
+                weight = self.examples(vehicle) if examples is None else examples
+        except Exception as error:  # the user's code may raise anything
+            return Result(node=name, failure=f"evaluate raised {_describe(error)}"[:500])
+        return Result(
+            node=name,
+            metrics=metrics,
+            examples=weight,
+            is_held_out=examples is not None,
+            differing=() if vehicle is None else differing(vehicle.frozen, self._frozen),
+        )
+
+    def count(self, node: Node) -> int:
+        """Count a vehicle's training examples without building its model, if the task allows."""
+        with suppress(Exception):  # A task may count what ``train_batches`` has loaded.
+            task = self.new_task()
+            if (examples := int(task.examples(replace(node, parameters=task.parameters)))) > 0:
+                return examples
+        return self.examples(self.trainer(node))
+
+    def examples(self, vehicle: Trainer) -> int:
+        """Count a vehicle's training examples, once."""
+        if not vehicle.examples:
+            with attributed_to(self.name(vehicle.node)):
+                vehicle.examples = vehicle.ready().examples
+        return vehicle.examples
+
+
+class Selection:
+    """Picks the best of successive models, as a job does."""
+
+    def __init__(self, task: Task | None, headline: Headline | None = None) -> None:
+        """Without a ``headline``, the task and its first results fix one."""
+        self._task, self.headline = task, headline
+        self.best: dict[str, Result] = {}
+
+    def offer(self, results: list[Result]) -> bool:
+        """Take the next model's results; tell whether it is the best so far."""
+        task, by_node = self._task, {result.node: result for result in results}
+        if self.headline is None and task is not None:
+            self.headline = choose_headline(results, task.headline_metric, task.headline_direction)
+        if self.headline is None or not is_better(self.headline, by_node, self.best):
+            return False
+        self.best = by_node
+        return True
+
+
+def copy_personal(source: Trainer, target: Trainer) -> None:
+    """Copy the task's ``local`` tensors from one model to another."""
+    if patterns := source.task.local:
+        tensors = read_tensors(source.model)
+        write_tensors(target.model, {n: tensors[n] for n in tensors if matches(n, patterns)})
+
+
+@contextmanager
+def attributed_to(name: str) -> Iterator[None]:
+    """Turn what the user's code raises into a ``TrainError`` or ``TaskError`` that says where."""
+    try:
+        yield
+    except Exception as error:  # the user's code may raise anything
+        kind = TrainError if isinstance(error, TrainError) else TaskError
+        reason = error if isinstance(error, HetertrainError) else _describe(error)
+        raise kind(f"{name}: {reason}") from error
+
+
+def _describe(error: Exception) -> str:
+    """Give an error's type, its text, and the innermost line outside libraries."""
+    libraries = ("site-packages", "/lib/python", "/hetertrain/", "/hetertrain_", "<")
+    frames = traceback.extract_tb(error.__traceback__)
+    own = [frame for frame in frames if not any(part in frame.filename for part in libraries)]
+    where = f" ({own[-1].filename}:{own[-1].lineno})" if own else ""
+    return f"{type(error).__name__}: {error}{where}"

@@ -1,0 +1,108 @@
+"""A simulated vehicle that runs only during its trips.
+
+Ignition off is a power cut: the vehicle saves nothing and tells nobody. A parked vehicle has one
+entry in the clock, its next start, and no session at the broker, as an agent starts with a new one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from hetertrain_lab.network import WILL_SECONDS, VirtualLink
+from hetertrain_lab.process import mark_power_cut
+from hetertrain_lab.processes import VehicleProcess
+from hetertrain_lab.scenario import NodePlan
+from hetertrain_lab.schedule import Trip
+from hetertrain_lab.trainers import Learner
+
+if TYPE_CHECKING:
+    from hetertrain_lab.simulator import SimulatedFleet
+
+
+class ScheduledVehicle(VehicleProcess):
+    """A vehicle with an ignition schedule."""
+
+    def __init__(
+        self, fleet: SimulatedFleet, plan: NodePlan, index: int, trips: Sequence[Trip]
+    ) -> None:
+        super().__init__(fleet, plan, index)
+        self.trips = trips
+        self.num_trips = 0
+        """Those that have begun."""
+        self._is_on = self._has_link = False
+
+    def join(self) -> None:
+        """Wait for the next trip."""
+        if self.num_trips < len(self.trips):
+            self.fleet.clock.at(self.trips[self.num_trips].start, self._switch_on)
+
+    def stay_on(self) -> None:
+        """Run with a link from now on, so that a calm fleet can settle what is open."""
+        self._is_on = True
+        self.start()
+        self._gain_link()
+
+    def _switch_on(self) -> None:
+        fleet, trip = self.fleet, self.trips[self.num_trips]
+        if fleet.is_calm:
+            return
+        self.num_trips += 1
+        self._is_on = True
+        fleet.lesson.reveal(self._index, self.num_trips / len(self.trips))
+        self.start()
+        if trip.link_at is not None:
+            fleet.clock.at(trip.link_at, self._gain_link)
+        fleet.clock.at(trip.end, self._switch_off)
+
+    def _gain_link(self) -> None:
+        self._has_link = True
+        self.connect()
+
+    def _switch_off(self) -> None:
+        if self.fleet.is_calm:
+            return
+        self._is_on = self._has_link = False
+        if self.is_up:
+            self.die(WILL_SECONDS)
+            if self._disk is None:
+                mark_power_cut(self.directory)
+                self.dismantle()
+            else:
+                self._disk.cut_power(self.dismantle)
+        self.fleet.broker.end_session(self.name)
+        self.join()
+
+    def start(self) -> None:
+        """Start, unless the restart after a crash comes when the trip is over."""
+        if self._is_on and not self.is_up:
+            super().start()
+
+    def build(self) -> None:
+        """Recover, and tell the driver of this trip's data, which only grows."""
+        super().build()
+        examples = self.fleet.lesson.examples(self._index)
+        self.driver.data_changed(examples, str(examples), self.fleet.clock.now)
+
+    def dismantle(self) -> None:
+        """End without saving anything."""
+        self.trainer.stop()
+        self.driver.store.abandon()
+
+    def learner(self) -> Callable[[], Learner]:
+        """Put off building the learner: many trips never need it."""
+        return partial(self.fleet.lesson.learner, self._index, self.num_starts)
+
+    def reachable(self) -> list[VirtualLink]:
+        """Return the link while the trip has one."""
+        return self.links if self._has_link else []
+
+    def after_running(self, seconds: float, action: Callable[[], None]) -> None:
+        """Count only time on the road, so that troubles cost nothing while parked."""
+        for trip in self.trips[max(self.num_trips - 1, 0) :]:
+            start = max(trip.start, self.fleet.clock.now)
+            if start + seconds < trip.end:
+                self.fleet.clock.at(start + seconds, action)
+                return
+            seconds -= max(trip.end - start, 0.0)

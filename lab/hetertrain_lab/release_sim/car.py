@@ -1,0 +1,164 @@
+"""A simulated vehicle: the agent's release code, a link, and a program that uses the model."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Callable
+from pathlib import Path
+from random import Random
+
+from hetertrain.core.frames import pack, unpack_as
+from hetertrain.core.messages import NodeState, ReleaseState
+from hetertrain.core.tiers import TIERS
+from hetertrain.downloads import Downloads
+from hetertrain.logging import silent_logger
+from hetertrain.released import CURRENT, FOLDER, Released
+from hetertrain.wire.files import FileChunk, FileRequest
+from hetertrain.wire.uplink import Uplink
+from hetertrain_lab.release_sim.cloud import JOB, Cloud
+from hetertrain_lab.release_sim.disk import Disk, PowerCut
+from hetertrain_vehicle.releases import Releases
+from hetertrain_vehicle.settings import VehicleSettings
+
+CHUNK_BYTES = 400
+KINDS = ("good", "good", "picky", "picky", "unwatched", "worse", "nan", "inf", "silent", "dying")
+"""Of models. A picky one is worse in late vehicles, ``nan`` and ``inf`` answer so only once, and a
+dying one ends the program after two good reports."""
+
+
+class Car:
+    """One vehicle."""
+
+    def __init__(self, name: str, cloud: Cloud, chance: Random, counts: Counter[str]) -> None:
+        self.name, self._cloud, self._chance, self._counts = name, cloud, chance, counts
+        self._settings = VehicleSettings(
+            node=name, state_directory=cloud.folder.parent, fleet_key=cloud.fleet_key
+        )
+        self.folder = self._settings.directory / FOLDER / JOB
+        self.disk = Disk(self._settings.directory, chance, counts)
+        self.is_late = bool(cloud.models)
+        self.is_on, self.has_link, self.drives = True, True, False
+        self.states: tuple[ReleaseState, ...] = ()
+        self.flipped: set[str] = set()
+        """Releases in which a bit has flipped."""
+        self.is_memory_flipped = False
+        self.answers: Counter[str] = Counter()
+        self.jobs: deque[tuple[Callable[[], None], Callable[[float], None]]] = deque()
+        """What the disk's thread has yet to do."""
+        self._agent: tuple[Releases, Downloads] | None = None
+        self._told: tuple[bytes, ...] | None = None
+        self._will: tuple[ReleaseState, ...] | None = None
+        state = NodeState(
+            node=name, job=JOB, cell="cloud", tier="t1", role="vehicle", is_online=True
+        )
+        self._uplink = Uplink(state, TIERS["t1"])
+        self._uplink.connected(0.0)
+
+    @property
+    def current(self) -> str:
+        """The release that the program finds."""
+        link = self.folder / CURRENT
+        return link.readlink().name if link.is_symlink() else ""
+
+    def is_whole(self, release: str) -> bool:
+        """Tell whether all bytes of a release are as the publisher made them."""
+        files = self._cloud.models[release].files
+        try:
+            return all((self.folder / release / n).read_bytes() == c for n, c in files.items())
+        except FileNotFoundError:
+            return False
+
+    def is_bad(self, release: str) -> bool:
+        """Tell whether a release breaks its rule in this vehicle."""
+        kind = self._cloud.models[release].kind
+        return self.is_late if kind == "picky" else kind not in ("good", "unwatched")
+
+    def tick(self, now: float) -> None:
+        """Let the program and the agent work, until the power fails."""
+        self._use_model()
+        try:
+            with self.disk.mounted():
+                self._serve(now)
+        except PowerCut:
+            self._counts["power cuts between disk effects"] += 1
+            self.switch_off(now)
+
+    def switch_off(self, now: float) -> None:
+        """Cut the power without warning."""
+        self.is_on, self._agent, self.states = False, None, ()
+        self.jobs.clear()
+        self.disk.lose_power()
+        self.disconnect(now)
+
+    def disconnect(self, now: float) -> None:
+        """End the connection: the broker sends the will that it began with."""
+        if self._will is not None:
+            self._cloud.hear(self.name, self._will, now, is_online=False)
+        self._told = self._will = None
+
+    def flip(self) -> None:
+        """Flip a bit in any file. The memory has two copies, so it is hit once at most."""
+        files = [path for path in self.disk.files() if path.stat().st_size]
+        files = [path for path in files if not (self.is_memory_flipped and _is_memory(path))]
+        if not files:
+            return
+        path = self._chance.choice(files)
+        content = bytearray(path.read_bytes())
+        content[self._chance.randrange(len(content))] ^= 1 << self._chance.randrange(8)
+        path.write_bytes(content)
+        self.is_memory_flipped |= _is_memory(path)
+        self.flipped |= {each.parent.stem for each in files if each.samefile(path)}
+        self._counts["flipped bits"] += 1
+
+    def _use_model(self) -> None:
+        if not (release := self.current):
+            return
+        kind, answers = self._cloud.models[release].kind, self.answers[release]
+        if kind == "silent" or (kind == "dying" and answers):
+            return
+        error = 0.9 if kind in ("worse", "picky") and self.is_bad(release) else 0.1
+        if kind in ("nan", "inf") and (not answers or release in self.flipped):
+            error = math.nan if kind == "nan" else -math.inf
+        self.answers[release] += 1
+        for _ in range(2 if kind == "dying" else 1):
+            Released(self.folder / release, 0, release, {}).report(error=error)
+
+    def _serve(self, now: float) -> None:
+        if self._agent is None:
+            log = silent_logger()
+            files = Downloads(self._settings.directory / "files", log)
+            run = self.jobs.append
+            self._agent = Releases(self._settings, files, lambda *job: run(job), log), files
+        releases, downloads = self._agent
+        self.states = releases.look("it drives" if self.drives else "", now)
+        while self.jobs and self._chance.random() < 0.95:
+            do, then = self.jobs.popleft()
+            do()
+            then(now)
+        downloads.want(releases.lacks)
+        if self.has_link:
+            self._will = self.states if self._will is None else self._will
+            self._cloud.hear(self.name, self.states, now, is_online=True)
+            order = self._cloud.order(self.name, now)
+            if order.releases != self._told:
+                self._told = order.releases
+                releases.take(order)
+            self._fetch(downloads, now)
+
+    def _fetch(self, downloads: Downloads, now: float) -> None:
+        while requests := downloads.tick(self._uplink, now):
+            asked = unpack_as(FileRequest, requests[0].frame)
+            if not self._cloud.serves(asked.file):
+                return
+            content = (self._cloud.folder / asked.file).read_bytes()
+            for start in range(asked.start, len(content), CHUNK_BYTES):
+                part = content[start : start + CHUNK_BYTES]
+                chunk = FileChunk(
+                    file=asked.file, start=start, size_bytes=len(content), payload=part
+                )
+                downloads.take(pack(chunk), now)
+
+
+def _is_memory(path: Path) -> bool:
+    return path.stem in ("state", "publishers")

@@ -1,0 +1,173 @@
+"""One seed's story: releases amid faults, then calm, in which everything must mend."""
+
+from __future__ import annotations
+
+import tempfile
+from collections import Counter
+from copy import deepcopy
+from pathlib import Path
+from random import Random
+
+from hetertrain_lab.release_sim.car import KINDS, Car
+from hetertrain_lab.release_sim.checks import CarWatch, check_cloud, require
+from hetertrain_lab.release_sim.cloud import Cloud
+
+TICK_SECONDS = 20.0
+TROUBLED_TICKS, CALM_TICKS = 120, 30
+CALM_TICK_SECONDS = 60.0
+DAY_SECONDS = 86_400.0
+CARS_MAX, RELEASES_MAX = 6, 8
+REGIONS = ({"region": "north"}, {"region": "south"})
+
+
+def simulate_releases(seed: int) -> Counter[str]:
+    """Run one story; return how often each thing happened.
+
+    Raises:
+        AssertionError: an invariant is broken.
+    """
+    with tempfile.TemporaryDirectory(prefix="hetertrain-releases-") as folder:
+        story = Story(Path(folder), Random(seed))  # noqa: S311
+        story.trouble()
+        story.calm()
+    return story.counts
+
+
+class Story:
+    """A small fleet, its operator and its bad luck."""
+
+    def __init__(self, folder: Path, chance: Random) -> None:
+        self._chance, self._now = chance, 0.0
+        self.counts: Counter[str] = Counter()
+        self._cloud = Cloud(folder / "cloud", chance)
+        self._backup = deepcopy(self._cloud.stored)
+        self._watches: list[CarWatch] = []
+        self._rates: dict[str, float] = {}
+        for _ in range(chance.randint(1, 4)):
+            self._enrol()
+
+    def trouble(self) -> None:
+        """Release models while things go wrong."""
+        for _ in range(TROUBLED_TICKS):
+            self._operate()
+            for watch in self._watches:
+                self._travel(watch.car)
+                self._harm(watch)
+            self._tick(TICK_SECONDS)
+
+    def calm(self) -> None:
+        """End all faults, and insist on progress."""
+        cloud = self._cloud
+        for car in (watch.car for watch in self._watches):
+            if car.flipped:  # Files are verified at the next start.
+                car.switch_off(self._now)
+            car.is_on, car.has_link, car.drives = True, True, False
+            car.disk.cut_in = car.disk.full_in = None
+        self._settle()
+        for watch in self._watches:
+            watch.check_settled()
+        for step in cloud.advance(self._now + 2 * DAY_SECONDS):
+            if step.rollout.state == "rolling_out":
+                require(
+                    step.is_stalled and step.reason, "a stall raises an alert", step.rollout.name
+                )
+                self.counts["stalled rollouts"] += 1
+                cloud.take_back(step.rollout)
+        last = cloud.release("good", {}, 1.0, 20, self._now)
+        for watch in self._watches:  # No later release can hide what this cut leaves behind.
+            watch.car.disk.cut_in = self._chance.randrange(40)
+        self._settle()
+        for car in (watch.car for watch in self._watches):
+            require(car.current == last, "the next release reaches every car", car.name)
+        require(cloud.stored.rollouts[last].state == "complete", "a good release completes", "last")
+
+    def _settle(self) -> None:
+        """Run until no vehicle has had news for longer than any retry takes."""
+        before, quiet = None, 0
+        for _ in range(10 * CALM_TICKS):
+            for watch in self._watches:
+                watch.car.is_on = True
+            self._tick(CALM_TICK_SECONDS)
+            said = [(s.release, s.state, s.is_good) for w in self._watches for s in w.car.states]
+            before, quiet = said, quiet + 1 if said == before else 0
+            is_done = all(s == "taken_back" or (s == "in_use" and good) for _, s, good in said)
+            if quiet >= (5 if is_done else CALM_TICKS):
+                return
+        require(False, "the fleet comes to rest", "all")
+
+    def _tick(self, seconds: float) -> None:
+        self._now += seconds
+        for watch in self._watches:
+            try:
+                if watch.car.is_on:
+                    watch.car.tick(self._now)
+            except Exception as error:  # whatever it is, the agent would have ended
+                raise AssertionError(f"the agent always starts and runs ({error!r})") from error
+            watch.check()
+        steps = self._cloud.advance(self._now)
+        check_cloud(self._cloud, steps)
+        self.counts["automatic take-backs"] += sum(s.rollout.state == "taken_back" for s in steps)
+
+    def _happens(self, what: str, rate: float) -> bool:
+        """Each story leaves some faults out and has more of others, so that none hides the rest."""
+        if what not in self._rates:
+            self._rates[what] = rate * self._chance.choice((0, 1, 1, 3))
+        return self._chance.random() < self._rates[what]
+
+    def _enrol(self) -> None:
+        car = Car(f"car-{len(self._watches)}", self._cloud, self._chance, self.counts)
+        self._cloud.fleet[car.name] = self._chance.choice(REGIONS)
+        self._watches.append(CarWatch(car, self._cloud))
+
+    def _operate(self) -> None:
+        cloud, chance, offered = self._cloud, self._chance, self._cloud.offered()
+        is_free = all(each.state == "complete" for each in offered)
+        if is_free and len(cloud.models) < RELEASES_MAX and chance.random() < 0.3:
+            labels, share = chance.choice(({}, {}, {}, {}, *REGIONS)), chance.choice((0.3, 1, 1))
+            cloud.release(chance.choice(KINDS), labels, share, chance.choice((1, 1, 20)), self._now)
+            self.counts["releases"] += 1
+            self.counts["releases during a trial"] += any(
+                s.state == "in_use" and s.is_good is None
+                for w in self._watches
+                for s in w.car.states
+            )
+        if offered and self._happens("take-back", 0.02):
+            self._backup = deepcopy(cloud.stored)  # The worst moment for one.
+            cloud.take_back(chance.choice([offered[0], *offered]))
+        if len(self._watches) < CARS_MAX and self._happens("enrolment", 0.02):
+            self._enrol()
+            self.counts["late enrolments"] += 1
+        if self._happens("backup", 0.015):
+            self._backup = deepcopy(cloud.stored)
+        if self._happens("restore", 0.012):
+            cloud.stored = deepcopy(self._backup)
+            self.counts["restores"] += 1
+            for watch in self._watches:
+                watch.car.disconnect(self._now)
+
+    def _travel(self, car: Car) -> None:
+        chance = self._chance
+        if not car.is_on:
+            car.is_on = chance.random() < 0.3
+        elif self._happens("ignition", 0.02):
+            car.switch_off(self._now)
+        car.drives = chance.random() < 0.85 if car.drives else self._happens("trip", 0.06)
+        car.has_link = not self._happens("tunnel", 0.03) if car.has_link else chance.random() < 0.15
+        if not car.has_link:
+            car.disconnect(self._now)
+
+    def _harm(self, watch: CarWatch) -> None:
+        car, chance, cloud = watch.car, self._chance, self._cloud
+        if car.disk.cut_in is None and self._happens("cut", 0.06):
+            car.disk.cut_in = chance.randrange(60)
+        if car.disk.full_in is None and self._happens("full", 0.02):
+            car.disk.full_in = chance.randrange(20)
+        elif car.disk.full_in == 0 and chance.random() < 0.2:
+            car.disk.full_in = None
+        if self._happens("flip", 0.015):
+            car.flip()
+        if self._happens("label", 0.005):
+            labels = cloud.fleet[car.name] = chance.choice(REGIONS)
+            watch.unfit |= {
+                n for n, each in cloud.models.items() if each.labels not in ({}, labels)
+            }

@@ -1,0 +1,1 @@
+"""The race against Flower that ``hetertrain bench rivals`` runs."""

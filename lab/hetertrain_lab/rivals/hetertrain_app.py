@@ -1,0 +1,60 @@
+"""Heter-Train's side: an aggregator, and loops that ``join`` it, all with default settings."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from pathlib import Path
+
+import numpy as np
+
+import hetertrain
+from hetertrain_cloud.service import AggregatorService, AggregatorSettings
+from hetertrain_lab.rivals.runner import JOB, NodeOrder, PacedLearner, hand_in, main
+
+
+class _WatchedAggregator(AggregatorService):
+    """Hands each version to the referee."""
+
+    def _work(self) -> bool:
+        before, goes_on = self.version, super()._work()
+        if self.version != before:
+            hand_in(self._driver.machine.checkpoint.vector)
+        return goes_on
+
+
+def serve(port: int, _num_nodes: int) -> None:
+    """Aggregate, through the broker at ``port``."""
+    path = Path("initial.safetensors")
+    hetertrain.save_initial({"weights": np.load("initial.npy")}, path)
+    settings = AggregatorSettings(
+        job=JOB,
+        initial_model=path,
+        broker_host="127.0.0.1",
+        broker_port=port,
+        state_directory=Path("state"),
+    )
+    _WatchedAggregator(settings).run()
+
+
+def train(order: NodeOrder) -> None:
+    """Be one node."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # The session then ends its agent.
+    paced = PacedLearner(order)
+    with hetertrain.join(
+        JOB,
+        {"weights": np.load("initial.npy")},
+        node=f"node-{order.index}",
+        broker_host="127.0.0.1",
+        broker_port=order.port,
+        state_directory="state",
+        agent_log=f"agent-{order.index}.log",
+    ) as session:
+        for checkpoint in session:
+            weights = np.asarray(checkpoint.arrays["weights"], np.float32)
+            steps = paced.train(weights, checkpoint.steps, lambda: session.is_due)
+            session.publish({"weights": weights}, examples=len(paced.learner.labels), steps=steps)
+
+
+if __name__ == "__main__":
+    main(serve, train)

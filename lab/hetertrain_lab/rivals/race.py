@@ -1,0 +1,189 @@
+"""One run of either side in real processes on loopback, each node behind a shaping proxy."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import asdict
+from pathlib import Path
+
+import numpy as np
+
+from hetertrain.config import PREFIX
+from hetertrain.errors import HetertrainError
+from hetertrain.transport.broker import EmbeddedBroker
+from hetertrain_lab.monitor import Monitor, await_condition
+from hetertrain_lab.proxy import ShapingProxy
+from hetertrain_lab.rivals.course import Course, Finish, Referee, Work
+from hetertrain_lab.rivals.runner import JOB, START_SECONDS_MAX, NodeOrder
+
+HOST = "127.0.0.1"
+SAMPLE_SECONDS, LOOK_SECONDS, STOP_SECONDS = 0.01, 0.2, 20.0
+ENVIRONMENT = {
+    "FLWR_TELEMETRY_ENABLED": "0",
+    "FLWR_DISABLE_UPDATE_CHECK": "1",
+    "FLWR_HOME": "flwr",
+    "no_grpc_proxy": HOST,
+    "OMP_NUM_THREADS": "1",
+    "OPENBLAS_NUM_THREADS": "1",
+}
+
+
+class Race:
+    """One run; of its files, only the logs stay in ``directory``."""
+
+    def __init__(self, course: Course, rate: float, seed: int, directory: Path) -> None:
+        self._course, self._rate, self._seed, self._logs = course, rate, seed, directory
+        self._initial = course.initial(seed)
+        self._stack = ExitStack()
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._proxies: list[ShapingProxy] = []
+        self._traffic: list[tuple[float, int]] = []
+        """Monotonic seconds, and the bytes that had passed all proxies by then."""
+
+    def flower(self, python: Path, work: Work, seconds_max: float) -> Finish:
+        """Run Flower with the interpreter of its environment.
+
+        Raises:
+            HetertrainError: a process ended or did not start.
+        """
+        with self._stack:
+            self._prepare(python, "flower_app")
+            # A copy, so that none of our other packages gets onto Flower's path.
+            shutil.copytree(Path(__file__).parent, self._folder / "hetertrain_lab" / "rivals")
+            self._environment.pop("PYTHONPATH", None)
+            with socket.create_server((HOST, 0)) as free:
+                port = free.getsockname()[1]
+            self._start("server", "server", port, len(self._course.nodes))
+            self._await(lambda: _listens(port), "Flower's server")
+            self._start_nodes(port, work)
+            return self._watch(seconds_max)
+
+    def hetertrain(self, seconds_max: float) -> Finish:
+        """Run Heter-Train.
+
+        Raises:
+            HetertrainError: a process ended or did not start.
+        """
+        num_nodes = len(self._course.nodes)
+        with EmbeddedBroker(self._logs / "broker") as broker, self._stack:
+            self._prepare(Path(sys.executable), "hetertrain_app")
+            with Monitor(HOST, broker.port, JOB) as monitor:
+                self._start_nodes(broker.port, None)
+                self._await(lambda: len(monitor.nodes()) == num_nodes, "all agents")
+            self._start("server", "server", broker.port, num_nodes)
+            return self._watch(seconds_max)
+
+    def _prepare(self, python: Path, module: str) -> None:
+        self._command = (str(python), "-m", f"{__package__}.{module}")
+        inherited = {key: text for key, text in os.environ.items() if not key.startswith(PREFIX)}
+        self._environment = inherited | ENVIRONMENT
+        self._folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(dir=self._logs)))
+        self._links = self._stack.enter_context(ExitStack())
+        self._stack.callback(self._stop)
+        np.save(self._folder / "initial.npy", self._initial)
+        for index, (pixels, labels) in enumerate(self._course.shares(self._seed)):
+            np.savez(self._folder / f"data-{index}.npz", pixels=pixels, labels=labels)
+
+    def _start_nodes(self, port: int, work: Work | None) -> None:
+        for index, node in enumerate(self._course.nodes):
+            proxy = self._links.enter_context(ShapingProxy(HOST, port, node.bits_per_second))
+            self._proxies.append(proxy)
+            order = NodeOrder(
+                index=index,
+                port=proxy.port,
+                seed=self._seed,
+                learning_rate=self._rate,
+                step_seconds=node.step_seconds,
+                round_steps=0 if work is None else work.steps(node, self._initial.nbytes),
+            )
+            self._start(f"node-{index}", "node", json.dumps(asdict(order)))
+
+    def _start(self, name: str, *arguments: object) -> None:
+        with (self._folder / f"{name}.log").open("ab") as log:
+            self._processes[name] = subprocess.Popen(  # noqa: S603  # our own modules
+                (*self._command, *map(str, arguments)),
+                cwd=self._folder,
+                env=self._environment,
+                stdin=subprocess.PIPE,
+                stdout=log,
+                stderr=log,
+            )
+
+    def _stop(self) -> None:
+        deadline = time.monotonic() + STOP_SECONDS
+        for process in self._processes.values():
+            assert process.stdin is not None, "a runner ends when this pipe closes"
+            process.stdin.close()
+        for process in self._processes.values():
+            try:
+                process.wait(max(0.0, deadline - time.monotonic()))
+            except subprocess.TimeoutExpired:
+                process.kill()
+                process.wait(STOP_SECONDS)
+        for log in self._folder.glob("*.log"):
+            log.rename(self._logs / log.name)
+
+    def _check(self) -> None:
+        for name, process in self._processes.items():
+            if process.poll() is not None:
+                raise HetertrainError(f"{name} ended during the race: see {self._logs}/{name}.log")
+
+    def _await(self, condition: Callable[[], bool], what: str) -> None:
+        def holds() -> bool:
+            self._check()
+            return condition()
+
+        await_condition(holds, START_SECONDS_MAX, what)
+
+    def _watch(self, seconds_max: float) -> Finish:
+        """Start the clock, and score models by when they were made, however late they are read."""
+        folder, referee, ended = self._folder, Referee(self._course), threading.Event()
+        self._stack.callback(ended.set)
+        threading.Thread(target=self._count_bytes, args=(ended,), daemon=True).start()
+        ready = [folder / f"ready-{index}" for index in range(len(self._proxies))]
+        self._await(lambda: bool(self._traffic) and all(map(Path.exists, ready)), "the first model")
+        began = now = time.monotonic()
+        (folder / "go").touch()
+        while now < began + seconds_max:
+            time.sleep(LOOK_SECONDS)
+            self._check()
+            now = time.monotonic()
+            for path in sorted(folder.glob("model-*.npy")):
+                made_at = int(path.stem.removeprefix("model-")) / 1e9
+                if referee.is_finish(np.load(path), made_at - began):
+                    num_bytes = max(count for at, count in self._traffic if at <= made_at)
+                    return Finish(made_at - began, num_bytes / 1e6, *self._pace(began, made_at))
+                path.unlink()
+        return Finish()
+
+    def _count_bytes(self, ended: threading.Event) -> None:
+        while not ended.wait(SAMPLE_SECONDS):
+            num_bytes = sum(proxy.bytes_up + proxy.bytes_down for proxy in self._proxies)
+            self._traffic.append((time.monotonic(), num_bytes))
+
+    def _pace(self, began: float, ended: float) -> tuple[float, float]:
+        """Return ``step_slowdown`` and ``training_share``."""
+        taken = planned = 0.0
+        for index, node in enumerate(self._course.nodes):
+            path = self._folder / f"steps-{index}.jsonl"
+            lines = path.read_text(encoding="utf-8").split("\n")[:-1] if path.exists() else []
+            for start, stop, steps in map(json.loads, lines):
+                if stop <= ended:
+                    taken, planned = taken + stop - start, planned + steps * node.step_seconds
+        return taken / planned, taken / (ended - began) / len(self._course.nodes)
+
+
+def _listens(port: int) -> bool:
+    with socket.socket() as probe:
+        probe.settimeout(1.0)
+        return probe.connect_ex((HOST, port)) == 0

@@ -1,0 +1,37 @@
+"""Finished runs that do not depend on Heter-Train's code, kept for the next benchmark."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Callable
+from dataclasses import asdict
+from pathlib import Path
+
+from pydantic import TypeAdapter, ValidationError
+
+from hetertrain.errors import StoreError
+from hetertrain.transport.files import write_whole
+from hetertrain_lab.rivals.course import Finish
+
+RULES = 1
+"""Raise it when the learner, the scoring or Flower's set-up changes: older records then lapse."""
+
+
+def recorded(directory: Path, key: object, run: Callable[[], Finish]) -> tuple[Finish, bool]:
+    """Return a run's result, and whether it was reused. ``repr(key)`` has all that it depends on.
+
+    Raises:
+        StoreError: its record is damaged, or cannot be written.
+    """
+    text = repr((RULES, key))
+    path = directory / "records" / f"{hashlib.sha256(text.encode()).hexdigest()[:24]}.json"
+    if path.exists():
+        try:
+            return TypeAdapter(Finish).validate_json(path.read_bytes()), True
+        except (OSError, ValidationError) as error:
+            raise StoreError(f"{path} is damaged: remove it to repeat its run") from error
+    finish = run()
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write_whole(path, [json.dumps(asdict(finish) | {"key": text}).encode()])
+    return finish, False

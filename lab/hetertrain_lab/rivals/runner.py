@@ -1,0 +1,89 @@
+"""What a process of either side does for the race. It speaks to ``race`` through files in its
+working directory, and imports only numpy.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from hetertrain_lab.rivals.learner import Floats, Learner
+
+JOB = "rivals"
+START_SECONDS_MAX = 300.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeOrder:
+    """What a node's process is told, as JSON."""
+
+    index: int
+    port: int
+    seed: int
+    learning_rate: float
+    step_seconds: float
+    round_steps: int
+    """For Flower only."""
+
+
+class PacedLearner:
+    """Sleeps after each step to be as slow as its node, and logs how long its steps took."""
+
+    def __init__(self, order: NodeOrder) -> None:
+        with np.load(f"data-{order.index}.npz") as data:
+            examples = data["pixels"], data["labels"]
+        self.learner = Learner(examples, order.learning_rate, (order.seed, order.index))
+        self._step_seconds = order.step_seconds
+        self._ready = Path(f"ready-{order.index}")
+        self._log = Path(f"steps-{order.index}.jsonl")
+
+    def train(self, weights: Floats, steps: int, is_due: Callable[[], bool] = lambda: False) -> int:
+        """Train in place for ``steps``, or until something ``is_due``; return the steps made."""
+        self._await_start()
+        began, made = time.monotonic(), 0
+        while made < steps and not (made and is_due()):
+            self.learner.step(weights)
+            made += 1
+            time.sleep(max(0.0, began + made * self._step_seconds - time.monotonic()))
+        with self._log.open("a", encoding="utf-8") as log:
+            log.write(json.dumps([began, time.monotonic(), made]) + "\n")
+        return made
+
+    def _await_start(self) -> None:
+        """Make no step before all nodes hold the first model, which starts the clock."""
+        deadline = time.monotonic() + START_SECONDS_MAX
+        while not Path("go").exists():
+            self._ready.touch()
+            if time.monotonic() > deadline:
+                raise TimeoutError("the race did not start")
+            time.sleep(0.02)
+
+
+def hand_in(weights: Floats) -> None:
+    """Leave a global model for the referee, named by the machine's monotonic clock."""
+    name = f"model-{time.monotonic_ns():020d}.npy"
+    np.save("next.npy", weights)
+    Path("next.npy").rename(name)
+
+
+def main(serve: Callable[[int, int], None], train: Callable[[NodeOrder], None]) -> None:
+    """Be ``server PORT NODES`` or ``node ORDER``, until standard input closes."""
+
+    def end_with_race() -> None:
+        os.read(sys.stdin.fileno(), 1)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    threading.Thread(target=end_with_race, daemon=True).start()
+    if sys.argv[1] == "server":
+        serve(int(sys.argv[2]), int(sys.argv[3]))
+    else:
+        train(NodeOrder(**json.loads(sys.argv[2])))

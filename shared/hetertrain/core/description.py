@@ -1,0 +1,122 @@
+"""What a job's model is beyond the vector that travels: its tensors by name, and fingerprints of
+those that every node builds for itself. With it a node can name the tensor in which it differs.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import cache
+from math import dist, inf, sqrt
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hetertrain.core.layout import Array, ParameterLayout, Role
+from hetertrain.core.messages import TENSORS_NAMED_MAX
+from hetertrain.errors import LayoutError
+
+Fingerprint = tuple[float, ...]
+TOLERANCE = 1e-4
+"""Relative to a tensor's norm. Processors round an initialisation differently, so a hash would
+tell equal models apart."""
+TEXT_BYTES_MAX = 16 << 20
+_BLOCK = 1 << 14
+
+
+def fingerprint(array: Array) -> Fingerprint:
+    """Return a tensor's L2 norm and two fixed pseudo-random projections of it."""
+    flat, sums = array.reshape(-1), np.zeros(3)
+    for index, start in enumerate(range(0, flat.size, _BLOCK)):
+        block = flat[start : start + _BLOCK].real.astype(np.float64)
+        # Not BLAS, whose threads take far longer on a busy machine than such a product does.
+        squares = np.einsum("i,i", block, block)
+        if not squares < 1e60:
+            block = np.nan_to_num(block, nan=0.5, posinf=2.0, neginf=-2.0).clip(-1e30, 1e30)
+            squares = np.einsum("i,i", block, block)
+        sums[0] += squares
+        projections = np.einsum("ji,i", _waves()[:, : block.size], block)
+        sums[1:] += projections * (1 + np.sin(index**2) / 2)
+    return tuple(float(f"{value:.7g}") for value in (sqrt(sums[0]), *sums[1:]))
+
+
+@cache
+def _waves() -> NDArray[np.float64]:
+    phases = np.arange(1.0, _BLOCK + 1) ** 2
+    return np.stack((np.sin(phases), np.cos(phases)))
+
+
+def are_alike(one: Fingerprint, other: Fingerprint) -> bool:
+    """Tell whether two tensors have the same values, but for rounding."""
+    return dist(one, other) <= TOLERANCE * max(one[0], other[0])
+
+
+def differing(
+    ours: Mapping[str, Fingerprint], theirs: Mapping[str, Fingerprint]
+) -> tuple[str, ...]:
+    """Name the first few tensors that both have, with different values."""
+    names = [n for n in ours if n in theirs and not are_alike(ours[n], theirs[n])]
+    return tuple(name[-128:] for name in names[:TENSORS_NAMED_MAX])
+
+
+@dataclass(frozen=True, slots=True)
+class ModelDescription:
+    """A layout, and the fingerprints of the tensors that neither travel nor are personal."""
+
+    layout: ParameterLayout
+    frozen: Mapping[str, Fingerprint] = field(default_factory=dict)
+    proximal_mu: float = 0.0
+    """The weight of FedProx's term in local training; 0: there is none."""
+
+    def to_bytes(self) -> bytes:
+        """Return it as compressed JSON, without the values of constants."""
+        parts: list[object] = [self.layout.to_plain(), dict(self.frozen)]
+        if self.proximal_mu:
+            parts.append({"proximal_mu": self.proximal_mu})
+        return zlib.compress(json.dumps(parts).encode())
+
+    @classmethod
+    def from_bytes(cls, content: bytes) -> ModelDescription:
+        """Read what ``to_bytes`` wrote.
+
+        Raises:
+            LayoutError: it is malformed, or longer than ``TEXT_BYTES_MAX``.
+        """
+        try:
+            text = zlib.decompressobj().decompress(content, TEXT_BYTES_MAX)
+            places, frozen, *more = json.loads(text)
+            mu = float(more[0].get("proximal_mu", 0.0)) if more else 0.0
+            prints = {name: (float(a), float(b), float(c)) for name, (a, b, c) in frozen.items()}
+            blanks = {place[0]: np.empty(0) for place in places}
+        except (zlib.error, AttributeError, LookupError, TypeError, ValueError) as error:
+            raise LayoutError(f"this is no model's description: {error!r}") from error
+        if not 0 <= mu < inf:
+            raise LayoutError(f"this is no model's description: proximal_mu is {mu}")
+        return cls(replace(ParameterLayout.from_plain(places, blanks), constants={}), prints, mu)
+
+    def mismatch(self, own: ParameterLayout, *, adapts: bool) -> str:
+        """Name the first tensor in which a node's layout is not the job's; empty: it fits.
+
+        A node that ``adapts`` takes order and roles from the job, and needs only the tensors that
+        travel; but what it has declared local never travels.
+        """
+        mine = {place.name: place for place in own.places}
+        for wanted in self.layout.places:
+            place, name = mine.pop(wanted.name, None), f"tensor {wanted.name!r}"
+            if place is None:
+                if not adapts or (wanted.role.travels and not wanted.tied_to):
+                    return f"the job's {name} is missing here"
+            elif place.shape != wanted.shape:
+                return f"{name} has shape {place.shape} here, and {wanted.shape} in the job"
+            elif place.role is not wanted.role:
+                is_fixed = bool({Role.LOCAL, Role.INTEGER} & {place.role, wanted.role})
+                if not adapts or (wanted.role.travels and is_fixed):
+                    return f"{name} has the role {place.role} here, and {wanted.role} in the job"
+        if surplus := [name for name, place in mine.items() if place.role.travels or not adapts]:
+            return f"tensor {surplus[0]!r} is not in the job's model"
+        if adapts or own.digest == self.layout.digest:
+            return ""
+        moved = next(a for a, b in zip(own.places, self.layout.places, strict=True) if a != b)
+        return f"tensor {moved.name!r} has another position or tie here than in the job"

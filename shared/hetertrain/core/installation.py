@@ -1,0 +1,408 @@
+"""Which of a job's releases a vehicle fetches, uses and keeps: a pure state machine.
+
+::
+
+    offered -> downloading -> ready -> [waiting] -> in_use -> replaced
+       '-> refused                       damaged <---' '----> taken_back (bad here, or recalled)
+
+The driver asks ``next`` for one effect at a time, performs it, and answers with ``done``. The
+machine believes only what ``Verify`` has found on the disk, so a start after a power cut is no
+special case. It keeps this order:
+
+1. Verdicts and recalls are saved before anything follows from them. Only going back does not
+   wait for a disk that is full.
+2. A release is verified right before the switch to it.
+3. The way back is deleted only once there is a newer one that was found good.
+
+An order that leaves a job out changes nothing, and neither does the offer of an older release:
+a cloud that was restored from a backup sends both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from pydantic import BaseModel
+
+from hetertrain.core.messages import ReleaseState
+from hetertrain.core.probation import Trial
+from hetertrain.core.release import FAILED, RECALLED, Manifest, WatchRule
+
+SAVE_SECONDS = 30.0
+"""A power cut loses the finite reports of this long at most."""
+RETRY_SECONDS, RETRY_SECONDS_MAX = 15.0, 600.0
+VERIFY_SECONDS = 86_400.0
+RETELL_SECONDS = 120.0
+"""After an order, past verdicts are repeated for this long: the cloud may lack them."""
+TRIALS_MAX, RECALLS_MAX = 8, 32
+WHY_CHARACTERS_MAX = 128
+Packed = Mapping[str, tuple[str | None, str]]
+"""How each file comes, by its SHA-256: the file that it is a difference to, and what is fetched."""
+Report = tuple[str, Mapping[str, float]]
+
+
+class Progress(BaseModel):
+    """What a vehicle remembers of one job's releases, each by the SHA-256 of its manifest."""
+
+    used: list[str] = []
+    """The latest last."""
+    trials: dict[str, Trial] = {}
+    recalled: list[str] = []
+    """Taken back by the control plane, and never used again."""
+    withdrawn: str = ""
+    """The release that the vehicle went back from last."""
+    fetching: list[str] = []
+    """Files whose downloads are kept over a restart."""
+    reports_read: tuple[int, int] = (0, 0)
+    """Length and CRC-32 of the reports that are counted here and still in their file."""
+
+
+@dataclass(frozen=True, slots=True)
+class Offer:
+    """A release that this vehicle is to use."""
+
+    name: str
+    text: bytes
+    """The manifest as it was signed."""
+    manifest: Manifest
+    packed: Sequence[tuple[str, str | None, str]]
+    refusal: str = ""
+    """Why it is not trusted; empty: it is."""
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    """What the control plane says about one job."""
+
+    offer: Offer | None = None
+    recalled: Sequence[str] = ()
+    unfit: Sequence[str] | None = None
+    """The releases that an older offer replaces; None: any."""
+
+
+@dataclass(frozen=True, slots=True)
+class Inventory:
+    """What is on the disk."""
+
+    current: str = ""
+    whole: Mapping[str, Manifest] = field(default_factory=dict)
+    """The releases in which every byte is as it was signed."""
+    files: Mapping[str, str] = field(default_factory=dict)
+    """The relative path of each intact file, by its SHA-256."""
+    folders: frozenset[str] = frozenset()
+    """Of all releases, damaged and half-made ones included."""
+
+
+@dataclass(frozen=True, slots=True)
+class Verify:
+    """Hash all releases, and answer with an ``Inventory``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Save:
+    """Write the progress."""
+
+    progress: dict[str, Any]
+    is_decisive: bool
+    """It has more news than means and times, and is worth a second copy."""
+
+
+@dataclass(frozen=True, slots=True)
+class Install:
+    """Put a release together, or repair it, of fetched files and those that are ``here``."""
+
+    offer: Offer
+    packed: Packed
+    here: Mapping[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class Switch:
+    """Let ``current`` lead to a release; empty: to none."""
+
+    release: str
+
+
+@dataclass(frozen=True, slots=True)
+class Delete:
+    """Delete folders of releases."""
+
+    folders: frozenset[str]
+
+
+Effect = Verify | Save | Install | Switch | Delete
+
+
+class Installation:
+    """One job's model in one vehicle. ``now`` is in seconds of a clock that stops with it."""
+
+    def __init__(self, progress: Progress, *, is_saved: bool = True) -> None:
+        self.progress = progress
+        self.disk = Inventory()
+        self.is_verified = False
+        """Whether the disk was looked at since the start."""
+        self._order: Order | None = None
+        self._pending: Effect | None = None
+        self._is_fresh = False
+        """Nothing has happened since the last ``Verify``."""
+        self._must_save, self._may_save = not is_saved, False
+        self._save_at = self._verify_at = self._retell_until = 0.0
+        self._failures: dict[type[Effect], tuple[str, float, float]] = {}
+        """By kind of effect: why it failed, when it is tried again, and after how long."""
+        self._avoids_differences = False
+        self._waits_for = ""
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether all verdicts and recalls are on the disk."""
+        pending = self._pending
+        return not self._must_save and not (isinstance(pending, Save) and pending.is_decisive)
+
+    def take(self, order: Order, now: float) -> None:
+        """Take the newest order."""
+        if self._order is None or self._order.offer != order.offer:
+            self._failures.pop(Install, None)
+            self._avoids_differences = False
+        self._order, self._retell_until = order, now + RETELL_SECONDS
+        known = self.progress.recalled
+        if news := [name for name in order.recalled if name not in known]:
+            self.progress.recalled, self._must_save = [*known, *news][-RECALLS_MAX:], True
+
+    def pass_time(self, seconds: float) -> None:
+        """Count powered time for the release in use."""
+        if (trial := self._running()) is not None:
+            trial.pass_time(seconds)
+
+    def report(self, reports: Iterable[Report]) -> None:
+        """Take what the vehicle's program has measured."""
+        current, trials, trial = self.disk.current, self.progress.trials, self._running()
+        for name, metrics in reports:
+            if trial is not None and self._watched(current) in metrics:
+                trial.dead_seconds = 0.0
+            # What damaged files answer says nothing about their release.
+            if name in self.disk.whole:
+                # The program may be faster than the ``Verify`` that follows a switch.
+                verdict = trials.setdefault(name, Trial()).is_good
+                trials[name].add(metrics, self._watched(name))
+                self._must_save |= trials[name].is_good != verdict
+                self._may_save = True
+
+    def judge(self) -> None:
+        """Judge the release in use, once all reports so far are taken."""
+        current, trials, trial = self.disk.current, self.progress.trials, self._running()
+        if trial is not None and trial.is_good is None:
+            measured = (trials[name] for name in self._earlier())
+            metric = self._watched(current)
+            before = next((each for each in measured if metric in each.means), Trial())
+            found = trial.judge(self.disk.whole[current], before)
+            trial.is_good, trial.why = found.is_good, found.why
+            self._must_save |= found.is_good is not None
+            self._may_save = True
+
+    def next(self, refusal: str, has_file: Callable[[str], bool], now: float) -> Effect | None:
+        """Return what to do now. ``refusal``: the owner's rule that forbids a switch."""
+        if self._pending is not None:
+            return None
+        for effect in self._due(refusal, has_file, now):
+            if now >= self._failures.get(type(effect), ("", now, 0.0))[1]:
+                self._pending = effect
+                break
+        if isinstance(self._pending, Save):
+            self._must_save = self._may_save = False
+            self._save_at = now + SAVE_SECONDS
+        self._is_fresh = False
+        return self._pending
+
+    def done(self, found: Inventory | None, failure: str, now: float) -> None:
+        """Learn how the effect ended: with what ``Verify`` has found, or with a failure."""
+        effect, self._pending = self._pending, None
+        assert effect is not None, "an effect was asked for"
+        _, _, waited = self._failures.pop(type(effect), ("", 0.0, 0.0))
+        if failure:
+            seconds = min(max(2 * waited, RETRY_SECONDS), RETRY_SECONDS_MAX)
+            self._failures[type(effect)] = failure, now + seconds, seconds
+        if isinstance(effect, Save):
+            self._must_save |= bool(failure)
+        elif found is None:
+            self._verify_at = now  # Even an effect that failed may have changed the disk.
+        else:
+            self.disk, self._verify_at = found, now + VERIFY_SECONDS
+            self.is_verified = self._is_fresh = True
+            self._note_current()
+
+    def avoid_differences(self) -> None:
+        """Fetch whole files for the present offer: a difference has led to a wrong one."""
+        self._avoids_differences = True
+
+    def unsaved(self) -> Save | None:
+        """Return what is to be written before the agent ends."""
+        if self._must_save or self._may_save:
+            return Save(self.progress.model_dump(), self._must_save)
+        return None
+
+    def _due(self, refusal: str, has_file: Callable[[str], bool], now: float) -> Iterator[Effect]:
+        """Yield what should be done, the most urgent first."""
+        if now >= self._verify_at:
+            yield Verify()
+            return
+        offer, packed, target = self._wanted(), self._missing(), self._target()
+        lacks = [file for _, file in packed.values()]
+        if self._order is not None and lacks != self.progress.fetching:
+            self.progress.fetching, self._must_save = lacks, True
+        if (self._must_save or now >= self._save_at) and (save := self.unsaved()):
+            yield save
+        current = self.disk.current
+        self._waits_for = refusal if target != current else ""
+        if target == current:
+            self._failures.pop(Switch, None)
+        elif not refusal and self._may_switch(now):
+            yield Switch(target) if self._is_fresh else Verify()
+        if needless := self.disk.folders - self._kept():
+            yield Delete(needless)
+        if offer is not None and offer.name not in self.disk.whole and all(map(has_file, lacks)):
+            yield Install(offer, packed, self.disk.files)
+
+    def _may_switch(self, now: float) -> bool:
+        is_due = Switch not in self._failures or now >= self._failures[Switch][1]
+        return is_due and (self.is_saved or not self._is_usable(self.disk.current))
+
+    def _note_current(self) -> None:
+        progress, current, whole = self.progress, self.disk.current, self.disk.whole
+        if not progress.used and current in whole:  # The memory is lost, the way back is not.
+            older = (name for name in whole if whole[name].rank < whole[current].rank)
+            progress.used = sorted(older, key=lambda name: whole[name].rank)
+        last = progress.used[-1] if progress.used else ""
+        if last not in (current, progress.withdrawn) and self._is_barred(last):
+            progress.withdrawn, self._must_save = last, True
+        if current and current != last:
+            progress.used = [*(name for name in progress.used if name != current), current]
+            self._must_save = True
+        for name in progress.used:
+            progress.trials.setdefault(name, Trial())
+        gone = [name for name in progress.trials if name not in {current, *self.disk.folders}]
+        for name in gone[: max(0, len(progress.trials) - TRIALS_MAX)]:
+            del progress.trials[name]
+        progress.used = [name for name in progress.used if name in progress.trials]
+
+    def _running(self) -> Trial | None:
+        current = self.disk.current
+        return self.progress.trials[current] if current in self.disk.whole else None
+
+    def _watched(self, name: str) -> str:
+        watch = self.disk.whole[name].watch
+        return watch and WatchRule.parse(watch).metric
+
+    def _verdict(self, name: str) -> bool | None:
+        trial = self.progress.trials.get(name)
+        return None if trial is None else trial.is_good
+
+    def _is_barred(self, name: str) -> bool:
+        return name in self.progress.recalled or self._verdict(name) is False
+
+    def _is_usable(self, name: str) -> bool:
+        return name in self.disk.whole and not self._is_barred(name)
+
+    def _earlier(self) -> list[str]:
+        """Return the releases that were in use and have nothing against them, the latest first."""
+        others = (name for name in reversed(self.progress.used) if name != self.disk.current)
+        return [name for name in others if not self._is_barred(name)]
+
+    def _ways_back(self) -> list[str]:
+        return [name for name in self._earlier() if name in self.disk.whole]
+
+    def _refusal(self, offer: Offer) -> str:
+        current, unfit = self.disk.current, self._order.unfit if self._order else None
+        stays = self._is_usable(current) and unfit is not None and current not in unfit
+        if stays and offer.manifest.rank < self.disk.whole[current].rank:
+            return "a newer release is in use, which nobody has taken back"
+        return offer.refusal
+
+    def _wanted(self) -> Offer | None:
+        offer = None if self._order is None else self._order.offer
+        return None if not offer or self._is_barred(offer.name) or self._refusal(offer) else offer
+
+    def _target(self) -> str:
+        """Return the release that should be in use, of those that are here; empty: none."""
+        current, offer, order = self.disk.current, self._wanted(), self._order
+        if offer is not None and offer.name in self.disk.whole:
+            return offer.name
+        if self._is_usable(current):
+            return current
+        if ways_back := self._ways_back():
+            return ways_back[0]
+        if not self._is_barred(current):
+            return current
+        if self._verdict(current) is False and not self._earlier():
+            return ""  # Its signed rule orders the vehicle back to where it was.
+        if order is None or offer is not None:
+            return current  # Until its replacement is here.
+        is_unheard = order.offer is not None and order.offer.name == current
+        return current if is_unheard and current not in self.progress.recalled else ""
+
+    def _kept(self) -> set[str]:
+        """Return the release in use, the one before, the last good one, and the next."""
+        ways_back, offer = self._ways_back(), self._wanted()
+        kept = {self.disk.current, *ways_back[:1]}
+        if not (self._is_usable(self.disk.current) and self._verdict(self.disk.current)):
+            kept.update([name for name in ways_back if self._verdict(name)][:1] or ways_back[-1:])
+        if self._order is None:
+            kept.update(name for name in self.disk.whole if not self._is_barred(name))
+        return kept if offer is None else {*kept, offer.name}
+
+    def _missing(self) -> Packed:
+        offer, here = self._wanted(), self.disk.files
+        if offer is None:
+            return {}
+        wanted = {file.sha256 for file in offer.manifest.files.values()} - here.keys()
+        found: dict[str, tuple[str | None, str]] = {}
+        for file, base, packed in offer.packed:
+            # A difference is only offered where it is smaller.
+            fits = base in here and not self._avoids_differences
+            if file in wanted and (fits or (base is None and file not in found)):
+                found[file] = base, packed
+        return found
+
+    def states(self, download: str, now: float) -> list[ReleaseState]:
+        """Return what to tell the cloud, the most important first. ``download``: how that goes."""
+        offer, progress = self._order.offer if self._order else None, self.progress
+        names = [offer.name if offer else "", self.disk.current, progress.withdrawn]
+        if now < self._retell_until:
+            names += reversed(progress.trials)
+        states = []
+        for name in dict.fromkeys(filter(None, names)) if self.is_verified else ():
+            trial = progress.trials.get(name) or Trial()
+            state, why = self._state(name, trial, download)
+            means = trial.means if name in names[:3] else {}
+            states.append(
+                ReleaseState(
+                    release=name,
+                    state=state,
+                    why=why[:WHY_CHARACTERS_MAX],
+                    is_good=trial.is_good,
+                    reports=max((mean.num for mean in trial.means.values()), default=0),
+                    metrics={metric: mean.value for metric, mean in means.items()},
+                )
+            )
+        return states
+
+    def _state(self, name: str, trial: Trial, download: str) -> tuple[str, str]:
+        offer = self._order.offer if self._order else None
+        failure = next((FAILED + text for text, _, _ in self._failures.values()), "")
+        if self._is_barred(name):
+            why = trial.why if trial.is_good is False else RECALLED
+            if name != self.disk.current:
+                return "taken_back", why
+            return "waiting", f"{failure or self._waits_for or 'for another release':.80}; {why}"
+        if name == self.disk.current:
+            if name in self.disk.whole:
+                return "in_use", trial.why
+            return "damaged", failure or "its files are not what the manifest says"
+        if offer is None or name != offer.name:
+            return "replaced", trial.why
+        if refusal := self._refusal(offer):
+            return "refused", refusal
+        if self.progress.fetching:
+            return "downloading", failure or download
+        return ("waiting", self._waits_for) if self._waits_for else ("ready", failure)

@@ -1,0 +1,103 @@
+"""Whether a node still has something to learn, by its training loss and its data. Only the answer
+leaves the node.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from hetertrain.core.messages import Need
+
+WINDOW_UPDATES, WINDOW_STEPS, WINDOW_SHARE = 16, 256, 0.25
+"""Losses are averaged over at least so many updates and steps (or a step for each example), and
+this share of all updates so far: later progress is slower, and takes longer to show.
+"""
+PATIENCE_WINDOWS = 2
+GAIN, GAIN_OF_FIRST = 0.01, 0.001
+"""An improvement is this share of the best loss, and of the first: a node that memorises its data
+lowers its loss by a constant factor for ever."""
+WORN_STEPS, WORN_FACTOR = 8, 10
+"""After so many steps for each example, an improvement must be this many times as large."""
+JUMP, JUMP_OF_FIRST = 1.0, 0.1
+"""New data that raises a turn's loss by so much is of a new kind."""
+NEW_SHARE = 0.25
+"""A change in the number of examples that ends a plateau."""
+
+
+@dataclass(slots=True)
+class Plateau:
+    """One node's record for one job; plain data, kept over restarts."""
+
+    terms: str = ""
+    """The run and the parameters that the losses are of."""
+    examples: int = 0
+    """When it was last learning."""
+    stamp: str = ""
+    has_new_data: bool = False
+    first: float | None = None
+    best: float | None = None
+    last_turn: float | None = None
+    num_updates: int = 0
+    num_steps: int = 0
+    num_flat: int = 0
+    window_updates: int = 0
+    window_steps: int = 0
+    window_sum: float = 0.0
+
+    @property
+    def need(self) -> Need:
+        """What the node tells its aggregator."""
+        if self.num_flat < PATIENCE_WINDOWS:
+            return Need.LEARNING
+        return Need.NEW_DATA if self.has_new_data else Need.SETTLED
+
+    def take_terms(self, terms: str) -> None:
+        """Start over after a rollback, or with other parameters."""
+        if terms != self.terms:
+            self.terms, self.first = terms, None
+            self._restart()
+
+    def take_data(self, examples: int, stamp: str) -> None:
+        """Note how many examples the node holds, and a text that changes with them."""
+        self.has_new_data |= stamp != self.stamp
+        self.stamp = stamp
+        is_much = abs(examples - self.examples) >= NEW_SHARE * self.examples
+        if is_much and self.need is not Need.LEARNING:
+            self._restart()
+        if self.need is Need.LEARNING:
+            self.examples = examples
+
+    def take_loss(self, loss: float, steps: int, *, is_turn: bool) -> None:
+        """Take the mean training loss over an update's steps."""
+        first = self.first = abs(loss) if self.first is None else self.first
+        before, self.last_turn = self.last_turn, loss if is_turn else None
+        may_jump = self.need is Need.NEW_DATA and is_turn
+        if (
+            may_jump
+            and before is not None
+            and loss - before > JUMP * abs(before) + JUMP_OF_FIRST * first
+        ):
+            self._restart()
+        self.has_new_data = False
+        self.num_updates += 1
+        self.num_steps += steps
+        self.window_updates += 1
+        self.window_steps += steps
+        self.window_sum += loss * steps
+        is_long = self.window_updates >= max(WINDOW_UPDATES, WINDOW_SHARE * self.num_updates)
+        if not is_long or self.window_steps < min(WINDOW_STEPS, self.examples):
+            return
+        mean, best = self.window_sum / self.window_steps, self.best
+        factor = WORN_FACTOR if self.num_steps > WORN_STEPS * self.examples else 1
+        if best is None or best - mean > factor * max(GAIN * abs(best), GAIN_OF_FIRST * first):
+            self.best, self.num_flat = mean, 0
+        else:
+            self.num_flat += 1
+        self._empty_window()
+
+    def _restart(self) -> None:
+        self.best, self.num_updates, self.num_steps, self.num_flat = None, 0, 0, 0
+        self._empty_window()
+
+    def _empty_window(self) -> None:
+        self.window_updates, self.window_steps, self.window_sum = 0, 0, 0.0

@@ -1,0 +1,84 @@
+"""A release's trial in one vehicle: the evidence, and the verdict that follows from it.
+
+All times are powered time: they stand still while the agent does not run. A verdict is final.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from pydantic import BaseModel
+
+from hetertrain.core.metrics import METRICS_MAX
+from hetertrain.core.release import SILENT, Judgement, Manifest, Mean, WatchRule
+
+VALUE_MAX = 1e100
+"""A larger value counts as infinite: sums of its square would overflow."""
+QUIET_SECONDS_MIN = 60.0
+"""The vehicle's program may take this long to start."""
+RECENT_SHARE, RECENT_SECONDS_MIN = 0.1, 10.0
+"""Of the rule's time: a release passes only this soon after a report."""
+OVERDUE_FACTOR = 2.0
+"""Times the rule's time: by then there should be a verdict."""
+GAPS_MAX = 10.0
+"""So many of the program's usual gaps between reports are still no silence."""
+
+
+class Trial(BaseModel):
+    """How one release did in this vehicle."""
+
+    seconds: float = 0.0
+    """How long it was in use."""
+    means: dict[str, Mean] = {}
+    is_good: bool | None = None
+    why: str = ""
+    quiet_seconds: float = 0.0
+    """Since the last report of the watched metric for this release."""
+    dead_seconds: float = 0.0
+    """The same for any release: a program uses the one before until it restarts."""
+    gap_seconds_max: float = 0.0
+    """The longest time between reports, as while the vehicle charges."""
+
+    def add(self, metrics: Mapping[str, float], watched: str) -> None:
+        """Take a report. One non-finite value of the ``watched`` metric fails an open trial."""
+        for name, value in metrics.items():
+            if watched in ("", name):
+                self.gap_seconds_max = max(self.gap_seconds_max, self.quiet_seconds)
+                self.quiet_seconds = 0.0
+            if abs(value) <= VALUE_MAX:
+                # The watched metric has a place however many others there are.
+                room = METRICS_MAX - (watched not in ("", name, *self.means))
+                if name in self.means or len(self.means) < room:
+                    self.means.setdefault(name, Mean()).add(value)
+            elif name == watched and self.is_good is None:
+                self.is_good, self.why = False, f"{name} was reported as {value:.4g}"
+
+    def pass_time(self, seconds: float) -> None:
+        """Count time in use."""
+        self.seconds += seconds
+        self.quiet_seconds += seconds
+        self.dead_seconds += seconds
+
+    def judge(self, manifest: Manifest, before: Trial) -> Judgement:
+        """Return the verdict that the evidence allows now, given the trial of the way back."""
+        if not manifest.watch:
+            return Judgement(True, "")
+        rule = WatchRule.parse(manifest.watch)
+        here, usual = (each.means.get(rule.metric, Mean()) for each in (self, before))
+        found = rule.judge(here, usual, self.seconds, manifest.reports)
+        is_recent = self.quiet_seconds <= max(RECENT_SECONDS_MIN, RECENT_SHARE * rule.seconds)
+        if found.is_good is False or (found.is_good and is_recent):
+            return found
+        overdue_seconds = OVERDUE_FACTOR * rule.seconds
+        if usual.num and self.dead_seconds > max(
+            QUIET_SECONDS_MIN,
+            overdue_seconds,
+            2 * before.gap_seconds_max,
+            GAPS_MAX * before.seconds / usual.num,
+        ):
+            return Judgement(False, f"no report of {rule.metric} for {self.dead_seconds:.0f} s")
+        if self.quiet_seconds > overdue_seconds:
+            return Judgement(None, f"{SILENT}{here.num} of {manifest.reports} of {rule.metric}")
+        if self.seconds < rule.seconds:
+            return Judgement(None, f"{found.why}; {self.seconds / rule.seconds:.1%} of the time")
+        return Judgement(None, found.why)

@@ -1,0 +1,302 @@
+"""How a signed release spreads through a fleet: a pure state machine.
+
+::
+
+    rolling_out (stage 0, 1, ...) -> complete
+         '------------------------------'-> taken_back
+
+Its state is a ``Rollout`` for each release and a ``Record`` for each release and vehicle. The
+driver stores what ``hear`` and ``step`` return before it sends what ``order_for`` makes of it.
+
+A stage is a share of the vehicles, always the same ones of a release and more with each stage. It
+ends when enough of them have found the release good. When too many have not, at any time, the
+release goes back everywhere.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from hetertrain.core.messages import ReleaseState
+from hetertrain.core.release import FAILED, RECALLED, SILENT
+
+WORSE_SHARE_MAX = 0.2
+"""Of the vehicles that have judged a release; with more, it goes back everywhere."""
+GOOD_SHARE = 0.5
+"""Of a stage's vehicles: when so many have found a release good, the next stage begins."""
+LAST_PLACE = 1 << 56
+STALL_SECONDS = 86_400.0
+REFRESH_SECONDS = 30.0
+"""A record in which only figures change is rewritten this often at most."""
+KEPT = 5
+"""A job's complete releases for each set of labels, and its releases that were taken back."""
+OFFERED = ("rolling_out", "complete")
+PRESENT = ("in_use", "waiting", "damaged")
+"""States in which a vehicle may be using a release."""
+GONE = ("taken_back", "replaced")
+Labels = Mapping[str, str]
+Fleet = Mapping[str, Labels]
+"""The active vehicles."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rollout:
+    """A signed release."""
+
+    name: str
+    job: str
+    digest: str
+    frame: bytes
+    labels: Labels
+    shares: Sequence[float]
+    vehicles_min: int
+    state: str = "rolling_out"
+    since: float = 0.0
+    """When the state or stage began, in seconds."""
+    stage: int = 0
+    place_max: int = -1
+    num_vehicles: int = 0
+    num_judged: int = 0
+    """When the last stage ended; an upgraded database has no records of these."""
+    is_retired: bool = False
+
+    def fits(self, labels: Labels) -> bool:
+        """Tell whether a vehicle has the labels that the release asks for."""
+        return self.labels.items() <= labels.items()
+
+    def reaches(self, node: str) -> bool:
+        """Tell whether a vehicle is in the stages so far, whatever its labels."""
+        return self.place_max == LAST_PLACE or place_of(self.name, node) <= self.place_max
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Record:
+    """What one vehicle has said of one release."""
+
+    state: str
+    why: str
+    is_good: bool | None
+    reports: int
+    metrics: Mapping[str, float]
+    heard_at: float
+    progress_at: float
+    """When it last came closer to a verdict."""
+
+    @property
+    def is_recalled(self) -> bool:
+        """Whether the vehicle remembers an order that took the release back."""
+        return self.why.endswith(RECALLED)
+
+    @property
+    def is_against(self) -> bool:
+        """Whether the vehicle will not use the release again."""
+        return self.is_good is False or self.is_recalled
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether something in the vehicle needs repair."""
+        is_faulty = self.state == "damaged" or self.why.startswith((SILENT, FAILED))
+        return is_faulty and self.state not in GONE
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """What becomes of a rollout."""
+
+    rollout: Rollout
+    ends_stage: bool = False
+    reason: str = ""
+    """Why it is taken back, or what its stage waits for."""
+    is_stalled: bool = False
+
+
+@dataclass(slots=True)
+class VehicleOrder:
+    """What one vehicle is told; the keys are jobs."""
+
+    offers: dict[str, Rollout] = field(default_factory=dict)
+    recalled: list[Rollout] = field(default_factory=list)
+    """Those that it may be using first."""
+    unfit: list[Rollout] = field(default_factory=list)
+    """In use, but for other labels."""
+    cleared: set[str] = field(default_factory=set)
+    """Jobs of which it may still have a release that was taken back."""
+
+
+def place_of(release: str, node: str) -> int:
+    """Return a vehicle's place among those of a release: by chance, and always the same."""
+    return int.from_bytes(hashlib.sha256(f"{release} {node}".encode()).digest()[:7])
+
+
+def hear(
+    records: Mapping[str, Record],
+    states: Sequence[ReleaseState],
+    rollouts: Mapping[str, Rollout],
+    now: float,
+    *,
+    is_online: bool,
+) -> dict[str, Record]:
+    """Return a vehicle's records after a heartbeat; they and ``rollouts`` are by digest.
+
+    A last will is as old as its connection, so only a new verdict in it counts.
+    """
+    after = dict(records)
+    named = {said.release: said for said in states if said.release in rollouts}
+    for digest, said in named.items():
+        old = records.get(digest)
+        new = _merged(old, said, now)
+        if is_online or new.is_good != (old.is_good if old else None):
+            after[digest] = new
+    settled = {rollouts[digest].job for digest, said in named.items() if said.state == "in_use"}
+    for digest in records.keys() - named.keys() if is_online else ():
+        old, rollout = records[digest], rollouts[digest]
+        is_back = rollout.state == "taken_back" or old.is_against
+        is_over = rollout.job in settled or (is_back and old.state not in PRESENT)
+        if is_over and old.state not in GONE:
+            after[digest] = replace(old, state="taken_back" if is_back else "replaced")
+    return {d: r for d, r in after.items() if r.state in PRESENT or not rollouts[d].is_retired}
+
+
+def _merged(old: Record | None, said: ReleaseState, now: float) -> Record:
+    new = Record(
+        state=said.state,
+        why=said.why,
+        is_good=said.is_good,
+        reports=said.reports,
+        metrics=said.metrics,
+        heard_at=now,
+        progress_at=now,
+    )
+    if old is None:
+        return new
+    if not said.metrics:
+        new = replace(new, metrics=old.metrics, reports=max(old.reports, new.reports))
+    if old.is_against and not new.is_against:
+        new = replace(new, is_good=old.is_good, why=old.why)
+    elif said.is_good is None or old.is_good is False:
+        new = replace(new, is_good=old.is_good)
+    is_on_trial = new.state == "in_use" and new.is_good is None and not new.is_failing
+    if new.is_good == old.is_good and not (is_on_trial and new.why != old.why):
+        new = replace(new, progress_at=old.progress_at)
+    is_early = 0 <= now - old.heard_at < REFRESH_SECONDS and gist(new) == gist(old)
+    return old if is_early or replace(new, heard_at=old.heard_at) == old else new
+
+
+def gist(record: Record) -> tuple[object, ...]:
+    """Return all of a record that decisions depend on."""
+    return record.state, record.is_good, record.is_recalled, record.is_failing
+
+
+def fill_stage(rollout: Rollout, fleet: Fleet) -> Rollout:
+    """Give the stage its share of the fleet as that is now. No vehicle drops out of it."""
+    places = sorted(place_of(rollout.name, n) for n, own in fleet.items() if rollout.fits(own))
+    share = rollout.shares[rollout.stage]
+    num = min(max(math.ceil(share * len(places)), rollout.vehicles_min), len(places))
+    # Only the last stage is open to all that enrol later.
+    last = LAST_PLACE if share >= 1 else max([rollout.place_max, *places[:num]])
+    return replace(rollout, place_max=last, num_vehicles=sum(place <= last for place in places))
+
+
+def step(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: float) -> Step:
+    """Advance a rollout, take it back, or say what it waits for. ``records`` are by vehicle."""
+    if rollout.state not in OFFERED or rollout.is_retired:
+        return Step(rollout)
+    is_open = rollout.state == "rolling_out"
+    if is_open:
+        rollout = fill_stage(rollout, fleet)
+    against = sorted(node for node, record in records.items() if record.is_against)
+    num_good = sum(bool(each.is_good) and not each.is_against for each in records.values())
+    num_judged = max(num_good + len(against), rollout.num_judged)
+    quorum = max(1, min(rollout.vehicles_min, rollout.num_vehicles))
+    if len(against) > WORSE_SHARE_MAX * max(num_judged, quorum):
+        first = records[against[0]]
+        found = "refused it after a restore" if first.is_recalled else "found it worse"
+        share = f"{len(against)} of {num_judged} vehicle{'s' * (num_judged != 1)}"
+        back = replace(rollout, state="taken_back", since=now)
+        return Step(back, True, f"{share} {found}; {against[0]}: {first.why}")
+    if not is_open:
+        return Step(rollout)
+    if not rollout.num_vehicles:
+        return Step(rollout, reason="no active vehicle has its labels", is_stalled=True)
+    needed = max(math.ceil(GOOD_SHARE * rollout.num_vehicles), quorum - len(against)) - num_good
+    if needed > 0:
+        return _wait(rollout, fleet, records, needed, now)
+    rollout = replace(rollout, since=now, num_judged=num_judged)
+    if rollout.stage + 1 == len(rollout.shares):
+        return Step(replace(rollout, state="complete"), True)
+    return Step(fill_stage(replace(rollout, stage=rollout.stage + 1), fleet), True)
+
+
+def _wait(
+    rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], needed: int, now: float
+) -> Step:
+    counts, examples, num_able = Counter[str](), dict[str, str](), 0
+    for node in sorted(n for n, own in fleet.items() if rollout.fits(own) and rollout.reaches(n)):
+        record = records.get(node)
+        if record is None:
+            counts["not heard"] += 1
+            num_able += 1
+        elif record.is_good is None and not record.is_against:
+            kind = "failing" if record.is_failing else record.state.replace("_", " ")
+            counts[kind] += 1
+            examples.setdefault(kind, f" ({node}: {record.why or kind})")
+            num_able += kind not in ("failing", "refused")
+    others = ", ".join(f"{n} {kind}{examples.get(kind, '')}" for kind, n in counts.most_common())
+    moved_at = max([rollout.since, *(record.progress_at for record in records.values())])
+    return Step(
+        rollout,
+        reason=f"{needed} more good verdict{'s' * (needed != 1)} needed; {others}",
+        is_stalled=num_able < needed or now - moved_at > STALL_SECONDS,
+    )
+
+
+def order_for(
+    node: str, labels: Labels, rollouts: Sequence[Rollout], records: Mapping[str, Record]
+) -> VehicleOrder:
+    """Return a vehicle's order. ``rollouts`` are newest first, its ``records`` by digest."""
+    order, held = VehicleOrder(), dict[str, Rollout]()
+    for rollout in rollouts:
+        record = records.get(rollout.digest)
+        if rollout.state == "taken_back":
+            _recall(order, rollout, node, labels, record)
+            continue
+        fits = rollout.fits(labels)
+        if not fits and record is not None and record.state in PRESENT:
+            order.unfit.append(rollout)
+        if rollout.is_retired or (record is not None and record.is_against):
+            continue
+        has_used = record is not None and (record.is_good or record.state in ("in_use", "damaged"))
+        if fits and (has_used or rollout.reaches(node)):
+            order.offers.setdefault(rollout.job, rollout)
+        elif has_used:
+            held.setdefault(rollout.job, rollout)
+    for job, rollout in held.items():  # Its labels have changed, and nothing else fits.
+        order.offers.setdefault(job, rollout)
+    return order
+
+
+def _recall(
+    order: VehicleOrder, rollout: Rollout, node: str, labels: Labels, record: Record | None
+) -> None:
+    if record is not None and record.state not in GONE:
+        order.recalled.insert(0, rollout)
+        order.cleared.add(rollout.job)
+    elif not rollout.is_retired and (record is not None or rollout.fits(labels)):
+        order.recalled.append(rollout)
+    if record is None and rollout.reaches(node):
+        order.cleared.add(rollout.job)
+
+
+def to_retire(rollouts: Sequence[Rollout]) -> Iterator[Rollout]:
+    """Yield those whose files and records are no longer kept; ``rollouts`` are newest first."""
+    counts = Counter[object]()
+    for each in rollouts:
+        if each.state != "rolling_out" and not each.is_retired:
+            group = each.job, each.state == "complete" and frozenset(each.labels.items())
+            counts[group] += 1
+            if counts[group] > KEPT:
+                yield each

@@ -1,0 +1,121 @@
+"""The step from a model and a mean delta to the next model, in the cloud and in gateways."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hetertrain.core.layout import Marks, Vector
+from hetertrain.core.strategies import FEDAVG, State, StrategyConfig
+from hetertrain.errors import StrategyError
+
+TRIAL_SIZE = 16
+MeanDelta = Iterable[tuple[slice, NDArray[np.float64]]]
+"""Blocks that together cover a model."""
+
+
+@dataclass(slots=True)
+class ServerOptimizer:
+    """A job's strategy and its state."""
+
+    config: StrategyConfig = FEDAVG
+    buffers: Marks | None = None
+    """Marks what is no parameter; None: all are."""
+    state: State = field(default_factory=dict)
+    """Replaced by each step and never written to, so another thread may save it."""
+
+    def adopt(self, config: StrategyConfig) -> None:
+        """Change the strategy; the state is kept if only options change."""
+        if config.name != self.config.name:
+            self.state = {}
+        self.config = config
+
+    def step(self, before: Vector, delta: Vector, into: Vector) -> None:
+        """Write the next parameters ``into`` a model, and leave its buffers alone.
+
+        Raises:
+            StrategyError: the strategy failed, or its result is unusable; nothing has changed.
+        """
+        where = np.ones(before.size, np.bool_) if self.buffers is None else self.buffers == 0
+        weights = before[where]
+        # Sorted, so that the order is the same after a restart.
+        state = {name: self.state[name].copy() for name in sorted(self.state)}
+        try:
+            with np.errstate(all="ignore"):
+                result = self.config.build().step(weights, delta[where], state)
+                result = np.asarray(result, np.float32)
+            state = {name: np.asarray(array, order="C") for name, array in state.items()}
+            _check(result, weights.size, state)
+        except (Exception, SystemExit) as error:  # the user's code may raise anything
+            raise _failed(self.config, error) from error
+        into[where], self.state = result, state
+
+
+def server_step(
+    before: Vector,
+    mean: MeanDelta,
+    server_rate: float,
+    *,
+    variances: NDArray[np.intp] | None = None,
+    optimizer: ServerOptimizer | None = None,
+) -> Vector:
+    """Return ``before + server_rate · mean``, with ``variances`` at zero or above. With an
+    ``optimizer``, the parameters are what it makes of the same delta.
+
+    Raises:
+        StrategyError: as ``ServerOptimizer.step``.
+    """
+    vector = np.empty_like(before)
+    delta = np.empty_like(before) if optimizer and optimizer.config.has_optimizer else None
+    for run, block in mean:
+        vector[run] = before[run] + server_rate * block
+        if delta is not None:
+            delta[run] = server_rate * block
+        del block  # Freed before the next one is computed.
+    if optimizer is not None and delta is not None:
+        optimizer.step(before, delta, vector)
+    if variances is not None:
+        vector[variances] = np.maximum(vector[variances], 0.0)
+    return vector
+
+
+def try_strategy(config: StrategyConfig) -> None:
+    """Let a custom strategy make two steps on made-up values, twice over.
+
+    Raises:
+        StrategyError: it cannot be loaded, fails, or is not deterministic.
+    """
+    if not config.is_custom:
+        return
+    results = set()
+    for optimizer in (ServerOptimizer(config), ServerOptimizer(config)):
+        weights = np.linspace(-1, 2, TRIAL_SIZE, dtype=np.float32)
+        for _ in range(2):
+            optimizer.step(weights, np.linspace(0.02, -0.01, TRIAL_SIZE, dtype=np.float32), weights)
+        results.add(weights.tobytes())
+    if len(results) > 1:
+        raise StrategyError(
+            f"strategy {config.name} is not deterministic, so a restart could not repeat its "
+            "versions: keep counters and seeds in 'state'"
+        )
+
+
+def _check(result: Vector, size: int, state: State) -> None:
+    if result.shape != (size,):
+        raise ValueError(f"step must return weights of shape ({size},), not {result.shape}")
+    if not np.isfinite(result).all():
+        raise ValueError("step returned weights that are not finite")
+    for name, array in state.items():
+        if not isinstance(name, str) or not name.isidentifier() or name.startswith("__"):
+            raise ValueError(f"keys of state must be names such as 'momentum', not {name!r}")
+        if array.dtype.kind not in "biuf" or array.itemsize > 8 or not np.isfinite(array).all():
+            raise ValueError(f"state[{name!r}] must be an array of finite real numbers")
+
+
+def _failed(config: StrategyConfig, error: BaseException) -> StrategyError:
+    advice = "install it in the cloud" if isinstance(error, ImportError) else "correct it"
+    cause = " ".join(f"{type(error).__name__}: {error}".split())[:300]
+    return StrategyError(f"strategy {config.name} failed ({cause}): {advice}, or choose another")

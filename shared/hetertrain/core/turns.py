@@ -1,0 +1,373 @@
+"""Which nodes of a cell train now. The fleet is whoever took part in the last week.
+
+::
+
+                      still learning                     plateau
+    together    continuous, a cohort at a time     turns, ever further apart
+    apart       one turn, until others have        the same, and ever further apart
+                had theirs
+
+A fleet is *together* while most of it, or a whole cohort, can train. Otherwise the few that are
+online would overwrite what the others have learnt. A *turn* is one update of a fixed number of
+steps. The cloud tells gateways how the fleet stands, and each schedules its own cell.
+
+No replay depends on this state: what it changes of the weights goes through the journal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field, replace
+from math import inf
+
+from hetertrain.core.events import Waiting
+from hetertrain.core.messages import GATEWAY_ROLE, Invitation, Mode, Need, NodeState
+
+HOUR, DAY = 3600.0, 86_400.0
+TURN_STEPS = 8
+"""Few, so that a turn can count in full without pulling the model to one node's data."""
+FLEET_SECONDS = 7 * DAY
+COHORT_NODES = 64
+"""So many of a cell train at a time, which bounds the load on their aggregator."""
+SHIFT_UPDATES = 32
+"""After so many, a node makes room in the cohort for one that waits."""
+STUCK_SECONDS = 600.0
+"""An invited node that delivers nothing for so long keeps its invitation, but blocks no other."""
+TOGETHER_SECONDS = 60.0
+"""A fleet stays together through a tunnel or a restart this long."""
+TURN_SECONDS, TURN_NODES = 4 * HOUR, 32
+"""A node's next turn is due after this time, whoever was heard; in a larger fleet, proportionally
+later, so that the number of turns a day stays the same."""
+LEARNING_SHARE = 0.5
+PAUSE_SHARE, PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.25, 5.0, 3 * DAY
+"""On a plateau, turns are this share of its duration apart."""
+HEARTBEATS_PER_SECOND, QUIET_SECONDS = 200, 240.0
+REVIEW_SECONDS, REVIEW_NODES = 0.25, 500
+"""A review walks over the nodes that are online, so a larger cell has fewer."""
+
+AWAITS_OTHERS = "its next turn: most of the fleet is away, and is to be heard first"
+AWAITS_DATA = "its next turn, or new data: the job has stopped improving"
+AWAITS_ROOM = "its next turn: enough others are training"
+
+
+@dataclass(frozen=True, slots=True)
+class Votes:
+    """How many nodes can train, and how many of them still improve."""
+
+    able: int = 0
+    learning: int = 0
+
+    @classmethod
+    def of(cls, state: NodeState) -> Votes:
+        """Read a heartbeat. A node that cannot tell counts as learning."""
+        if state.role == GATEWAY_ROLE and state.votes is not None:
+            return cls(state.votes[0], min(state.votes))
+        if state.need is None:
+            return cls(state.active, state.active)
+        is_able = state.need not in (Need.NOTHING, Need.REPAIR)
+        return cls(int(is_able), int(state.need == Need.LEARNING))
+
+    def replaced(self, old: Votes, new: Votes) -> Votes:
+        """Return the sum with one of its terms exchanged."""
+        return Votes(self.able - old.able + new.able, self.learning - old.learning + new.learning)
+
+
+@dataclass(slots=True)
+class _Member:
+    """A node of the fleet, online or not."""
+
+    seen_at: float
+    worked_at: float = -inf
+    votes: Votes = field(default_factory=Votes)
+
+
+@dataclass(slots=True)
+class _Guest:
+    """A node that is online."""
+
+    state: NodeState
+    invitation: Invitation | None = None
+    moved_at: float = 0.0
+    """When it was invited, or last delivered an update."""
+    num_updates: int = 0
+
+    @property
+    def mode(self) -> str:
+        return Mode.REST if self.invitation is None else self.invitation.mode
+
+
+@dataclass(slots=True)
+class Turns:
+    """One aggregator's schedule. Times are seconds of any monotonic clock."""
+
+    steps: int = 0
+    """Of a turn; 0: all nodes train all the time."""
+    above: Invitation | None = None
+    """In a gateway: how the fleet stands, by the cloud's last word."""
+    present: Votes = field(default_factory=Votes)
+    wake_at: float = inf
+    _members: dict[str, _Member] = field(default_factory=dict)
+    _remembered: Votes = field(default_factory=Votes)
+    _guests: dict[str, _Guest] = field(default_factory=dict)
+    _cohort: set[str] = field(default_factory=set)
+    _untold: dict[str, None] = field(default_factory=dict)
+    _num_queued: int = 0
+    _crowd: int = 0
+    _unscheduled: set[str] = field(default_factory=set)
+    """Nodes that train, and take no turns."""
+    _is_together: bool = False
+    _together_until: float = -inf
+    _plateau_at: float | None = None
+    _review_after: float = -inf
+    _prune_at: float = -inf
+
+    @property
+    def fleet_size(self) -> int:
+        """How many nodes took part in the last week."""
+        return max(len(self._members), self.present.able, self.above.fleet if self.above else 0)
+
+    @property
+    def is_apart(self) -> bool:
+        """Whether most of the fleet is away, and all work comes in turns."""
+        return bool(self.steps) and not self._is_together and not self._unscheduled
+
+    def follow(self, above: Invitation, now: float) -> None:
+        """Schedule a gateway's cell by what the cloud says."""
+        self.above, self.steps = above, above.steps
+        self._changed(now)
+
+    def expect(self, nodes: Iterable[str], now: float) -> None:
+        """Count parked nodes into the fleet: else a job's first few would pass for all of it."""
+        for node in nodes:
+            self._member(node, now)
+
+    def renew(self, now: float) -> None:
+        """Give every node a turn: those that rest have not seen a rollback, or new parameters."""
+        self._plateau_at = None
+        for member in self._members.values():
+            member.worked_at = -inf
+        self._changed(now)
+
+    def hear(self, state: NodeState, now: float) -> bool:
+        """Take a heartbeat; return whether the node may train."""
+        guest = self._guests.get(state.node)
+        before = None if guest is None else guest.state
+        guest = self._guests[state.node] = guest or _Guest(state)
+        guest.state = state
+        self._count(before, state, now)
+        held = guest.invitation
+        if state.mode == Mode.DONE and (
+            held is None or (held.number, held.mode) == (state.invitation, Mode.TURN)
+        ):
+            self._member(state.node, now).worked_at = now
+            self._invite(guest, Mode.REST, now, self._due(guest)[1])
+            self._changed(now)
+        elif held is None or (before is not None and before.need != state.need):
+            self._decide(guest, now, has_room=not self._num_queued)
+        elif (held.number, held.mode) != (state.invitation, state.mode):
+            # A greater number is that of an aggregator before this one.
+            if (state.invitation or 0) >= held.number:
+                guest.invitation = replace(held, number=(state.invitation or 0) + 1)
+            self._untold[state.node] = None
+        return state.need is None or guest.invitation is None or guest.mode != Mode.REST
+
+    def _count(self, before: NodeState | None, state: NodeState, now: float) -> None:
+        old, new = Votes() if before is None else Votes.of(before), Votes.of(state)
+        if state.active and state.need is None and state.votes is None:
+            self._unscheduled.add(state.node)
+        else:
+            self._unscheduled.discard(state.node)
+        if new.able and state.role != GATEWAY_ROLE:
+            member = self._member(state.node, now)
+            self._remembered, member.votes = self._remembered.replaced(member.votes, new), new
+        if before is None or old != new or before.need != state.need:
+            self.present = self.present.replaced(old, new)
+            self._changed(now)
+
+    def gone(self, node: str, now: float) -> None:
+        """A node is offline; it stays a member of the fleet."""
+        if (guest := self._guests.pop(node, None)) is not None:
+            self.present = self.present.replaced(Votes.of(guest.state), Votes())
+            self._cohort.discard(node)
+            self._unscheduled.discard(node)
+            self._untold.pop(node, None)
+            self._changed(now)
+
+    def worked(self, nodes: Iterable[str], at: float) -> None:
+        """Note whose updates were accepted, also through gateways or before a restart."""
+        for node in nodes:
+            self._member(node, at).worked_at = at
+            if (guest := self._guests.get(node)) is not None:
+                guest.moved_at, guest.num_updates = at, guest.num_updates + 1
+        if self.steps:
+            self.wake_at = min(self.wake_at, max(at, self._review_after))
+
+    def takes_turn(self, node: str) -> bool:
+        """Tell whether a node is invited for one update only."""
+        return node in self._guests and self._guests[node].mode == Mode.TURN
+
+    def waiting_for(self, now: float) -> Waiting | None:
+        """Say why nodes that could train rest; None: they do not, or all are stuck in a turn."""
+        able, size = self.present.able, self.fleet_size
+        obedient = (g for g in self._guests.values() if g.state.need or g.state.votes)
+        are_well = any(g.mode != Mode.TURN or now < g.moved_at + STUCK_SECONDS for g in obedient)
+        if not self.steps or not able or not are_well:
+            return None
+        if self._plateau_at is not None:
+            return Waiting("turns", "the job has stopped improving: nodes rest between turns")
+        text = f"nodes take turns: {able} of the {size} of the last week can train now"
+        return None if self._is_together else Waiting("turns", text)
+
+    def due(self, now: float) -> Iterator[tuple[str, Invitation]]:
+        """Yield the invitations to send now, each with its node."""
+        if now >= self.wake_at:
+            self._review(now)
+        untold, self._untold = self._untold, {}
+        for node in untold:
+            invitation = self._guests[node].invitation
+            assert invitation is not None, "there is something to tell"
+            yield node, invitation
+
+    def _member(self, node: str, at: float) -> _Member:
+        member = self._members[node] = self._members.get(node) or _Member(at)
+        member.seen_at = max(member.seen_at, at)
+        return member
+
+    def _changed(self, now: float) -> None:
+        self._judge(now)
+        self.wake_at = min(self.wake_at, max(now, self._review_after))
+
+    def _judge(self, now: float) -> None:
+        """Decide whether the fleet is together, and whether it still learns."""
+        able, above = self.present.able, self.above
+        are_enough = 2 * able > self.fleet_size or able >= COHORT_NODES
+        if are_enough and able > 1:
+            self._together_until = inf
+        else:
+            self._together_until = min(self._together_until, now + TOGETHER_SECONDS)
+        is_told_so = above is not None and above.is_together
+        self._is_together = are_enough or is_told_so or now < self._together_until
+        votes = self.present if self._is_together and able else self._remembered
+        learns = votes.learning >= LEARNING_SHARE * votes.able
+        if learns or (is_told_so and above is not None and above.is_learning):
+            self._plateau_at = None
+        elif self._plateau_at is None:
+            self._plateau_at = now
+
+    def _review(self, now: float) -> None:
+        """Decide anew for everybody, first for those who have waited longest."""
+        self._review_after = now + REVIEW_SECONDS * (1 + len(self._guests) / REVIEW_NODES)
+        self._prune(now)
+        self._judge(now)
+        self.wake_at = self._together_until if now < self._together_until else inf
+        self._make_room(now)
+        self._num_queued = 0
+        for guest in sorted(self._guests.values(), key=self._worked_at):
+            self._decide(guest, now, has_room=True)
+        if self._num_queued:
+            self.wake_at = min(self.wake_at, now + TOGETHER_SECONDS)
+        self.wake_at = max(self.wake_at, self._review_after)
+
+    def _prune(self, now: float) -> None:
+        if now < self._prune_at:
+            return
+        self._prune_at = now + HOUR
+        for node, member in list(self._members.items()):
+            if now > member.seen_at + FLEET_SECONDS:
+                self._remembered = self._remembered.replaced(member.votes, Votes())
+                del self._members[node]
+
+    def _make_room(self, now: float) -> None:
+        for node in sorted(self._cohort):
+            guest = self._guests[node]
+            is_wanted = self._num_queued > COHORT_NODES - len(self._cohort)
+            if now > guest.moved_at + STUCK_SECONDS:
+                self._cohort.discard(node)
+            elif is_wanted and guest.num_updates >= SHIFT_UPDATES:
+                self._invite(guest, Mode.REST, now, AWAITS_ROOM)
+
+    def _worked_at(self, guest: _Guest) -> float:
+        member = self._members.get(guest.state.node)
+        return -inf if member is None else member.worked_at
+
+    def _decide(self, guest: _Guest, now: float, *, has_room: bool) -> None:
+        need, learns = guest.state.need, self._is_together and self._plateau_at is None
+        if need is None or not self.steps:
+            self._invite(guest, Mode.FIXED, now)
+        elif need == Need.NOTHING:
+            self._invite(guest, Mode.REST, now, AWAITS_ROOM)
+        elif learns and guest.mode in (Mode.TURN, Mode.CONTINUOUS):
+            self._invite(guest, Mode.CONTINUOUS, now)
+        elif guest.mode != Mode.TURN:
+            due_at, reason = (now, "") if learns else self._due(guest)
+            if now < due_at:
+                self.wake_at = min(self.wake_at, due_at)
+                self._invite(guest, Mode.REST, now, reason)
+            elif has_room and len(self._cohort) < COHORT_NODES:
+                self._invite(guest, Mode.CONTINUOUS if learns else Mode.TURN, now)
+            else:
+                self._num_queued += 1
+                self._invite(guest, Mode.REST, now, AWAITS_ROOM)
+
+    def _due(self, guest: _Guest) -> tuple[float, str]:
+        """Return when a node's next turn is due, and what it waits for until then."""
+        worked_at = self._worked_at(guest)
+        longest = TURN_SECONDS * max(1.0, self.fleet_size / TURN_NODES)
+        fair = 0.0 if self._is_together or self._were_others_heard(worked_at) else longest
+        pause = 0.0
+        if self._plateau_at is not None:
+            most = max(longest, PAUSE_SECONDS_MAX) if guest.state.need == Need.SETTLED else longest
+            pause = min(
+                PAUSE_SECONDS_MIN + PAUSE_SHARE * max(0.0, worked_at - self._plateau_at), most
+            )
+        return worked_at + max(fair, pause), AWAITS_DATA if pause > fair else AWAITS_OTHERS
+
+    def _were_others_heard(self, since: float) -> bool:
+        """Tell whether those who have worked since make a majority with this node."""
+        if self.fleet_size > TURN_NODES:
+            return False
+        others = sum(member.worked_at > since for member in self._members.values())
+        return 2 * (others + 1) > self.fleet_size
+
+    def _invite(self, guest: _Guest, mode: Mode, now: float, reason: str = "") -> None:
+        state, held = guest.state, guest.invitation
+        if state.invitation is None:
+            return
+        wanted = self._invitation(state, mode, reason, held.number if held else state.invitation)
+        # A gateway may remember another one from before its restart.
+        is_assumed = state.votes is None and wanted == Invitation(number=0, mode=Mode.FIXED)
+        if wanted == held or is_assumed:
+            return
+        if mode not in (Mode.TURN, Mode.CONTINUOUS):
+            self._cohort.discard(state.node)
+        elif mode != guest.mode:
+            self._cohort.add(state.node)
+            guest.moved_at, guest.num_updates = now, 0
+        guest.invitation = replace(wanted, number=max(wanted.number, state.invitation) + 1)
+        self._untold[state.node] = None
+
+    def _invitation(self, state: NodeState, mode: Mode, reason: str, number: int) -> Invitation:
+        if state.role == GATEWAY_ROLE and self.steps:
+            return Invitation(
+                number=number,
+                mode=mode,
+                steps=self.steps,
+                fleet=self.fleet_size,
+                is_together=self._is_together,
+                is_learning=self._plateau_at is None,
+            )
+        if mode == Mode.FIXED:
+            # In powers of two, with hysteresis: each change is a message to every node.
+            online = len(self._guests)
+            self._crowd = online if 2 * online < self._crowd else max(online, self._crowd)
+            crowd = self._crowd // HEARTBEATS_PER_SECOND
+            seconds = min(1 << crowd.bit_length(), QUIET_SECONDS) if crowd > 1 else 0.0
+            return Invitation(number=number, mode=mode, heartbeat_seconds=seconds)
+        is_quiet = mode == Mode.REST and state.need != Need.NOTHING
+        return Invitation(
+            number=number,
+            mode=mode,
+            steps=self.steps,
+            reason=reason,
+            heartbeat_seconds=QUIET_SECONDS if is_quiet else 0.0,
+        )

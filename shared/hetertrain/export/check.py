@@ -1,0 +1,171 @@
+"""Verifies an ONNX file against its PyTorch model, on other values and sizes than were traced.
+
+PyTorch defines the model's domain: a variation that it rejects is skipped, and so is a value for
+which it returns NaN. Every output must be compared at least once without any NaN.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import nn
+from torch.utils import _pytree
+
+from hetertrain.errors import TaskError
+from hetertrain.export.inputs import Axis, Example
+
+HALF_TOLERANCE = 1e-2
+"""For float16, which has three significant digits."""
+REASON_CHARACTERS_MAX = 180
+"""Only 500 characters of an error reach the operator, and its advice comes last."""
+_LOG_FATAL = 4
+
+
+def run_model(model: nn.Module, example: Example) -> list[tuple[Any, Any]]:
+    """Call a model; return its flattened outputs, each with its path in what was returned."""
+    args, kwargs = example.arguments(example.copies())
+    with torch.no_grad():
+        leaves = _pytree.tree_leaves_with_path(model(*args, **kwargs))
+    return [(path, leaf) for path, leaf in leaves if leaf is not None]
+
+
+def outputs_for(model: nn.Module, example: Example) -> list[torch.Tensor]:
+    """Return a model's outputs; empty if it rejects the example."""
+    try:
+        return [leaf for _, leaf in run_model(model, example)]
+    except Exception:  # the user's code may raise anything
+        return []
+
+
+def reason_of(error: BaseException) -> str:
+    """Summarise an error by its root cause: the exporter's own message only names its stage."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+    return str(error).strip().partition("\n")[0][:REASON_CHARACTERS_MAX] or type(error).__name__
+
+
+def check_axes(model: nn.Module, example: Example, declared: Mapping[Axis, str]) -> None:
+    """Check that the model itself takes other lengths on the axes that its task declares free.
+
+    Raises:
+        TaskError: it does not.
+    """
+    sizes = list(_sizes(model, example, {**example.batch_axes(declared), **declared}))
+    for axis, name in declared.items():
+        if all(each.size(axis) == example.size(axis) for each in sizes):
+            raise TaskError(
+                f"axis {axis[1]} ({name}) of input {example.names[axis[0]]!r} cannot be free: the "
+                "model fails on other lengths. In dynamic_axes, give one name to all axes that "
+                "change together"
+            )
+
+
+def verify(
+    model: nn.Module,
+    example: Example,
+    path: Path,
+    *,
+    axes: Mapping[Axis, str],
+    tolerance: tuple[float, float],
+) -> None:
+    """Compare a file whose free axes are ``axes``; ``tolerance`` is relative and absolute.
+
+    Raises:
+        TaskError: the file fails or differs, or the model only returns NaN.
+    """
+    import onnxruntime
+
+    onnxruntime.disable_telemetry_events()
+    options = onnxruntime.SessionOptions()
+    options.log_severity_level = _LOG_FATAL  # Its errors are raised as well.
+    session = onnxruntime.InferenceSession(path, options, providers=["CPUExecutionProvider"])
+    if any(t.dtype == torch.float16 for t in (*model.parameters(), *example.tensors)):
+        tolerance = (HALF_TOLERANCE, HALF_TOLERANCE)
+    unverified = {each.name for each in session.get_outputs()}
+    for probe in (each for sized in _sizes(model, example, axes) for each in sized.variations()):
+        try:
+            unverified -= _compare(model, session, probe, tolerance)
+        except TaskError:
+            # PyTorch's two implementations of attention differ at padded positions.
+            with _without_fast_path():
+                unverified -= _compare(model, session, probe, tolerance)
+    if unverified:
+        raise TaskError(
+            f"output {min(unverified)!r} contains NaN for every input tried, so it cannot be "
+            "verified: check the weights, and return realistic values from inputs()"
+        )
+
+
+def _compare(
+    model: nn.Module, session: Any, probe: Example, tolerance: tuple[float, float]
+) -> set[str]:
+    """Compare one call; return the names of the outputs that had no NaN."""
+    expected = [each.detach().numpy() for each in outputs_for(model, probe)]
+    if not expected:
+        return set()
+    named = dict(zip((each.name for each in session.get_outputs()), expected, strict=True))
+    for (name, ours), theirs in zip(named.items(), _run_file(session, probe), strict=True):
+        if difference := _difference(ours, theirs, tolerance):
+            raise TaskError(f"output {name!r} of the ONNX model {difference} for {probe}")
+    return {name for name, ours in named.items() if not np.isnan(ours).any()}
+
+
+@contextmanager
+def _without_fast_path() -> Iterator[None]:
+    was_enabled = torch.backends.mha.get_fastpath_enabled()
+    torch.backends.mha.set_fastpath_enabled(False)
+    try:
+        yield
+    finally:
+        torch.backends.mha.set_fastpath_enabled(was_enabled)
+
+
+def _sizes(model: nn.Module, example: Example, axes: Mapping[Axis, str]) -> Iterator[Example]:
+    """Yield the example, then with other lengths for each named axis in turn."""
+    yield example
+    for name in dict.fromkeys(axes.values()):
+        group = [axis for axis in axes if axes[axis] == name]
+        length = example.size(group[0])
+        # A first axis may have the batch's length by coincidence: try without each, too.
+        subsets = [tuple(group), *filter(None, combinations(group, len(group) - 1))]
+        for size in sorted({1, length // 2, length + 3, 2 * length} - {0, length}):
+            for subset in subsets:
+                sized = example.resized(dict.fromkeys(subset, size))
+                if outputs_for(model, sized):
+                    yield sized
+                    break
+
+
+def _run_file(session: Any, probe: Example) -> Any:
+    pairs = zip(session.get_inputs(), probe.copies(), strict=True)
+    try:
+        return session.run(None, {each.name: tensor.numpy() for each, tensor in pairs})
+    except Exception as error:  # onnxruntime's errors have no common base
+        raise TaskError(f"the ONNX model fails for {probe}: {reason_of(error)}") from error
+
+
+def _difference(ours: NDArray[Any], theirs: NDArray[Any], tolerance: tuple[float, float]) -> str:
+    """Describe how two outputs differ; empty if they agree."""
+    # With squeeze(), PyTorch drops the axis of a batch of one, which a graph may keep.
+    if ours.squeeze().shape != theirs.squeeze().shape:
+        return f"has shape {list(theirs.shape)} instead of {list(ours.shape)}"
+    is_defined = ~np.isnan(ours.ravel())
+    ours, theirs = (each.ravel()[is_defined].astype(np.float64) for each in (ours, theirs))
+    # Rounding errors grow with an output's scale, even in the values that are close to zero.
+    # The lower quartile ignores the huge values of masked logits.
+    finite = np.abs(ours[np.isfinite(ours)])
+    scale = np.quantile(finite, 0.25, method="lower") if finite.size else 1.0
+    relative, absolute = tolerance
+    is_wrong = ~np.isclose(theirs, ours, relative, absolute * max(1.0, float(scale)))
+    if not is_wrong.any():
+        return ""
+    if np.isnan(theirs).any():
+        return "has NaN where PyTorch has a number"
+    return f"differs by up to {np.abs(ours[is_wrong] - theirs[is_wrong]).max():.3g}"

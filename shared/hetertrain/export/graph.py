@@ -1,0 +1,221 @@
+"""Traces a model into an ONNX graph with named inputs, outputs and free axes.
+
+The exporter can bake a length into a graph while declaring it free: any length of 1, and whatever
+``len(x)`` returns. So there are several ways to trace, and the first whose file passes
+verification is kept.
+"""
+
+from __future__ import annotations
+
+import json
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import onnx_ir as ir
+import torch
+from torch import nn
+
+from hetertrain.errors import TaskError
+from hetertrain.export.check import check_axes, outputs_for, reason_of, run_model, verify
+from hetertrain.export.inputs import COMPILED, Axis, DynamicAxes, Example
+
+
+@dataclass(frozen=True, slots=True)
+class _Attempt:
+    example: Example
+    axes: Mapping[Axis, str]
+    is_strict: bool = False
+    """Trace bytecode, which keeps ``len(x)`` symbolic but supports less of Python."""
+
+
+@dataclass(frozen=True, slots=True)
+class GraphExport:
+    """The export of one model to ``path``, beside its safetensors file ``weights``."""
+
+    model: nn.Module
+    path: Path
+    weights: Path
+    tolerance: tuple[float, float]
+
+    def write(self, inputs: Any, outputs: Sequence[str], dynamic_axes: DynamicAxes) -> None:
+        """Write a verified file, or none; see ``export_model``.
+
+        Raises:
+            TaskError: the arguments do not fit the model, or no attempt passes verification.
+        """
+        example = Example.of(self.model, inputs)
+        declared = example.declared_axes(dynamic_axes)
+        errors: list[Exception] = []
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # They are about the exporter's own code.
+            names = _output_names(self.model, example, outputs)
+            check_axes(self.model, example, declared)
+            for attempt in self._attempts(example, declared):
+                try:
+                    with _free_recurrence():
+                        graph = _trace(self.model, attempt)
+                    _refer(graph, self.weights)
+                    _name_values(graph.graph, example, names)
+                    axes = _name_axes(graph.graph, attempt, example, declared)
+                    ir.save(graph, self.path)
+                    verify(self.model, example, self.path, axes=axes, tolerance=self.tolerance)
+                except Exception as error:  # the exporter's errors are of many kinds
+                    errors.append(error)
+                    self.path.unlink(missing_ok=True)
+                else:
+                    return
+        raise self._refusal(errors[0], example) from errors[0]
+
+    def _attempts(self, example: Example, declared: Mapping[Axis, str]) -> Iterator[_Attempt]:
+        batch = example.batch_axes(declared)
+        axes = {**batch, **declared}
+        enlarged = self._enlarged(example, axes)
+        yield _Attempt(enlarged, axes)
+        yield _Attempt(enlarged, axes, is_strict=True)
+        if enlarged is not example:
+            yield _Attempt(example, axes)
+        if batch and all(example.size(axis) == 1 for axis in batch):
+            # One row at a time is how most vehicles run a model; the file declares that limit.
+            yield _Attempt(self._enlarged(example, declared), declared)
+
+    def _enlarged(self, example: Example, axes: Mapping[Axis, str]) -> Example:
+        sizes = {axis: 2 for axis in axes if example.size(axis) == 1}
+        enlarged = example.resized(sizes)
+        return enlarged if sizes and outputs_for(self.model, enlarged) else example
+
+    def _refusal(self, error: Exception, example: Example) -> TaskError:
+        reason = str(error) if isinstance(error, TaskError) else reason_of(error)
+        advice = "write an export() of your own"
+        if any(t.dtype == torch.bfloat16 for t in (*self.model.parameters(), *example.tensors)):
+            advice = (
+                "onnxruntime lacks bfloat16 on CPUs: return float32 from inputs() and call "
+                "super().export(model.float(), directory) in your task's export()"
+            )
+        return TaskError(
+            f"the model cannot be exported as ONNX: {reason}; {advice}, or let inputs() return None"
+        )
+
+
+@contextmanager
+def _free_recurrence() -> Iterator[None]:
+    """Keep the sequence length of LSTM and GRU symbolic through all stages of an export.
+
+    The exporter does so only while it captures the graph; later stages would infer the example's
+    length for every layer that follows. Without these private hooks, verification decides.
+    """
+    with ExitStack() as stack:
+        with suppress(ImportError, AttributeError):
+            from torch.export import _patches
+
+            for operator in (torch.ops.aten.lstm.input, torch.ops.aten.gru.input):
+                operator._dispatch_cache.clear()
+                stack.callback(operator._dispatch_cache.clear)
+            stack.enter_context(_patches.register_lstm_while_loop_decomposition())
+            stack.enter_context(_patches.register_gru_while_loop_decomposition())
+        yield
+
+
+def _output_names(model: nn.Module, example: Example, given: Sequence[str]) -> list[str]:
+    try:
+        paths = [path for path, _ in run_model(model, example)]
+    except Exception as error:  # the user's code may raise anything
+        raise TaskError(f"the model fails on inputs() ({example}): {reason_of(error)}") from error
+    names = [given] if isinstance(given, str) else list(given)
+    if names:
+        if not len(paths) == len(names) == len(set(names) - {"", *example.names}):
+            raise TaskError(
+                f"outputs is {names}, but the model returns {len(paths)} tensor(s): give each one "
+                "a name that no other output or input has"
+            )
+        return names
+    for path in paths:
+        # A path's entries print as ['key'], .field or [0].
+        name = "_".join(str(entry).strip("[].'") for entry in path) or "output"
+        while not name or name[0].isdigit() or name in (*example.names, *names):
+            name = f"output_{name}"
+        names.append(name)
+    return names
+
+
+def _trace(model: nn.Module, attempt: _Attempt) -> ir.Model:
+    tensors = attempt.example.copies()
+    args, kwargs = attempt.example.arguments(tensors)
+    collection: Any = torch.export.ShapesCollection()  # type: ignore[no-untyped-call]  # torch's
+    for index, tensor in enumerate(tensors):
+        collection[tensor] = {each: torch.export.Dim.AUTO for i, each in attempt.axes if i == index}
+    shapes = collection.dynamic_shapes(model, args, kwargs)
+    if attempt.is_strict:
+        traced = torch.export.export(model, args, kwargs, dynamic_shapes=shapes, strict=True)
+        program = torch.onnx.export(traced, dynamo=True, verbose=False)
+    else:
+        program = torch.onnx.export(
+            model, args, kwargs=kwargs, dynamo=True, dynamic_shapes=shapes, verbose=False
+        )
+    assert program is not None, "it was asked for"
+    return program.model
+
+
+def _name_values(graph: ir.Graph, example: Example, outputs: Sequence[str]) -> None:
+    """Name the outputs and a dict's inputs; rename inner values that have one of these names."""
+    wanted = dict(zip(outputs, graph.outputs, strict=True))
+    if example.passed_as != "positions":
+        wanted |= dict(zip(example.names, graph.inputs, strict=True))
+    inner = [value for node in graph.all_nodes() for value in node.outputs]
+    for value in (*inner, *graph.initializers.values()):
+        if value.name in wanted:
+            value.name = f"inner/{value.name}"
+    for name, value in wanted.items():
+        value.name = name
+
+
+def _name_axes(
+    graph: ir.Graph, attempt: _Attempt, example: Example, declared: Mapping[Axis, str]
+) -> dict[Axis, str]:
+    """Name the axes that the exporter left free, and return them.
+
+    Raises:
+        TaskError: it fixed one that was declared, or at another length than the example's.
+    """
+    free: dict[Axis, str] = {}
+    symbols: dict[str, str] = {}
+    for axis, name in attempt.axes.items():
+        shape = graph.inputs[axis[0]].shape
+        assert shape is not None, "inputs are tensors"
+        length = shape[axis[1]]
+        if not isinstance(length, int):
+            free[axis] = symbols.setdefault(str(length), name)
+        elif axis in declared or length != example.size(axis):
+            raise TaskError(
+                f"axis {axis[1]} ({name}) of input {example.names[axis[0]]!r} cannot be free: a "
+                f"layer or a Python loop fixes its length at {length}"
+            )
+    for value in (*graph.inputs, *graph.outputs):
+        if value.shape is not None:
+            value.shape = ir.Shape([symbols.get(str(each), each) for each in value.shape])
+    return free
+
+
+def _refer(graph: ir.Model, weights: Path) -> None:
+    """Let a graph find its weights in the other file, where they are the same there."""
+    content = weights.read_bytes()
+    start = 8 + int.from_bytes(content[:8], "little")
+    places = json.loads(content[8:start])
+    for name, value in graph.graph.initializers.items():
+        place, tensor = places.get(name.replace(COMPILED, "")), value.const_value
+        if place is None or tensor is None:
+            continue
+        begin, end = (start + offset for offset in place["data_offsets"])
+        if list(tensor.shape.numpy()) == place["shape"] and tensor.tobytes() == content[begin:end]:
+            value.const_value = ir.ExternalTensor(
+                weights.name,
+                offset=begin,
+                length=end - begin,
+                dtype=tensor.dtype,
+                shape=ir.Shape(place["shape"]),
+                name=name,
+                base_dir=weights.parent,
+            )

@@ -1,0 +1,43 @@
+"""Keeps a library from loading modules that an agent never uses. Each function works for the time
+of a ``with`` block around the library's import, and does nothing where the module is loaded.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from importlib import import_module
+from types import ModuleType
+from typing import Any
+
+
+def hidden(name: str) -> AbstractContextManager[None]:
+    """Make an optional module look as if it were not installed."""
+    return _standing_in(name, None)
+
+
+def deferred(name: str) -> AbstractContextManager[None]:
+    """Put off the import of a top-level module until one of its attributes is used."""
+    return _standing_in(name, _Deferred(name))
+
+
+class _Deferred(ModuleType):
+    # importlib's LazyLoader does not help: the import statement itself triggers it.
+    def __getattr__(self, attribute: str) -> Any:
+        _withdraw(self.__name__, self)
+        return getattr(import_module(self.__name__), attribute)
+
+
+@contextmanager
+def _standing_in(name: str, stand_in: Any) -> Iterator[None]:
+    sys.modules.setdefault(name, stand_in)
+    try:
+        yield
+    finally:
+        _withdraw(name, stand_in)
+
+
+def _withdraw(name: str, stand_in: object) -> None:
+    if sys.modules.get(name) is stand_in:
+        sys.modules.pop(name, None)

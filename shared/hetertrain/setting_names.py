@@ -1,0 +1,106 @@
+"""Finds the tables, keys and environment variables that no part reads.
+
+One file and one environment serve several parts, which may not all be installed, so the names of
+every part are listed here. A test compares the lists with the settings classes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from hetertrain.text import closest, printable, suggestion
+
+PREFIX = "HETERTRAIN_"
+TYPO_SIMILARITY_MIN = 0.8
+
+_CONNECTION = """state_directory broker_host broker_port broker_username broker_password
+    broker_websocket_path tls_ca_file tls_certificate_file tls_key_file"""
+_JOB = f"{_CONNECTION} job control_url authority_file task"
+_RULES = """train_when send_when install_when accept_jobs accept_publishers megabytes_per_month
+    processor_seconds_per_day disk_mib trainer_cpu_share trainer_memory_mib signals_seconds_max
+    reserve_share"""
+_KEYS = {
+    "aggregator": f"""{_JOB} policy sync_seconds sync_deadline_seconds cut_seconds cut_fraction
+        pace_steps server_rate parameters seed keep_journal new_run evaluate_on_nodes max_versions
+        stop_when initial_model package evaluation_seconds evaluation_nodes headline_metric
+        headline_direction strategy strategy_options compression pace_seconds pacing
+        parked_nodes""",
+    "broker": "port",
+    "cloud": f"""{_CONNECTION} listen_host listen_port hosts tls_directory trusted_proxies
+        audit_retention_days credential_retention_days
+        database_url database_password_file authority_directory authority_passphrase_file broker
+        advertised_host advertised_port advertised_websocket_path require_second_approval
+        retired_broker_hosts allow_older_landlock""",
+    "edge": f"""{_JOB} node tier follow_link south_host south_port south_embedded south_bind
+        forward forward_seconds forward_mib inbox_mib_max local_versions local_after_seconds
+        share_log latitude longitude own_work_config""",
+    "vehicle": f"""{_JOB} {_RULES} fleet_key allow_weak_sandbox allow_older_landlock node cell cells
+        cell_patience_seconds tier follow_link limit_link labels seed step_seconds_min trainer_nice
+        trainer_device trainer_threads trainer_load_seconds trainer_patience_seconds signals
+        signals_ca_file signals_token_file follow_job_rules share_position share_log takes_turns""",
+}
+KEYS = {section: frozenset(names.split()) for section, names in _KEYS.items()}
+OWNER_RULES = frozenset(_RULES.split())
+"""Settings that restrict a vehicle: without one, it would do what its owner forbids."""
+OTHER_VARIABLES = ("CONFIG", "TOKEN")
+
+
+@dataclass(frozen=True, slots=True)
+class Unknown:
+    """A name that no part reads."""
+
+    message: str
+    lost_rule: str
+    """The owner's rule that it was probably meant to set; empty: none."""
+
+
+class SettingNames:
+    """The names of all parts, with the actual ``fields`` of the part that is being loaded."""
+
+    def __init__(self, section: str, fields: Iterable[str]) -> None:
+        self._parts = KEYS | {section: KEYS.get(section, frozenset()).union(fields)}
+        self._all = frozenset[str]().union(*self._parts.values())
+
+    def unknown_in_file(self, tables: Mapping[str, Any], file: str) -> Iterator[Unknown]:
+        """Yield the unknown tables and keys of a settings file."""
+        known = self._parts | {"common": self._all}
+        for name, table in tables.items():
+            if name not in known:
+                hint = suggestion(f"[{name}]", (f"[{each}]" for each in known))
+                message = f"unknown table [{name}] in {file}{hint}"
+                yield Unknown(printable(message), self._rule_among(_keys({name: table})))
+                continue
+            for key in sorted(table.keys() - known[name]):
+                homes = " or ".join(f"[{p}]" for p, keys in self._parts.items() if key in keys)
+                hint = f": it belongs in {homes}" if homes else suggestion(key, known[name])
+                message = f"unknown key {key} in [{name}] of {file}{hint}"
+                yield Unknown(printable(message), self._rule_among(_keys({key: table[key]})))
+
+    def unknown_variables(self, environment: Mapping[str, str]) -> Iterator[Unknown]:
+        """Yield the unknown ``HETERTRAIN_`` variables; a message never has their values."""
+        own = (f"{part}_{key}" for part, keys in self._parts.items() for key in keys)
+        known = {name.upper() for name in (*own, *self._all, *OTHER_VARIABLES)}
+        for variable, value in sorted(environment.items()):
+            is_known = variable.removeprefix(PREFIX) in known
+            if value and variable.upper().startswith(PREFIX) and not is_known:
+                name = variable[len(PREFIX) :]
+                match = closest(name, known)
+                hint = f": did you mean {PREFIX}{match}?" if match else ""
+                rule = self._rule_among((name, name.partition("_")[2]))
+                yield Unknown(printable(f"unknown variable {variable}{hint}"), rule)
+
+    def _rule_among(self, keys: Iterable[str]) -> str:
+        meant = (closest(key, self._all, TYPO_SIMILARITY_MIN) for key in keys)
+        return next((name for name in meant if name in OWNER_RULES), "")
+
+
+def _keys(value: object) -> Iterator[str]:
+    """Yield the keys of a TOML value at every depth."""
+    if isinstance(value, dict):
+        yield from value
+        value = list(value.values())
+    if isinstance(value, list):
+        for inner in value:
+            yield from _keys(inner)

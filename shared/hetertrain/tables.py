@@ -1,0 +1,153 @@
+"""``hetertrain.read_table``: the rows of a CSV or Parquet file, for tasks."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Literal
+
+from hetertrain.csv_file import AMBIGUOUS_NUMBER, COMMA_NUMBER, MISSING, CsvFile, with_decimal_point
+from hetertrain.errors import ColumnError, TableError
+from hetertrain.text import printable, suggestion
+
+_THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{3})+(?:\.\d+)?")
+
+
+class Columns:
+    """A table's column names. An exact name wins; otherwise case and spaces do not matter."""
+
+    def __init__(self, path: Path, names: Sequence[str]) -> None:
+        self.path, self.names = path, names
+        counts = Counter(names)
+        self._indices = {name: index for index, name in enumerate(names) if counts[name] == 1}
+        self._folded: dict[str, list[int]] = {}
+        for index, name in enumerate(names):
+            self._folded.setdefault(_fold(name), []).append(index)
+
+    def find(self, name: str) -> list[int]:
+        """Return the positions of the columns that a name may mean."""
+        if name in self._indices:
+            return [self._indices[name]]
+        return self._folded.get(_fold(name), [])
+
+    def index(self, name: str) -> int:
+        """Return the position of a column.
+
+        Raises:
+            ColumnError: none has this name.
+            TableError: several have.
+        """
+        found = self.find(name)
+        if not found:
+            hint = suggestion(name, self.names)
+            raise ColumnError(f"{self.path} has no column {name!r}, only {self}{hint}")
+        if len(found) > 1:
+            raise TableError(f"{self.path} has {len(found)} columns named {name!r}: rename them")
+        return found[0]
+
+    def __str__(self) -> str:
+        return printable(", ".join(self.names))
+
+
+class Row(Mapping[str, Any]):
+    """One row, by column name: text from CSV, typed values from Parquet."""
+
+    __slots__ = ("_cells", "_columns", "_line")
+
+    def __init__(self, columns: Columns, line: int, cells: Sequence[Any]) -> None:
+        self._columns, self._line, self._cells = columns, line, cells
+
+    def number(
+        self, name: str, default: float | None = None, *, decimal: Literal[".", ","] | None = None
+    ) -> float:
+        """Return a cell as a finite number, or ``default`` if the cell or its column is missing.
+
+        ``decimal`` is the file's decimal mark; it is needed only for a cell such as ``1,234``.
+
+        Raises:
+            TableError: the cell is not a number, is ambiguous, or is missing without a default.
+        """
+        cell = self[name] if default is None or name in self else None
+        text = str(int(cell) if isinstance(cell, bool) else cell).strip()
+        if default is not None and text.lower() in MISSING:
+            return default
+        if "," in text:
+            if decimal is None and AMBIGUOUS_NUMBER.fullmatch(text):
+                fix = 'give the decimal mark as decimal="," or decimal="."'
+                raise self._error(name, f"may have a decimal or a thousands comma: {fix}")
+            if decimal != "," and _THOUSANDS.fullmatch(text):
+                text = text.replace(",", "")
+            elif decimal != "." and COMMA_NUMBER.fullmatch(text):
+                text = with_decimal_point(text)
+        try:
+            value = float(text.replace("\N{MINUS SIGN}", "-"))
+        except ValueError as error:
+            raise self._error(name, "is not a number") from error
+        if not math.isfinite(value):
+            raise self._error(name, "is not a finite number")
+        return value
+
+    def _error(self, name: str, problem: str) -> TableError:
+        # A task's errors reach the operator, so the message does not quote the cell.
+        return TableError(f"{self._columns.path}, line {self._line}: {name!r} {problem}")
+
+    def __getitem__(self, name: str) -> Any:
+        return self._cells[self._columns.index(name)]
+
+    def __contains__(self, name: object) -> bool:
+        return isinstance(name, str) and bool(self._columns.find(name))
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._columns.names)
+
+    def __len__(self) -> int:
+        return len(self._cells)
+
+    def __repr__(self) -> str:
+        return repr(dict(zip(self, self._cells, strict=True)))
+
+
+def read_table(path: Path | str) -> list[Row]:
+    """Read a CSV file as loggers and spreadsheets save it, or a Parquet file (with pyarrow).
+
+    Raises:
+        TableError: the file is unreadable or ambiguous; the message names the line.
+    """
+    path = Path(path)
+    records: Iterable[tuple[int, Sequence[Any]]]
+    if is_parquet(path):
+        table = read_parquet(path)
+        columns = Columns(path, table.column_names)
+        records = enumerate(zip(*(each.to_pylist() for each in table.columns), strict=True), 1)
+    else:
+        file = CsvFile(path)
+        columns, records = Columns(path, file.columns), file.rows()
+    return [Row(columns, line, cells) for line, cells in records]
+
+
+def is_parquet(path: Path) -> bool:
+    """Tell by its name whether a table is in Parquet."""
+    return path.suffix.lower() in (".parquet", ".pq")
+
+
+def read_parquet(path: Path) -> Any:
+    """Return a file as a ``pyarrow.Table``.
+
+    Raises:
+        TableError: it is unreadable, or pyarrow is missing.
+    """
+    try:
+        from pyarrow import ArrowException, parquet
+    except ImportError as error:
+        raise TableError(f"reading {path} needs pyarrow: pip install pyarrow") from error
+    try:
+        return parquet.read_table(path)
+    except (OSError, ArrowException) as error:
+        raise TableError(f"cannot read the table {path}: {error!r}") from error
+
+
+def _fold(name: str) -> str:
+    return "_".join(name.casefold().split())

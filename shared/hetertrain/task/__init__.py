@@ -1,0 +1,65 @@
+"""The user's task, and what the fleet does with it.
+
+A task is named in settings as ``module:Class`` or by its file, and built without arguments, in the
+trainer process of a vehicle and in the evaluator of the cloud. Nothing here imports torch, so that
+an agent that only relays vectors stays small.
+"""
+
+from hetertrain.errors import LayoutError, TaskError
+from hetertrain.task.evaluating import evaluate, measure
+from hetertrain.task.interface import Batch, Node, Step, Task
+from hetertrain.task.loading import find_task, load_task, make_task
+from hetertrain.task.tensors import (
+    COMPILED,
+    COUNTERS_MAX,
+    EXTRA_STATE,
+    FLOAT_BYTES,
+    MODEL_SEED,
+    build_model,
+    check_tensors,
+    freeze,
+    frozen_of,
+    layout_of,
+    personal_of,
+    read_tensors,
+    write_tensors,
+)
+from hetertrain.task.weights import (
+    FROZEN_KEY,
+    PARAMETERS_KEY,
+    check_weights,
+    load_model,
+    read_weights,
+)
+
+__all__ = [
+    "COMPILED",
+    "COUNTERS_MAX",
+    "EXTRA_STATE",
+    "FLOAT_BYTES",
+    "FROZEN_KEY",
+    "MODEL_SEED",
+    "PARAMETERS_KEY",
+    "Batch",
+    "LayoutError",
+    "Node",
+    "Step",
+    "Task",
+    "TaskError",
+    "build_model",
+    "check_tensors",
+    "check_weights",
+    "evaluate",
+    "find_task",
+    "freeze",
+    "frozen_of",
+    "layout_of",
+    "load_model",
+    "load_task",
+    "make_task",
+    "measure",
+    "personal_of",
+    "read_tensors",
+    "read_weights",
+    "write_tensors",
+]

@@ -1,0 +1,94 @@
+"""Calls a task's ``evaluate`` so that it changes no state."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from math import isfinite
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from hetertrain.core.metrics import EXAMPLES, check_metrics, examples_in
+from hetertrain.task.interface import Node, Task
+from hetertrain.task.tensors import (
+    MODEL_SEED,
+    is_plain,
+)
+
+if TYPE_CHECKING:
+    from torch import nn
+
+
+def measure(task: Task, model: nn.Module, node: Node | None) -> dict[str, float]:
+    """Evaluate a model; a metric that is not finite, as of a model that has diverged, is left out.
+
+    Raises:
+        TrainError: what the task returns are no metrics.
+    """
+    metrics, _ = evaluate(task, model, node)
+    return {name: value for name, value in metrics.items() if isfinite(value)}
+
+
+def evaluate(
+    task: Task, model: nn.Module, node: Node | None
+) -> tuple[dict[str, float], int | None]:
+    """Return a model's metrics, NaN included, and how many examples they rest on, if the task says.
+
+    The model is evaluated in eval mode under a fixed seed. Afterwards its modes, buffers and
+    trainable parameters and the global random generators are as before.
+
+    Raises:
+        TrainError: what the task returns are no metrics.
+    """
+    with _preserved(model), _seeded():
+        model.eval()
+        metrics = check_metrics(task.evaluate(model, node))
+    examples = examples_in(metrics)
+    if examples is not None:
+        del metrics[EXAMPLES]
+        if task.headline_metric is None and metrics:
+            # Programs around a task that predates the key's meaning may read it as a metric.
+            metrics[EXAMPLES] = float(examples)
+    return metrics, examples
+
+
+@contextmanager
+def _preserved(model: nn.Module) -> Iterator[None]:
+    import torch
+
+    modes = [(module, module.training) for module in model.modules()]
+    buffers = [(m, *named) for m, _ in modes for named in m.named_buffers(recurse=False)]
+    tensors = [*model.buffers(), *(each for each in model.parameters() if each.requires_grad)]
+    copies = [(each, each.detach().clone()) for each in tensors if is_plain("", each)]
+    persistent = {id(each) for each in model.state_dict(keep_vars=True).values()}
+    try:
+        yield
+    finally:
+        model.train(modes[0][1])
+        for module, mode in modes:
+            module.training = mode
+        for module, name, buffer in buffers:
+            if id(buffer) in persistent:  # Others are caches, which go with plain attributes.
+                setattr(module, name, buffer)
+        for tensor, before in copies:
+            if not torch.equal(tensor, before):
+                tensor.data = before
+
+
+@contextmanager
+def _seeded() -> Iterator[None]:
+    import torch
+
+    python, numpy = random.getstate(), np.random.get_state()
+    devices = range(torch.cuda.device_count()) if torch.cuda.is_initialized() else ()  # type: ignore[no-untyped-call]  # torch leaves it untyped
+    try:
+        with torch.random.fork_rng(devices):
+            torch.default_generator.manual_seed(MODEL_SEED)
+            random.seed(MODEL_SEED)
+            np.random.seed(MODEL_SEED)
+            yield
+    finally:
+        random.setstate(python)
+        np.random.set_state(numpy)

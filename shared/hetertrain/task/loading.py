@@ -1,0 +1,125 @@
+"""Finds a task by its name, and builds it with a job's parameters."""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import sys
+from collections.abc import Mapping
+from copy import copy
+from difflib import get_close_matches
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+from hetertrain.errors import TaskError
+from hetertrain.task.interface import Task
+
+if TYPE_CHECKING:
+    from pydantic import BaseModel
+
+
+def load_task(reference: str, parameters: Mapping[str, Any] | None = None) -> Task:
+    """Build the task named ``module:Class``, with what a job sets of its parameters.
+
+    Raises:
+        TaskError: see ``find_task`` and ``make_task``.
+    """
+    return make_task(find_task(reference), parameters or {})
+
+
+def make_task(task_class: type[Task], parameters: Mapping[str, Any]) -> Task:
+    """Build a task with parameters, which may also be given as text (``{"rate": "3e-4"}``).
+
+    Raises:
+        TaskError: there is no such parameter, or it cannot have such a value.
+    """
+    if not parameters:
+        return task_class()
+    values = _validated(task_class, parameters)
+    task = task_class.__new__(task_class)
+    task.parameters = values
+    task_class.__init__(task)
+    task.parameters = values  # Its ``__init__`` may have assigned the defaults.
+    return task
+
+
+def with_parameters(task: Task, parameters: Mapping[str, Any]) -> Task:
+    """Build a task again; one that its caller may have given arguments is copied instead."""
+    if not inspect.signature(type(task)).parameters:
+        return make_task(type(task), parameters)
+    other = copy(task)
+    other.parameters = _validated(type(task), parameters)
+    return other
+
+
+def _validated(task_class: type[Task], parameters: Mapping[str, Any]) -> BaseModel:
+    from pydantic import ValidationError
+
+    model = task_class.Parameters
+    known = [] if model is None else list(model.model_fields)
+    for name in parameters:
+        if name not in known:
+            near = get_close_matches(name, known, 1)
+            names = f"it has {', '.join(known)}" if known else "it has none"
+            raise TaskError(
+                f"the task has no parameter {name!r}: "
+                + (f"is it {near[0]!r}? " if near else "")
+                + names
+            )
+    assert model is not None, "it has these parameters"
+    try:
+        return model.model_validate(dict(parameters))
+    except ValidationError as error:
+        texts = (f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in error.errors())
+        raise TaskError(f"wrong parameters: {'; '.join(texts)}") from error
+
+
+def find_task(reference: str) -> type[Task]:
+    """Import a task: ``module:Class`` or ``file.py:Class``; without a class, the only one there.
+
+    Raises:
+        TaskError: the name is malformed, cannot be imported, or is not a complete Task.
+    """
+    module_name, separator, class_name = reference.partition(":")
+    is_file = module_name.endswith(".py")
+    if not separator and not is_file:
+        raise TaskError(f"task {reference!r} is not of the form module:Class or file.py")
+    try:
+        module = _import_file(module_name) if is_file else importlib.import_module(module_name)
+        task_class = getattr(module, class_name) if class_name else _only_task(module)
+    except ModuleNotFoundError as error:
+        raise TaskError(f"task_unsupported: {error.name} is missing") from error
+    except (ImportError, AttributeError) as error:
+        raise TaskError(f"task {reference!r} cannot be imported: {error}") from error
+    if not (isinstance(task_class, type) and issubclass(task_class, Task)):
+        raise TaskError(f"task {reference!r} is not a subclass of hetertrain.Task")
+    if missing := ", ".join(sorted(task_class.__abstractmethods__)):
+        raise TaskError(f"task {task_class.__name__} is incomplete: implement {missing}")
+    return task_class
+
+
+def _import_file(name: str) -> ModuleType:
+    """Import a file as Python does a program: what lies beside it can be imported, too."""
+    path = Path(name).resolve()
+    if not path.is_file():
+        raise TaskError(f"there is no file {path}")
+    if str(path.parent) not in sys.path:
+        sys.path.insert(0, str(path.parent))
+    module = importlib.import_module(path.stem)
+    if module.__file__ is None or Path(module.__file__).resolve() != path:
+        raise TaskError(f"there is another module {path.stem}: give {path.name} another name")
+    return module
+
+
+def _only_task(module: ModuleType) -> type[Task]:
+    own = (each for each in vars(module).values() if isinstance(each, type))
+    tasks = [each for each in own if issubclass(each, Task) and each is not Task]
+    found = [each for each in tasks if each.__module__.startswith(module.__name__)]
+    # Abstract classes are bases of the task, unless there is nothing else.
+    found = [each for each in found if not inspect.isabstract(each)] or found
+    if len(found) != 1:
+        names = ", ".join(each.__name__ for each in found) or "none"
+        text = f"{module.__name__} must have one task, or name it after a colon; it has {names}"
+        raise TaskError(text)
+    return found[0]

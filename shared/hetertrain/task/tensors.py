@@ -1,0 +1,240 @@
+"""A task's model as named arrays: which travel, which are frozen, which are personal."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from hetertrain.core.layout import Array, ParameterLayout, check_patterns, matches
+from hetertrain.errors import LayoutError, TaskError
+from hetertrain.task.interface import Node, Task
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+
+MODEL_SEED = 0
+"""All nodes build the model under one seed."""
+
+COUNTERS_MAX = 1024
+"""A larger integer buffer is a table or a mask, which training leaves alone."""
+
+FLOAT_BYTES = 4
+
+COMPILED = "_orig_mod."
+"""What ``torch.compile`` puts into the names of a module's tensors."""
+
+EXTRA_STATE = "_extra_state"
+"""How the name of what a module's ``get_extra_state`` returns ends."""
+
+
+def build_model(task: Task, node: Node | None, seed: int = MODEL_SEED) -> nn.Module:
+    """Build a task's model. This seeds torch: whoever needs other chance afterwards seeds again."""
+    import torch
+
+    torch.manual_seed(seed)
+    build: Callable[..., nn.Module] = task.model
+    return build(node) if _takes_node(build) else build()
+
+
+def _takes_node(build: Callable[..., object]) -> bool:
+    """Tell ``model(self, node)`` from ``model(self)`` and from ``model(self, width=32)``."""
+    first = next(iter(inspect.signature(build).parameters.values()), None)
+    if first is None or first.kind in (first.KEYWORD_ONLY, first.VAR_KEYWORD):
+        return False
+    return first.name == "node" or first.default is first.empty or first.default is None
+
+
+def frozen_of(task: Task, model: nn.Module) -> dict[str, tuple[float, ...]]:
+    """Return fingerprints of the tensors that must be the same everywhere and do not travel."""
+    from hetertrain.core.description import fingerprint
+
+    travelling = {
+        place.name for place in unchecked_layout(task, model).places if place.role.travels
+    }
+    state = {n.replace(COMPILED, ""): t.detach() for n, t in model.named_buffers()} | state_of(
+        model
+    )
+    arrays = StateArrays(state)
+    return {
+        name: fingerprint(arrays[name])
+        for name, tensor in state.items()
+        if name not in travelling and not matches(name, task.local) and is_plain(name, tensor)
+    }
+
+
+def personal_of(task: Task, model: nn.Module) -> list[str]:
+    """Name the ``local`` tensors that training changes, so that each node has its own values."""
+    named = model.named_parameters(remove_duplicate=False)
+    fixed = {name.replace(COMPILED, "") for name, each in named if not each.requires_grad}
+    arrays = read_tensors(model)
+    return [
+        name
+        for name, tensor in state_of(model).items()
+        if matches(name, task.local) and name not in fixed and is_plain(name, tensor)
+        if arrays[name].dtype.kind in "fc" and not _is_constant(arrays[name])
+    ]
+
+
+def read_tensors(model: nn.Module) -> Mapping[str, Array]:
+    """Return a module's state as arrays by name, to read only. An array is made when it is asked
+    for: a view of the module's memory where numpy can have one, else a copy.
+    """
+    return StateArrays(state_of(model))
+
+
+class StateArrays(Mapping[str, Array]):
+    """Tensors by name, each made an array when it is asked for."""
+
+    def __init__(self, state: Mapping[str, Any]) -> None:
+        self._state = state
+
+    def __getitem__(self, name: str) -> Array:
+        tensor = self._state[name]
+        if tensor.is_floating_point() and tensor.element_size() < FLOAT_BYTES:
+            tensor = tensor.float()  # Numpy has no bfloat16.
+        array: Array = tensor.cpu().numpy()
+        return array
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._state)
+
+    def __len__(self) -> int:
+        return len(self._state)
+
+
+def write_tensors(model: nn.Module, tensors: Mapping[str, Array]) -> None:
+    """Copy arrays into a module's state in place, wherever it lies; tensors that are not named stay
+    as they are.
+    """
+    import torch  # Whoever has a module has it loaded.
+
+    with torch.no_grad():
+        for name, tensor in state_of(model).items():
+            if name in tensors:
+                tensor.copy_(torch.tensor(tensors[name]))
+
+
+def layout_of(task: Task, model: nn.Module) -> ParameterLayout:
+    """Return the layout of a model that its task has just built.
+
+    Raises:
+        LayoutError: a tensor cannot be merged, and is not named in the task's ``local``; or a
+            pattern of ``local`` or ``shared`` matches nothing.
+    """
+    layout = unchecked_layout(task, model)
+    names = [*state_of(model), *(name.replace(COMPILED, "") for name, _ in model.named_buffers())]
+    check_patterns("local", task.local, names)
+    check_patterns("shared", tuple(task.shared), names)
+    return layout
+
+
+def unchecked_layout(task: Task, model: nn.Module) -> ParameterLayout:
+    """Return a layout although a pattern matches nothing: a stored model must still load."""
+    for what, patterns in (("local", task.local), ("shared", task.shared)):
+        if isinstance(patterns, str) and patterns != "*":
+            check_patterns(what, patterns, ())
+    state, arrays = state_of(model), read_tensors(model)
+    named = model.named_parameters(remove_duplicate=False)
+    parameters = {name.replace(COMPILED, "") for name, _ in named}
+    plain = {name: value for name, value in state.items() if is_plain(name, value)}
+    travelling = [n for n in plain if matches(n, task.shared) and not matches(n, task.local)]
+    buffers = [name for name in travelling if name not in parameters]
+    constants = {name: np.array(arrays[name]) for name in buffers if _is_constant(arrays[name])}
+    outlines = {name: _outline(plain.get(name)) for name in state}
+    tied = _tied_names(model, state)
+    layout = ParameterLayout.of(outlines, parameters, task.local, constants, tied, task.shared)
+    if not layout.size:
+        raise LayoutError(f"the model has no weight that the task shares: {', '.join(task.shared)}")
+    return layout
+
+
+def freeze(task: Task, model: nn.Module) -> tuple[list[nn.Module], set[str]]:
+    """Freeze what the task neither shares nor names in ``local``. Return the modules whose
+    statistics must not change either, and the names of all frozen tensors.
+    """
+    trained = (*task.shared, *task.local)
+    modules, names = [], set()
+    for prefix, module in model.named_modules(remove_duplicate=False):
+        own = dict(module.named_parameters(prefix, recurse=False, remove_duplicate=False))
+        for name, parameter in own.items():
+            if not matches(name.replace(COMPILED, ""), trained):
+                parameter.requires_grad_(False)
+        frozen = {name for name, parameter in own.items() if not parameter.requires_grad}
+        buffers = {name for name, _ in module.named_buffers(prefix, recurse=False)}
+        is_trained = any(matches(name.replace(COMPILED, ""), trained) for name in buffers)
+        if buffers and len(frozen) == len(own) and (own or not is_trained):
+            frozen |= buffers
+            if next(module.children(), None) is None:  # Only such have statistics, as BatchNorm.
+                modules.append(module)
+        names |= {name.replace(COMPILED, "") for name in frozen}
+    return modules, names
+
+
+def state_of(model: nn.Module) -> dict[str, Any]:
+    """Return a module's tensors, and what else its files have, by the names of the plain module."""
+    return {name.replace(COMPILED, ""): value for name, value in model.state_dict().items()}
+
+
+def is_plain(name: str, value: Any) -> bool:
+    """Tell whether a value of a module's state is a tensor that numpy can have."""
+    import torch
+
+    is_extra = name.endswith(EXTRA_STATE) or not isinstance(value, torch.Tensor)
+    return not is_extra and value.layout is torch.strided and not value.is_quantized
+
+
+def _outline(tensor: torch.Tensor | None) -> Array:
+    """Return an array that has a tensor's shape and kind of number, and no memory."""
+    if tensor is None:
+        return np.zeros((), object)
+    name = "float32" if tensor.is_floating_point() else str(tensor.dtype).removeprefix("torch.")
+    return np.broadcast_to(np.zeros((), name), tensor.shape)
+
+
+def _is_constant(array: Array) -> bool:
+    """Tell whether a buffer is one that every node builds and none changes. Such are masks: with
+    infinity there is no mean.
+    """
+    if np.issubdtype(array.dtype, np.floating):
+        return not np.isfinite(array).all()
+    return not np.issubdtype(array.dtype, np.complexfloating) and array.size > COUNTERS_MAX
+
+
+def _tied_names(model: nn.Module, names: Iterable[str]) -> dict[str, str]:
+    """Return the first of ``names`` for each tensor that has several, by the others.
+
+    Modules share parameters, and what a shared module has. That two tensors have one memory says
+    less: on a graphics card each has its own, and a layout must be the same on all devices.
+    """
+    tensors: dict[str, object] = {}
+    for prefix, module in model.named_modules(remove_duplicate=False):
+        own = module.named_parameters(prefix, recurse=False, remove_duplicate=False)
+        tensors |= {name: id(parameter) for name, parameter in own}
+        buffers = module.named_buffers(prefix, recurse=False, remove_duplicate=False)
+        tensors |= {name: (id(module), name.removeprefix(prefix)) for name, _ in buffers}
+    plain = {name.replace(COMPILED, ""): tensor for name, tensor in tensors.items()}
+    first: dict[object, str] = {}
+    tied = {}
+    for name in names:
+        tensor = plain.get(name, name)
+        if first.setdefault(tensor, name) != name:
+            tied[name] = first[tensor]
+    return tied
+
+
+def check_tensors(layout: ParameterLayout, usual: ParameterLayout) -> None:
+    """Compare a model's layout with the one that it has by default.
+
+    Raises:
+        TaskError: parameters change it.
+    """
+    if layout.digest != usual.digest:
+        raise TaskError(
+            "with these parameters the model has other tensors, which the fleet cannot merge: a "
+            "task's Parameters may not decide their names or shapes"
+        )

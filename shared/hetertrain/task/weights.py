@@ -1,0 +1,119 @@
+"""Loads a version's or a release's file into a task's model."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from hetertrain.core.layout import Array
+from hetertrain.errors import TaskError
+from hetertrain.task.interface import Task
+from hetertrain.task.loading import (
+    load_task,
+    with_parameters,
+)
+from hetertrain.task.tensors import (
+    COMPILED,
+    StateArrays,
+    build_model,
+    frozen_of,
+    state_of,
+    unchecked_layout,
+    write_tensors,
+)
+
+if TYPE_CHECKING:
+    from torch import nn
+
+
+PARAMETERS_KEY, FROZEN_KEY = "hetertrain-parameters", "hetertrain-frozen"
+"""In the metadata of a model's file, as JSON: the job's parameters, and ``frozen_of``."""
+
+
+def load_model(
+    task: Task | str, file: Path | str, parameters: Mapping[str, Any] | None = None
+) -> nn.Module:
+    """Return the model of a task, or of one named ``module:Class``, in eval mode with the weights
+    of a version's or a release's safetensors file.
+
+    It is built with the job's ``parameters``. None: with those that the file or the release's
+    manifest beside it records, unless the given task object has parameters of its own.
+
+    Raises:
+        TaskError: there is no such task, the file cannot be read or is of another model, or the
+            task builds other frozen tensors than the model was trained with.
+    """
+    from hetertrain.core.description import differing
+
+    tensors, metadata = read_weights(file)
+    task = load_task(task) if isinstance(task, str) else task
+    if parameters is None and task.parameters == type(task).parameters and task.Parameters:
+        parameters = _recorded_parameters(Path(file), metadata)
+    if parameters:
+        task = with_parameters(task, parameters)
+    model = build_model(task, None)
+    check_weights(task, model, tensors, file)
+    write_tensors(model, tensors)
+    frozen = json.loads(metadata.get(FROZEN_KEY, "{}"))
+    if frozen and (names := differing(frozen_of(task, model), frozen)):
+        raise TaskError(
+            f"the task builds other frozen tensors here than the job has: {', '.join(names)}. "
+            "Initialise them with torch's generator or a fixed seed, or pin what they are read from"
+        )
+    return model.eval()
+
+
+def _recorded_parameters(file: Path, metadata: Mapping[str, str]) -> Any:
+    if PARAMETERS_KEY in metadata:
+        return json.loads(metadata[PARAMETERS_KEY])
+    with suppress(OSError, ValueError, LookupError, TypeError):  # It is no release's file.
+        manifest = json.loads(file.with_name("manifest.json").read_bytes())
+        if file.name in manifest["files"]:
+            return manifest["parameters"]
+    return None
+
+
+def read_weights(file: Path | str) -> tuple[Mapping[str, Array], dict[str, str]]:
+    """Return the tensors of a safetensors file, by the names of the plain model, and its metadata.
+
+    Raises:
+        FileNotFoundError: there is no such file.
+        TaskError: it is not in that format.
+    """
+    from safetensors import SafetensorError, safe_open
+
+    try:
+        with safe_open(file, framework="pt") as opened:
+            names, metadata = opened.keys(), opened.metadata() or {}
+            return StateArrays(
+                {n.replace(COMPILED, ""): opened.get_tensor(n) for n in names}
+            ), metadata
+    except SafetensorError as error:
+        raise TaskError(
+            f"{file} is no safetensors file ({error}): write one with "
+            "safetensors.torch.save_model(model, path)"
+        ) from error
+
+
+def check_weights(
+    task: Task, model: nn.Module, tensors: Mapping[str, Array], file: Path | str
+) -> None:
+    """Insist that a file has all tensors that the fleet learns, and none that the model lacks.
+
+    Raises:
+        TaskError: naming the first that differs.
+    """
+    state, other = state_of(model), f"{file} is of another model"
+    for name in tensors:
+        if name not in state:
+            raise TaskError(f"{other}: the task has no tensor {name!r}")
+        if (found := tensors[name].shape) != (wanted := tuple(state[name].shape)):
+            raise TaskError(f"{other}: its tensor {name!r} has shape {found}, not {wanted}")
+    places, names = unchecked_layout(task, model).places, set(tensors)
+    present = {place.tied_to or place.name for place in places if place.name in names}
+    for place in places:
+        if place.role.travels and (place.tied_to or place.name) not in present:
+            raise TaskError(f"{other}: it lacks the tensor {place.name!r}")

@@ -1,0 +1,37 @@
+"""Text as people save and type it: byte order marks, Windows encodings, misspelt names."""
+
+from __future__ import annotations
+
+import codecs
+import difflib
+from collections.abc import Iterable
+
+
+def encoding_of(content: bytes) -> str:
+    """Return the Unicode codec that reads a file and drops its byte order mark."""
+    if content.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        return "utf-32"
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "utf-16"
+    # Without a mark, UTF-16 shows in the zero byte of each ASCII character.
+    if content[1:4:2] == b"\0\0":
+        return "utf-16-le"
+    return "utf-16-be" if content[0:4:2] == b"\0\0" else "utf-8-sig"
+
+
+def closest(name: str, known: Iterable[str], similarity_min: float = 0.6) -> str:
+    """Return the known name most like ``name``, ignoring case; empty if none is similar."""
+    folded = {each.casefold(): each for each in known}
+    matches = difflib.get_close_matches(name.casefold(), folded, 1, similarity_min)
+    return folded[matches[0]] if matches else ""
+
+
+def suggestion(name: str, known: Iterable[str]) -> str:
+    """Return the end of a message about an unknown name; empty if no known one is similar."""
+    match = closest(name, known)
+    return f": did you mean {printable(match)}?" if match else ""
+
+
+def printable(text: str) -> str:
+    """Escape the characters that a terminal would interpret or hide."""
+    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)

@@ -1,0 +1,98 @@
+"""The numbers of stored formats, and the checks that refuse those of a later release.
+
+Numbers only grow, and none is used twice. These are taken:
+
+=================  ==========  ==========  ==========
+what               9092b99     9600e20     since
+=================  ==========  ==========  ==========
+folder             1 (no file) 2 (no file) 3
+model file         2           1           3
+codec              1 and 2     1           1; next: 3
+control database   0006        0001        from 0007
+=================  ==========  ==========  ==========
+
+Raise ``FOLDER_FORMAT`` whenever a file without a number of its own changes in a way that the
+release before would take for damage.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from contextlib import suppress
+from pathlib import Path
+
+from hetertrain.codec.payload import CODEC_VERSION
+from hetertrain.core.frames import HEAD, PROTOCOL_VERSION
+from hetertrain.errors import FormatError, StoreError
+from hetertrain.transport.files import write_whole
+from hetertrain.transport.notes import seal, unseal
+
+FOLDER_FILE, FOLDER_FORMAT = "format", "hetertrain-state-3"
+MODEL_FORMAT, OLD_MODEL_FORMAT = "hetertrain-3", "hetertrain-2"
+MODEL_FORMATS = ("hetertrain-1", OLD_MODEL_FORMAT, MODEL_FORMAT)
+OLD_INBOX, OLD_OUTBOX, OLD_CODEC = "inbox.db", "outbox.db", 2
+_VECTOR_KINDS = {"model.frame": (18,), "progress.frame": (54,), "residual.frame": (16, 55)}
+
+
+def check_folder(directory: Path) -> None:
+    """Raise ``FormatError`` if a folder of state says that it has another format."""
+    if (found := _stamp_of(directory)) not in (None, FOLDER_FORMAT):
+        raise FormatError.of(directory, f"format {found}")
+
+
+def stamp_folder(directory: Path) -> None:
+    """Note a folder's format. A full disk keeps no part from starting: the next start notes it."""
+    if _stamp_of(directory) != FOLDER_FORMAT:
+        with suppress(StoreError):
+            write_whole(directory / FOLDER_FILE, (seal(FOLDER_FORMAT).encode(),))
+
+
+def _stamp_of(directory: Path) -> str | None:
+    """It is sealed, so that a flipped bit is not taken for a later release."""
+    with suppress(OSError):
+        return unseal((directory / FOLDER_FILE).read_text(encoding="utf-8", errors="replace"))
+    return None
+
+
+def check_model(path: Path, found: str) -> None:
+    """Insist on a known format of a model's file.
+
+    Raises:
+        FormatError: it is a later release's.
+        StoreError: it is no name of a format, so the file is damaged or foreign.
+    """
+    if found in MODEL_FORMATS:
+        return
+    if re.fullmatch(r"hetertrain-\d+", found):
+        raise FormatError.of(path, f"format {found}")
+    raise StoreError(f"{path} is of format {found}, not {MODEL_FORMAT}")
+
+
+def check_vectors(directory: Path) -> None:
+    """Raise ``FormatError`` for a saved vector that is intact and unknown. Its reader would take
+    it for damaged, and replace it.
+    """
+    codecs = (CODEC_VERSION, OLD_CODEC) if (directory / OLD_OUTBOX).exists() else (CODEC_VERSION,)
+    for name, kinds in _VECTOR_KINDS.items():
+        path = directory / name
+        with suppress(OSError), path.open("rb") as file:
+            head = file.read(HEAD.size).ljust(HEAD.size, b"\0")
+            _, protocol, kind, header_bytes, _, _ = HEAD.unpack(head)
+            file.seek(HEAD.size + header_bytes)
+            codec = int.from_bytes(file.read(1))
+            is_known = protocol <= PROTOCOL_VERSION and kind in kinds and codec in codecs
+            if not is_known and is_intact(path.read_bytes()):
+                raise FormatError.of(path, f"protocol {protocol}, kind {kind} and codec {codec}")
+
+
+def frame_digest(frame: bytes) -> bytes:
+    """Return the digest that belongs into a frame's head, whatever the frame carries."""
+    hasher = hashlib.blake2b(frame[: HEAD.size - 8] + bytes(8), digest_size=8)
+    hasher.update(memoryview(frame)[HEAD.size :])
+    return hasher.digest()
+
+
+def is_intact(frame: bytes) -> bool:
+    """Tell whether a frame is as it was written."""
+    return frame[HEAD.size - 8 : HEAD.size] == frame_digest(frame)

@@ -1,0 +1,148 @@
+"""The messages with which a fleet evaluates a model.
+
+What a node trains on is compressed and mixed with its own progress, and a parked car misses it
+altogether. So nodes evaluate *candidates*: exact models that stay on offer, named by SHA-256::
+
+    node (``evaluation_client``)                      aggregator (``evaluation_server``)
+      | NodeState(plan) ---------------------------------> |
+      | <---------------- EvaluationPlan, if it is another |   what this node still owes
+      | FileRequest -------------------------------------> |
+      | <--------------------------------------- BlobChunk |
+      | EvaluationReport, until it is acknowledged ------> |
+      | <------------------------------------- ReportTaken |
+
+A gateway is both. An older node names no plan in its heartbeat, and is sent none of this.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass, field
+from typing import Annotated
+
+import numpy as np
+from pydantic import Field
+
+from hetertrain.core.evaluation import Result
+from hetertrain.core.frames import Message, message
+from hetertrain.core.local_model import Memory, array
+from hetertrain.core.messages import Certificate, Count, Name, Signature
+from hetertrain.core.update import Checkpoint
+from hetertrain.wire.files import FileChunk, FileName
+from hetertrain.wire.traffic import FLOAT_BYTES
+
+RESULTS_MAX = 24
+"""In one report: it stays under 100 kB."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Candidate:
+    """A model to evaluate."""
+
+    request: Count
+    """Rises with each request. A model is requested again when its results are old."""
+    version: Count
+    blob: FileName
+    parameters: str = "{}"
+    """The task's, as JSON, with which it was trained."""
+
+
+@message(25)
+class EvaluationPlan(Message):
+    """What a node is to fetch and evaluate."""
+
+    description: FileName
+    """The blob that has the job's ``ModelDescription``."""
+    candidates: Annotated[tuple[Candidate, ...], Field(max_length=4)] = ()
+    signature: Signature = b""
+    certificate: Certificate = b""
+
+    @property
+    def digest(self) -> str:
+        """A short name, for heartbeats."""
+        text = " ".join([self.description, *(f"{c.request}:{c.blob}" for c in self.candidates)])
+        return hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
+
+
+@message(26)
+class BlobChunk(FileChunk):
+    """A part of a blob that was asked for."""
+
+
+@message(27)
+class EvaluationReport(Message):
+    """A vehicle's own results, or those of a gateway's cell."""
+
+    node: Name
+    results: Annotated[tuple[Result, ...], Field(max_length=RESULTS_MAX)]
+    signature: Signature = b""
+    certificate: Certificate = b""
+
+    @property
+    def relays(self) -> bool:
+        """Whether it speaks for other nodes, which is a gateway's right."""
+        return any(result.node != self.node for result in self.results)
+
+
+ResultKey = tuple[Name, int, Count | None]
+
+
+def key_of(result: Result) -> ResultKey:
+    """Return what tells a result from all others."""
+    return result.node, result.version, result.request
+
+
+@message(28)
+class ReportTaken(Message):
+    """These results need not be sent again."""
+
+    keys: Annotated[tuple[ResultKey, ...], Field(max_length=RESULTS_MAX)]
+
+
+@dataclass(slots=True)
+class Blob:
+    """Bytes that begin with a float32 vector, which may lie in memory shared with a trainer. A
+    candidate's ``tail`` has its int64 values; a description is all tail. Little-endian.
+    """
+
+    vector: Memory = field(default_factory=lambda: array(0))
+    tail: bytes = b""
+    _filled: int = 0
+
+    @classmethod
+    def of(cls, checkpoint: Checkpoint) -> Blob:
+        """Wrap a model, without copying its vector."""
+        return cls(checkpoint.vector, checkpoint.integers.astype("<i8").tobytes())
+
+    @property
+    def size_bytes(self) -> int:
+        """Of the whole."""
+        return FLOAT_BYTES * self.vector.size + len(self.tail)
+
+    @property
+    def integers(self) -> tuple[int, ...]:
+        """A candidate's integer buffers."""
+        return tuple(np.frombuffer(self.tail, "<i8", len(self.tail) // 8).tolist())
+
+    def name(self) -> str:
+        """Return its SHA-256."""
+        hasher, step = hashlib.sha256(), 1 << 20
+        for start in range(0, self.size_bytes, step):
+            hasher.update(self.read(start, step))
+        return hasher.hexdigest()
+
+    def read(self, start: int, num_bytes: int) -> bytes:
+        """Return a part; fewer bytes at the end."""
+        first, skipped = divmod(start, FLOAT_BYTES)
+        floats = self.vector[first : (start + num_bytes) // FLOAT_BYTES + 1].tobytes()
+        part = floats[skipped : skipped + num_bytes]
+        in_tail = max(0, start - FLOAT_BYTES * self.vector.size)
+        return part + self.tail[in_tail : in_tail + num_bytes - len(part)]
+
+    def append(self, content: bytes | memoryview) -> None:
+        """Take the next bytes of a download."""
+        pending = self.tail + bytes(content)
+        count = min(len(pending) // FLOAT_BYTES, self.vector.size - self._filled)
+        self.vector[self._filled : self._filled + count] = np.frombuffer(pending, "<f4", count)
+        self._filled += count
+        self.tail = pending[FLOAT_BYTES * count :]

@@ -1,0 +1,159 @@
+"""A node's end of ``evaluation``: fetches what its plan names, and delivers results.
+
+All of it is in memory, so evaluating writes nothing to a vehicle's flash. After a restart the
+aggregator asks again for what it has not stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+from math import inf
+
+from hetertrain.core.description import TEXT_BYTES_MAX, ModelDescription
+from hetertrain.core.evaluation import Result
+from hetertrain.core.frames import Message
+from hetertrain.core.local_model import Memory, array
+from hetertrain.core.messages import NodeState
+from hetertrain.core.tiers import Tier
+from hetertrain.errors import FrameError
+from hetertrain.wire.evaluation import (
+    RESULTS_MAX,
+    Blob,
+    BlobChunk,
+    Candidate,
+    EvaluationPlan,
+    EvaluationReport,
+    ReportTaken,
+    ResultKey,
+    key_of,
+)
+from hetertrain.wire.files import Download
+from hetertrain.wire.reports import CELL_NODES_MAX
+from hetertrain.wire.transfer import RETRY_SECONDS_MIN
+
+UNSENT_MAX = 4 * CELL_NODES_MAX
+RETRY_SECONDS_MAX = 300.0
+
+
+@dataclass(frozen=True, slots=True)
+class Fetched:
+    """There is another plan, or another blob of it."""
+
+
+@dataclass(slots=True)
+class EvaluationClient:
+    """One node's plan, blobs and undelivered results."""
+
+    new_memory: Callable[[int], Memory] = array
+    plan: EvaluationPlan | None = None
+    description: ModelDescription | None = None
+    blobs: dict[str, Blob] = field(default_factory=dict)
+    """Those that are complete and verified."""
+    unsent: dict[ResultKey, Result] = field(default_factory=dict)
+    _answered: dict[Candidate, Result] = field(default_factory=dict)
+    """The node's own newest results: another cell's aggregator may ask for them again."""
+    _download: tuple[Download, Blob] | None = None
+    _report_at: float = 0.0
+    _retry_seconds: float = RETRY_SECONDS_MIN
+
+    @property
+    def open(self) -> list[Candidate]:
+        """The plan's candidates that this node has not evaluated."""
+        return [c for c in self.plan.candidates if c not in self._answered] if self.plan else []
+
+    @property
+    def lacks(self) -> str | None:
+        """The next blob to fetch."""
+        return next((name for name in self._wanted() if name not in self.blobs), None)
+
+    def _wanted(self) -> list[str]:
+        return [] if self.plan is None else [self.plan.description, *(c.blob for c in self.open)]
+
+    def answer(self, candidate: Candidate, result: Result) -> None:
+        """Deliver the node's own result, and free the candidate's memory."""
+        self._answered = dict(list(self._answered.items())[-3:]) | {candidate: result}
+        self.blobs.pop(candidate.blob, None)  # A trainer may have written to it.
+        self.deliver(result)
+
+    def deliver(self, result: Result) -> None:
+        """Send a result until it is acknowledged."""
+        self.unsent[key_of(result)] = result
+        if len(self.unsent) > UNSENT_MAX:
+            del self.unsent[next(iter(self.unsent))]
+
+    def resume(self) -> None:
+        """Repeat at once what may have been lost with a connection."""
+        self._report_at, self._retry_seconds = 0.0, RETRY_SECONDS_MIN
+        if self._download is not None:
+            self._download[0].ask_at = 0.0
+
+    def take(self, message: EvaluationPlan | BlobChunk | ReportTaken, now: float) -> bool:
+        """Take what the aggregator says; return whether that is a ``Fetched``.
+
+        Raises:
+            FrameError, LayoutError: a blob is not what the plan names.
+        """
+        match message:
+            case EvaluationPlan():
+                self._take_plan(message)
+                return True
+            case BlobChunk():
+                return self._take_chunk(message, now)
+            case ReportTaken():
+                for key in message.keys:
+                    if self.unsent.pop(key, None) is not None:
+                        self._report_at, self._retry_seconds = 0.0, RETRY_SECONDS_MIN
+                return False
+
+    def _take_plan(self, plan: EvaluationPlan) -> None:
+        self.plan = plan
+        self.blobs = {name: self.blobs[name] for name in self._wanted() if name in self.blobs}
+        if plan.description not in self.blobs:
+            self.description = None
+        if self._download is not None and self._download[0].file not in self._wanted():
+            self._download = None
+        for candidate in plan.candidates:
+            if candidate in self._answered:
+                self.deliver(self._answered[candidate])
+
+    def _take_chunk(self, chunk: BlobChunk, now: float) -> bool:
+        if self._download is None or self.plan is None:
+            return False
+        download, blob = self._download
+        blob.append(download.take(chunk, now))
+        is_over = download.size_bytes is not None and download.num_bytes >= download.size_bytes
+        if not is_over and len(blob.tail) <= TEXT_BYTES_MAX:
+            return False
+        # Unless all is well, it begins again after a pause: a node pays for each attempt.
+        self._download = Download(download.file, ask_at=now + RETRY_SECONDS_MAX), Blob(blob.vector)
+        if blob.name() != download.file:
+            raise FrameError("digest", f"blob {download.file} was damaged on its way")
+        if download.file == self.plan.description:
+            self.description = ModelDescription.from_bytes(blob.tail)
+        self.blobs[download.file], self._download = blob, None
+        return True
+
+    def due(
+        self, state: NodeState, tier: Tier, packet_bytes_max: int | None, now: float
+    ) -> Iterator[Message]:
+        """Yield what to send now; a node that may not train fetches nothing."""
+        if self.unsent and now >= self._report_at:
+            self._report_at = now + self._retry_seconds
+            self._retry_seconds = min(2 * self._retry_seconds, RETRY_SECONDS_MAX)
+            results = tuple(islice(self.unsent.values(), RESULTS_MAX))
+            yield EvaluationReport(node=state.node, results=results)
+        if not state.evaluates:
+            return
+        if self._download is None and (name := self.lacks) is not None:
+            known = self.description
+            blob = Blob() if known is None else Blob(self.new_memory(known.layout.size))
+            self._download = Download(name), blob
+        if self._download is not None and now >= self._download[0].ask_at:
+            yield self._download[0].request(state.node, tier, packet_bytes_max, now)
+
+    def wake_at(self, state: NodeState) -> float:
+        """Return when to call ``due``."""
+        asks_at = self._download[0].ask_at if self._download and state.evaluates else inf
+        return min(asks_at, self._report_at if self.unsent else inf)

@@ -1,0 +1,164 @@
+"""An aggregator's end of ``evaluation``: tells each node what it owes, and serves the blobs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from math import inf
+
+from hetertrain.core.evaluation import Result
+from hetertrain.core.frames import Message
+from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, NodeState
+from hetertrain.core.metrics import examples_in
+from hetertrain.core.turns import Votes
+from hetertrain.wire import topics
+from hetertrain.wire.broadcast import SERVE_SECONDS
+from hetertrain.wire.bursts import BURST_BYTES
+from hetertrain.wire.evaluation import (
+    Blob,
+    BlobChunk,
+    Candidate,
+    EvaluationPlan,
+    EvaluationReport,
+    ReportTaken,
+    key_of,
+)
+from hetertrain.wire.files import FileRequest
+from hetertrain.wire.traffic import Traffic
+from hetertrain.wire.transfer import RETRY_SECONDS_MIN
+
+
+@dataclass(slots=True)
+class EvaluationServer:
+    """The plan of one cell, and the nodes that have answered it."""
+
+    nodes: Mapping[str, NodeState]
+    """Those that are online; their owner keeps them."""
+    publish: Callable[[str, Message], None]
+    sign: Callable[[EvaluationPlan], EvaluationPlan]
+    traffic: Traffic
+    plan: EvaluationPlan | None = None
+    _blobs: Mapping[str, Blob] = field(default_factory=dict)
+    _answered: dict[Candidate, set[str]] = field(default_factory=dict)
+    _variants: dict[tuple[Candidate, ...], tuple[str, EvaluationPlan]] = field(default_factory=dict)
+    """Signed plans and their digests, by what a node owes."""
+    _told: dict[str, tuple[str, float]] = field(default_factory=dict)
+    _asking: dict[str, FileRequest] = field(default_factory=dict)
+    _serve_at: float = 0.0
+    _is_new: bool = False
+
+    def offer(self, plan: EvaluationPlan, blobs: Mapping[str, Blob]) -> None:
+        """Replace the plan; each node gets it in reply to its next heartbeat, or with the next
+        ``tick`` if it is on standby.
+        """
+        self._is_new = True
+        self.plan, self._blobs, self._variants = plan, dict(blobs), {}
+        self._answered = {c: self._answered.get(c, set()) for c in plan.candidates}
+
+    def note(self, results: Iterable[Result]) -> None:
+        """Do not ask for these results again."""
+        for result in results:
+            for candidate, nodes in self._answered.items():
+                if (result.version, result.request) == (candidate.version, candidate.request):
+                    nodes.add(result.node)
+
+    def acknowledge(self, report: EvaluationReport) -> None:
+        """Tell a report's sender that it is taken care of."""
+        self.note(report.results)
+        if report.relays or all(result.request is not None for result in report.results):
+            keys = tuple(map(key_of, report.results))
+            self.publish(topics.inbox(report.node), ReportTaken(keys=keys))
+
+    def awaited(self) -> list[str]:
+        """Name the nodes that are at work, or about to be, and have yet to answer."""
+        if self.plan is None:
+            return []
+        digest = self.plan.digest
+
+        def owes(state: NodeState) -> bool:
+            if state.role == GATEWAY_ROLE:
+                return state.owes or (Votes.of(state).able > 0 and state.plan != digest)
+            return bool(
+                (state.active or state.doing in ("loading", STANDBY)) and self._owed(state.node)
+            )
+
+        return [
+            name for name, state in self.nodes.items() if state.plan is not None and owes(state)
+        ]
+
+    def _owed(self, node: str) -> tuple[Candidate, ...]:
+        return tuple(each for each, nodes in self._answered.items() if node not in nodes)
+
+    def hear(
+        self, state: NodeState, before: NodeState | None, now: float
+    ) -> EvaluationReport | None:
+        """Take a heartbeat; return the new result that an older agent reports in it, if any."""
+        if state.plan is not None:
+            self._tell(state, now)
+        elif state.metrics and (before is None or before.measured != state.measured):
+            examples = examples_in(state.metrics)
+            result = Result(
+                node=state.node,
+                metrics=state.metrics,
+                examples=examples or 0,
+                is_held_out=examples is not None,
+                version=min(state.measured, 1 << 61),
+                request=None,
+            )
+            return EvaluationReport(node=state.node, results=(result,))
+        return None
+
+    def _tell(self, state: NodeState, now: float) -> None:
+        if self.plan is None or not state.evaluates:
+            return
+        owed = self._owed(state.node)
+        if owed not in self._variants:
+            plan = EvaluationPlan(description=self.plan.description, candidates=owed)
+            self._variants[owed] = plan.digest, self.sign(plan)
+        digest, plan = self._variants[owed]
+        told, again_at = self._told.get(state.node, ("", 0.0))
+        if state.plan != digest and (told != digest or now >= again_at):
+            self._told[state.node] = digest, now + RETRY_SECONDS_MIN
+            self.publish(topics.inbox(state.node), plan)
+
+    def ask(self, request: FileRequest) -> None:
+        """Queue a node's request for a piece of a blob."""
+        if request.node in self.nodes:
+            self._asking[request.node] = request
+
+    def forget_signed(self) -> None:
+        """Sign each plan anew when it is next sent."""
+        self._variants.clear()
+
+    def forget(self, node: str) -> None:
+        """A node is gone."""
+        self._told.pop(node, None)
+        self._asking.pop(node, None)
+
+    def tick(self, now: float) -> float:
+        """Serve requests in turn, at most a burst in ``SERVE_SECONDS``; return when to go on."""
+        if self._is_new:
+            self._is_new = False
+            for state in self.nodes.values():
+                if state.doing == STANDBY:
+                    self._tell(state, now)
+        while self._asking and self._serve_at < now + SERVE_SECONDS:
+            num_bytes = self._serve(self._asking.pop(next(iter(self._asking))))
+            self._serve_at = max(self._serve_at, now) + SERVE_SECONDS * num_bytes / BURST_BYTES
+        return self._serve_at if self._asking else inf
+
+    def _serve(self, asked: FileRequest) -> int:
+        blob = self._blobs.get(asked.file)
+        if blob is None:
+            return 0  # Its next heartbeat brings it the present plan.
+        piece = memoryview(blob.read(asked.start, asked.num_bytes))
+        for start in range(0, len(piece), asked.chunk_bytes):
+            chunk = BlobChunk(
+                file=asked.file,
+                start=asked.start + start,
+                size_bytes=blob.size_bytes,
+                payload=piece[start : start + asked.chunk_bytes],
+            )
+            self.publish(topics.inbox(asked.node), chunk)
+        self.traffic.went(len(piece), blob.size_bytes, blob.vector.size)
+        return len(piece)

@@ -1,0 +1,247 @@
+"""Processes of earlier releases with today's."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from hetertrain.sandbox import weaknesses
+from hetertrain_cloud.control.alerts import refusal_alerts
+from hetertrain_cloud.history import JobHistory
+from hetertrain_lab.scenario import load_scenario
+from tests.compat.releases import ROOT, Release, extract
+from tests.integration.mosquitto import Mosquitto
+from tests.integration.production import Production
+from tests.integration.test_over_the_air import TASK, create, fleet_of, write_data
+from tests.integration.waiting import WAIT_SECONDS, wait_until
+
+pytestmark = pytest.mark.broker
+needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel cannot hold a sandbox")
+TODAY = Release(ROOT)
+NUMBER_IN_USE = """
+import pathlib, sys
+from hetertrain.released import find_release
+model = find_release(pathlib.Path(sys.argv[1]))
+if model is not None:
+    model.report(error=0.1)
+print(0 if model is None else model.manifest["number"])
+"""
+
+
+@dataclass
+class Processes:
+    """Processes of any release, which work in one folder."""
+
+    directory: Path
+    environment: dict[str, str] = field(default_factory=lambda: dict(os.environ))
+    started: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
+
+    def start(self, name: str, release: Release, *arguments: str | Path) -> None:
+        with (self.directory / f"{name}.log").open("ab") as log:
+            self.started[name] = subprocess.Popen(
+                [sys.executable, "-P", *arguments],  # Else tasks could read the folder of state.
+                env=release.environment(self.environment),
+                cwd=self.directory,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    def enrolled(
+        self, fleet: Production, release: Release, role: str, node: str, *more: str
+    ) -> None:
+        """Enrol and start a node, both with its own release."""
+        claim, folder = fleet.run("claim", "create", "--role", role).strip(), self.directory / node
+        where = ("--url", fleet.url, "--claim", claim, "--node", node, "--directory", folder)
+        release.python("-m", "hetertrain", role, "enroll", *where)
+        write_data(folder / "state" / node / "data")
+        settings = folder / "hetertrain.toml"
+        self.start(node, release, "-m", "hetertrain", role, "--config", settings, *more)
+
+    def log(self, name: str) -> str:
+        text = (self.directory / f"{name}.log").read_text()
+        assert self.started[name].poll() is None, text
+        return text
+
+
+@pytest.fixture
+def processes(tmp_path: Path) -> Iterator[Processes]:
+    made = Processes(tmp_path)
+    yield made
+    for process in made.started.values():
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait(WAIT_SECONDS)
+
+
+@pytest.fixture
+def fleet(tmp_path: Path) -> Iterator[Production]:
+    made = Production(tmp_path)
+    try:
+        made.start()
+        yield made
+    finally:
+        made.stop()
+
+
+@pytest.fixture(scope="module")
+def first(tmp_path_factory: pytest.TempPathFactory) -> Release:
+    return extract("9092b99", tmp_path_factory.mktemp("release"))
+
+
+@pytest.fixture(scope="module")
+def second(tmp_path_factory: pytest.TempPathFactory) -> Release:
+    return extract("9600e20", tmp_path_factory.mktemp("release"))
+
+
+def wait_for_release(directory: Path, cars: dict[str, Release], number: int) -> None:
+    """Wait until each car's own program finds this release in use; 0: none."""
+
+    def in_use(car: str) -> int:
+        folder = directory / car / "state" / car / "releases" / "slope"
+        return int(cars[car].python("-c", NUMBER_IN_USE, folder))
+
+    wait_until(lambda: all(in_use(car) == number for car in cars), f"release {number} in use")
+
+
+@needs_sandbox
+def test_nodes_of_9600e20_train_and_take_releases_and_their_take_backs(
+    second: Release, fleet: Production, processes: Processes
+) -> None:
+    fleet.run("publisher", "create", "anna")
+    write_data(fleet.directory / "sample")
+    create(fleet, "slope", TASK)
+    processes.enrolled(fleet, second, "edge", "edge-1")
+    processes.enrolled(fleet, second, "vehicle", "direct")
+    behind = ("--cell", "edge-1", "--cell-patience-seconds", str(WAIT_SECONDS))
+    processes.enrolled(fleet, second, "vehicle", "behind", *behind)
+    cars = {"direct": second, "behind": second}
+    wait_until(lambda: cars.keys() <= fleet_of(fleet, "slope"), "updates of both")
+    wait_until(lambda: fleet.json("job", "status", "slope")["best"], "a best version")
+    fleet.run("job", "stop", "slope")
+
+    def is_complete(number: int) -> bool:
+        wait_for_release(fleet.directory, cars, number)
+        return fleet.json("release", "show", f"slope-{number}")["state"] == "complete"
+
+    fleet.run("release", "create", "slope")
+    wait_until(lambda: is_complete(1), "the end of the first rollout")
+    fleet.run("release", "create", "slope", "--watch", "error <= 0.2 for 2s", "--reports", "2")
+    wait_until(lambda: is_complete(2), "good verdicts on the second release")
+    for number in (2, 1):
+        fleet.run("release", "take-back", f"slope-{number}", "too slow")
+        wait_for_release(fleet.directory, cars, number - 1)
+
+    assert fleet.json("node", "show", "behind")["live"]["cell"] == "edge-1"
+    for node in processes.started:
+        assert "frame_refused" not in processes.log(node)
+        assert "access_denied" not in processes.log(node)
+
+
+@pytest.mark.slow
+@needs_sandbox
+def test_a_task_whose_model_takes_no_node_is_trained_and_released(
+    fleet: Production, processes: Processes
+) -> None:
+    task = TASK.replace("def model(self, node)", "def model(self)")
+    assert task != TASK
+    fleet.run("publisher", "create", "anna")
+    write_data(fleet.directory / "sample")
+    create(fleet, "slope", task)
+    processes.enrolled(fleet, TODAY, "vehicle", "car", "--limit-link", "--tier", "t1")
+    wait_until(lambda: fleet.json("job", "status", "slope")["best"], "a best version")
+
+    fleet.run("release", "create", "slope")
+
+    wait_for_release(fleet.directory, {"car": TODAY}, 1)
+    assert "tier_changed" not in processes.log("car")
+
+
+def start_job(
+    processes: Processes, broker: Mosquitto, cloud: Release, example: Path, *more: str
+) -> JobHistory:
+    """Start an aggregator for an example's loop."""
+    state, initial = processes.directory / "state", processes.directory / "initial.safetensors"
+    processes.environment |= {
+        "HETERTRAIN_BROKER_HOST": broker.host,
+        "HETERTRAIN_BROKER_PORT": str(broker.port),
+        "HETERTRAIN_STATE_DIRECTORY": str(state),
+    }
+    cloud.python(example, "--save-initial", initial)
+    job = ("--job", "fleet", "--initial-model", initial, *more)
+    processes.start("aggregator", cloud, "-m", "hetertrain", "aggregator", *job)
+    wait_until(lambda: "connected" in processes.log("aggregator"), "the aggregator")
+    return JobHistory(state / "fleet")
+
+
+@pytest.mark.parametrize(
+    ("name", "policy"), [("numpy", "ssp"), pytest.param("torch", "asgd", marks=pytest.mark.slow)]
+)
+def test_the_examples_of_9092b99_train_under_its_policies(
+    first: Release, second: Release, broker: Mosquitto, processes: Processes, name: str, policy: str
+) -> None:
+    example = first.tree / "examples" / f"{name}_loop.py"
+    history = start_job(processes, broker, TODAY, example, "--policy", policy)
+    processes.start("car-0", TODAY, example, "--node", "car-0")
+    processes.start("car-1", second, example, "--node", "car-1")
+
+    def fewest_updates() -> int:
+        nodes = [item[0] for row in history.after(0) for item in row["contributions"]]
+        return min(nodes.count("car-0"), nodes.count("car-1"))
+
+    wait_until(lambda: fewest_updates() > 5, "updates of both")
+
+
+def test_the_scenarios_of_every_release_load(first: Release, second: Release) -> None:
+    paths = [path for each in (first, second) for path in each.tree.glob("scenarios/*.toml")]
+
+    assert {load_scenario(path).name for path in paths} == {"digits", "tunnel"}
+
+
+def test_a_node_of_9092b99_and_its_operator_are_told_to_upgrade_it(
+    first: Release, broker: Mosquitto, processes: Processes
+) -> None:
+    history = start_job(processes, broker, TODAY, first.tree / "examples" / "numpy_loop.py")
+
+    processes.start("old", first, "-m", "hetertrain", "edge", "--job", "fleet", "--node", "edge-1")
+
+    wait_until(lambda: "upgrade this node" in processes.log("old"), "the node's log")
+    wait_until(lambda: bool(history.refusals(1)), "the refusal")
+    (alert,) = refusal_alerts("fleet", history, datetime.now(UTC))
+    assert "edge-1" in alert.text
+    assert alert.text.endswith("older protocol (release 9092b99): upgrade the node.")
+
+
+@pytest.mark.slow
+def test_a_vehicle_of_9092b99_raises_an_alert_on_a_secured_broker_too(
+    first: Release, fleet: Production, processes: Processes
+) -> None:
+    fleet.create_job()
+    task = ("--task", "hetertrain_lab.driving:DrivingTask")
+
+    processes.enrolled(fleet, first, "vehicle", "old", *task)
+
+    wait_until(lambda: "upgrade this node" in processes.log("old"), "the node's log")
+    wait_until(lambda: "upgrade the node" in fleet.run("alerts", "--json"), "the alert")
+
+
+def test_a_node_that_hears_a_cloud_of_9092b99_says_to_upgrade_the_cloud(
+    first: Release, broker: Mosquitto, processes: Processes
+) -> None:
+    example = first.tree / "examples" / "numpy_loop.py"
+    start_job(processes, broker, first, example)
+    processes.start("old", first, example, "--node", "car-0")
+
+    gateway = ("edge", "--job", "fleet", "--node", "edge-1", "--tier", "t2")
+    processes.start("new", TODAY, "-m", "hetertrain", *gateway)
+
+    wait_until(lambda: "upgrade the cloud" in processes.log("new"), "the node's log")

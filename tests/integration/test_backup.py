@@ -1,0 +1,475 @@
+"""Backup and restore on both databases: what comes back, what is refused, and interruptions."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import itertools
+import json
+import os
+import secrets
+import shutil
+import signal
+import sqlite3
+import subprocess
+import tarfile
+import tempfile
+import threading
+from contextlib import closing
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from sqlalchemy import MetaData, select, text
+
+from hetertrain.cli import main
+from hetertrain.errors import BackupError, StoreError
+from hetertrain.transport.database import LOCK_FILE, own_directory
+from hetertrain.transport.notes import seal
+from hetertrain.wire.model_content import VersionFloor
+from hetertrain_cloud.backup import create
+from hetertrain_cloud.backup.archive import CHECKSUMS, ArchiveReader, ArchiveWriter
+from hetertrain_cloud.backup.restore import restore, verify
+from hetertrain_cloud.backup.resume import INCOMPLETE_FILE, Revocations, check_complete, take_up
+from hetertrain_cloud.control.authority import Authority
+from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.control.tables import Job, number_after
+from hetertrain_cloud.history import JobHistory
+from hetertrain_cloud.replay import replay
+from hetertrain_cloud.run_id import run_id_at
+from tests.builders import make_state
+from tests.compat.stored import RELEASES, unpacked
+from tests.compat.test_state import aggregator
+from tests.control import JOB, Clock, code, control_plane
+from tests.integration.waiting import WAIT_SECONDS, wait_until
+from tests.unit.test_job_driver import LAYOUT, make_versions, start
+
+NOW = Clock().now()
+RUN = run_id_at(NOW.timestamp(), 0)
+PACKAGE = b"a package " * 1000
+PACKAGE_NAME = hashlib.sha256(PACKAGE).hexdigest()
+on_both = pytest.mark.parametrize("site", ["sqlite", "postgresql"], indirect=True)
+
+
+@pytest.fixture
+def site(request, tmp_path):
+    """Makes the settings of another empty installation."""
+
+    def make(**more):
+        name = f"site_{secrets.token_hex(4)}"
+        if getattr(request, "param", "") == "postgresql":
+            more.setdefault("database_url", request.getfixturevalue("postgres").database(name))
+        return CloudSettings(state_directory=tmp_path / name, **more)
+
+    return make
+
+
+def url_of(settings):
+    return settings.database_url and settings.database_url.get_secret_value()
+
+
+def opened(settings):
+    settings.directory.mkdir(parents=True, exist_ok=True)
+    return control_plane(settings.directory, url_of(settings))
+
+
+@pytest.fixture
+def source(site):
+    settings = site()
+    with opened(settings) as bench:
+        client = bench.client()
+        assert client.post("/api/v1/jobs", json=JOB).is_success
+        assert client.put(f"/api/v1/files/{PACKAGE_NAME}", content=PACKAGE).is_success
+        bench.enrol(client, "car-1")
+        driver = start(settings.jobs_directory / "fleet", run_id=RUN)
+        make_versions(driver, 12)
+        driver.close(0.0)
+        yield settings
+
+
+def quiet(_name, _num_bytes):
+    pass
+
+
+def backup_of(settings, progress=quiet):
+    stream = io.BytesIO()
+    assert create.back_up(settings, stream, NOW, progress).warnings == []
+    return stream.getvalue()
+
+
+def reader(content):
+    return ArchiveReader(io.BytesIO(content), "monday.tar", quiet)
+
+
+def put_back(settings, content, now=NOW, **revoked):
+    restore(settings, reader(content), now, Revocations(**revoked))
+    return settings
+
+
+def execute(settings, *statements):
+    with closing(settings.open_database()) as database, database.begin() as transaction:
+        for statement in statements:
+            transaction.execute(text(statement))
+
+
+def rows(settings, but=("audit_entry", "audit_head", "login_session")):
+    with closing(settings.open_database()) as database, database.read() as transaction:
+        schema = MetaData()
+        schema.reflect(transaction.connection())
+        tables = (table for table in schema.tables.values() if table.name not in but)
+        return {t.name: sorted(map(repr, transaction.execute(select(t)))) for t in tables}
+
+
+def schema_of(settings):
+    if (url := url_of(settings)) is None:
+        with closing(sqlite3.connect(settings.directory / "control.db")) as database:
+            return database.execute("SELECT sql FROM sqlite_master").fetchall()
+    dump = subprocess.check_output(["pg_dump", "-s", url.replace("+psycopg", "")], text=True)
+    return [line for line in dump.splitlines() if not line.startswith("\\")]
+
+
+def files(settings):
+    root, changing = settings.state_directory, (LOCK_FILE, ".db", "-wal", "-shm", "newest")
+    paths = (p for p in root.rglob("*") if p.is_file() and not p.name.endswith(changing))
+    return {str(p.relative_to(root)): p.read_bytes() for p in paths if p.name != "restored"}
+
+
+@on_both
+def test_every_table_and_file_comes_back_private_and_the_source_is_unchanged(site, source):
+    execute(
+        source,
+        'CREATE TABLE "Later one" (id SERIAL PRIMARY KEY, node TEXT REFERENCES node (name), '
+        "note TEXT DEFAULT '5%' UNIQUE, share FLOAT CHECK (share > 0))",
+        """INSERT INTO "Later one" (node, note, share) VALUES ('car-1', 'ä\t\n\\.', 0.1)""",
+    )
+    before = rows(source, but=()), files(source)
+
+    target = put_back(site(), backup_of(source))
+
+    root = target.state_directory
+    assert [p for p in root.rglob("*") if p.stat().st_mode & 0o77 and p.name != LOCK_FILE] == []
+    assert (rows(source, but=()), files(source)) == before
+    assert (rows(target), files(target)) == (rows(source), files(source))
+    assert schema_of(target) == schema_of(source)
+    assert rows(target, but=())["login_session"] == []
+    execute(target, """INSERT INTO "Later one" (node) VALUES ('car-1')""")
+    with opened(target) as bench:
+        client = bench.client()
+        assert client.get("/api/v1/audit/verification").json()["broken_at"] is None
+        assert "backup_restored" in client.get("/api/v1/audit").text
+
+
+def assert_whole(settings):
+    folder = settings.jobs_directory / "fleet"
+    found, newest = replay(folder, LAYOUT), JobHistory(folder).page(None, 1)[0]
+    driver = start(folder, run_id=RUN)
+    driver.close(0.0)
+    assert found.is_clean
+    assert found.last_version == driver.machine.checkpoint.version == newest["version"]
+    assert driver.machine.checkpoint.digest() == newest["digest"]
+
+
+def test_a_job_that_prunes_all_it_had_at_each_step_of_a_backup_comes_back_whole(
+    site, source, monkeypatch
+):
+    driver, begin = start(source.jobs_directory / "fleet"), create.begin_reading
+    bursts = iter([40] * 4)
+
+    def racing(path, stack):
+        make_versions(driver, next(bursts, 1))
+        database = begin(path, stack)
+        make_versions(driver, next(bursts, 1))
+        return database
+
+    monkeypatch.setattr(create, "begin_reading", racing)
+    content = backup_of(source, lambda name, _: make_versions(driver, 40 * ("jobs" in name)))
+
+    assert_whole(put_back(site(), content))
+
+
+@on_both
+def test_backups_beside_running_writers_are_consistent(site, source):
+    stopping = threading.Event()
+
+    def write():
+        driver = start(source.jobs_directory / "fleet")
+        with opened(source) as bench:
+            while not stopping.is_set():
+                make_versions(driver, 1)
+                with bench.plane.change("test") as change:
+                    change.record("job_changed", "job", "fleet")
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        wait_until(lambda: JobHistory(source.jobs_directory / "fleet").newest() > 40, "pruning")
+        contents = [backup_of(source) for _ in range(3)]
+    finally:
+        stopping.set()
+        writer.join(WAIT_SECONDS)
+    for content in contents:
+        assert_whole(target := put_back(site(), content))
+        with opened(target) as bench:
+            assert bench.client().get("/api/v1/audit/verification").json()["broken_at"] is None
+
+
+def test_a_job_deleted_meanwhile_fails_the_backup_and_leaves_no_file(source, tmp_path):
+    def delete(_name, _num_bytes):
+        shutil.rmtree(source.jobs_directory / "fleet")
+        (source.jobs_directory / "fleet").mkdir()
+
+    with pytest.raises(BackupError, match="fleet was deleted"):
+        create.back_up(source, tmp_path / "a.tar", NOW, delete)
+    assert list(tmp_path.iterdir()) == [source.state_directory]
+
+
+def test_nodes_that_are_far_ahead_take_the_restored_versions_and_orders(site, source):
+    target, later = put_back(site(), backup_of(source)), NOW + timedelta(days=9)
+    runs = []
+    for _ in range(2):
+        driver = start(target.jobs_directory / "fleet", run_id=RUN)
+        runs.append(driver.machine.gate.run_id)
+        driver.close(0.0)
+
+    assert VersionFloor(RUN, 5000, 8).may_follow(runs[0], 12)
+    assert runs[0] == runs[1], "only the first start begins a run"
+    with closing(target.open_database()) as database:
+        take_up(target, database, later)
+        with database.read() as transaction:
+            assert transaction.scalar(select(Job.order_number)) >= number_after(0, later)
+
+
+def test_a_job_that_first_ran_after_the_backup_begins_again(site, source):
+    shutil.rmtree(source.jobs_directory)
+    folder = put_back(site(), backup_of(source)).jobs_directory / "fleet"
+    start(folder, run_id=RUN).close(0.0)
+    driver, lost = start(folder, run_id=RUN), run_id_at(NOW.timestamp() + 99, 0)
+
+    driver._take_cell(make_state("car-1", run_id=lost, version=70), 0.0)
+
+    assert driver.machine.gate.run_id > lost
+
+
+@on_both
+def test_what_was_revoked_later_stays_out_even_with_a_certificate_renewed_later(site, source):
+    with opened(source) as bench:
+        token = bench.client().headers["Authorization"]
+        claim = bench.claim(bench.client(), hours=8000)
+    content, target = backup_of(source), site()
+    with pytest.raises(BackupError, match="no node 'car-l'"):
+        put_back(target, content, nodes=("car-l",))
+
+    put_back(target, content, nodes=("car-1",), credentials=True)
+
+    with opened(target) as bench:
+        bench.clock.move(days=35)  # The certificate that the backup knows has expired.
+        take_up(target, bench.plane.database, bench.clock.now())
+        client = bench.client()
+        assert "car-1" not in bench.plane.rights()
+        assert client.get("/api/v1/nodes", headers={"Authorization": token}).status_code == 401
+        body = {"claim": claim, "request": bench.request("car-1", key="another")}
+        assert code(client.post("/api/v1/enrolments", json=body)) == "claim_revoked"
+        body["claim"] = bench.claim(client, node="car-1")
+        assert code(client.post("/api/v1/enrolments", json=body)) == "old_certificate_valid"
+
+
+def test_every_cut_and_every_flipped_member_is_noticed(source):
+    content = backup_of(source)
+    with tarfile.open(fileobj=io.BytesIO(content)) as archive:
+        members = archive.getmembers()
+    for member in members:
+        for place in (member.offset, member.offset_data, member.offset_data + member.size - 1):
+            flipped = bytearray(content)
+            flipped[place] ^= 1
+            with pytest.raises(BackupError, match="truncated" if place else "foreign"):
+                verify(reader(content[:place]))
+            with pytest.raises(BackupError, match=r"monday\.tar"):
+                verify(reader(flipped))
+
+
+def test_an_unusable_archive_is_refused_by_name_and_leaves_the_target_empty(site, source):
+    good, target, stray = backup_of(source), site(), io.BytesIO()
+    writer = ArchiveWriter(stray, reader(good).header, quiet)
+    writer.add("jobs/../../stray", io.BytesIO(b"x"), 1)
+    writer.finish()
+    (source.jobs_directory / "fleet" / "format").write_text(seal("hetertrain-state-10"))
+    later_folder = backup_of(source)
+    with closing(sqlite3.connect(source.jobs_directory / "fleet" / "state.db")) as store:
+        store.execute("PRAGMA user_version = 99")
+    later_job = backup_of(source)
+    execute(source, "UPDATE alembic_version SET version_num = '0999'")
+    for content, refusal in (
+        (b"a letter" * 500, "foreign: monday.tar"),
+        (tarfile.TarInfo("photo").tobuf() + bytes(1024), "foreign: monday.tar"),
+        (good[: len(good) // 2], "truncated: monday.tar"),
+        (good.replace(b"a package", b"a pockage", 1), f"damaged: monday.tar.*{PACKAGE_NAME}"),
+        (stray.getvalue(), "damaged: monday.tar.*stray"),
+        (good.replace(b'"format": 1', b'"format": 2', 1), "newer: monday.tar has format 2"),
+        (later_folder, "newer: monday.tar has job format hetertrain-state-10"),
+        (later_job, "newer: monday.tar has job schema 99"),
+        (backup_of(source), "newer: monday.tar has database schema 0999"),
+    ):
+        with pytest.raises(BackupError, match=refusal):
+            put_back(target, content)
+        assert files(target) == {}
+    with pytest.raises(BackupError, match="clock_behind"):
+        put_back(target, good, NOW - timedelta(days=1))
+    put_back(target, good)
+
+
+@on_both
+def test_a_running_or_used_target_is_refused_and_untouched(site, source):
+    content, used = backup_of(source), site()
+    before = rows(source, but=()), files(source)
+    used.jobs_directory.mkdir(parents=True)
+    (used.jobs_directory / "notes").write_text("mine")
+    same = url_of(source) or f"sqlite:///{source.directory}/control.db"
+
+    with own_directory(source.directory), pytest.raises(BackupError, match=r"^running"):
+        put_back(source, content)
+    for target in (source, used, site(database_url=same)):
+        with pytest.raises(BackupError, match=r"^not_empty"):
+            put_back(target, content)
+    if url_of(source):
+        with pytest.raises(BackupError, match=r"^other_database"):
+            put_back(site(database_url=None), content)
+
+    assert (rows(source, but=()), files(source)) == before
+    assert files(used) == {"jobs/notes": b"mine"}
+
+
+def test_an_authority_kept_elsewhere_needs_its_passphrase_and_replaces_no_other(
+    site, source, tmp_path
+):
+    (secret := tmp_path / "secret").write_text("the passphrase")
+    ours, _ = (Authority(tmp_path / name, NOW, secret) for name in ("ours", "theirs"))
+    (tmp_path / "ours" / "web.key").write_text("another program's")
+    own = {"authority_directory": tmp_path / "ours", "authority_passphrase_file": secret}
+    content = backup_of(source.model_copy(update=own))
+    assert b"the passphrase" not in content
+    assert b"another program's" not in content
+
+    with pytest.raises(BackupError, match=r"^passphrase"):
+        put_back(site(), content)
+    with pytest.raises(BackupError, match=r"^foreign.*theirs"):
+        put_back(site(**own | {"authority_directory": tmp_path / "theirs"}), content)
+    put_back(site(**own), content)
+    moved = put_back(site(authority_passphrase_file=secret), content)
+    assert Authority(moved.authority, NOW, secret).pem == ours.pem
+
+
+@pytest.mark.slow
+@on_both
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_restore_killed_at_any_step_blocks_the_cloud_and_is_finished_by_the_next(site, source):
+    content, expected = backup_of(source), (rows(source), files(source))
+    for step in itertools.count(1):
+        target = site()
+        if not (child := os.fork()):
+            left, rename = iter(range(step, -1, -1)), Path.rename
+
+            def dying(path, to, left=left, rename=rename):
+                return rename(path, to) if next(left) else signal.raise_signal(signal.SIGKILL)
+
+            try:
+                Path.rename = dying
+                put_back(target, content)
+            finally:
+                os._exit(0)
+        if not os.waitpid(child, 0)[1]:
+            break
+        with pytest.raises(BackupError, match=r"^incomplete"):
+            check_complete(target)
+        put_back(target, content)
+        assert (rows(target), files(target)) == expected
+    assert step > 8
+    assert files(target) == expected[1]
+
+
+def test_no_command_uses_half_restored_state(tmp_path, capsys):
+    (tmp_path / INCOMPLETE_FILE).touch()
+    broker = ["broker", "files", "--to", str(tmp_path / "broker"), "--broker-hosts", "localhost"]
+    for command in (["cloud"], broker, ["backup", str(tmp_path / "a.tar")]):
+        assert main([*command, "--state-directory", str(tmp_path)]) == BackupError.exit_code
+        assert "run hetertrain restore again" in capsys.readouterr().err
+    assert not (tmp_path / "control" / "authority").exists()
+
+
+def test_damage_in_the_source_is_named_and_the_rest_is_saved(site, source, tmp_path, capsys):
+    (source.jobs_directory / "fleet" / "state.db").write_bytes(b"no database" * 1000)
+    (source.files_directory / PACKAGE_NAME).write_bytes(b"flipped")
+    file, state = str(tmp_path / "a.tar"), "--state-directory"
+
+    assert main(["backup", file, "--json", state, str(source.state_directory)]) == 1
+
+    package, store = json.loads(capsys.readouterr().out)["warnings"]
+    assert PACKAGE_NAME in package
+    assert "state.db" in store
+    assert main(["restore", file, state, str(site().state_directory)]) == 0
+
+
+def test_the_command_writes_a_private_tar_and_overwrites_nothing(source, tmp_path, capsys):
+    file, state = tmp_path / "a.tar", ["--state-directory", str(source.state_directory)]
+    killed, running = (tmp_path / f"{create.SCRATCH_PREFIX}{name}" for name in "ab")
+    own_directory(killed).close()
+    with own_directory(running):
+        assert main(["backup", str(file), *state]) == 0
+    assert (killed.exists(), running.exists()) == (False, True)
+    assert " MB " in capsys.readouterr().err
+    assert file.stat().st_mode & 0o777 == 0o600
+    subprocess.run(
+        f"tar xf {file} && sha256sum -c {CHECKSUMS}", shell=True, cwd=running, check=True
+    )
+    assert main(["restore", str(file), "--check", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["jobs"] == ["fleet"]
+    for arguments, refusal in (
+        (["backup", str(file), *state], "exists"),
+        (["backup", str(source.directory / "a.tar"), *state], "misplaced"),
+        (["backup", f"{file}2", "--state-directory", str(killed)], "no_installation"),
+        (["restore", str(file), "--check", "--revoke", "car-1"], "cannot revoke"),
+        (["restore", f"{file}2"], "no file"),
+    ):
+        assert main(arguments)
+        assert refusal in capsys.readouterr().err
+
+
+def test_a_full_disk_is_a_typed_error_and_leaves_nothing(source):
+    before = files(source)
+    with Path("/dev/full").open("wb", 0) as full, pytest.raises(StoreError, match="No space"):
+        create.back_up(source, full, NOW, quiet)
+    assert files(source) == before
+
+
+def test_jobs_may_be_on_another_file_system(site, source):
+    target = site()
+    target.state_directory.mkdir()
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as other:
+        target.jobs_directory.symlink_to(other)
+        put_back(target, backup_of(source))
+        assert_whole(put_back(site(), backup_of(target)))
+
+
+@on_both
+@pytest.mark.parametrize("commit", RELEASES)
+def test_state_of_an_earlier_release_comes_back_as_it_was_and_then_upgrades(site, commit):
+    old = site()
+    root = unpacked(commit, old.state_directory)
+    Authority(old.authority, NOW)
+    if url := url_of(old):
+        load = ["psql", "-q", "-v", "ON_ERROR_STOP=1", "-f", root / "postgresql.sql"]
+        subprocess.run([*load, url.replace("+psycopg", "")], check=True)
+    else:
+        (root / "control.db").rename(old.directory / "control.db")
+    before = schema_of(old), rows(old)
+    content = backup_of(old)
+
+    target = put_back(site(), content)
+
+    assert (schema_of(old), rows(old)) == (schema_of(target), rows(target)) == before
+    put_back(site(), content, nodes=("car-1",), credentials=True)
+    with opened(target) as bench:
+        take_up(target, bench.plane.database, NOW)
+        bench.enrol(bench.client(), "another")
+        assert bench.client().get("/api/v1/audit/verification").json()["broken_at"] is None
+    newest = aggregator(target.state_directory).checkpoint
+    assert newest.digest() == aggregator(root).checkpoint.digest()

@@ -1,0 +1,73 @@
+"""A fleet that has moved on since a backup resumes with the restored cloud."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.integration.postgres import Postgres
+from tests.integration.production import HETERTRAIN, Production
+from tests.integration.waiting import WAIT_SECONDS, wait_until
+
+pytestmark = [pytest.mark.broker, pytest.mark.slow]
+
+
+@pytest.fixture
+def fleet(tmp_path: Path, postgres: Postgres, monkeypatch) -> Iterator[Production]:
+    """As in compose.yaml: PostgreSQL, and the passphrase in a file of its own."""
+    (secret := tmp_path / "passphrase").write_text("of the authority")
+    monkeypatch.setenv("HETERTRAIN_CLOUD_AUTHORITY_PASSPHRASE_FILE", str(secret))
+    made = Production(tmp_path, postgres.database("lost"))
+    try:
+        made.start()
+        yield made
+    finally:
+        made.stop()
+
+
+def piped(fleet: Production, *arguments: str, content: bytes = b"") -> bytes:
+    return subprocess.check_output(
+        [HETERTRAIN, *arguments], env=fleet.environment, input=content, timeout=WAIT_SECONDS
+    )
+
+
+def test_training_and_the_fleet_resume_after_a_restore(fleet: Production, postgres) -> None:
+    def contributors(after: int) -> set[str]:
+        return {item[0] for row in fleet.history().after(after) for item in row["contributions"]}
+
+    def doings() -> set[str]:
+        return {node["live"]["doing"] for node in fleet.json("node", "list") if node["live"]}
+
+    fleet.create_job(sync_seconds=4.0, evaluate_on_nodes=True)
+    fleet.spawn("edge-1", "edge", "--config", str(fleet.enrol("edge-1", "edge")))
+    for index, cell in enumerate(("cloud", "edge-1")):
+        fleet.enrol(f"car-{index}")
+        fleet.vehicle(f"car-{index}", index, 2, "--cell", cell)
+    wait_until(lambda: contributors(0) == {"car-0", "car-1"}, "both vehicles' updates")
+    archive = piped(fleet, "backup", "-")
+    ahead = fleet.history().newest() + 10
+    fleet.enrol("late")
+    wait_until(lambda: contributors(ahead), "versions that the backup lacks")
+    fleet.run("job", "pause", "fleet")
+    wait_until(lambda: doings() == {"resting"}, "an order that the backup lacks")
+    fleet.processes["cloud"].terminate()
+    fleet.processes["cloud"].wait(WAIT_SECONDS)
+    lost = fleet.versions()
+    (fleet.directory / "cloud").rename(fleet.directory / "lost")
+    fleet.environment["HETERTRAIN_CLOUD_DATABASE_URL"] = postgres.database("restored")
+
+    piped(fleet, "restore", "-", content=archive)
+    kept = fleet.versions()
+    fleet.spawn("cloud", "cloud", "--log-json")
+
+    assert kept == lost[: len(kept)] != lost
+    wait_until(lambda: contributors(kept[-1]["version"] + 1) == {"car-0", "car-1"}, "training")
+    assert fleet.versions()[-1]["run_id"] > lost[-1]["run_id"]
+    assert "journal_damaged" not in fleet.logs("cloud")
+    fleet.run("node", "show", "late", code=11)
+    fleet.enrol("late")
+    assert fleet.json("node", "show", "late")["state"] == "active"
+    fleet.run("audit", "verify")

@@ -1,0 +1,110 @@
+"""Every process that runs a package's code has all its threads in the sandbox."""
+
+from __future__ import annotations
+
+import multiprocessing
+from pathlib import Path
+
+import pytest
+
+from hetertrain.errors import TaskError
+from hetertrain.sandbox import weaknesses
+from hetertrain.task_process import export_task, try_task
+from hetertrain.transport.pipe import AgentEnd, TrainerReady
+from hetertrain_vehicle.settings import VehicleSettings
+from hetertrain_vehicle.trainer_process import TrainerProcess
+from tests.integration.waiting import WAIT_SECONDS
+from tests.kernels import at_python_start, cap_landlock
+
+pytestmark = pytest.mark.skipif(bool(weaknesses()), reason="this kernel cannot hold a sandbox")
+
+THREADS = """
+import os, re, numpy
+from pathlib import Path
+
+files = Path("/proc/self/task").glob("*/status")
+filters = [re.search("Seccomp_filters:(.*)", file.read_text())[1] for file in files]
+assert len(filters) > 1 or len(os.sched_getaffinity(0)) == 1, "BLAS has started no thread"
+assert len(set(filters)) == 1, "a thread is outside"
+try:
+    os.listdir(Path(__file__).parents[1])
+    raise AssertionError("there is no sandbox")
+except PermissionError:
+    pass
+"""
+LOADER = f"""
+import torch, hetertrain
+
+class Loading(hetertrain.Task):
+    def model(self, node):
+        return torch.nn.Linear(1, 1)
+
+    def train_batches(self, node):
+        rows = torch.ones(4, 1)
+        return list(torch.utils.data.DataLoader(rows, num_workers=1, timeout={WAIT_SECONDS / 2}))
+
+    def examples(self, node):
+        return int((node.data_directory / "count").read_text())
+
+    def loss(self, model, batch):
+        return model(batch).sum()
+
+    def evaluate(self, model, node):
+        return dict()
+
+    def optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), 0.1)
+"""
+
+
+@pytest.fixture
+def code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
+        monkeypatch.setenv(name, "4")
+    folder = tmp_path / "code"
+    folder.mkdir()
+    (folder / "counting.py").write_text(f"{THREADS}\nraise RuntimeError('all are held')")
+    (folder / "loading.py").write_text(THREADS + LOADER)
+    return folder
+
+
+def test_a_trial_holds_the_threads_of_blas(code: Path) -> None:
+    with pytest.raises(TaskError, match="all are held"):
+        try_task(code, code.with_name("scratch"), "counting:", {})
+
+
+def test_an_export_holds_the_threads_of_blas(code: Path) -> None:
+    with pytest.raises(TaskError, match="all are held"):
+        export_task(code, code.with_name("scratch"), "counting:", {}, code / "weights")
+
+
+def test_no_code_runs_beside_a_thread_that_began_earlier(
+    code: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    early = "from threading import *; Thread(target=Event().wait, daemon=True).start()"
+    at_python_start(monkeypatch, code.parent, early)
+    with pytest.raises(TaskError, match="cannot be entered: the process has 2 threads"):
+        try_task(code, code.with_name("scratch"), "counting:", {})
+
+
+@pytest.mark.parametrize("abi", [1, pytest.param(6, marks=pytest.mark.slow)])
+def test_a_trainer_holds_all_threads_and_its_loader_works_under_the_longest_name(
+    code: Path, monkeypatch: pytest.MonkeyPatch, abi: int
+) -> None:
+    cap_landlock(monkeypatch, code.parent, abi)
+    settings = VehicleSettings(
+        node="n" * 64, job="job", task="loading:", state_directory=code.with_name("state")
+    )
+    (settings.directory / "data").mkdir(parents=True)
+    (settings.directory / "data" / "count").write_text("4")
+    # The tests' own process must not adopt what other tests leave behind.
+    monkeypatch.setattr("hetertrain_vehicle.trainer_process.adopt_orphans", lambda: None)
+    trainers = TrainerProcess(multiprocessing.get_context("spawn"), settings, code)
+    try:
+        with trainers.start() as pipe:
+            assert pipe.poll(WAIT_SECONDS)
+            said = AgentEnd(pipe).receive()
+    finally:
+        trainers.stop()
+    assert isinstance(said, TrainerReady), said
+    assert said.examples == 4

@@ -1,0 +1,155 @@
+"""Real trackers end up with the API's figures, despite late answers, outages and restarts."""
+
+from __future__ import annotations
+
+import sys
+from argparse import Namespace
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from safetensors.numpy import save_file
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+from hetertrain.errors import ControlError, SettingsError
+from hetertrain_cloud.control import tracking
+from hetertrain_cloud.control.tracking import MlflowTracker, TensorBoardTracker, follow, run_track
+
+AT = "2026-01-01T00:00:00Z"
+
+
+@dataclass
+class Api:
+    rows: list[dict[str, Any]]
+    job: dict[str, Any] = field(default_factory=dict)
+    errors: list[BaseException | None] = field(default_factory=list)
+    """What the next requests for metrics raise."""
+    has_paging: bool = True
+
+    def get(self, path: str, limit: int = 0, after: int | None = None) -> Any:
+        if "/versions/" in path:
+            return dict.fromkeys(("version", "run_id", "parameters", "num_nodes"), 7) | {
+                "package": "",
+                "at": AT,
+            }
+        if not path.endswith("/metrics"):
+            return {"created_at": AT, "promoted": []} | self.job
+        if self.errors and (error := self.errors.pop(0)):
+            raise error
+        if after is None or not self.has_paging:
+            return self.rows[-limit:]
+        return [each for each in self.rows if each["version"] > after][:limit]
+
+    def download(self, _path: str, target: Path) -> None:
+        save_file({"weight": np.zeros(1)}, target, {"digest": "abc"})
+
+
+def row(version: int, mae: float = 1.0, **more: Any) -> dict[str, Any]:
+    return {"version": version, "at": AT, "metrics": {"mae": mae}} | more
+
+
+def curve(folder: Path, name: str = "mae") -> list[tuple[int, float]]:
+    events = EventAccumulator(str(folder / "job")).Reload()
+    return [(each.step, each.value) for each in events.Scalars(name)]
+
+
+def options(folder: Path, *, once: bool = False) -> Namespace:
+    return Namespace(job="job", to="tensorboard", at=str(folder), once=once)
+
+
+@pytest.fixture
+def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    import mlflow
+
+    monkeypatch.chdir(tmp_path)
+    return mlflow.MlflowClient(f"sqlite:///{tmp_path}/mlflow.db")
+
+
+def restart(api: Api, store: Any, created_at: str = AT) -> int:
+    return follow(api, "job", MlflowTracker("job", created_at, store.tracking_uri))
+
+
+def run_of(store: Any) -> Any:
+    return store.search_runs([store.get_experiment_by_name("job").experiment_id])[0]
+
+
+def test_every_metric_name_keeps_a_key_of_its_own(store: Any) -> None:
+    names = ("mAP@0.5", "error (kWh)", "error [kWh]", "../up", "..a", "/a//b/", "val/größe")
+    for version, order in enumerate((names, names[::-1])):
+        restart(Api([row(version, metrics={n: float(names.index(n)) for n in order})]), store)
+    data = run_of(store).data
+    found = {data.tags[f"hetertrain.metric.{key}"]: value for key, value in data.metrics.items()}
+    assert found == {name: index for index, name in enumerate(names)}
+    assert {"mAP_at_0.5", "val/größe"} <= data.metrics.keys()
+
+
+def test_mlflow_shows_a_figure_that_late_answers_lowered(store: Any) -> None:
+    rows = [row(0, is_open=True, is_complete=False), row(1, 9.0, is_open=True, nodes=2)]
+    api = Api(rows, {"headline": {"name": "mae", "direction": "min"}})
+    assert [restart(api, store), restart(api, store)] == [1, 0]
+    api.rows = [row(0, nodes=None), row(1, 4.0, nodes=3, examples=30), row(2, is_complete=False)]
+    assert [restart(api, store), restart(api, store)] == [2, 0]
+    data = run_of(store).data
+    assert data.metrics == {"mae": 4.0, "hetertrain/nodes": 3, "hetertrain/examples": 30}
+    assert data.tags["hetertrain.headline.name"] == "mae"
+    assert data.tags["hetertrain.headline.direction"] == "min"
+
+
+def test_tensorboard_replaces_a_figure_and_keeps_later_ones(tmp_path: Path) -> None:
+    api = Api([row(0), row(1, 9.0, is_open=True, nodes=2), row(2)], {"promoted": [7]})
+    tracker = TensorBoardTracker("job", AT, str(tmp_path))
+    assert [follow(api, "job", tracker), follow(api, "job", tracker)] == [3, 0]
+    api.rows[1] = row(1, 4.0, nodes=3)
+    assert follow(api, "job", tracker) == 1
+    assert curve(tmp_path) == [(0, 1.0), (1, 4.0), (2, 1.0)]
+    assert curve(tmp_path, "hetertrain/nodes") == [(1, 3)]
+
+
+@pytest.mark.parametrize(("has_paging", "first"), [(True, 0), (False, 7)])
+def test_all_rows_that_the_cloud_offers_are_read(
+    has_paging: bool, first: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tracking, "METRICS_MAX", 5)
+    run_track(Api([row(v) for v in range(12)], has_paging=has_paging), options(tmp_path, once=True))
+    assert [step for step, _ in curve(tmp_path)] == list(range(first, 12))
+
+
+def test_an_outage_is_reported_once_and_retried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(tracking, "LOOK_SECONDS", 0)
+    outage = ControlError("control_unreachable", "connection refused")
+    run_track(Api([row(1)], errors=[outage, outage, None, KeyboardInterrupt()]), options(tmp_path))
+    assert curve(tmp_path) == [(1, 1.0)]
+    assert capsys.readouterr().err.count("retrying") == 1
+
+
+@pytest.mark.parametrize(("problem", "once"), [("http_401", False), ("http_502", True)])
+def test_a_refusal_or_a_single_run_is_not_retried(problem: str, once: bool, tmp_path: Path) -> None:
+    api = Api([], errors=[ControlError(problem, ""), KeyboardInterrupt()])
+    with pytest.raises(ControlError):
+        run_track(api, options(tmp_path, once=once))
+
+
+def test_a_job_created_again_registers_its_own_versions(store: Any) -> None:
+    for created_at in (AT, AT, "2026-02-01T00:00:00Z"):
+        restart(Api([], {"promoted": [7]}), store, created_at)
+    assert len(store.search_model_versions("name = 'job'")) == 2
+
+
+def test_a_deleted_experiment_is_explained(store: Any) -> None:
+    running = MlflowTracker("job", AT, store.tracking_uri)
+    store.delete_experiment(run_of(store).info.experiment_id)
+    with pytest.raises(SettingsError, match="deleted"):
+        follow(Api([row(1)]), "job", running)
+    with pytest.raises(SettingsError, match="mlflow experiments restore"):
+        restart(Api([]), store)
+
+
+def test_the_install_hint_names_a_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "torch.utils.tensorboard", None)
+    with pytest.raises(SettingsError, match=r"pip install '\.\[tensorboard\]'"):
+        run_track(Api([]), options(tmp_path))

@@ -1,0 +1,122 @@
+"""From ``job create`` to the ONNX file in a vehicle, every figure is that file's."""
+
+import csv
+import runpy
+from pathlib import Path
+
+import numpy as np
+import onnxruntime
+import pytest
+from safetensors.numpy import load_file, save_file
+
+import hetertrain
+from hetertrain.errors import AgentError
+from hetertrain.released import find_release
+from hetertrain.sandbox import weaknesses
+from tests.integration.production import Production
+from tests.integration.waiting import WAIT_SECONDS, wait_until
+
+pytestmark = [
+    pytest.mark.broker,
+    pytest.mark.skipif(bool(weaknesses()), reason="this kernel cannot hold a sandbox"),
+]
+TASK = Path(__file__).resolve().parents[2] / "examples" / "energy" / "energy.py"
+INPUTS = {name: 2 * scale for name, (_, scale) in runpy.run_path(str(TASK))["INPUTS"].items()}
+
+
+def drive(seed, trips):
+    """Return a car's minutes: trip, inputs, energy. Every fifth trip is held out."""
+    inputs = np.random.default_rng(seed).random((4 * trips, len(INPUTS))) * list(INPUTS.values())
+    inputs[:, list(INPUTS).index("hybrid")] = 0
+    energy = (0.1 + seed / 50) * inputs[:, list(INPUTS).index("metres")]
+    return np.column_stack((1 + np.arange(4 * trips) // 4, inputs, energy)).astype(np.float32)
+
+
+CARS = {"long": drive(0, 50), "short": drive(1, 6)}
+HELD_OUT = np.concatenate([rows[rows[:, 0] % 5 == 0] for rows in CARS.values()])
+
+
+@pytest.fixture(scope="module")
+def warm():
+    """A model that predicts 0."""
+    model = hetertrain.task.load_task(str(TASK)).model(None)
+    for parameter in model[-1].parameters():
+        parameter.data.zero_()
+    return {name: tensor.numpy() for name, tensor in model.state_dict().items()}
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory, warm):
+    made = Production(tmp_path_factory.mktemp("numbers"))
+    try:
+        made.start()
+        made.run("publisher", "create", "anna")
+        for car, rows in CARS.items():
+            settings = made.enrol(car)
+            (data := made.directory / car / "state" / car / "data").mkdir(parents=True)
+            with (data / "trips.csv").open("w") as file:
+                csv.writer(file).writerows(
+                    [
+                        ["kind", "trip", *INPUTS, "energy_wh"],
+                        *(["EV", *row] for row in rows.tolist()),
+                    ]
+                )
+            made.spawn(car, "vehicle", "--config", str(settings))
+        save_file(warm, first := made.directory / "warm.safetensors")
+        (options := made.directory / "job.toml").write_text("evaluation_nodes = 2")
+        flags = ("--task", str(TASK), "--initial-model", str(first), "--start")
+        made.run("job", "create", "energy", str(options), *flags)
+        wait_until(lambda: made.history("energy").metrics()[1:], "two evaluations")
+        yield made
+    finally:
+        codes = made.stop()
+    assert set(codes.values()) <= {0}, {name: made.logs(name)[-2000:] for name in codes}
+
+
+def test_version_0_is_the_warm_start(fleet):
+    error = fleet.history("energy").measured(0)["mae"]
+    assert error == pytest.approx(HELD_OUT[:, -1].mean(), rel=1e-5)
+
+
+def test_a_loop_enters_a_tasks_job_and_a_mismatch_names_the_tensor(fleet, warm):
+    settings = {"config": fleet.enrol("loop"), "timeout_seconds": WAIT_SECONDS}
+    with (
+        pytest.raises(AgentError, match=r"'0\.bias' has shape \(3,\)"),
+        hetertrain.join("energy", warm | {"0.bias": np.zeros(3)}, **settings) as session,
+    ):
+        next(session)
+
+    history, seen = fleet.history("energy"), []
+    with hetertrain.join("energy", warm, **settings) as session:
+
+        def takes_part():
+            checkpoint = next(session)
+            if checkpoint.wants_metrics:
+                newest = (fleet.directory / "cloud/jobs/energy/evaluated").glob("*.safetensors")
+                files = [load_file(path)["0.weight"] for path in sorted(newest)]
+                seen.append(any(np.array_equal(checkpoint.arrays["0.weight"], w) for w in files))
+            session.publish(checkpoint.arrays, examples=1, steps=1, metrics={"mae": np.nan})
+            is_named = "mae is nan" in str(history.newest_evaluations("nodes", 3))
+            return is_named and "'loop'" in str(history.after(0))
+
+        wait_until(takes_part, "the loop's update and result")
+    assert set(seen) == {True}
+
+
+def test_the_onnx_file_in_a_vehicle_has_the_error_that_is_shown_for_it(fleet):
+    wait_until(lambda: fleet.json("job", "status", "energy")["best"], "a best version")
+    fleet.run("job", "stop", "energy")
+    wait_until(lambda: fleet.json("job", "status", "energy")["state"] == "stopped", "the stop")
+    fleet.run("release", "create", "energy")
+    folder = fleet.directory / "short" / "state" / "short" / "releases" / "energy"
+    wait_until(lambda: find_release(folder), "the release")
+
+    released = find_release(folder)
+    session = onnxruntime.InferenceSession(released.path / "model.onnx")
+    (predicted,) = session.run(None, {session.get_inputs()[0].name: HELD_OUT[:, 1:-1]})
+    error = np.abs(predicted[:, 0] - HELD_OUT[:, -1]).mean()
+
+    job, manifest = fleet.json("job", "status", "energy"), released.manifest
+    assert manifest["metrics"] == job["best_metrics"] == {"mae": pytest.approx(error, rel=1e-4)}
+    assert manifest["basis"]["mae"]["examples"] == len(HELD_OUT)
+    assert manifest["headline"] == {"name": "mae", "direction": "min"}

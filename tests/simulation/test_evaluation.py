@@ -1,0 +1,197 @@
+"""Evaluation on nodes with the drivers of production, in virtual time."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from hetertrain.core.frames import pack
+from hetertrain.core.messages import Trained
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain_cloud.control.models import best, model_file
+from hetertrain_cloud.history import JobHistory
+from hetertrain_cloud.options import JobOptions
+from hetertrain_lab import processes
+from hetertrain_lab.scenario import Scenario
+from hetertrain_lab.simulator import SimulatedFleet, memory_directory
+from hetertrain_lab.trainers import SyntheticLearner
+from tests.builders import make_state
+
+SIZE, EXAMPLES = 6000, (900, 90, 10)
+NEVER = (1e9, 1e9)
+
+
+def error_of(vector, index):
+    """Cars with a higher number have harder data."""
+    return float(np.mean((vector - 0.5) ** 2)) * (1 + 9 * index)
+
+
+class Car(SyntheticLearner):
+    def __init__(self, index):
+        super().__init__(SIZE, index)
+        self.index = index
+
+    def evaluate(self, _command, vector):
+        metrics = {"mse": error_of(vector, self.index)}
+        return Trained(steps=0, seconds=0, metrics=metrics, evaluated_examples=EXAMPLES[self.index])
+
+
+@pytest.fixture
+def make(monkeypatch):
+    def fleet(options=None, vehicles=None, seed=1, **more):
+        plain = {
+            "name": "evaluated",
+            "sync": {"evaluate_on_nodes": True},
+            "vehicles": [
+                {"count": 3, "step_seconds": (0.3, 0.5), "restart_seconds": NEVER}
+                | (vehicles or {})
+            ],
+            "learning": {"parameters": SIZE},
+        }
+        monkeypatch.setattr(
+            processes, "JobOptions", lambda **kw: JobOptions(**kw | (options or {}))
+        )
+        made = SimulatedFleet(
+            Scenario.model_validate(plain | more), seed, directory, is_checked=False
+        )
+        made.lesson.learner = lambda index, _life: Car(index)
+        made.folder = directory / "cloud"
+        made.history = JobHistory(made.folder)
+        return made
+
+    with memory_directory() as directory:
+        yield fleet
+
+
+def run(fleet, seconds, *started):
+    for process in started:
+        process.start()
+    until = fleet.clock.now + seconds
+    while fleet.clock.step(until):
+        pass
+
+
+def assert_true_figure(fleet, version, cars=(0, 1, 2)):
+    vector = load_file(model_file(fleet.folder, version))["x"]
+    truth = np.average([error_of(vector, i) for i in cars], weights=[EXAMPLES[i] for i in cars])
+    assert fleet.history.measured(version) == {"mse": pytest.approx(truth, rel=1e-9)}
+
+
+@pytest.mark.parametrize("gateways", [0, 2])
+@pytest.mark.parametrize("policy", ["sap", "fedavg", "fedbuff", "fedasync", "ssgd"])
+def test_a_figure_is_of_the_kept_file_on_all_nodes_under_every_policy(make, policy, gateways):
+    fleet = make({"stop_when": "mse <= 0.4 for 2"}, policy=policy, gateways={"count": gateways})
+    run(fleet, 60, *fleet.processes)
+
+    rows = fleet.history.metrics()
+    assert rows[0]["version"] == 0
+    assert best(fleet.folder) == min(rows, key=lambda row: row["metrics"]["mse"])["version"] > 0
+    assert_true_figure(fleet, best(fleet.folder))
+    assert "holds" in fleet.cloud.driver.evaluation.standing.outcome
+
+
+def test_a_candidate_waits_for_cars_that_are_never_online_together(make):
+    fleet = make()
+    easy, middle, hard = fleet.vehicles
+    run(fleet, 40, fleet.cloud, easy)
+    easy.crash()
+    run(fleet, 200, hard)
+    hard.crash()
+    (waiting,) = fleet.history.newest_evaluations("nodes", 1)
+    assert (waiting.is_complete, waiting.absent) == (False, (easy.name,))
+    assert fleet.history.measured(waiting.version) == {}
+    fleet.cloud.crash()
+
+    run(fleet, 40, middle)
+
+    assert_true_figure(fleet, waiting.version, cars=(1, 2))
+    assert_true_figure(fleet, best(fleet.folder), cars=answered(fleet, best(fleet.folder)))
+
+
+def answered(fleet, version):
+    return [int(result.node[-1]) for result in fleet.history.results(version)]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_figures_stay_true_through_crashes_outages_and_roaming(make, seed):
+    troubles = {"crash_seconds": 40, "restart_seconds": (1, 5)}
+    fleet = make(
+        seed=seed,
+        seconds=240,
+        cloud=troubles,
+        gateways={"count": 2} | troubles,
+        vehicles=troubles | {"outage_share": 0.2, "roam_seconds": 30},
+    )
+    fleet.run()
+    assert len(fleet.history.metrics()) >= 4
+    assert_true_figure(fleet, best(fleet.folder), cars=answered(fleet, best(fleet.folder)))
+
+
+def test_the_last_version_of_a_short_job_is_evaluated(make):
+    fleet = make(policy="fedavg")
+    run(fleet, 8, *fleet.processes)
+    driver = fleet.cloud.driver
+    last = driver.machine.checkpoint.version
+    assert not driver.finish()
+    run(fleet, 10)
+    assert driver.finish()
+    assert best(fleet.folder) == driver.machine.checkpoint.version == last > 0
+
+
+@pytest.mark.parametrize("policy", ["sap", "fedavg", "fedbuff"])
+def test_history_names_new_parameters_only_once_nodes_train_with_them(make, policy):
+    fleet = make(policy=policy)
+    run(fleet, 20, *fleet.processes)
+    fleet.cloud.crash()
+    before, fleet.policy = fleet.history.newest(), replace(fleet.policy, parameters='{"rate": 5}')
+    run(fleet, 60)
+    first, *_, last = fleet.history.after(before)
+    assert (first["parameters"], last["parameters"]) == ({}, {"rate": 5})
+    assert {car.driver.worker._parameters for car in fleet.vehicles} == {'{"rate": 5}'}
+
+
+@pytest.mark.parametrize("gateways", [0, 1])
+def test_a_job_recovers_from_parameters_that_broke_every_trainer(make, gateways):
+    fleet = make(policy="fedbuff", gateways={"count": gateways})
+    run(fleet, 20, *fleet.processes)
+
+    def fail_on_bad_parameters(car, order):
+        def fail():
+            car.driver.trainer_failed("the loss is nan", fleet.clock.now)
+            later(5, lambda: car.driver.trainer_replaced(fleet.clock.now))
+
+        def later(seconds, action):
+            fleet.clock.at(fleet.clock.now + seconds, lambda: car.act(action))
+
+        return lambda command, vector: (
+            later(0.1, fail) if "bad" in command.parameters else order(command, vector)
+        )
+
+    for car in fleet.vehicles:
+        car.driver._trainer = SimpleNamespace(
+            order=fail_on_bad_parameters(car, car.trainer.order), interrupt=car.trainer.interrupt
+        )
+    for parameters in ('{"rate": "bad"}', "{}"):
+        fleet.cloud.crash()
+        before, fleet.policy = fleet.history.newest(), replace(fleet.policy, parameters=parameters)
+        run(fleet, 80)
+    assert all(car.driver.uplink.state.train_failures for car in fleet.vehicles)
+    assert fleet.history.newest() > before + 3
+    assert not any(row["parameters"] for row in fleet.history.after(0))
+
+
+def test_an_older_agents_reports_count_and_are_marked_as_approximate(make):
+    fleet = make({"evaluation_nodes": 4})
+    run(fleet, 1, *fleet.processes)
+    topic = topics.state("old", processes.JOB, "cloud")
+    for _ in range(70):
+        synced = [row["version"] for row in fleet.history.after(0) if row["sync"]]
+        said = {"metrics": {"mse": 1.0}, "measured": synced[-1]} if synced else {}
+        state = replace(make_state("old", **said), job=processes.JOB)
+        fleet.cloud.take("", mqtt.Received(topic, pack(state)))
+        run(fleet, 1)
+    record = fleet.history.evaluations(synced)[synced[-2]]
+    assert (record.is_complete, record.summary.answered, record.summary.approximate) == (True, 4, 1)

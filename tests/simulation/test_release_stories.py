@@ -1,0 +1,107 @@
+"""Releases hold their invariants under faults, and the simulation notices planted bugs."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import textwrap
+from collections import Counter
+
+import pytest
+
+from hetertrain.core import rollout
+from hetertrain.core.installation import Installation
+from hetertrain.core.probation import Trial
+from hetertrain.downloads import Downloads
+from hetertrain_lab.release_sim.story import simulate_releases
+from hetertrain_vehicle.model_slot import ModelSlot
+from hetertrain_vehicle.releases import Releases
+
+# The function, its text before and after, the invariant that breaks, and a seed that shows it.
+BUGS = [
+    (Installation, "_kept", "self._ways_back(), ", "[], ", "had a working model", 0),
+    (
+        Installation,
+        "_target",
+        "if self._is_usable(current):",
+        "if order and not order.offer:\n        return ''\n    if self._is_usable(current):",
+        "order removes",
+        0,
+    ),
+    (Installation, "_refusal", "if stays and", "if False and", "older model", 57),
+    (
+        Installation,
+        "take",
+        "known = self.progress.recalled",
+        "known = self.progress.recalled = []",
+        "never returns",
+        59,
+    ),
+    (Installation, "_due", "elif not refusal and", "elif", "owner's rule", 2),
+    (Installation, "_due", "if self._is_fresh", "if True", "only a whole model", 8),
+    (Installation, "_due", "yield Delete(needless)", "pass", "bounded room", 0),
+    (Installation, "_due", "not in self.disk.whole", "not in self.disk.folders", "is repaired", 8),
+    (Trial, "add", "elif name == watched", "elif False", "only good models", 0),
+    (Trial, "judge", " and is_recent", "", "only good models", 3),
+    (Trial, "judge", "OVERDUE_FACTOR", "1e9", "unnoticed", 4),
+    (Releases, "_measure", "return machine.is_saved", "return True", "only good models", 31),
+    (Releases, "_perform", "(HetertrainError, OSError)", "HetertrainError", "always starts", 0),
+    (ModelSlot, "_assemble", "sync(path)", "pass", "power cut leaves", 0),
+    (
+        ModelSlot,
+        "choose",
+        "link.symlink_to",
+        "(self.folder / CURRENT).unlink(True); link.symlink_to",
+        "order removes",
+        16,
+    ),
+    (Downloads, "_resume", "st_size - 1", "st_size", "next release reaches", 18),
+    (rollout, "hear", "dict(records)", "dict(records) if is_online else {}", "durable", 0),
+    (rollout, "step", "not in OFFERED", "!= 'rolling_out'", "after completion", 0),
+    (rollout, "step", "bool(each.is_good)", "True", "silence completes", 0),
+    (rollout, "step", "quorum - len(against)", "rollout.vehicles_min", "release completes", 0),
+    (rollout, "_wait", "is_stalled=", "is_stalled=False if True else ", "raises an alert", 4),
+    (
+        rollout,
+        "order_for",
+        "_recall(order, rollout, node, labels, record)",
+        "pass",
+        "take-back reaches",
+        0,
+    ),
+]
+
+
+def plant(monkeypatch, owner, name, before, after):
+    function = getattr(owner, name)
+    source, made = textwrap.dedent(inspect.getsource(function)), {}
+    assert before in source
+    exec(source.replace(before, after, 1), vars(sys.modules[function.__module__]), made)
+    monkeypatch.setattr(owner, name, made[name])
+
+
+def test_releases_hold_their_invariants_under_all_faults():
+    counts = sum(map(simulate_releases, range(12)), Counter())
+    assert counts.keys() >= {
+        *("power cuts between disk effects", "writes to a full disk", "flipped bits"),
+        *("releases during a trial", "late enrolments", "restores", "automatic take-backs"),
+    }
+
+
+def test_a_seed_tells_the_same_story_again():
+    assert simulate_releases(3) == simulate_releases(3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", BUGS, ids=lambda bug: f"{bug[1]}: {bug[4]}")
+def test_a_planted_bug_breaks_its_invariant(monkeypatch, bug):
+    *change, invariant, first = bug
+    plant(monkeypatch, *change)
+    for seed in range(first, first + 300):  # Any change of the code changes a seed's story.
+        try:
+            simulate_releases(seed)
+        except AssertionError as error:
+            if invariant in str(error):
+                sys.stdout.write(f"caught by seed {seed}\n")
+                return
+    pytest.fail("no story has noticed it")

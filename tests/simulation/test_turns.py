@@ -1,0 +1,94 @@
+"""Cars that drive in turns, with the drivers of production in virtual time."""
+
+import pytest
+
+from hetertrain.core.turns import TURN_STEPS
+from hetertrain_cloud.history import JobHistory
+from hetertrain_lab.scenario import parse_scenario
+from hetertrain_lab.simulator import SimulatedFleet, memory_directory, simulate
+
+SIZE = 50_000
+
+
+@pytest.fixture
+def make():
+    """Four cars, each of which has made one short trip."""
+
+    def fleet(**more):
+        cars = {"count": 4, "step_seconds": (0.2, 0.2), "restart_seconds": (1e9, 1e9)}
+        plain = {"name": "turns", "vehicles": [cars], "learning": {"parameters": SIZE}}
+        made = SimulatedFleet(parse_scenario(plain | more), 1, directory)
+        for process in (made.cloud, *made.gateways):
+            process.start()
+        for car in made.vehicles:
+            trip(made, car, 15)
+        return made
+
+    with memory_directory() as directory:
+        yield fleet
+
+
+def run(fleet, seconds):
+    until = fleet.clock.now + seconds
+    fleet.clock.at(until, lambda: None)
+    while fleet.clock.step(until):
+        pass
+
+
+def trip(fleet, car, seconds):
+    """Return the steps and the downloaded bytes of a trip."""
+    before = car.usage()
+    car.start()
+    run(fleet, seconds)
+    car.driver.keep_progress = lambda _now: None
+    car.crash()
+    fleet.broker.end_session(car.name)
+    run(fleet, 70)
+    return car.usage().steps - before.steps, car.usage().bytes_down - before.bytes_down
+
+
+def test_a_trip_is_one_turn_and_downloads_only_what_has_changed(make):
+    fleet = make()
+    for car in fleet.vehicles:
+        steps, num_bytes = trip(fleet, car, 1200)
+        assert steps == TURN_STEPS
+        assert num_bytes < 4 * SIZE / 2 or car is fleet.vehicles[0], "the first never rested"
+    steps, num_bytes = trip(fleet, car, 1200)
+    assert steps == 0
+    assert num_bytes < 2000
+
+
+def test_a_restarted_cloud_remembers_the_parked_cars(make):
+    fleet = make()
+    fleet.cloud.crash()
+    run(fleet, 20)
+    assert trip(fleet, fleet.vehicles[0], 120)[0] == TURN_STEPS
+
+
+def test_a_car_alone_in_its_cell_takes_turns_with_the_whole_fleet(make):
+    fleet = make(gateways={"count": 4})
+    assert trip(fleet, fleet.vehicles[3], 60)[0] == 0
+    assert fleet.vehicles[3].usage().steps == TURN_STEPS
+
+
+def test_a_car_without_a_link_takes_one_turn_which_keeps_its_base_version(make, monkeypatch):
+    fleet = make()
+    car = fleet.vehicles[1]
+    base = car.driver.worker.version
+    with monkeypatch.context() as offline:
+        offline.setattr(car, "reachable", list)
+        assert [trip(fleet, car, 1200)[0] for _ in range(2)] == [TURN_STEPS, 0]
+    version = fleet.cloud.driver.machine.checkpoint.version
+    trip(fleet, car, 60)
+    (made,) = JobHistory(fleet.directory / "cloud").row(version + 1)["contributions"]
+    assert (made[0], made[2]) == (car.name, base)
+
+
+def test_cars_that_never_meet_learn_together():
+    schedule = {"minutes_a_day": 10, "trips_a_day": 16, "never_together": True}
+    learning = {"task": "hetertrain_lab.driving:DrivingTask", "averages": True}
+    cars = {"count": 5, "step_seconds": (0.2, 0.2), "schedule": schedule}
+    plan = parse_scenario({"name": "turns", "days": 2, "vehicles": [cars], "learning": learning})
+    result = simulate(plan, 1, is_checked=False)
+    assert result.final(1) > 0.9
+    assert result.steps < 3000

@@ -1,0 +1,188 @@
+"""Console and commands show the API's figures, by the job's headline and with their basis."""
+
+import argparse
+import json
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+
+from hetertrain.core.evaluation import Result, summarise
+from hetertrain_cloud import figure_text
+from hetertrain_cloud.console import charts, evaluations
+from hetertrain_cloud.console.screens import compare, job, jobs, releases
+from hetertrain_cloud.control import calls
+from hetertrain_cloud.control.api.evaluations import evaluation_shown
+from hetertrain_cloud.control.commands import COMMANDS
+from hetertrain_cloud.control.diagnosis import explain
+from hetertrain_cloud.evaluation.record import Record
+from tests.unit.test_diagnosis import says
+
+BASIS = "2 of 3 nodes, 40 examples"
+MARKUP, AS_TEXT = "[red]:car:\x1b[2J\n\\", "[red]:car:\\x1b[2J\\n\\"
+
+
+def evaluation(source="nodes", **more):
+    results = [
+        Result(node=node, metrics={"r2": 0.5, "wh": wh}, examples=20, is_held_out=True)
+        for node, wh in (("a", 8.2), ("b", 12.0), ("c", float("nan")))
+    ]
+    record = Record(version=4, source=source, digest="", summary=summarise(results, "wh"), **more)
+    return evaluation_shown(record).model_dump()
+
+
+OLDER_JOB = {
+    "name": "energy",
+    "specification": {"parameters": {}, "eligible_labels": {"region": "far north"}},
+    "waiting_for": {"code": "updates", "text": "updates"},
+    "newest": {"version": 9, "metrics": {"wh": 11.0}},
+    "nodes_by_doing": {},
+    "promoted": [],
+    **dict.fromkeys(("state", "wanted"), "running"),
+    **dict.fromkeys(("live", "rollback_to")),
+    "version": 9,
+    "best": 4,
+    "nodes_online": 3,
+    "nodes_eligible": 3,
+    "restarts": 0,
+}
+JOB = OLDER_JOB | {
+    "headline": {"name": "wh", "direction": "min"},
+    "best_metrics": {"r2": 0.5, "wh": 10.1},
+    "best_evaluation": evaluation(),
+    "newest_evaluation": None,
+    "node_evaluation": evaluation(),
+    "candidate": evaluation(is_complete=False, is_open=True, needed=4, num_absent=3, absent=("d",)),
+    "warnings": [MARKUP],
+}
+
+
+@pytest.fixture
+def printed(monkeypatch, capsys):
+    """Run a command against a cloud that has one answer."""
+
+    def run(name, arguments, answer):
+        answer = {"items": answer, "next_cursor": None} if isinstance(answer, list) else answer
+        cloud = SimpleNamespace(get=lambda *_, **__: answer)
+        monkeypatch.setattr(calls, "connect", lambda _: nullcontext(cloud))
+        command, parser = next(c for c in COMMANDS if c.name == name), argparse.ArgumentParser()
+        command.add_arguments(parser)
+        command.run(parser.parse_args(arguments.split()))
+        return capsys.readouterr().out
+
+    return run
+
+
+def test_values_have_four_significant_digits():
+    found = map(figure_text.number, (10.1, 0.002, 999.96, 12345.6, 0.0, 1e300))
+    assert list(found) == ["10.10", "0.002000", "1,000", "12,346", "0", "1.000e+300"]
+
+
+def test_a_job_shows_the_headline_of_its_best_and_latest_versions():
+    assert jobs.figures(JOB)[1:3] == [
+        ("Best wh, version\xa04", "10.10", BASIS),
+        ("Latest wh, version\xa09", "11", figure_text.NOT_RECORDED),
+    ]
+
+
+def test_an_empty_metrics_row_has_no_value():
+    empty = JOB | {"newest": {"version": 9, "metrics": {}}}
+    assert jobs.figures(empty)[2][1] == "no value"
+    assert jobs.latest_cell(empty) is None
+
+
+@pytest.mark.parametrize(
+    ("direction", "first", "spread"),
+    [("min", "energy", "8.200 to 12 (worst)"), ("max", "high", "8.200 (worst) to 12")],
+)
+def test_the_direction_decides_the_best_job_and_the_worst_node(direction, first, spread):
+    low = JOB | {"headline": {"name": "wh", "direction": direction}, "reached": {}}
+    high = low | {"name": "high", "best_metrics": {"wh": 20.0}, "best_evaluation": None}
+    assert compare.best_rows([high, low, low | {"headline": None}])[0]["key"] == first
+    assert job.node_rows(low)[0]["range"] == spread
+
+
+def test_warnings_problems_and_absent_nodes_are_named():
+    assert [text for _, text, _ in evaluations.job_notices(JOB)] == [MARKUP, "c: wh is nan"]
+    assert "4 needed; waiting for d, and 2 more" in evaluations.candidate_text(JOB)
+
+
+def test_the_clouds_figures_are_labelled():
+    assert evaluations.quality_title(evaluation("cloud")) == "Quality on the cloud's data"
+
+
+def test_version_0_is_not_cut_off_as_an_outlier():
+    rows = [{"version": n, "metrics": {"wh": 10 - n / 100 if n else 90}} for n in range(50)]
+    chart = charts.lines(charts.by_metric(rows), visible=charts.initial(rows, "wh"))
+    assert chart["yAxis"]["max"] is None
+
+
+def test_a_failed_release_does_not_hide_the_complete_one():
+    found = [{"state": state} for state in ("failed", "taken_back", "complete", "complete")]
+    assert releases.current(found) == [found[0], found[2]]
+
+
+@pytest.mark.parametrize(
+    ("failure", "failures", "is_named"),
+    [
+        ("frozen tensors differ from the job's: scale", 0, True),
+        ("the job's tensor 'w' is missing here", 0, True),
+        ("tensor 'w' is not in the job's model", 1, True),
+        ("out of memory", 1, False),
+    ],
+)
+def test_the_diagnosis_names_tensors_but_no_past_crash(failure, failures, is_named):
+    found = explain(says("training", failure=failure, train_failures=failures))
+    assert (failure in found.summary) == is_named
+
+
+def test_job_status_prints_figures_and_what_qualifies_them(printed):
+    text = printed("job status", "energy", JOB)
+    assert f"version 4: wh 10.10 ({BASIS}); r2 0.5000 (3 nodes, 60 examples)" in text
+    assert all(part in text for part in ("c: wh is nan", "waiting for d", AS_TEXT))
+    assert json.loads(printed("job status", "energy --json", JOB)) == JOB
+
+
+@pytest.mark.parametrize(
+    ("changes", "step"),
+    [
+        ({}, "release create energy"),
+        ({"promoted": [4]}, "release list --job energy"),
+        ({"best": 0}, "job status energy"),
+        ({"best": None, "wanted": "stopped", "newest": None}, "job start energy"),
+        ({"best": None, "nodes_eligible": 0}, "claim create '--label=region=far north'"),
+        ({"wanted": "paused"}, "job start energy"),
+        ({"state": "failed"}, "alerts"),
+    ],
+)
+def test_job_status_ends_with_the_next_step_even_for_an_older_cloud(printed, changes, step):
+    text = printed("job status", "energy", OLDER_JOB | changes)
+    assert text.endswith(f"Next: hetertrain {step}\n")
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments", "answer", "text"),
+    [
+        ("version list", "j", [{"metrics": {}, "evaluation": evaluation()}], BASIS),
+        ("version list", "j", [{"metrics": {"wh": 10.1}}], "wh 10.10"),
+        ("version groups", "j 4", [{"metrics": {"wh": 1}, "basis": {"wh": BASIS}}], BASIS),
+        ("version groups", "j 4", [{"metrics": {}, "nodes": 0}], "no answer"),
+        ("version results", "j 4", [{"metrics": {"wh": None}}], "wh no value"),
+        ("node list", "", [{"labels": {"owner": MARKUP}}], AS_TEXT),
+        ("node show", "car", {"doing": MARKUP}, AS_TEXT),
+    ],
+)
+def test_tables_show_a_basis_and_keep_text_as_text(printed, name, arguments, answer, text):
+    assert text in printed(name, arguments, answer)
+
+
+@pytest.mark.parametrize(
+    ("more", "text"),
+    [({}, "wh 10.10"), ({"evaluation": evaluation()}, BASIS), ({"caveat": MARKUP}, AS_TEXT)],
+)
+def test_a_release_prints_its_basis_and_caveat(printed, more, text):
+    texts = "name job state reason watch created_at created_by publisher approved_by"
+    release = dict.fromkeys(texts.split(), "") | {"shares": [1.0], "stages": [], "labels": {}}
+    release |= dict.fromkeys(("version", "stage", "good", "worse"), 0) | {"vehicles": {}}
+    origin = {"metrics": {"wh": 10.1}, "parameters": {}, "package": None} | more
+    assert text in printed("release show", "j-1", release | {"origin": origin})

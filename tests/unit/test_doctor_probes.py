@@ -1,0 +1,109 @@
+"""The doctor names the true cause for a task, a sandbox or a GPU that does not work."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from hetertrain.core.messages import Assignment, WantedJob
+from hetertrain.doctor import Finding, Status
+from hetertrain.errors import TaskError
+from hetertrain.packages import archive, digest_of, publish
+from hetertrain.sandbox import weaknesses
+from hetertrain_cloud.initial_model import from_task
+from hetertrain_vehicle.checks import vehicle_checks
+from hetertrain_vehicle.settings import VehicleSettings
+from tests.kernels import cap_landlock
+from tests.unit.test_assignment import choice
+from tests.unit.test_packages import ANNA, FINGERPRINT, LIST
+
+needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel cannot hold a sandbox")
+HALF = "from hetertrain import Task\nclass Half(Task):\n    model = train_batches = print\n"
+
+
+def finding(layer: str, folder: Path, **settings: Any) -> Finding:
+    made = VehicleSettings(node="car-1", state_directory=folder, fleet_key=FINGERPRINT, **settings)
+    (check,) = (each for each in vehicle_checks(made) if each.layers == (layer,))
+    return check.run()[0]
+
+
+def test_a_slow_import_is_not_blamed_on_the_path(tmp_path: Path) -> None:
+    (tmp_path / "slow.py").write_text("import time; time.sleep(600)")
+    found = finding("task", tmp_path, task=str(tmp_path / "slow.py"), trainer_load_seconds=1)
+    assert found.found.startswith("still loading after 1 s")
+    assert "PYTHONPATH" not in found.advice
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"), [("import absent", "absent is missing"), ("1 / 0", "ZeroDivisionError")]
+)
+def test_only_a_missing_module_is_blamed_on_the_path(tmp_path: Path, text: str, cause: str) -> None:
+    (tmp_path / "broken.py").write_text(text)
+    found = finding("task", tmp_path, task=str(tmp_path / "broken.py"))
+    assert cause in found.found
+    assert ("PYTHONPATH" in found.advice) == ("missing" in cause)
+
+
+@pytest.mark.parametrize("name", ["", "Half"])
+def test_an_incomplete_task_is_a_typed_error_that_names_the_methods(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    (tmp_path / "half_a_task.py").write_text(HALF)
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(TaskError, match=r"Half is incomplete: implement .*examples"):
+        from_task(f"half_a_task:{name}", 0, print)
+
+
+@needs_sandbox
+def test_a_packaged_task_is_verified_and_imported_in_the_sandbox(tmp_path: Path) -> None:
+    (tmp_path / "whole.py").write_text(f"{HALF}    examples = loss = optimizer = evaluate = print")
+    content = publish(archive(tmp_path / "whole.py"), "anna", ANNA, LIST)
+    (tmp_path / "fetched").write_bytes(content)
+    job = WantedJob(job="air", task="whole:Half", package=digest_of(content))
+    made = choice(tmp_path, fleet_key=FINGERPRINT)
+    made.take(Assignment(node="car-1", number=1, jobs=(job,)))
+    assert finding("task", tmp_path).status is Status.SKIPPED
+    made.install(tmp_path / "fetched")
+    assert finding("task", tmp_path).found == "whole:Half can be imported in the sandbox"
+    (made.code / "whole.py").write_text("")
+    assert "is damaged" in finding("task", tmp_path).found
+
+
+def test_an_older_kernel_fails_until_it_is_accepted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cap_landlock(monkeypatch, tmp_path, 1)
+    assert finding("sandbox", tmp_path).status is Status.FAILED
+    accepted = finding("sandbox", tmp_path, allow_older_landlock=True)
+    assert accepted.status is Status.OK
+    assert "signals" in accepted.found
+
+
+@needs_sandbox
+def test_a_key_in_a_system_folder_is_refused(tmp_path: Path) -> None:
+    found = finding("sandbox", tmp_path, tls_key_file="/usr/local/etc/node.key")
+    assert "which tasks may read" in found.found
+
+
+@needs_sandbox
+def test_a_device_takes_a_real_step_in_the_sandbox(tmp_path: Path) -> None:
+    assert finding("gpu", tmp_path, trainer_device="cpu:0").found == "cpu:0 trains in the sandbox"
+
+
+@needs_sandbox
+@pytest.mark.parametrize("has_device", [True, False])
+def test_the_sandbox_is_blamed_only_for_a_gpu_that_works_outside(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_device: bool
+) -> None:
+    device, libraries = tmp_path / "device", tmp_path / "libraries"
+    libraries.mkdir()
+    (libraries / "torch.py").write_text(f"open({str(device)!r}); raise SystemExit(0)")
+    monkeypatch.setenv("PYTHONPATH", str(libraries), prepend=os.pathsep)
+    if has_device:
+        device.touch()
+    found = finding("gpu", tmp_path, trainer_device="cuda")
+    assert found.status is Status.FAILED
+    assert ("works outside the sandbox" in found.advice) == has_device

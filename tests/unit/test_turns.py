@@ -1,0 +1,261 @@
+"""Who trains when, what counts as a plateau, and how often a resting node speaks."""
+
+from collections import Counter
+from dataclasses import replace
+from datetime import timedelta
+
+import numpy as np
+import pytest
+from pydantic import ValidationError
+
+from hetertrain.core.frames import pack
+from hetertrain.core.messages import Mode, Need
+from hetertrain.core.plateau import Plateau
+from hetertrain.core.turns import (
+    COHORT_NODES,
+    DAY,
+    HOUR,
+    STUCK_SECONDS,
+    TURN_SECONDS,
+    TURN_STEPS,
+    Turns,
+)
+from hetertrain.wire.heartbeat import Heartbeat
+from hetertrain_cloud.control.parked import parked_nodes
+from hetertrain_cloud.control.tables import Job, Node
+from hetertrain_cloud.options import JobOptions
+from tests.builders import make_state
+from tests.control import control_plane
+
+
+class Cell:
+    """A schedule whose nodes obey at once."""
+
+    def __init__(self, parked=0, steps=TURN_STEPS):
+        self.turns, self.now, self.states, self.told = Turns(steps), 0.0, {}, {}
+        self.turns.worked((f"parked-{i}" for i in range(parked)), -1.0)
+
+    def say(self, node, **said):
+        state = self.states.get(node) or make_state(node, invitation=0, need=Need.LEARNING)
+        self.states[node] = replace(state, **said)
+        self.turns.hear(self.states[node], self.now)
+        self.wait(0)
+        return self.mode(node)
+
+    def wait(self, seconds):
+        self.now += seconds
+        for node, told in list(self.turns.due(self.now)):
+            self.told[node] = told
+            self.states[node] = replace(self.states[node], invitation=told.number, mode=told.mode)
+            self.turns.hear(self.states[node], self.now)
+
+    def leave(self, node):
+        del self.states[node]
+        self.turns.gone(node, self.now)
+
+    def mode(self, node):
+        return self.states[node].mode
+
+    def training(self):
+        return [node for node in self.states if self.mode(node) == Mode.CONTINUOUS]
+
+
+def test_a_fleet_of_one_trains():
+    assert Cell().say("a") == Mode.CONTINUOUS
+
+
+def test_a_lone_car_has_one_turn_until_most_others_were_heard():
+    cell = Cell(parked=4)
+    assert cell.say("a") == Mode.TURN
+    assert cell.say("a", mode=Mode.DONE) == Mode.REST
+    cell.leave("a")
+    assert cell.say("a") == Mode.REST
+    for other, mode in (("parked-0", Mode.REST), ("parked-0", Mode.REST), ("parked-1", Mode.TURN)):
+        cell.turns.worked([other], cell.now + 1)
+        cell.wait(2)
+        assert cell.mode("a") == mode
+
+
+def test_cars_that_stay_away_slow_the_last_one_for_a_week_only():
+    cell = Cell(parked=4)
+    cell.say("a")
+    for _ in range(round(7 * DAY / TURN_SECONDS)):
+        assert cell.mode("a") == Mode.TURN
+        cell.say("a", mode=Mode.DONE)
+        cell.wait(TURN_SECONDS)
+    assert cell.mode("a") == Mode.CONTINUOUS
+
+
+def test_a_fleet_stays_together_through_a_tunnel():
+    cell = Cell()
+    cell.say("a"), cell.say("b")
+    cell.turns.worked("ab", 0.0)
+    cell.leave("b")
+    cell.wait(30)
+    assert cell.mode("a") == Mode.CONTINUOUS
+    cell.wait(31)
+    assert cell.mode("a") == Mode.REST
+
+
+def test_a_plateau_slows_a_job_down_and_new_data_ends_it():
+    cell, taken = Cell(), []
+    cell.say("a", need=Need.SETTLED)
+    while cell.now < 30 * DAY:
+        if cell.mode("a") == Mode.TURN:
+            taken.append(cell.now)
+            cell.say("a", mode=Mode.DONE)
+        cell.wait(cell.turns.wake_at - cell.now)
+    assert len(taken) < 60
+    assert taken[-1] - taken[-2] == pytest.approx(3 * DAY)
+    assert "stopped improving" in cell.turns.waiting_for(cell.now).text
+    assert cell.say("a", need=Need.LEARNING) == Mode.CONTINUOUS
+
+
+def test_a_large_fleet_trains_a_full_cohort_at_a_time_and_fairly():
+    cell, updates = Cell(), Counter()
+    for index in range(5 * COHORT_NODES):
+        cell.say(f"car-{index}")
+    for _ in range(320):
+        assert len(cell.training()) == COHORT_NODES
+        updates.update(cell.training())
+        cell.turns.worked(cell.training(), cell.now)
+        cell.wait(1)
+    assert set(updates.values()) == {64}
+
+
+def test_nodes_that_deliver_nothing_block_no_others():
+    cell = Cell()
+    assert [cell.say(f"car-{i}") for i in range(COHORT_NODES + 1)][-1] == Mode.REST
+    cell.wait(STUCK_SECONDS + 1)
+    assert cell.mode(f"car-{COHORT_NODES}") == Mode.CONTINUOUS
+
+
+def test_a_crowd_that_takes_no_turns_is_told_its_heartbeat_before_any_model():
+    cell = Cell(steps=0)
+    for index in range(1000):
+        cell.say(f"car-{index}")
+    cell.wait(5)
+    assert sum(1 / told.heartbeat_seconds for told in cell.told.values()) == 125
+
+
+def test_a_lost_invitation_is_repeated_and_an_earlier_aggregators_is_replaced():
+    turns = Turns(TURN_STEPS)
+    state = make_state("a", invitation=7, mode=Mode.REST, need=Need.LEARNING)
+    for now in (0.0, 2.0):
+        turns.hear(state, now)
+        assert [(told.number, told.mode) for _, told in turns.due(now)] == [(8, Mode.CONTINUOUS)]
+
+
+def test_an_older_agent_trains_and_is_sent_no_invitation():
+    cell = Cell(parked=4)
+    assert cell.turns.hear(make_state("old"), 0.0)
+    assert not list(cell.turns.due(1.0))
+    assert not cell.turns.is_apart
+
+
+@pytest.mark.parametrize(
+    ("options", "steps"),
+    [
+        ({}, TURN_STEPS),
+        ({"pace_steps": 100}, 100),
+        ({"pace_seconds": 5}, 0),
+        ({"max_versions": 500}, 0),
+        ({"max_versions": 500, "pacing": "adaptive"}, TURN_STEPS),
+        ({"pacing": "fixed"}, 0),
+        ({"policy": "fedbuff"}, 0),
+    ],
+)
+def test_options_keep_their_meaning(options, steps):
+    assert JobOptions(**options).turn_steps() == steps
+
+
+def test_a_synchronous_policy_refuses_turns():
+    with pytest.raises(ValidationError, match="waits for every node"):
+        JobOptions(policy="fedavg", pacing="adaptive")
+
+
+def after(losses, examples):
+    plateau = Plateau()
+    plateau.take_data(examples, "first")
+    for loss in losses:
+        plateau.take_loss(loss, 20, is_turn=True)
+    return plateau
+
+
+def test_slow_and_noisy_progress_is_no_plateau_but_memorising_is():
+    noise = np.random.default_rng(1).normal(1, 0.05, 3000)
+    assert after(noise * np.arange(1, 3001) ** -0.1, 50_000).need is Need.LEARNING
+    assert after(0.9 ** np.arange(120), 50).need is Need.SETTLED
+
+
+@pytest.mark.parametrize(
+    ("examples", "need"), [(100, Need.NEW_DATA), (130, Need.LEARNING), (70, Need.LEARNING)]
+)
+def test_much_new_or_deleted_data_ends_a_plateau(examples, need):
+    plateau = after([1.0] * 48, 100)
+    plateau.take_data(examples, "second")
+    assert plateau.need is need
+
+
+@pytest.mark.parametrize(("loss", "need"), [(1.2, Need.SETTLED), (3.0, Need.LEARNING)])
+def test_data_of_a_new_kind_ends_a_plateau(loss, need):
+    plateau = after([1.0] * 48, 100)
+    plateau.take_data(100, "second")
+    plateau.take_loss(loss, 20, is_turn=True)
+    assert plateau.need is need
+
+
+def test_an_idle_hour_takes_few_heartbeats_and_news_goes_out_at_once():
+    heartbeat, num_bytes = Heartbeat(2.0), 0
+    for now in range(int(HOUR)):
+        state = make_state("a", follows=False, waiting_for=f"Speed == 0 (it is {now / 7:g})")
+        heartbeat.notice(state)
+        if now >= heartbeat.due_at:
+            heartbeat.send(state, 0.0, now)
+            num_bytes += len(pack(state))
+    assert num_bytes < 20_000
+    heartbeat.notice(replace(state, doing="resting"))
+    assert heartbeat.due_at <= HOUR
+
+
+def test_a_rollback_wakes_settled_nodes():
+    cell = Cell()
+    cell.say("a", need=Need.SETTLED)
+    cell.wait(14 * DAY)
+    assert cell.turns.waiting_for(cell.now) is None, "a stuck turn is no rest"
+    assert cell.say("a", mode=Mode.DONE) == Mode.REST
+    cell.turns.renew(cell.now)
+    cell.wait(1)
+    assert cell.mode("a") == Mode.TURN
+
+
+@pytest.mark.parametrize("steps", [0, TURN_STEPS])
+def test_a_gateway_is_always_told_the_pacing_and_speaks_for_its_resting_cars(steps):
+    cell = Cell(parked=4, steps=steps)
+    cell.say("edge", role="edge", need=None, active=0, votes=(1, 1))
+    assert cell.told["edge"].steps == steps
+    assert bool(cell.turns.waiting_for(0.0)) == bool(steps)
+
+
+def test_a_turn_of_an_earlier_aggregator_under_the_same_number_is_answered():
+    cell = Cell(parked=4)
+    cell.turns.worked("a", 0.0)
+    assert cell.say("a", invitation=5) == Mode.REST
+    assert cell.say("a", mode=Mode.DONE) == Mode.REST
+
+
+def test_a_new_job_counts_the_parked_vehicles_with_its_labels(tmp_path):
+    hours = {"parked": 10, "online": 0, "gone": 200, "other": 10}
+    with control_plane(tmp_path) as bench:
+        client = bench.client()
+        for name in hours:
+            bench.enrol(client, name, labels={"kind": "van" if name == "other" else "car"})
+        with bench.plane.change("test") as change:
+            for name, ago in hours.items():
+                change.transaction.get(Node, name).seen_at = change.now - timedelta(hours=ago)
+            job = Job(specification={"eligible_labels": {"kind": "car"}})
+            parked = parked_nodes(change.transaction, job, change.now)
+    assert parked == ("parked",)
+    cell = Cell()
+    cell.turns.expect(parked, 0.0)
+    assert cell.say("online") == Mode.TURN

@@ -1,0 +1,160 @@
+"""A vehicle's side of ``core.turns``: obeys invitations, says what it has to learn, and keeps its
+model over ignition, so that the next trip needs only the differences.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Callable
+from dataclasses import asdict
+from math import inf
+
+from hetertrain.core.messages import Invitation, Mode, Trained
+from hetertrain.core.plateau import Plateau
+from hetertrain.core.update import Model
+from hetertrain.core.worker import Dismissed, Event, Invited, Worker
+from hetertrain.logging import Logger
+from hetertrain.model_cache import ModelCache
+from hetertrain.transport.store import Store
+from hetertrain.wire.uplink import Uplink
+
+MODEL_FILE = "model.frame"
+OFFLINE_SECONDS = 60.0
+"""A vehicle that has no link so long after its start takes one turn on the model that it kept."""
+KEEP_SECONDS, KEEP_BYTES_PER_SECOND = 900.0, 16_384
+"""The model is written at most so often, to spare the flash."""
+
+
+class Participation:
+    """The thread that owns the vehicle's driver owns it."""
+
+    def __init__(
+        self,
+        worker: Worker,
+        uplink: Uplink,
+        store: Store,
+        step: Callable[[Event, float], None],
+        log: Logger,
+    ) -> None:
+        """``step`` gives the worker an event."""
+        self._worker, self._uplink, self._store, self._step = worker, uplink, store, step
+        self.takes_turns = uplink.state.need is not None
+        self._name = f"turns {uplink.state.job}"
+        noted = json.loads(store.noted(self._name) or "{}")
+        self.plateau = Plateau(**noted.get("plateau", {}))
+        self._offline_steps: int = noted.get("offline_steps", 0)
+        """Of a turn on the kept model; 0: it was taken, or the job has no turns."""
+        self._path = store.path.with_name(MODEL_FILE)
+        self._cache = ModelCache(self._path, store.write_file, log)
+        self._keep_at, self._is_unkept = -inf, False
+        self._awaits_model = False
+        self._loss_sum, self._loss_steps = 0.0, 0
+        self.offline_at = inf
+
+    def recover(self, now: float) -> None:
+        """Read the model of the last trip."""
+        if self.takes_turns and (model := self._cache.load()) is not None:
+            self._uplink.keep(model)
+            self.offline_at = now + OFFLINE_SECONDS if self._offline_steps else inf
+
+    @property
+    def mode(self) -> str:
+        """What the heartbeat says; empty: there is no invitation."""
+        invitation = self._uplink.invitation
+        if invitation is None:
+            return ""
+        is_over = self._worker.is_dismissed and not self._awaits_model
+        return Mode.DONE if invitation.mode == Mode.TURN and is_over else invitation.mode
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether the vehicle rests until it is invited."""
+        return self.takes_turns and self.mode in (Mode.REST, Mode.DONE)
+
+    def take_invitation(self, invitation: Invitation, now: float) -> None:
+        """Rest, or train as soon as the model is the one that the invitation names."""
+        if not self.takes_turns:
+            return
+        self.offline_at, self._awaits_model = inf, False
+        model, worker = self._uplink.model, self._worker
+        if invitation.mode == Mode.REST:
+            self._step(Dismissed(), now)
+        elif model is not None and (not worker.is_dismissed or _is_named(model, invitation)):
+            self._begin(now)
+        else:
+            self._awaits_model = True
+            self._step(Dismissed(), now)
+
+    def take_model(self, model: Model, now: float) -> None:
+        """Take a model that the worker has been given."""
+        if not self.takes_turns:
+            return
+        invitation, terms = self._uplink.invitation, model.config.terms.encode()
+        self.plateau.take_terms(hashlib.blake2b(terms, digest_size=8).hexdigest())
+        self.offline_at, self._is_unkept = inf, True
+        if invitation is None:
+            if self._worker.is_dismissed:  # This aggregator invites nobody.
+                self._begin(now)
+        elif self._awaits_model and (model.difference is None or _is_named(model, invitation)):
+            self._begin(now)
+
+    def _begin(self, now: float) -> None:
+        invitation, self._awaits_model = self._uplink.invitation, False
+        if invitation is None or invitation.mode == Mode.FIXED:
+            self._step(Invited(), now)
+        else:
+            steps = invitation.steps if invitation.mode == Mode.TURN else None
+            self._step(Invited(steps, is_bounded=True), now)
+
+    def begin_offline(self, now: float, *, is_able: bool) -> Model | None:
+        """Begin a turn without a link, once for each kept model; return the model to train."""
+        worker, model = self._worker, self._uplink.kept
+        self.offline_at = now + OFFLINE_SECONDS
+        if not is_able or self._uplink.is_connected:
+            return None
+        self.offline_at = inf
+        if model is None or model.config.layout != worker.layout or worker.in_flight is not None:
+            return None
+        self._step(Invited(self._offline_steps, is_bounded=True), now)
+        return model
+
+    def take_report(self, report: Trained) -> None:
+        """Add a slice's loss to that of the next update."""
+        if report.loss is not None:
+            self._loss_sum += report.loss * report.steps
+            self._loss_steps += report.steps
+
+    def published(self) -> None:
+        """Judge the update that is being stored; the note goes into its transaction."""
+        if not self.takes_turns:
+            return
+        if steps := self._loss_steps:
+            self.plateau.examples = self.plateau.examples or self._worker.examples
+            is_turn = self.mode == Mode.DONE
+            self.plateau.take_loss(self._loss_sum / steps, steps, is_turn=is_turn)
+        self._loss_sum, self._loss_steps = 0.0, 0
+        if self._uplink.kept is not None:
+            self._offline_steps = 0
+        if self._worker.is_dismissed or (steps and not self.plateau.window_updates):
+            self._note()
+
+    def keep_model(self, now: float, room_bytes: float, *, is_last: bool = False) -> None:
+        """Write the model if it is new, fits the owner's budget, and that is due or ``is_last``."""
+        model, invitation = self._uplink.model, self._uplink.invitation
+        if model is None or invitation is None or not invitation.steps or not self._is_unkept:
+            return
+        num_bytes = model.checkpoint.vector.nbytes
+        if (is_last or now >= self._keep_at) and (num_bytes <= room_bytes or self._path.exists()):
+            self._keep_at = now + max(KEEP_SECONDS, num_bytes / KEEP_BYTES_PER_SECOND)
+            self._is_unkept, self._offline_steps = False, invitation.steps
+            self._cache.write(model, now)
+            self._note()
+
+    def _note(self) -> None:
+        noted = {"plateau": asdict(self.plateau), "offline_steps": self._offline_steps}
+        self._store.note(self._name, json.dumps(noted))
+
+
+def _is_named(model: Model, invitation: Invitation) -> bool:
+    return (model.config.run_id, model.version) >= (invitation.run_id, invitation.version)
