@@ -13,13 +13,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain import codec
+from hetertrain.core.aggregation.gate import Gate
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.evaluation import summarise
-from hetertrain.core.gate import Gate
 from hetertrain.core.layout import WHOLE, Range, Vector
 from hetertrain.core.messages import NodeState, Outcome, Trained, Update, Verdict
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, SyncPolicy, WeightPolicy
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.core.worker import Worker
 from hetertrain.transport.store import FILE, Write
 from hetertrain.transport.writer import Done, Job, Lane

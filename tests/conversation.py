@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import numpy as np
 
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Content, NodeState, Update
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig, Statistics
 from hetertrain.core.tiers import TIERS
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.signing import Check, Sign

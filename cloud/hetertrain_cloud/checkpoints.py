@@ -17,9 +17,9 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.strategies import State
-from hetertrain.core.update import Checkpoint
 from hetertrain.errors import FormatError, LayoutError, StoreError
 from hetertrain.logging import get_logger
 from hetertrain.transport.database import store_errors

@@ -20,15 +20,15 @@ from pathlib import Path
 
 from hetertrain.cell import Cell, Refusal
 from hetertrain.cell import Event as CellEvent
+from hetertrain.core.aggregation.server_step import try_strategy
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.aggregator import Aggregator, Event, NewVersion
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.events import SkipRecord, SyncOrdered, Tick, Waiting
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, Bundle, Content, NodeState, PartialSums
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
-from hetertrain.core.server_step import try_strategy
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.errors import FrameError, SettingsError, StoreError
 from hetertrain.logging import Logger
 from hetertrain.transport import mqtt

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.arrays import HEADLINE_KEY, load_initial
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import Fingerprint
 from hetertrain.core.evaluation import Direction
 from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.update import Checkpoint
 from hetertrain.errors import TaskError
 from hetertrain.task import FROZEN_KEY, frozen_of
 from hetertrain.task_process import start_warm

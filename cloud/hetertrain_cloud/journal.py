@@ -11,15 +11,15 @@ import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict
 
+from hetertrain.core.aggregation.gate import Gate
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.aggregator import Aggregator, NewVersion
 from hetertrain.core.events import ConfigRecord, CutRecord, Record, SkipRecord
 from hetertrain.core.frames import pack, unpack
-from hetertrain.core.gate import Gate
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Content
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
-from hetertrain.core.update import Checkpoint
 from hetertrain.errors import FrameError
 from hetertrain.transport.notes import seal, unseal
 from hetertrain_cloud.checkpoints import Stored

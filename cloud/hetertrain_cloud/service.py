@@ -16,9 +16,9 @@ from typing import ClassVar
 
 from pydantic import Field
 
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import pack
 from hetertrain.core.turns import Turns
-from hetertrain.core.update import Checkpoint
 from hetertrain.errors import SettingsError, StoreError
 from hetertrain.logging import get_logger
 from hetertrain.service import BrokerSettings, Mailbox, Stop

@@ -10,11 +10,11 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from hetertrain.core.aggregation.relay import contributors
 from hetertrain.core.frames import unpack_as
 from hetertrain.core.gateway import WAITING_MAX, Gateway
 from hetertrain.core.messages import Update
 from hetertrain.core.queue import Key, bases_max
-from hetertrain.core.relay import contributors
 from hetertrain.errors import FrameError
 from hetertrain.logging import Logger
 from hetertrain.transport.inbox import Inbox, read_records

@@ -2,7 +2,7 @@
 the cell's own while the cloud is out of reach.
 
 A version of the cell's own has the number of the cloud's that it stands on, since what starts from
-it is to the cloud as what starts from that (``core.local_merge``).
+it is to the cloud as what starts from that (``core.aggregation.local_merge``).
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from pathlib import Path
 import numpy as np
 
 from hetertrain.cell import Cell
+from hetertrain.core.aggregation.local_merge import LocalMerge
+from hetertrain.core.aggregation.update import Model
 from hetertrain.core.gateway import Gateway
-from hetertrain.core.local_merge import LocalMerge
-from hetertrain.core.update import Model
 from hetertrain.logging import Logger
 from hetertrain.model_cache import ModelCache
 from hetertrain_edge.backlog import Backlog, Loaded

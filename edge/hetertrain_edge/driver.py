@@ -24,9 +24,10 @@ from typing import Literal
 
 from hetertrain.cell import Cell
 from hetertrain.cell import Event as CellEvent
+from hetertrain.core.aggregation.gate import Gate, quarantine
+from hetertrain.core.aggregation.update import Model, Partial
 from hetertrain.core.events import Tick, Waiting
 from hetertrain.core.frames import pack
-from hetertrain.core.gate import Gate, quarantine
 from hetertrain.core.gateway import Event, Gateway, Ready, Rhythm
 from hetertrain.core.messages import (
     Assignment,
@@ -39,7 +40,6 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.core.tiers import Tier
-from hetertrain.core.update import Model, Partial
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
 from hetertrain.transport import mqtt

@@ -27,15 +27,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain import codec
+from hetertrain.core.aggregation.partial_gate import sums_norm_max
+from hetertrain.core.aggregation.relay import bundle_of, group_payloads, sums_of
+from hetertrain.core.aggregation.update import DELTA_MAX, Contribution, Group, Partial
 from hetertrain.core.frames import Message, Payload, message, pack, unpack, unpack_as
 from hetertrain.core.gateway import Batch, Gateway
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import Count, Digest, Outcome, PartialSums
-from hetertrain.core.partial_gate import sums_norm_max
 from hetertrain.core.policy import Statistics
 from hetertrain.core.queue import SUMS_BYTES_MAX
-from hetertrain.core.relay import bundle_of, group_payloads, sums_of
-from hetertrain.core.update import DELTA_MAX, Contribution, Group, Partial
 from hetertrain.logging import Logger
 from hetertrain.transport.store import Write
 from hetertrain.vector_file import VectorFile

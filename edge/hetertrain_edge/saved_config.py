@@ -12,10 +12,10 @@ import base64
 from collections.abc import Mapping, Set
 from dataclasses import replace
 
+from hetertrain.core.aggregation.update import Model
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import ModelContent
 from hetertrain.core.policy import JobConfig, Statistics
-from hetertrain.core.update import Model
 from hetertrain.transport.store import Store
 from hetertrain.wire.model_content import head_of
 

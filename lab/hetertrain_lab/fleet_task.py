@@ -12,10 +12,10 @@ from typing import Any
 
 from torch import nn
 
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import differing
 from hetertrain.core.evaluation import Headline, Result, choose_headline, is_better
 from hetertrain.core.layout import matches
-from hetertrain.core.update import Checkpoint
 from hetertrain.errors import HetertrainError, TaskError, TrainError
 from hetertrain.task import (
     Node,

@@ -15,14 +15,14 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from hetertrain import codec
+from hetertrain.core.aggregation.server_step import ServerOptimizer
+from hetertrain.core.aggregation.statistics import FleetStatistics
+from hetertrain.core.aggregation.update import Checkpoint, Partial, cut
 from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.layout import VARIANCE, Marks
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import Statistics, SyncPolicy, WeightPolicy
-from hetertrain.core.server_step import ServerOptimizer
-from hetertrain.core.statistics import FleetStatistics
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
-from hetertrain.core.update import Checkpoint, Partial, cut
 from hetertrain.errors import HetertrainError
 
 Key = tuple[str, int]

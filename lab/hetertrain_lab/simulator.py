@@ -17,12 +17,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.aggregator import Aggregator, NewVersion
 from hetertrain.core.evaluation import Headline, Summary, summarise
 from hetertrain.core.frames import unpack, unpack_as
 from hetertrain.core.messages import Outcome, Update, Verdict
 from hetertrain.core.policy import JobConfig, Statistics
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.core.worker import State
 from hetertrain.errors import HetertrainError, TaskError, TrainError
 from hetertrain.logging import silent_logger

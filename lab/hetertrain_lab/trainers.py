@@ -13,12 +13,12 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from hetertrain.core.aggregation.relay import plain_integers
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.evaluation import Result, summarise
 from hetertrain.core.layout import WHOLE, Array, Integers, ParameterLayout, Range, Vector
 from hetertrain.core.local_model import Memory
 from hetertrain.core.messages import TrainCommand, Trained
-from hetertrain.core.relay import plain_integers
-from hetertrain.core.update import Checkpoint
 from hetertrain.errors import SettingsError
 from hetertrain.task import (
     Batch,

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 
+from hetertrain.core.aggregation.update import Model
 from hetertrain.core.events import NodeGone
 from hetertrain.core.messages import Content, Flushed, NodeState, Sync, Verdict
-from hetertrain.core.update import Model
 from hetertrain.errors import TransportError
 from hetertrain.logging import Logger
 from hetertrain.transport import mqtt

@@ -13,8 +13,8 @@ import pytest
 
 from hetertrain import codec
 from hetertrain.arrays import layout_of_arrays, load_initial
+from hetertrain.core.aggregation.gate import Gate
 from hetertrain.core.frames import unpack
-from hetertrain.core.gate import Gate
 from hetertrain.core.gateway import Gateway
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Outcome, Verdict

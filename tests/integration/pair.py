@@ -9,11 +9,11 @@ from collections.abc import Callable
 
 import numpy as np
 
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import unpack
 from hetertrain.core.messages import Chunk, Content, NodeState, Verdict
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig, Statistics
 from hetertrain.core.tiers import TIERS
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.transport import mqtt
 from hetertrain.wire.downlink import Downlink, DownlinkReady
 from hetertrain.wire.uplink import Uplink, UplinkReady

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 from safetensors.numpy import load
 
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import NodeState
-from hetertrain.core.update import Checkpoint
 from hetertrain_cloud.checkpoints import OLDER, CheckpointStore, kept_versions, read_model
 from hetertrain_cloud.control.jobs import order_to_nodes
 from hetertrain_cloud.control.tables import Job

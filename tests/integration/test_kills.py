@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
+from hetertrain.core.aggregation.relay import contributors
 from hetertrain.core.messages import Content
-from hetertrain.core.relay import contributors
 from hetertrain.task import layout_of, load_task
 from hetertrain.transport.database import read_database
 from hetertrain.transport.inbox import records_since

@@ -14,9 +14,9 @@ import torch
 from fastapi.testclient import TestClient
 
 import hetertrain
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.evaluation import Result
 from hetertrain.core.messages import ReleaseState
-from hetertrain.core.update import Checkpoint
 from hetertrain.errors import TaskError
 from hetertrain.packages import sign_release
 from hetertrain.task import build_model, layout_of, load_task, read_tensors

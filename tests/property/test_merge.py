@@ -11,15 +11,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hetertrain import codec
+from hetertrain.core.aggregation.gate import Gate
+from hetertrain.core.aggregation.local_merge import LocalMerge
+from hetertrain.core.aggregation.partial_gate import examine_partial
+from hetertrain.core.aggregation.relay import read_partial, sums_of
+from hetertrain.core.aggregation.update import Partial, cut
 from hetertrain.core.frames import pack, unpack_as
-from hetertrain.core.gate import Gate
 from hetertrain.core.layout import WHOLE, Range
-from hetertrain.core.local_merge import LocalMerge
 from hetertrain.core.messages import PartialSums, Update
-from hetertrain.core.partial_gate import examine_partial
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, Statistics, WeightPolicy
-from hetertrain.core.relay import read_partial, sums_of
-from hetertrain.core.update import Partial, cut
 from hetertrain.errors import FrameError
 from tests.builders import SIZE, make_aggregator, make_checkpoint, make_update, seen
 

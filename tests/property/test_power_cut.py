@@ -16,8 +16,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.update import Checkpoint
 from hetertrain.transport.inbox import Inbox
 from hetertrain.transport.store import FILE, Store
 from hetertrain_cloud.checkpoints import CheckpointStore

@@ -9,13 +9,13 @@ import pytest
 import torch
 from torch import nn
 
+from hetertrain.core.aggregation.gate import Gate
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.events import Tick
-from hetertrain.core.gate import Gate
 from hetertrain.core.messages import Outcome, Update
 from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain.core.tiers import TIERS
-from hetertrain.core.update import Checkpoint
 from hetertrain.core.worker import Event, Ready, Worker
 from hetertrain.task import Node, Task, build_model, layout_of, read_tensors, write_tensors
 from hetertrain_lab.digits import SmallDigitsTask

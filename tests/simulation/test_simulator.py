@@ -10,8 +10,8 @@ from dataclasses import replace
 import pytest
 
 from hetertrain.cli import main
+from hetertrain.core.aggregation.gate import Seen
 from hetertrain.core.aggregator import Aggregator
-from hetertrain.core.gate import Seen
 from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.core.worker import Progress
 from hetertrain.errors import SettingsError

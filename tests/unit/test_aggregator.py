@@ -9,15 +9,15 @@ import numpy as np
 import pytest
 
 from hetertrain import codec
-from hetertrain.core import gate
+from hetertrain.core.aggregation import gate
+from hetertrain.core.aggregation.gate import Seen
+from hetertrain.core.aggregation.relay import sums_of
+from hetertrain.core.aggregation.update import Partial
 from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.events import NodeGone, SyncOrdered, Tick
-from hetertrain.core.gate import Seen
 from hetertrain.core.gateway import Gateway
 from hetertrain.core.messages import Flushed, Outcome
 from hetertrain.core.policy import NORM_LIMIT_MEDIANS, SYNC_PRESETS, Statistics, WeightPolicy
-from hetertrain.core.relay import sums_of
-from hetertrain.core.update import Partial
 from tests.builders import SIZE, make_aggregator, make_update, seen
 
 SAP = replace(SYNC_PRESETS["sap"], sync_quorum=1.0, sync_deadline_seconds=3.0)

@@ -9,13 +9,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from hetertrain.core.aggregation.gate import Gate
+from hetertrain.core.aggregation.relay import contributors
+from hetertrain.core.aggregation.update import GROUPS_MAX
 from hetertrain.core.frames import pack, unpack, unpack_as
-from hetertrain.core.gate import Gate
 from hetertrain.core.gateway import Batch, Gateway
 from hetertrain.core.messages import Outcome, Update, Verdict
 from hetertrain.core.policy import SYNC_PRESETS, Statistics, WeightPolicy
-from hetertrain.core.relay import contributors
-from hetertrain.core.update import GROUPS_MAX
 from hetertrain.errors import FrameError
 from hetertrain.logging import silent_logger
 from hetertrain.transport.store import FILE, Store

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from hetertrain import codec
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.policy import SYNC_PRESETS, Statistics
 from hetertrain.core.tiers import TIERS
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.wire.signing import GATEWAY_ROLE
 from hetertrain.wire.uplink import Uplink
 from tests.conversation import CONFIG, PATIENT, STATE, Conversation, content_of, heard

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import numpy as np
 
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import NodeGone
 from hetertrain.core.tiers import TIERS
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.uplink import Uplink
 from tests.conversation import CONFIG, STATE, heard

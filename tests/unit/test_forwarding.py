@@ -9,13 +9,15 @@ import numpy as np
 import pytest
 
 from hetertrain import codec
+from hetertrain.core.aggregation.gate import Gate, Seen
+from hetertrain.core.aggregation.partial_gate import CHANGE_MAX, examine_partial
+from hetertrain.core.aggregation.relay import bundle_of, read_partial, sums_of
+from hetertrain.core.aggregation.update import GROUPS_MAX, Partial
 from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.events import Tick
 from hetertrain.core.frames import pack, unpack_as
-from hetertrain.core.gate import Gate, Seen
 from hetertrain.core.gateway import Batch, Gateway
 from hetertrain.core.messages import Bundle, Outcome, PartialSums, Reason, Update
-from hetertrain.core.partial_gate import CHANGE_MAX, examine_partial
 from hetertrain.core.policy import (
     EXAMPLES_CAP_FIRST,
     NORM_LIMIT_MEDIANS,
@@ -24,8 +26,6 @@ from hetertrain.core.policy import (
     WeightPolicy,
 )
 from hetertrain.core.queue import Queued
-from hetertrain.core.relay import bundle_of, read_partial, sums_of
-from hetertrain.core.update import GROUPS_MAX, Partial
 from hetertrain.logging import silent_logger
 from hetertrain_edge.forwarding import Form, Forwarding, Passage
 from tests.builders import SIZE, at_once, make_aggregator, make_checkpoint, make_update, seen

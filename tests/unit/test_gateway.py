@@ -7,15 +7,15 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from hetertrain.core.aggregation.gate import Gate
+from hetertrain.core.aggregation.relay import sums_of
+from hetertrain.core.aggregation.update import Checkpoint, Contribution, Group, Model, Partial, cut
 from hetertrain.core.events import Tick
 from hetertrain.core.frames import pack
-from hetertrain.core.gate import Gate
 from hetertrain.core.gateway import CELL_SHARE, REFUSED_SECONDS, Batch, Gateway, Rhythm
 from hetertrain.core.messages import Flushed, Outcome, Pull, Sync, Update, Verdict
 from hetertrain.core.policy import SYNC_PRESETS, Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.queue import BATCH_UPDATES_MAX
-from hetertrain.core.relay import sums_of
-from hetertrain.core.update import Checkpoint, Contribution, Group, Model, Partial, cut
 from tests.builders import (
     LAYOUT,
     SIZE,

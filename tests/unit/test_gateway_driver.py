@@ -12,11 +12,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Begin, Chunk, Verdict
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
 from hetertrain.core.tiers import TIERS
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.logging import silent_logger
 from hetertrain.transport import mqtt
 from hetertrain.transport.store import FILE, WAIT_SECONDS

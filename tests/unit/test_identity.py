@@ -8,11 +8,11 @@ from typing import Any
 import numpy as np
 import pytest
 
+from hetertrain.core.aggregation.gate import Seen
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import NodeGone
 from hetertrain.core.frames import pack, unpack
-from hetertrain.core.gate import Seen
 from hetertrain.core.messages import Begin, Flushed, Missing, NodeState
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.errors import FrameError, SettingsError
 from hetertrain.service import first_number, first_state
 from hetertrain.wire import topics

@@ -11,12 +11,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.core.tiers import TIERS
-from hetertrain.core.update import Checkpoint
 from hetertrain.errors import SettingsError
 from hetertrain.logging import Logger, configure, get_logger, silent_logger
 from hetertrain.transport import mqtt

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import numpy as np
 
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig, Statistics
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.logging import silent_logger
 from hetertrain.model_cache import ModelCache
 from hetertrain.vector_file import SAVE_SECONDS

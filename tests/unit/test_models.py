@@ -17,12 +17,12 @@ from safetensors.torch import load_file
 from torch import nn
 
 from hetertrain import codec
+from hetertrain.core.aggregation.gate import Gate
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.aggregator import Aggregator
-from hetertrain.core.gate import Gate
 from hetertrain.core.layout import WHOLE
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
-from hetertrain.core.update import Checkpoint
 from hetertrain.errors import LayoutError, TaskError, TrainError
 from hetertrain.logging import silent_logger
 from hetertrain.task import Node, build_model, layout_of, read_tensors

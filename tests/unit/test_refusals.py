@@ -11,11 +11,11 @@ import pytest
 
 from hetertrain import codec
 from hetertrain.cell import Refusal
+from hetertrain.core.aggregation.update import DELTA_MAX
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Begin, Chunk, NodeState, Outcome, Reason, Update
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS
-from hetertrain.core.update import DELTA_MAX
 from hetertrain.logging import silent_logger
 from hetertrain.transport import mqtt
 from hetertrain.transport.store import WAIT_SECONDS

@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import ConfigRecord, CutRecord, Record
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.errors import FrameError
 from hetertrain.transport.notes import seal, unseal
 from hetertrain.transport.store import FILE, Store

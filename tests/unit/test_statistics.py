@@ -8,15 +8,15 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from hetertrain.core.aggregation.gate import Gate
+from hetertrain.core.aggregation.norm_budget import SHARE_UPDATES
+from hetertrain.core.aggregation.relay import sums_of
+from hetertrain.core.aggregation.update import Partial
 from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.events import Tick
-from hetertrain.core.gate import Gate
 from hetertrain.core.gateway import Batch, Gateway
 from hetertrain.core.messages import Outcome
-from hetertrain.core.norm_budget import SHARE_UPDATES
 from hetertrain.core.policy import SYNC_PRESETS, Statistics, WeightPolicy
-from hetertrain.core.relay import sums_of
-from hetertrain.core.update import Partial
 from tests.builders import LAYOUT, SIZE, make_aggregator, make_model, make_update, seen
 
 SAP = replace(SYNC_PRESETS["sap"], sync_seconds=None)

@@ -7,8 +7,8 @@ from pathlib import Path
 import numpy as np
 from safetensors.numpy import save_file
 
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.transport import mqtt
 from hetertrain_cloud.service import AggregatorService, AggregatorSettings
 from hetertrain_edge.service import EdgeService, EdgeSettings

@@ -17,10 +17,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import unpack_as
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Update
-from hetertrain.core.update import Checkpoint
 from hetertrain.errors import LayoutError, StoreError
 from hetertrain.transport.database import own_directory, read_database
 from hetertrain.transport.inbox import Inbox, forget_before, records_since

@@ -14,10 +14,10 @@ import pytest
 from pydantic import ValidationError
 from safetensors.numpy import load_file
 
+from hetertrain.core.aggregation.server_step import ServerOptimizer, server_step, try_strategy
 from hetertrain.core.events import ConfigRecord
 from hetertrain.core.layout import VARIANCE
 from hetertrain.core.policy import SYNC_PRESETS, SyncPolicy, WeightPolicy
-from hetertrain.core.server_step import ServerOptimizer, server_step, try_strategy
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.errors import StrategyError
 from hetertrain.transport.notes import seal

@@ -7,11 +7,11 @@ import pytest
 import torch
 from torch import nn
 
+from hetertrain.core.aggregation.local_merge import LocalMerge
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout, Vector
-from hetertrain.core.local_merge import LocalMerge
 from hetertrain.core.local_model import LocalModel
 from hetertrain.core.policy import WeightPolicy
-from hetertrain.core.update import Checkpoint
 from hetertrain.task import read_tensors, write_tensors
 from tests.builders import make_update
 

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from hetertrain import codec
+from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
 from hetertrain.core.frames import pack, unpack, unpack_as
 from hetertrain.core.local_model import Memory
 from hetertrain.core.messages import (
@@ -24,7 +25,6 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.core.tiers import TIERS
-from hetertrain.core.update import Checkpoint, Model, model_digest
 from hetertrain.core.worker import Worker
 from hetertrain.errors import LayoutError
 from hetertrain.logging import silent_logger

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from hetertrain.core import tiers
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import NodeGone
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import (
@@ -21,7 +22,6 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.core.tiers import TIERS
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.transport.backoff import Backoff
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import SILENCE_HEARTBEATS, Downlink

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from hetertrain import codec
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import Tick
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import Outcome, Pull, Reason, Sync, Trained, Verdict
@@ -20,7 +21,6 @@ from hetertrain.core.policy import (
     SyncPolicy,
 )
 from hetertrain.core.tiers import TIERS
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.core.worker import (
     UNSENT_SECONDS_MAX,
     Invited,

@@ -13,6 +13,7 @@ from dataclasses import replace
 from math import inf
 from typing import Protocol
 
+from hetertrain.core.aggregation.update import Model
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.events import Tick
 from hetertrain.core.frames import pack, unpack_as
@@ -31,7 +32,6 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.core.tiers import Tier
-from hetertrain.core.update import Model
 from hetertrain.core.worker import Event, NotStored, Ready, TrainerReplaced, Worker
 from hetertrain.errors import FrameError, LayoutError, StoreError
 from hetertrain.logging import Logger

@@ -24,14 +24,14 @@ import numpy as np
 import torch
 
 from hetertrain import codec
+from hetertrain.core.aggregation.relay import plain_integers
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import header_of, pack, unpack, unpack_as
 from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.core.local_model import Memory
 from hetertrain.core.messages import NodeState, Pull, TrainCommand, Trained, Update
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig
-from hetertrain.core.relay import plain_integers
 from hetertrain.core.tiers import TIERS
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.core.worker import Worker
 from hetertrain.errors import FrameError, HetertrainError, TaskError
 from hetertrain.logging import silent_logger

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import asdict
 from math import inf
 
+from hetertrain.core.aggregation.update import Model
 from hetertrain.core.messages import Invitation, Mode, Trained
 from hetertrain.core.plateau import Plateau
-from hetertrain.core.update import Model
 from hetertrain.core.worker import Dismissed, Event, Invited, Worker
 from hetertrain.logging import Logger
 from hetertrain.model_cache import ModelCache

@@ -16,10 +16,10 @@ from contextlib import suppress
 
 import numpy as np
 
+from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.frames import Message, Payload, message
 from hetertrain.core.layout import LAYOUT_OF_RUN
 from hetertrain.core.messages import Count, Digest, Integer, Name
-from hetertrain.core.relay import plain_integers
 from hetertrain.core.worker import Progress, Worker
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger

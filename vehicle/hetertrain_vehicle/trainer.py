@@ -25,11 +25,11 @@ import numpy as np
 import torch
 from torch import nn
 
+from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.description import Fingerprint, ModelDescription, differing
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import Integers, ParameterLayout, Range, Vector, matches
 from hetertrain.core.messages import TrainCommand, Trained
-from hetertrain.core.relay import plain_integers
 from hetertrain.errors import TaskError, TrainError
 from hetertrain.sandbox import explain
 from hetertrain.task import (

@@ -13,7 +13,7 @@ from hetertrain_cloud.control.problems import ProblemError
 
 TRY = """
 import json, sys
-from hetertrain.core.server_step import try_strategy
+from hetertrain.core.aggregation.server_step import try_strategy
 from hetertrain.core.strategies import StrategyConfig
 from hetertrain.errors import StrategyError
 try:

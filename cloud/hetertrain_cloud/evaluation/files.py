@@ -11,8 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import ModelDescription
-from hetertrain.core.update import Checkpoint
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
 from hetertrain.task import FROZEN_KEY, PARAMETERS_KEY

@@ -20,10 +20,10 @@ import numpy as np
 
 import hetertrain
 from hetertrain import codec
+from hetertrain.core.aggregation.update import Model
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Missing, NodeState, Update, Verdict
 from hetertrain.core.tiers import TIERS
-from hetertrain.core.update import Model
 from hetertrain.errors import HetertrainError
 from hetertrain.logging import configure
 from hetertrain.service import end_with_parent

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from hetertrain.core.update import Checkpoint
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.errors import SettingsError
 from hetertrain.task import build_model, find_task, make_task, measure
 from hetertrain_lab.bench.harness import Results

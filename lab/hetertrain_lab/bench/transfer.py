@@ -14,10 +14,10 @@ from pathlib import Path
 
 import numpy as np
 
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.messages import NodeState
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig
 from hetertrain.core.tiers import TIERS
-from hetertrain.core.update import Checkpoint, Model
 from hetertrain.errors import HetertrainError
 from hetertrain.transport import mqtt
 from hetertrain.transport.broker import EmbeddedBroker

@@ -23,6 +23,21 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from hetertrain.core.aggregation.gate import Seen, accept, duplicate, quarantine, reject
+from hetertrain.core.aggregation.partial_gate import believable, examine_partial
+from hetertrain.core.aggregation.relay import read_bundle
+from hetertrain.core.aggregation.server_step import ServerOptimizer
+from hetertrain.core.aggregation.statistics import FleetStatistics
+from hetertrain.core.aggregation.update import (
+    CONTRIBUTIONS_MAX,
+    OPEN_GROUPS_MAX,
+    Checkpoint,
+    Contribution,
+    Model,
+    Partial,
+    contribution_weights,
+    cut,
+)
 from hetertrain.core.collector import Collector
 from hetertrain.core.events import (
     ConfigRecord,
@@ -35,7 +50,6 @@ from hetertrain.core.events import (
     Waiting,
     waiting_for_updates,
 )
-from hetertrain.core.gate import Seen, accept, duplicate, quarantine, reject
 from hetertrain.core.layout import VARIANCE, Marks
 from hetertrain.core.messages import (
     Bundle,
@@ -49,23 +63,9 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
-from hetertrain.core.partial_gate import believable, examine_partial
 from hetertrain.core.policy import JobConfig, Statistics, SyncPolicy, WeightPolicy
-from hetertrain.core.relay import read_bundle
-from hetertrain.core.server_step import ServerOptimizer
-from hetertrain.core.statistics import FleetStatistics
 from hetertrain.core.strategies import StrategyConfig
 from hetertrain.core.turns import TURN_NODES
-from hetertrain.core.update import (
-    CONTRIBUTIONS_MAX,
-    OPEN_GROUPS_MAX,
-    Checkpoint,
-    Contribution,
-    Model,
-    Partial,
-    contribution_weights,
-    cut,
-)
 from hetertrain.errors import FrameError
 
 FULL = "the open version is full"

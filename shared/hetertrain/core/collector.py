@@ -7,10 +7,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from hetertrain import codec
-from hetertrain.core.gate import Gate, Seen
+from hetertrain.core.aggregation.gate import Gate, Seen
+from hetertrain.core.aggregation.norm_budget import NormBudget
 from hetertrain.core.members import Members
 from hetertrain.core.messages import Content, Outcome, Update, Verdict
-from hetertrain.core.norm_budget import NormBudget
 from hetertrain.core.policy import Statistics, SyncPolicy, WeightPolicy
 
 

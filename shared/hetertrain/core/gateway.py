@@ -27,10 +27,11 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from hetertrain import codec
+from hetertrain.core.aggregation.gate import Gate, accept, reject
+from hetertrain.core.aggregation.local_merge import LocalMerge
+from hetertrain.core.aggregation.update import Model, Partial
 from hetertrain.core.collector import Collector
 from hetertrain.core.events import NodeGone, Tick, Waiting, waiting_for_updates
-from hetertrain.core.gate import Gate, accept, reject
-from hetertrain.core.local_merge import LocalMerge
 from hetertrain.core.messages import (
     Flushed,
     NodeState,
@@ -43,7 +44,6 @@ from hetertrain.core.messages import (
 )
 from hetertrain.core.policy import Statistics
 from hetertrain.core.queue import BATCH_UPDATES_MAX, Key, Limits, Queued, UpdateQueue, bases_max
-from hetertrain.core.update import Model, Partial
 
 CELL_SHARE = 0.7
 """The share of a synchronisation's deadline that the cell gets; the rest is for the way to the

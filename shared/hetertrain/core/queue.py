@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from hetertrain.core.aggregation.update import GROUPS_MAX
 from hetertrain.core.messages import Update
-from hetertrain.core.update import GROUPS_MAX
 
 BATCH_UPDATES_MAX = 1 << 15
 """A partial's head names each contribution, in 128 bytes at most; more do not fit into a frame."""

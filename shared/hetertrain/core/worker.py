@@ -24,6 +24,8 @@ from enum import StrEnum
 import numpy as np
 
 from hetertrain import codec
+from hetertrain.core.aggregation.relay import plain_integers
+from hetertrain.core.aggregation.update import Model
 from hetertrain.core.events import Tick, Waiting
 from hetertrain.core.layout import Integers, Range, Vector
 from hetertrain.core.local_model import LocalModel
@@ -44,10 +46,8 @@ from hetertrain.core.policy import (
     SyncPolicy,
     WeightPolicy,
 )
-from hetertrain.core.relay import plain_integers
 from hetertrain.core.retry import RetryDelay
 from hetertrain.core.tiers import Tier
-from hetertrain.core.update import Model
 
 SLICE_SECONDS = 0.25
 """How much training is ordered at a time; a step boundary is at most one step away in any case."""

@@ -16,12 +16,12 @@ from pathlib import Path
 import numpy as np
 
 from hetertrain import codec
+from hetertrain.core.aggregation.partial_gate import sums_norm_max
+from hetertrain.core.aggregation.update import Contribution
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import LAYOUT_OF_RUN
 from hetertrain.core.messages import ModelContent, PartialSums
-from hetertrain.core.partial_gate import sums_norm_max
 from hetertrain.core.policy import JobConfig, Statistics
-from hetertrain.core.update import Contribution
 from hetertrain.errors import FrameError
 from hetertrain.logging import get_logger
 from hetertrain.transport.database import store_errors

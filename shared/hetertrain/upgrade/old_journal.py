@@ -13,12 +13,12 @@ from typing import Any
 import numpy as np
 
 from hetertrain import codec
+from hetertrain.core.aggregation.gate import Gate
+from hetertrain.core.aggregation.partial_gate import believable
+from hetertrain.core.aggregation.update import Checkpoint, Contribution, Group, Partial
 from hetertrain.core.aggregator import Aggregator, NewVersion
 from hetertrain.core.events import CutRecord
-from hetertrain.core.gate import Gate
-from hetertrain.core.partial_gate import believable
 from hetertrain.core.policy import Statistics
-from hetertrain.core.update import Checkpoint, Contribution, Group, Partial
 from hetertrain.errors import FrameError
 from hetertrain.upgrade import old_frames
 from hetertrain.upgrade.old_codec import decode

@@ -15,6 +15,7 @@ from math import inf
 
 from hetertrain import codec
 from hetertrain.codec.payload import head as payload_head
+from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
 from hetertrain.core.frames import Message, pack_head
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import (
@@ -27,7 +28,6 @@ from hetertrain.core.messages import (
 )
 from hetertrain.core.policy import BUDGET_SHARE
 from hetertrain.core.tiers import SMALL_BYTES, Tier
-from hetertrain.core.update import Checkpoint, Model, model_digest
 from hetertrain.errors import FrameError
 from hetertrain.wire import topics
 from hetertrain.wire.bursts import BURST_BYTES, Bursts, Offer

@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from hetertrain.core.aggregation.gate import quarantine
+from hetertrain.core.aggregation.update import Model
 from hetertrain.core.clocks import Clocks
 from hetertrain.core.events import NodeGone
 from hetertrain.core.frames import HEADER_BYTES_MAX, Message, pack, unpack
-from hetertrain.core.gate import quarantine
 from hetertrain.core.messages import (
     GATEWAY_ROLE,
     Begin,
@@ -31,7 +32,6 @@ from hetertrain.core.messages import (
 from hetertrain.core.queue import SUMS_BYTES_MAX
 from hetertrain.core.tiers import TIERS, Tier
 from hetertrain.core.turns import Turns
-from hetertrain.core.update import Model
 from hetertrain.errors import FrameError, ProtocolError
 from hetertrain.wire import topics
 from hetertrain.wire.broadcast import IDLE_SECONDS, Broadcaster

@@ -23,11 +23,11 @@ from typing import Annotated
 import numpy as np
 from pydantic import Field
 
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.evaluation import Result
 from hetertrain.core.frames import Message, message
 from hetertrain.core.local_model import Memory, array
 from hetertrain.core.messages import Certificate, Count, Name, Signature
-from hetertrain.core.update import Checkpoint
 from hetertrain.wire.files import FileChunk, FileName
 from hetertrain.wire.traffic import FLOAT_BYTES
 

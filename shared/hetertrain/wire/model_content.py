@@ -7,11 +7,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from hetertrain import codec
+from hetertrain.core.aggregation.relay import plain_integers
+from hetertrain.core.aggregation.update import Model
 from hetertrain.core.frames import pack_head
 from hetertrain.core.layout import Integers, Vector
 from hetertrain.core.messages import ModelContent
-from hetertrain.core.relay import plain_integers
-from hetertrain.core.update import Model
 from hetertrain.errors import FrameError
 from hetertrain.wire.transfer import SplitBytes
 

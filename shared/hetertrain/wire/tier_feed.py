@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.tiers import Tier
-from hetertrain.core.update import Checkpoint
 from hetertrain.wire.bursts import Bursts, Offer
 
 FLOAT_BYTES = 4

@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
 from hetertrain.core.frames import Message, pack, unpack
 from hetertrain.core.messages import (
     GATEWAY_ROLE,
@@ -35,7 +36,6 @@ from hetertrain.core.messages import (
 )
 from hetertrain.core.tiers import TIERS, BandwidthEstimator, Tier
 from hetertrain.core.turns import QUIET_SECONDS
-from hetertrain.core.update import Checkpoint, Model, model_digest
 from hetertrain.errors import FrameError, LayoutError, PayloadError, ProtocolError
 from hetertrain.wire import topics
 from hetertrain.wire.evaluation import BlobChunk, EvaluationPlan, EvaluationReport, ReportTaken

@@ -10,11 +10,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain import codec
+from hetertrain.core.aggregation.update import DELTA_MAX, GROUPS_MAX, Contribution, Group, Partial
 from hetertrain.core.frames import unpack, unpack_as
 from hetertrain.core.layout import WHOLE, Integers, Range
 from hetertrain.core.messages import Bundle, PartialSums, Update
 from hetertrain.core.policy import Statistics
-from hetertrain.core.update import DELTA_MAX, GROUPS_MAX, Contribution, Group, Partial
 from hetertrain.errors import FrameError, PayloadError
 
 

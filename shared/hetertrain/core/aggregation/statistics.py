@@ -16,9 +16,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
 from typing import Any
 
+from hetertrain.core.aggregation.update import Mass, Partial
 from hetertrain.core.layout import WHOLE, Range
 from hetertrain.core.policy import EXAMPLES_CAP_MEDIANS, Statistics, WeightPolicy
-from hetertrain.core.update import Mass, Partial
 
 SMOOTHING = 0.8
 

@@ -14,10 +14,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain import codec
+from hetertrain.core.aggregation.server_step import server_step
+from hetertrain.core.aggregation.update import RUN_VALUES, Checkpoint, Mass, Partial, blocks
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import Statistics, WeightPolicy
-from hetertrain.core.server_step import server_step
-from hetertrain.core.update import RUN_VALUES, Checkpoint, Mass, Partial, blocks
 
 BASES_MAX = 4
 """Sums of more base versions are brought together."""

@@ -21,11 +21,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain.codec import FRACTION_BITS
-from hetertrain.core.gate import EXAMPLES_MAX, STEPS_MAX, Gate, quarantine
+from hetertrain.core.aggregation.gate import EXAMPLES_MAX, STEPS_MAX, Gate, quarantine
+from hetertrain.core.aggregation.relay import read_partial
+from hetertrain.core.aggregation.update import DELTA_MAX, RUN_VALUES, Contribution, Group, Partial
 from hetertrain.core.messages import PartialSums, Reason, Verdict
 from hetertrain.core.policy import EXAMPLES_CAP_FIRST, Statistics
-from hetertrain.core.relay import read_partial
-from hetertrain.core.update import DELTA_MAX, RUN_VALUES, Contribution, Group, Partial
 
 CHANGE_MAX = 16
 """What is usual in a fleet may have been so many times as much when a forgotten version was cut."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from hetertrain import codec
-from hetertrain.core.gate import reject
+from hetertrain.core.aggregation.gate import reject
 from hetertrain.core.messages import Reason, Update, Verdict
 from hetertrain.core.policy import Statistics
 

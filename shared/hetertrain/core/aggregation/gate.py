@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from hetertrain import codec
+from hetertrain.core.aggregation.update import DELTA_MAX
 from hetertrain.core.layout import LAYOUT_OF_RUN, WHOLE
 from hetertrain.core.messages import (
     DETAIL_CHARACTERS_MAX,
@@ -23,7 +24,6 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.core.policy import Statistics
-from hetertrain.core.update import DELTA_MAX
 from hetertrain.errors import NonFiniteError, PayloadError
 
 EXAMPLES_MAX = 1 << 40
@@ -153,7 +153,7 @@ class Gate:
         seen: Seen,
     ) -> codec.Decoded | Verdict:
         """Return the decoded delta of an update that can be merged, or the verdict that refuses it.
-        ``core.norm_budget`` tells whether it may.
+        ``core.aggregation.norm_budget`` tells whether it may.
 
         ``version`` is the current one; ``statistics`` are those of the versions that an update may
         start from.

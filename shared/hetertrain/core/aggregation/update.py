@@ -22,10 +22,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain import codec
+from hetertrain.core.aggregation.server_step import MeanDelta, ServerOptimizer, server_step
 from hetertrain.core.layout import WHOLE, Integers, Range, Vector
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import JobConfig, Statistics, WeightPolicy
-from hetertrain.core.server_step import MeanDelta, ServerOptimizer, server_step
 
 DELTA_MAX = codec.VALUE_MAX
 CONTRIBUTIONS_MAX = 1 << 20
