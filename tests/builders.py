@@ -21,8 +21,8 @@ from hetertrain.core.layout import WHOLE, Range, Vector
 from hetertrain.core.messages import NodeState, Outcome, Trained, Update, Verdict
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.worker import Worker
-from hetertrain.transport.store import FILE, Write
-from hetertrain.transport.writer import Done, Job, Lane
+from hetertrain.storage.store import FILE, Write
+from hetertrain.storage.writer import Done, Job, Lane
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.reports import AggregatorStatus
 from hetertrain_cloud.evaluation.record import Record

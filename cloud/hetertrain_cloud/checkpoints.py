@@ -22,8 +22,8 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.strategies import State
 from hetertrain.errors import FormatError, LayoutError, StoreError
 from hetertrain.logging import get_logger
-from hetertrain.transport.database import store_errors
-from hetertrain.transport.files import write_whole
+from hetertrain.storage.database import store_errors
+from hetertrain.storage.files import write_whole
 from hetertrain.upgrade.formats import MODEL_FORMAT, OLD_MODEL_FORMAT, check_model
 from hetertrain.upgrade.old_models import old_digest
 from hetertrain_cloud.strategy_state import read_state, write_state

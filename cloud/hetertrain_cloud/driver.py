@@ -31,10 +31,10 @@ from hetertrain.core.policy import SyncPolicy, WeightPolicy
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.errors import FrameError, SettingsError, StoreError
 from hetertrain.logging import Logger
+from hetertrain.storage.database import store_errors
+from hetertrain.storage.inbox import Inbox, forget_before
+from hetertrain.storage.writer import Done, Writer
 from hetertrain.transport import mqtt
-from hetertrain.transport.database import store_errors
-from hetertrain.transport.inbox import Inbox, forget_before
-from hetertrain.transport.writer import Done, Writer
 from hetertrain.upstream import Link
 from hetertrain.wire import topics
 from hetertrain.wire.broadcast import IDLE_SECONDS

@@ -24,10 +24,10 @@ from hetertrain.core.aggregator import NewVersion
 from hetertrain.core.evaluation import Headline, Result, denotes_error
 from hetertrain.errors import StoreError
 from hetertrain.logging import get_logger
-from hetertrain.transport.database import read_database, store_errors
-from hetertrain.transport.notes import seal, unseal
-from hetertrain.transport.store import FILE, Store
-from hetertrain.transport.store import LADDER as COMMON_LADDER
+from hetertrain.storage.database import read_database, store_errors
+from hetertrain.storage.notes import seal, unseal
+from hetertrain.storage.store import FILE, Store
+from hetertrain.storage.store import LADDER as COMMON_LADDER
 from hetertrain_cloud.evaluation.record import Record, Source
 
 _EVALUATIONS = """

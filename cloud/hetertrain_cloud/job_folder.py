@@ -11,8 +11,8 @@ from safetensors import SafetensorError
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import StoreError
 from hetertrain.logging import get_logger
-from hetertrain.transport.database import own_directory, store_errors
-from hetertrain.transport.files import sync, write_whole
+from hetertrain.storage.database import own_directory, store_errors
+from hetertrain.storage.files import sync, write_whole
 from hetertrain.upgrade import formats
 from hetertrain.upgrade.jobs import convert_history, repeat_journal
 from hetertrain.upgrade.old_stores import ORIGINALS, retire

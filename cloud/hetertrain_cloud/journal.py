@@ -21,7 +21,7 @@ from hetertrain.core.messages import Content
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.errors import FrameError
-from hetertrain.transport.notes import seal, unseal
+from hetertrain.storage.notes import seal, unseal
 from hetertrain_cloud.checkpoints import Stored
 
 _CUT = b"cut "

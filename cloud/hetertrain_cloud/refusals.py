@@ -15,7 +15,7 @@ from typing import Any
 
 from hetertrain.cell import Refusal
 from hetertrain.core.messages import Verdict
-from hetertrain.transport.store import Store
+from hetertrain.storage.store import Store
 from hetertrain.wire.events import FrameRefused
 from hetertrain_cloud.history import add_row
 

@@ -17,9 +17,9 @@ from pathlib import Path
 from hetertrain.core.aggregator import NewVersion
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import FrameError, StoreError
-from hetertrain.transport.database import read_database, store_errors
-from hetertrain.transport.inbox import records_since
-from hetertrain.transport.store import FILE
+from hetertrain.storage.database import read_database, store_errors
+from hetertrain.storage.inbox import records_since
+from hetertrain.storage.store import FILE
 from hetertrain.upgrade.formats import OLD_INBOX, check_folder
 from hetertrain_cloud.checkpoints import CheckpointStore, Stored
 from hetertrain_cloud.history import LADDER, select

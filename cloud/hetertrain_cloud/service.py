@@ -22,11 +22,11 @@ from hetertrain.core.turns import Turns
 from hetertrain.errors import SettingsError, StoreError
 from hetertrain.logging import get_logger
 from hetertrain.service import BrokerSettings, Mailbox, Stop
+from hetertrain.storage.database import own_directory
+from hetertrain.storage.files import takes_writes
+from hetertrain.storage.writer import Done, WriterThreads
 from hetertrain.transport import mqtt
-from hetertrain.transport.database import own_directory
-from hetertrain.transport.files import takes_writes
 from hetertrain.transport.single_instance import SingleInstance
-from hetertrain.transport.writer import Done, WriterThreads
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.events import Outgoing

@@ -12,7 +12,7 @@ from safetensors.numpy import load_file
 
 from hetertrain.core.strategies import State
 from hetertrain.errors import StoreError
-from hetertrain.transport.files import write_whole
+from hetertrain.storage.files import write_whole
 from hetertrain_cloud.tensor_file import tensor_file
 
 

@@ -17,9 +17,9 @@ from hetertrain.core.messages import Update
 from hetertrain.core.queue import Key, bases_max
 from hetertrain.errors import FrameError
 from hetertrain.logging import Logger
-from hetertrain.transport.inbox import Inbox, read_records
-from hetertrain.transport.outbox import Outbox, Pending
-from hetertrain.transport.store import Store
+from hetertrain.storage.inbox import Inbox, read_records
+from hetertrain.storage.outbox import Outbox, Pending
+from hetertrain.storage.store import Store
 
 INBOX_BYTES_MAX = 1 << 30
 PAGE_BYTES = 1 << 13

@@ -9,7 +9,7 @@ from hetertrain.downloads import Downloads
 from hetertrain.errors import FrameError
 from hetertrain.file_server import FileServer
 from hetertrain.logging import Logger
-from hetertrain.stored_files import DAMAGED
+from hetertrain.storage.stored_files import DAMAGED
 from hetertrain.transport import mqtt
 from hetertrain.upstream import Link
 from hetertrain.wire import topics

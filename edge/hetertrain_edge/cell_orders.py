@@ -10,8 +10,8 @@ from hetertrain.core.frames import carries, unpack_as
 from hetertrain.core.messages import Assignment
 from hetertrain.errors import FrameError, StoreError
 from hetertrain.logging import Logger
+from hetertrain.storage.files import write_whole
 from hetertrain.transport import mqtt
-from hetertrain.transport.files import write_whole
 from hetertrain.upstream import Link
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing

@@ -18,7 +18,7 @@ from hetertrain.core.aggregation.local_merge import LocalMerge
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.gateway import Gateway
 from hetertrain.logging import Logger
-from hetertrain.model_cache import ModelCache
+from hetertrain.storage.model_cache import ModelCache
 from hetertrain_edge.backlog import Backlog, Loaded
 from hetertrain_edge.local_versions import LocalVersions
 

@@ -42,10 +42,10 @@ from hetertrain.core.messages import (
 from hetertrain.core.tiers import Tier
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
+from hetertrain.storage.outbox import Pending
+from hetertrain.storage.store import Store
+from hetertrain.storage.writer import Done, Writer
 from hetertrain.transport import mqtt
-from hetertrain.transport.outbox import Pending
-from hetertrain.transport.store import Store
-from hetertrain.transport.writer import Done, Writer
 from hetertrain.upstream import Link, Upstream
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink

@@ -37,8 +37,8 @@ from hetertrain.core.messages import Count, Digest, Outcome, PartialSums
 from hetertrain.core.policy import Statistics
 from hetertrain.core.queue import SUMS_BYTES_MAX
 from hetertrain.logging import Logger
-from hetertrain.transport.store import Write
-from hetertrain.vector_file import VectorFile
+from hetertrain.storage.store import Write
+from hetertrain.storage.vector_file import VectorFile
 from hetertrain.wire.downlink import payload_bytes_max
 from hetertrain_edge.backlog import Loaded
 

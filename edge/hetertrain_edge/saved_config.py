@@ -16,7 +16,7 @@ from hetertrain.core.aggregation.update import Model
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import ModelContent
 from hetertrain.core.policy import JobConfig, Statistics
-from hetertrain.transport.store import Store
+from hetertrain.storage.store import Store
 from hetertrain.wire.model_content import head_of
 
 _NAME = "model"

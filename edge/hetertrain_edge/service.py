@@ -32,10 +32,10 @@ from hetertrain.service import (
     node_claim,
     resident_mib,
 )
+from hetertrain.storage.database import own_directory
+from hetertrain.storage.writer import Done, WriterThreads
 from hetertrain.transport import mqtt
 from hetertrain.transport.broker import EmbeddedBroker
-from hetertrain.transport.database import own_directory
-from hetertrain.transport.writer import Done, WriterThreads
 from hetertrain.upgrade import prepare_gateway
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink

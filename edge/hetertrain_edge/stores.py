@@ -14,9 +14,9 @@ from hetertrain.core.retry import RetryDelay
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
 from hetertrain.service import report_damage
-from hetertrain.transport.files import takes_writes
-from hetertrain.transport.store import FILE, Store
-from hetertrain.transport.version_floor import SavedVersionFloor
+from hetertrain.storage.files import takes_writes
+from hetertrain.storage.store import FILE, Store
+from hetertrain.storage.version_floor import SavedVersionFloor
 from hetertrain.wire.uplink import Uplink
 from hetertrain_edge.backlog import PAGE_BYTES, Backlog
 from hetertrain_edge.forwarding import Form, Forwarding

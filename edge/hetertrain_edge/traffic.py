@@ -5,9 +5,9 @@ from __future__ import annotations
 from datetime import datetime
 from pathlib import Path
 
-from hetertrain.counts import MONTH, CountsFile, turn_to
 from hetertrain.logging import Logger
-from hetertrain.transport.store import Store
+from hetertrain.storage.counts import MONTH, CountsFile, turn_to
+from hetertrain.storage.store import Store
 
 
 class MonthTraffic:

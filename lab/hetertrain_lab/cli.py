@@ -225,7 +225,7 @@ def run_simulate(arguments: argparse.Namespace) -> int:
         raise SettingsError("name a scenario file, or try random ones with --fuzz N")
     from rich.console import Console
 
-    from hetertrain.outputs import check_file
+    from hetertrain.storage.outputs import check_file
     from hetertrain_lab.page import is_page, terminal_table
     from hetertrain_lab.progress import track
     from hetertrain_lab.scenario import load_scenario

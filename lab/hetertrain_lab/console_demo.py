@@ -26,7 +26,7 @@ from typing import Any
 from hetertrain.control import ControlClient
 from hetertrain.enrolment import enrol
 from hetertrain.errors import ControlError
-from hetertrain.outputs import replacing
+from hetertrain.storage.outputs import replacing
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.control.authority import CERTIFICATE_FILE
 from hetertrain_cloud.control.service import BOOTSTRAP_FILE

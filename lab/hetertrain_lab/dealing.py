@@ -14,7 +14,7 @@ from pathlib import Path
 
 from hetertrain.csv_file import COMPRESSIONS, POINT_NUMBER, CsvFile
 from hetertrain.errors import SettingsError, StoreError, TableError
-from hetertrain.outputs import replacing
+from hetertrain.storage.outputs import replacing
 from hetertrain.tables import Columns, is_parquet, read_parquet
 from hetertrain_lab.page import is_page
 

@@ -24,7 +24,7 @@ from rich.live import Live
 
 from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.errors import HetertrainError
-from hetertrain.outputs import replacing
+from hetertrain.storage.outputs import replacing
 from hetertrain.task import build_model, find_task, load_task, read_tensors
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire import topics

@@ -15,10 +15,10 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
+from hetertrain.storage.notes import seal
+from hetertrain.storage.store import FILE
+from hetertrain.storage.writer import SYNCS, Done, Job, Writer
 from hetertrain.transport import mqtt
-from hetertrain.transport.notes import seal
-from hetertrain.transport.store import FILE
-from hetertrain.transport.writer import SYNCS, Done, Job, Writer
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.driver import JobDriver
 from hetertrain_edge.driver import GatewayDriver

@@ -10,9 +10,9 @@ from hetertrain.core.aggregator import NewVersion
 from hetertrain.core.messages import GATEWAY_ROLE, Need, NodeState, Trained
 from hetertrain.core.tiers import Tier
 from hetertrain.core.worker import Worker
+from hetertrain.storage.outbox import Outbox
+from hetertrain.storage.store import FILE, Store
 from hetertrain.transport import mqtt
-from hetertrain.transport.outbox import Outbox
-from hetertrain.transport.store import FILE, Store
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.uplink import Uplink

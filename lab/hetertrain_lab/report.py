@@ -19,7 +19,7 @@ from rich.text import Text
 
 from hetertrain.core.evaluation import Headline, Result, Summary, choose_headline
 from hetertrain.core.messages import NodeState
-from hetertrain.outputs import check_entries, replacing
+from hetertrain.storage.outputs import check_entries, replacing
 from hetertrain_lab.live import human_bytes
 from hetertrain_lab.page import (
     BLUE,

@@ -17,7 +17,7 @@ from pathlib import Path
 from PIL import Image
 from playwright.sync_api import Page
 
-from hetertrain.outputs import check_file
+from hetertrain.storage.outputs import check_file
 from hetertrain_cloud.console.view import THEME_COOKIE
 from hetertrain_lab.browser import chromium
 from hetertrain_lab.console_demo import RIVAL, running_console

@@ -24,7 +24,7 @@ from hetertrain.doctor import Check, Finding, failed, ok, skipped
 from hetertrain.errors import ControlError, CredentialError, SettingsError
 from hetertrain.security import certified_role, read_certificate, read_key
 from hetertrain.service import BrokerSettings
-from hetertrain.transport.database import owner_of
+from hetertrain.storage.database import owner_of
 
 FILE_SECONDS = 5.0
 CONTROL_SECONDS = 8.0

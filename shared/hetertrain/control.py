@@ -20,7 +20,7 @@ import httpx2
 
 from hetertrain.errors import ControlError, CredentialError, SettingsError
 from hetertrain.security import fingerprint
-from hetertrain.transport.files import reserved_temporary, write_whole
+from hetertrain.storage.files import reserved_temporary, write_whole
 
 TIMEOUT_SECONDS = 20.0
 PREFIX = "/api/v1"

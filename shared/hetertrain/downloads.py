@@ -11,7 +11,7 @@ from pathlib import Path
 from hetertrain.core.frames import carries, pack, unpack_as
 from hetertrain.errors import FrameError
 from hetertrain.logging import Logger
-from hetertrain.transport.files import sha256_of, sync
+from hetertrain.storage.files import sha256_of, sync
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.files import FILE_BYTES_MAX, Download, FileChunk

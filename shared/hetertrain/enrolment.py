@@ -24,7 +24,6 @@ from hetertrain.config import PREFIX, read_text
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.errors import ControlError, CredentialError, HetertrainError, SettingsError
 from hetertrain.logging import get_logger
-from hetertrain.outputs import set_aside
 from hetertrain.security import (
     is_issued_by,
     load_or_make_key,
@@ -34,6 +33,7 @@ from hetertrain.security import (
     utc_now,
     write_private,
 )
+from hetertrain.storage.outputs import set_aside
 
 if TYPE_CHECKING:
     from tomlkit import TOMLDocument

@@ -11,7 +11,7 @@ from pathlib import Path
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.errors import FrameError, StoreError
 from hetertrain.logging import Logger, silent_logger
-from hetertrain.stored_files import StoredFile
+from hetertrain.storage.stored_files import StoredFile
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.files import FileChunk, FileRequest

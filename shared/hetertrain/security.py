@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from hetertrain.errors import CredentialError, FrameError, StoreError
-from hetertrain.transport.files import reserved_temporary, write_whole
+from hetertrain.storage.files import reserved_temporary, write_whole
 
 REQUEST_CHARACTERS_MAX = 8192
 CERTIFICATES_MAX = 64

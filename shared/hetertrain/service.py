@@ -31,9 +31,9 @@ from hetertrain.core.messages import NodeState
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import FrameError, SettingsError
 from hetertrain.logging import Logger
+from hetertrain.storage.store import Store
 from hetertrain.transport.mqtt import Endpoint
 from hetertrain.transport.single_instance import SingleInstance
-from hetertrain.transport.store import Store
 from hetertrain.wire import topics
 from hetertrain.wire.signing import RESERVED_NAMES, Check, Sign
 from hetertrain.wire.uplink import Uplink

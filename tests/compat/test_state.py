@@ -20,13 +20,13 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Outcome, Verdict
 from hetertrain.errors import FormatError, StoreError
 from hetertrain.logging import silent_logger
-from hetertrain.transport.inbox import Inbox
-from hetertrain.transport.notes import seal
-from hetertrain.transport.outbox import Outbox
-from hetertrain.transport.store import Store
+from hetertrain.storage.inbox import Inbox
+from hetertrain.storage.notes import seal
+from hetertrain.storage.outbox import Outbox
+from hetertrain.storage.store import Store
+from hetertrain.storage.vector_file import VectorFile
 from hetertrain.upgrade import old_codec, prepare_gateway, prepare_vehicle
 from hetertrain.upgrade.old_frames import Frame, recode
-from hetertrain.vector_file import VectorFile
 from hetertrain.wire.events import FrameRefused
 from hetertrain_cloud.checkpoints import CheckpointStore, read_model
 from hetertrain_cloud.history import LADDER, JobHistory

@@ -24,8 +24,8 @@ from sqlalchemy import MetaData, select, text
 
 from hetertrain.cli import main
 from hetertrain.errors import BackupError, StoreError
-from hetertrain.transport.database import LOCK_FILE, own_directory
-from hetertrain.transport.notes import seal
+from hetertrain.storage.database import LOCK_FILE, own_directory
+from hetertrain.storage.notes import seal
 from hetertrain.wire.model_content import VersionFloor
 from hetertrain_cloud.backup import create
 from hetertrain_cloud.backup.archive import CHECKSUMS, ArchiveReader, ArchiveWriter

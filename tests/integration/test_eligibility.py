@@ -22,9 +22,9 @@ import pytest
 from hetertrain.core.eligibility import Value
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import JobOrder, NodeState
+from hetertrain.storage.outbox import read_pending
+from hetertrain.storage.store import FILE
 from hetertrain.transport import mqtt
-from hetertrain.transport.outbox import read_pending
-from hetertrain.transport.store import FILE
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain_lab.monitor import Monitor

@@ -10,7 +10,7 @@ from sqlalchemy import func, select, text
 from sqlalchemy.exc import OperationalError
 
 from hetertrain.core.messages import Outcome
-from hetertrain.transport.store import WAIT_SECONDS
+from hetertrain.storage.store import WAIT_SECONDS
 from hetertrain_cloud.control import events
 from hetertrain_cloud.control.events import Event
 from hetertrain_cloud.control.tables import NodeEvent

@@ -14,9 +14,9 @@ import pytest
 from safetensors.numpy import load_file
 
 from hetertrain.cli import main
+from hetertrain.storage.store import FILE
 from hetertrain.transport import mqtt
 from hetertrain.transport.broker import EmbeddedBroker
-from hetertrain.transport.store import FILE
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.history import JobHistory
 from hetertrain_lab.fleet import Fleet, FleetPlan

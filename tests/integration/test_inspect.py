@@ -31,9 +31,9 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.errors import PayloadError
+from hetertrain.storage.outbox import read_pending
+from hetertrain.storage.store import FILE as STORE
 from hetertrain.transport import mqtt
-from hetertrain.transport.outbox import read_pending
-from hetertrain.transport.store import FILE as STORE
 from hetertrain.wire import topics
 from hetertrain.wire.files import FileRequest
 from tests.integration.canary_task import CANARY, FILE, PERSONAL

@@ -18,11 +18,11 @@ import pytest
 
 from hetertrain.core.aggregation.relay import contributors
 from hetertrain.core.messages import Content
+from hetertrain.storage.database import read_database
+from hetertrain.storage.inbox import records_since
+from hetertrain.storage.outbox import Outbox
+from hetertrain.storage.store import FILE, Store
 from hetertrain.task import layout_of, load_task
-from hetertrain.transport.database import read_database
-from hetertrain.transport.inbox import records_since
-from hetertrain.transport.outbox import Outbox
-from hetertrain.transport.store import FILE, Store
 from hetertrain_cloud.history import LADDER, JobHistory
 from hetertrain_cloud.journal import read_record
 from hetertrain_cloud.replay import replay

@@ -16,8 +16,8 @@ from sqlalchemy.exc import DBAPIError
 from hetertrain.agent_process import LOG_BYTES_MAX, AgentProcess
 from hetertrain.core.frames import pack
 from hetertrain.logging import silent_logger
+from hetertrain.storage.store import FILE, Store
 from hetertrain.transport import mqtt
-from hetertrain.transport.store import FILE, Store
 from hetertrain_cloud import thinning
 from hetertrain_cloud.checkpoints import checkpoint_path, kept_versions
 from hetertrain_cloud.control import audit, jobs, models, retention

@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
-from hetertrain.transport.inbox import Inbox
-from hetertrain.transport.store import FILE, Store
+from hetertrain.storage.inbox import Inbox
+from hetertrain.storage.store import FILE, Store
 from hetertrain_cloud.checkpoints import CheckpointStore
 
 SECTOR_BYTES = 512

@@ -18,7 +18,7 @@ from hetertrain.core.messages import Outcome, Update, Verdict
 from hetertrain.core.policy import SYNC_PRESETS, Statistics, WeightPolicy
 from hetertrain.errors import FrameError
 from hetertrain.logging import silent_logger
-from hetertrain.transport.store import FILE, Store
+from hetertrain.storage.store import FILE, Store
 from hetertrain_edge.backlog import PAGE_BYTES, SPARE_BYTES, Backlog, Loaded
 from hetertrain_edge.forwarding import Form, Forwarding
 from tests.builders import LAYOUT, SIZE, make_update

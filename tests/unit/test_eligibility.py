@@ -20,10 +20,10 @@ from hetertrain.core.eligibility import (
 )
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import JobOrder
-from hetertrain.counts import CLOCK_SET, PERIODS_MAX, SAVE_SECONDS
 from hetertrain.logging import silent_logger
-from hetertrain.transport.outbox import Outbox
-from hetertrain.transport.store import Store
+from hetertrain.storage.counts import CLOCK_SET, PERIODS_MAX, SAVE_SECONDS
+from hetertrain.storage.outbox import Outbox
+from hetertrain.storage.store import Store
 from hetertrain_vehicle.budgets import FILE, Ledger, Limits
 from hetertrain_vehicle.network_type import network_type
 from hetertrain_vehicle.permission import Permission, Permissions

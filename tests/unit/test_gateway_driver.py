@@ -18,8 +18,8 @@ from hetertrain.core.messages import Begin, Chunk, Verdict
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
 from hetertrain.core.tiers import TIERS
 from hetertrain.logging import silent_logger
+from hetertrain.storage.store import FILE, WAIT_SECONDS
 from hetertrain.transport import mqtt
-from hetertrain.transport.store import FILE, WAIT_SECONDS
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.model_content import VersionFloor

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
-from hetertrain.transport.store import FILE
-from hetertrain.transport.store import LADDER as COMMON_LADDER
+from hetertrain.storage.store import FILE
+from hetertrain.storage.store import LADDER as COMMON_LADDER
 from hetertrain.wire.traffic import Traffic
 from hetertrain_cloud.history import JobHistory, open_store
 from tests.builders import make_aggregator, make_update, note_metrics, note_version, seen

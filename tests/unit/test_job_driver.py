@@ -19,10 +19,10 @@ from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import SettingsError
 from hetertrain.logging import Logger, configure, get_logger, silent_logger
+from hetertrain.storage.database import PAGE_BYTES
+from hetertrain.storage.store import FILE
+from hetertrain.storage.writer import Lane
 from hetertrain.transport import mqtt
-from hetertrain.transport.database import PAGE_BYTES
-from hetertrain.transport.store import FILE
-from hetertrain.transport.writer import Lane
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.model_content import VersionFloor
 from hetertrain.wire.uplink import Uplink

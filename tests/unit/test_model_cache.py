@@ -9,8 +9,8 @@ import numpy as np
 from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig, Statistics
 from hetertrain.logging import silent_logger
-from hetertrain.model_cache import ModelCache
-from hetertrain.vector_file import SAVE_SECONDS
+from hetertrain.storage.model_cache import ModelCache
+from hetertrain.storage.vector_file import SAVE_SECONDS
 from tests.builders import file_at_once
 
 CONFIG = JobConfig(

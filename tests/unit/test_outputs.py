@@ -8,8 +8,8 @@ import pytest
 
 from hetertrain.cli import main
 from hetertrain.errors import SettingsError
-from hetertrain.outputs import RECORD_FILE, replacing
 from hetertrain.security import write_private
+from hetertrain.storage.outputs import RECORD_FILE, replacing
 from hetertrain_cloud.control.authority import DYNSEC_FILE, Authority, write_broker_files
 from hetertrain_cloud.control.commands import _download
 from hetertrain_lab.page import is_page, write_page

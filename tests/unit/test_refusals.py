@@ -17,8 +17,8 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Begin, Chunk, NodeState, Outcome, Reason, Update
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS
 from hetertrain.logging import silent_logger
+from hetertrain.storage.store import WAIT_SECONDS
 from hetertrain.transport import mqtt
-from hetertrain.transport.store import WAIT_SECONDS
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.events import FrameRefused, Outgoing

@@ -12,8 +12,8 @@ from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import ConfigRecord, CutRecord, Record
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
 from hetertrain.errors import FrameError
-from hetertrain.transport.notes import seal, unseal
-from hetertrain.transport.store import FILE, Store
+from hetertrain.storage.notes import seal, unseal
+from hetertrain.storage.store import FILE, Store
 from hetertrain_cloud.journal import read_record, write_record
 from hetertrain_edge.saved_config import SavedConfig
 

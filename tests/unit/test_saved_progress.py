@@ -12,11 +12,11 @@ from hetertrain import codec
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import Outcome, Update, Verdict
 from hetertrain.logging import silent_logger
+from hetertrain.storage.outbox import Outbox
+from hetertrain.storage.store import FILE as STORE
+from hetertrain.storage.store import Store
+from hetertrain.storage.vector_file import SAVE_BYTES_PER_SECOND, SAVE_SECONDS
 from hetertrain.transport import mqtt
-from hetertrain.transport.outbox import Outbox
-from hetertrain.transport.store import FILE as STORE
-from hetertrain.transport.store import Store
-from hetertrain.vector_file import SAVE_BYTES_PER_SECOND, SAVE_SECONDS
 from hetertrain.wire import topics
 from hetertrain_vehicle.driver import Circumstances
 from hetertrain_vehicle.saved_progress import FILE, SavedProgress

@@ -22,11 +22,11 @@ from hetertrain.core.frames import unpack_as
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Update
 from hetertrain.errors import LayoutError, StoreError
-from hetertrain.transport.database import own_directory, read_database
-from hetertrain.transport.inbox import Inbox, forget_before, records_since
-from hetertrain.transport.outbox import LOST_CONTENTS_MAX, Outbox, Pending, read_pending
-from hetertrain.transport.store import FILE, LADDER, Store
-from hetertrain.transport.writer import Done, Lane, WriterThreads
+from hetertrain.storage.database import own_directory, read_database
+from hetertrain.storage.inbox import Inbox, forget_before, records_since
+from hetertrain.storage.outbox import LOST_CONTENTS_MAX, Outbox, Pending, read_pending
+from hetertrain.storage.store import FILE, LADDER, Store
+from hetertrain.storage.writer import Done, Lane, WriterThreads
 from hetertrain_cloud.checkpoints import KEPT, OLDER, CheckpointStore, kept_versions
 from hetertrain_vehicle.agent import LOG_BYTES
 from tests.builders import SlowDisk
@@ -404,7 +404,7 @@ def test_a_directory_of_state_has_one_owner_though_it_be_paused(tmp_path: Path) 
             sys.executable,
             "-c",
             "import sys, pathlib\n"
-            "from hetertrain.transport.database import own_directory\n"
+            "from hetertrain.storage.database import own_directory\n"
             "owner = own_directory(pathlib.Path(sys.argv[1]))\n"
             "print('owns', flush=True)\n"
             "sys.stdin.read()\n",

@@ -20,7 +20,7 @@ from hetertrain.core.layout import VARIANCE
 from hetertrain.core.policy import SYNC_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.errors import StrategyError
-from hetertrain.transport.notes import seal
+from hetertrain.storage.notes import seal
 from hetertrain_cloud.checkpoints import OLDER, STRATEGY, checkpoint_path, kept_versions
 from hetertrain_cloud.console import specification as form
 from hetertrain_cloud.control.jobs import JobSpecification

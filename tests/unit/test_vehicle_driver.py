@@ -28,10 +28,10 @@ from hetertrain.core.tiers import TIERS
 from hetertrain.core.worker import Worker
 from hetertrain.errors import LayoutError
 from hetertrain.logging import silent_logger
+from hetertrain.storage.outbox import Outbox
+from hetertrain.storage.store import FILE, Store
 from hetertrain.transport import mqtt
-from hetertrain.transport.outbox import Outbox
 from hetertrain.transport.pipe import TrainerReady
-from hetertrain.transport.store import FILE, Store
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.model_content import head_of

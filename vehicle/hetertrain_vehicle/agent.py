@@ -23,13 +23,13 @@ from hetertrain.downloads import Downloads
 from hetertrain.errors import TrainError
 from hetertrain.logging import get_logger, last_lines
 from hetertrain.service import Mailbox, Stop, first_number, node_claim, report_damage, resident_mib
+from hetertrain.storage.database import own_directory
+from hetertrain.storage.outbox import Outbox
+from hetertrain.storage.store import FILE, Store
+from hetertrain.storage.writer import Done, WriterThreads
 from hetertrain.transport import mqtt
-from hetertrain.transport.database import own_directory
-from hetertrain.transport.outbox import Outbox
 from hetertrain.transport.rate_limit import LimitedConnection
 from hetertrain.transport.shared_memory import new_memory
-from hetertrain.transport.store import FILE, Store
-from hetertrain.transport.writer import Done, WriterThreads
 from hetertrain.upgrade import prepare_vehicle
 from hetertrain.wire import topics
 from hetertrain.wire.evaluation_client import EvaluationClient

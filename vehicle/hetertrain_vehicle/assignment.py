@@ -22,7 +22,7 @@ from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.errors import FrameError, HetertrainError, StoreError
 from hetertrain.logging import Logger, silent_logger
 from hetertrain.sandbox import folder_bytes, kernel_refusal, weaknesses
-from hetertrain.transport.files import write_whole
+from hetertrain.storage.files import write_whole
 from hetertrain.wire.package import TaskPackage
 from hetertrain_vehicle.installed_package import InstalledPackage
 from hetertrain_vehicle.settings import VehicleSettings

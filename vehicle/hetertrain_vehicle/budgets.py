@@ -16,11 +16,11 @@ from datetime import date, datetime
 from pathlib import Path
 from typing import Any
 
-from hetertrain.counts import CLOCK_SET, DAY, MONTH, CountsFile, turn_to
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
-from hetertrain.transport.database import used_bytes
-from hetertrain.transport.store import Store
+from hetertrain.storage.counts import CLOCK_SET, DAY, MONTH, CountsFile, turn_to
+from hetertrain.storage.database import used_bytes
+from hetertrain.storage.store import Store
 from hetertrain_vehicle.allowance import RESERVE_SHARE, Allowance, Transfers
 
 FILE = "ledger.json"

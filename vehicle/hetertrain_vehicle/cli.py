@@ -17,7 +17,7 @@ from hetertrain.cli import Command, enrol_command
 from hetertrain.config import Settings
 from hetertrain.doctor import Check, doctor_command
 from hetertrain.errors import SettingsError, install_advice
-from hetertrain.outputs import check_file
+from hetertrain.storage.outputs import check_file
 
 if TYPE_CHECKING:
     from hetertrain_vehicle.settings import VehicleSettings

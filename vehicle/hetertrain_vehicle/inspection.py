@@ -36,10 +36,10 @@ from hetertrain.core.worker import Worker
 from hetertrain.errors import FrameError, HetertrainError, TaskError
 from hetertrain.logging import silent_logger
 from hetertrain.service import first_number, resident_mib
+from hetertrain.storage.outbox import Outbox, Pending, read_pending
+from hetertrain.storage.store import FILE, Store
 from hetertrain.task import load_task
 from hetertrain.transport import mqtt
-from hetertrain.transport.outbox import Outbox, Pending, read_pending
-from hetertrain.transport.store import FILE, Store
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.uplink import Uplink

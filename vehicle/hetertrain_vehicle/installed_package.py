@@ -9,7 +9,7 @@ import json
 from dataclasses import dataclass
 from pathlib import Path
 
-from hetertrain.transport.files import write_whole
+from hetertrain.storage.files import write_whole
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ from hetertrain.core.release import Manifest
 from hetertrain.difference import unpack_file
 from hetertrain.errors import PayloadError
 from hetertrain.released import CURRENT, MANIFEST, REPORTS
-from hetertrain.transport.files import sha256_of, sync
+from hetertrain.storage.files import sha256_of, sync
 
 TEMPORARY = ".tmp"
 READABLE, ENTERED, WRITTEN = 0o644, 0o755, 0o666

@@ -15,8 +15,8 @@ from hetertrain.core.messages import Invitation, Mode, Trained
 from hetertrain.core.plateau import Plateau
 from hetertrain.core.worker import Dismissed, Event, Invited, Worker
 from hetertrain.logging import Logger
-from hetertrain.model_cache import ModelCache
-from hetertrain.transport.store import Store
+from hetertrain.storage.model_cache import ModelCache
+from hetertrain.storage.store import Store
 from hetertrain.wire.uplink import Uplink
 
 MODEL_FILE = "model.frame"

@@ -12,7 +12,7 @@ from typing import Any
 from hetertrain.core.installation import Progress, Save
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
-from hetertrain.transport.files import write_whole
+from hetertrain.storage.files import write_whole
 
 STATE_FILE, COPY_FILE = "state.json", "state.copy"
 FORMAT = 2

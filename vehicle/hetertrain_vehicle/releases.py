@@ -34,7 +34,7 @@ from hetertrain.downloads import Downloads
 from hetertrain.errors import HetertrainError, PayloadError, StoreError
 from hetertrain.logging import Logger
 from hetertrain.released import FOLDER, REPORTS
-from hetertrain.transport.writer import nothing
+from hetertrain.storage.writer import nothing
 from hetertrain.wire import topics
 from hetertrain.wire.package import Recall, Release
 from hetertrain_vehicle.model_slot import ModelSlot

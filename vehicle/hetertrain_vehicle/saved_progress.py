@@ -23,8 +23,8 @@ from hetertrain.core.messages import Count, Digest, Integer, Name
 from hetertrain.core.worker import Progress, Worker
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
-from hetertrain.transport.outbox import Outbox
-from hetertrain.vector_file import SAVE_SECONDS, VectorFile, pause_seconds
+from hetertrain.storage.outbox import Outbox
+from hetertrain.storage.vector_file import SAVE_SECONDS, VectorFile, pause_seconds
 
 FILE = "progress.frame"
 

@@ -15,9 +15,9 @@ from torch import nn
 
 from hetertrain.errors import StoreError
 from hetertrain.logging import get_logger
+from hetertrain.storage.files import write_whole
+from hetertrain.storage.vector_file import SAVE_SECONDS
 from hetertrain.task import Task, personal_of, read_tensors, write_tensors
-from hetertrain.transport.files import write_whole
-from hetertrain.vector_file import SAVE_SECONDS
 
 STARTS, PERSONAL = "starts", "personal.npz"
 SAVE_BYTES_PER_SECOND = 1 << 14

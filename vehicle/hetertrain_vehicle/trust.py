@@ -9,8 +9,8 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 from hetertrain.errors import CredentialError, StoreError
-from hetertrain.transport.files import write_whole
-from hetertrain.transport.notes import seal, unseal
+from hetertrain.storage.files import write_whole
+from hetertrain.storage.notes import seal, unseal
 from hetertrain.wire.package import Release, TaskPackage
 from hetertrain_vehicle.settings import VehicleSettings
 

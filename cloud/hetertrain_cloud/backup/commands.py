@@ -67,7 +67,7 @@ def run_backup(arguments: argparse.Namespace) -> int:
 
 def run_restore(arguments: argparse.Namespace) -> int:
     """Restore a backup, or only verify it."""
-    from hetertrain.transport.database import store_errors
+    from hetertrain.storage.database import store_errors
     from hetertrain_cloud.backup.archive import ArchiveReader
     from hetertrain_cloud.backup.restore import restore, verify
     from hetertrain_cloud.backup.resume import Revocations

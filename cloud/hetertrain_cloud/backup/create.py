@@ -21,8 +21,8 @@ from typing import IO
 
 from hetertrain import __version__
 from hetertrain.errors import BackupError
-from hetertrain.transport.database import LOCK_FILE, log_of, own_directory, store_errors
-from hetertrain.transport.files import sync
+from hetertrain.storage.database import LOCK_FILE, log_of, own_directory, store_errors
+from hetertrain.storage.files import sync
 from hetertrain_cloud.backup import postgres
 from hetertrain_cloud.backup.archive import (
     AUTHORITY,

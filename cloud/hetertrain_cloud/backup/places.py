@@ -10,7 +10,7 @@ import psycopg
 from sqlalchemy.exc import DBAPIError
 
 from hetertrain.errors import StoreError
-from hetertrain.transport.database import store_errors
+from hetertrain.storage.database import store_errors
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.settings import CloudSettings
 

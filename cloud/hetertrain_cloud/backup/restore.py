@@ -28,10 +28,10 @@ from sqlalchemy import inspect, select
 
 from hetertrain.errors import BackupError, CredentialError, StoreError
 from hetertrain.security import load_or_make_key, write_private
-from hetertrain.transport.database import LOCK_FILE, log_of, own_directory
-from hetertrain.transport.files import reserved_temporary, sync, write_whole
-from hetertrain.transport.notes import unseal
-from hetertrain.transport.store import FILE
+from hetertrain.storage.database import LOCK_FILE, log_of, own_directory
+from hetertrain.storage.files import reserved_temporary, sync, write_whole
+from hetertrain.storage.notes import unseal
+from hetertrain.storage.store import FILE
 from hetertrain.upgrade.formats import FOLDER_FILE, FOLDER_FORMAT
 from hetertrain.wire.topics import is_name
 from hetertrain_cloud import control

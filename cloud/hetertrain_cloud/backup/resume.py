@@ -16,7 +16,7 @@ from pathlib import Path
 from sqlalchemy import delete, inspect, select, update
 
 from hetertrain.errors import BackupError
-from hetertrain.transport.store import FILE
+from hetertrain.storage.store import FILE
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.enrolment import CERTIFICATE_LIFETIME, ENROLLED

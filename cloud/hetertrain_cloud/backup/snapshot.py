@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import IO, TypeVar
 
 from hetertrain.errors import BackupError
-from hetertrain.transport.database import LOCK_FILE
+from hetertrain.storage.database import LOCK_FILE
 from hetertrain_cloud.history import NEWEST_FILE
 
 PIN_SECONDS = 120.0

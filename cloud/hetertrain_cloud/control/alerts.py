@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.core.turns import FLEET_SECONDS
-from hetertrain.stored_files import damaged_files
+from hetertrain.storage.stored_files import damaged_files
 from hetertrain_cloud.control.events import OFFLINE
 from hetertrain_cloud.control.fleet import EXPIRING, Counts, NodeFilter
 from hetertrain_cloud.control.jobs import why_waiting

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.cli import PARAMETERS, Command, KeyValues
-from hetertrain.outputs import check_file
+from hetertrain.storage.outputs import check_file
 from hetertrain_cloud.control.calls import (
     Row,
     argument,

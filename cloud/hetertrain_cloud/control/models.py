@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 from safetensors import SafetensorError, safe_open
 
 from hetertrain.errors import StoreError
-from hetertrain.transport.files import write_whole
+from hetertrain.storage.files import write_whole
 from hetertrain.upgrade.formats import MODEL_FORMATS
 from hetertrain_cloud.checkpoints import (
     BEST,

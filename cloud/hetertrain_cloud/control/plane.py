@@ -14,7 +14,7 @@ from sqlalchemy.exc import OperationalError
 
 from hetertrain.certificate_watch import CertificateWatch, Presented
 from hetertrain.errors import TransportError
-from hetertrain.stored_files import DAMAGED
+from hetertrain.storage.stored_files import DAMAGED
 from hetertrain_cloud.control import enrolment, events
 from hetertrain_cloud.control.audiences import fleet_rights
 from hetertrain_cloud.control.audit import Change

@@ -35,9 +35,9 @@ from hetertrain.packages import (
 )
 from hetertrain.packages import sign_release as signed_release
 from hetertrain.security import load_or_make_key, read_key
+from hetertrain.storage.files import write_whole
 from hetertrain.task_process import INITIAL_MODEL, try_task
 from hetertrain.text import printable, suggestion
-from hetertrain.transport.files import write_whole
 from hetertrain_cloud.control.login import login_file
 
 POLL_SECONDS = 1.0

@@ -15,9 +15,9 @@ from hetertrain.core.release import Basis, Manifest, ReleaseFile
 from hetertrain.difference import pack_file
 from hetertrain.errors import HetertrainError, TaskError
 from hetertrain.export import WEIGHTS
+from hetertrain.storage.database import store_errors
+from hetertrain.storage.files import sha256_of, sync
 from hetertrain.task_process import export_task
-from hetertrain.transport.database import store_errors
-from hetertrain.transport.files import sha256_of, sync
 from hetertrain_cloud.control.models import model_file
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.releases import end_export

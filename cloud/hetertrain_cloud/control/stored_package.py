@@ -9,7 +9,7 @@ from hetertrain.core.frames import unpack_as
 from hetertrain.errors import StoreError, TaskError
 from hetertrain.packages import unpack_archive
 from hetertrain.sandbox import kernel_refusal
-from hetertrain.stored_files import StoredFile
+from hetertrain.storage.stored_files import StoredFile
 from hetertrain.wire.package import TaskPackage
 
 

@@ -27,8 +27,8 @@ from hetertrain.core.retry import RetryDelay
 from hetertrain.errors import HetertrainError, SettingsError
 from hetertrain.logging import configure, get_logger
 from hetertrain.service import Mailbox, Stop, end_with_parent
+from hetertrain.storage.database import own_directory
 from hetertrain.transport.broker import EmbeddedBroker
-from hetertrain.transport.database import own_directory
 from hetertrain_cloud.backup.resume import check_complete, take_up
 from hetertrain_cloud.checkpoints import metadata_of
 from hetertrain_cloud.control.audit import Change

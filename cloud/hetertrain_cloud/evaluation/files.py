@@ -15,9 +15,9 @@ from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import ModelDescription
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
+from hetertrain.storage.database import store_errors
+from hetertrain.storage.files import sync
 from hetertrain.task import FROZEN_KEY, PARAMETERS_KEY
-from hetertrain.transport.database import store_errors
-from hetertrain.transport.files import sync
 from hetertrain_cloud.checkpoints import (
     BEST,
     EVALUATED,

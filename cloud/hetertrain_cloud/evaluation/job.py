@@ -14,7 +14,7 @@ from hetertrain.core.aggregator import NewVersion
 from hetertrain.core.description import Fingerprint
 from hetertrain.core.evaluation import Result, is_better
 from hetertrain.logging import Logger
-from hetertrain.transport.store import Store
+from hetertrain.storage.store import Store
 from hetertrain.wire.broadcast import IDLE_SECONDS
 from hetertrain.wire.evaluation import Blob, EvaluationPlan, EvaluationReport
 from hetertrain.wire.topics import CLOUD_CELL

@@ -20,7 +20,7 @@ from hetertrain.cell import Cell
 from hetertrain.core.aggregation.update import Contribution
 from hetertrain.core.evaluation import NAMED_MAX, Result
 from hetertrain.core.messages import GATEWAY_ROLE, STANDBY
-from hetertrain.transport.store import Store
+from hetertrain.storage.store import Store
 from hetertrain.wire.evaluation import Blob, Candidate, EvaluationPlan, EvaluationReport
 from hetertrain_cloud.checkpoints import BEST, EVALUATED, kept_versions
 from hetertrain_cloud.evaluation.files import ModelFiles, Subject

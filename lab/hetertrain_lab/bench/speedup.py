@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from hetertrain.outputs import replacing
+from hetertrain.storage.outputs import replacing
 from hetertrain_lab.bench.harness import Bench, Results, table
 from hetertrain_lab.bench.limit import constants, limit_seconds
 from hetertrain_lab.bench.schemes import (

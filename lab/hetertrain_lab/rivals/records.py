@@ -11,7 +11,7 @@ from pathlib import Path
 from pydantic import TypeAdapter, ValidationError
 
 from hetertrain.errors import StoreError
-from hetertrain.transport.files import write_whole
+from hetertrain.storage.files import write_whole
 from hetertrain_lab.rivals.course import Finish
 
 RULES = 1

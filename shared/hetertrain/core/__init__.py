@@ -23,7 +23,7 @@ around the cloud's ``Aggregator``::
 
 The loop around a vehicle's ``Worker`` is the same, but its ``Ready`` has an update to store and
 then send, and steps to train. The real drivers are the files ``driver.py`` of the three parts. They
-let work go ahead of a slow disk, so that only the verdicts wait for it (``transport.store``).
+let work go ahead of a slow disk, so that only the verdicts wait for it (``storage.store``).
 
 Read ``update`` first: it says what an update is, and how updates become a version.
 """

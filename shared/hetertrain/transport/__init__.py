@@ -1,1 +1,1 @@
-"""Carriage over MQTT, and the durable queues at both ends of it."""
+"""Connections: MQTT, the embedded broker, and the pipe between an agent and its trainer."""

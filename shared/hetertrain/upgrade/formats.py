@@ -25,8 +25,8 @@ from pathlib import Path
 from hetertrain.codec.payload import CODEC_VERSION
 from hetertrain.core.frames import HEAD, PROTOCOL_VERSION
 from hetertrain.errors import FormatError, StoreError
-from hetertrain.transport.files import write_whole
-from hetertrain.transport.notes import seal, unseal
+from hetertrain.storage.files import write_whole
+from hetertrain.storage.notes import seal, unseal
 
 FOLDER_FILE, FOLDER_FORMAT = "format", "hetertrain-state-3"
 MODEL_FORMAT, OLD_MODEL_FORMAT = "hetertrain-3", "hetertrain-2"

@@ -19,7 +19,7 @@ from hetertrain.core.aggregator import Aggregator, NewVersion
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import FrameError
 from hetertrain.logging import get_logger
-from hetertrain.transport.database import PAGE_BYTES
+from hetertrain.storage.database import PAGE_BYTES
 from hetertrain.upgrade import old_journal
 from hetertrain.upgrade.formats import OLD_INBOX
 from hetertrain.upgrade.old_models import moved, old_layout

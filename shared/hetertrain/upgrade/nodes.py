@@ -24,9 +24,9 @@ from hetertrain.core.messages import ModelContent, PartialSums
 from hetertrain.core.policy import JobConfig, Statistics
 from hetertrain.errors import FrameError
 from hetertrain.logging import get_logger
-from hetertrain.transport.database import store_errors
-from hetertrain.transport.files import sync, write_whole
-from hetertrain.transport.store import LADDER
+from hetertrain.storage.database import store_errors
+from hetertrain.storage.files import sync, write_whole
+from hetertrain.storage.store import LADDER
 from hetertrain.upgrade import old_frames
 from hetertrain.upgrade.formats import OLD_CODEC, OLD_INBOX, OLD_OUTBOX
 from hetertrain.upgrade.old_codec import decode

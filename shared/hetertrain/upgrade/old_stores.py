@@ -10,10 +10,10 @@ from typing import Any
 
 from hetertrain.errors import FormatError
 from hetertrain.logging import get_logger
-from hetertrain.transport.database import open_database
-from hetertrain.transport.files import sync
-from hetertrain.transport.notes import seal, unseal
-from hetertrain.transport.store import FILE, LOG_BYTES
+from hetertrain.storage.database import open_database
+from hetertrain.storage.files import sync
+from hetertrain.storage.notes import seal, unseal
+from hetertrain.storage.store import FILE, LOG_BYTES
 from hetertrain.upgrade.formats import OLD_INBOX, OLD_OUTBOX
 
 ORIGINALS = "before-upgrade"

@@ -9,8 +9,8 @@ from typing import Annotated
 from fastapi import APIRouter, Path, Request
 from fastapi.concurrency import run_in_threadpool
 
-from hetertrain.transport.database import store_errors
-from hetertrain.transport.files import sync
+from hetertrain.storage.database import store_errors
+from hetertrain.storage.files import sync
 from hetertrain_cloud.control.api.convention import Plane, needs
 from hetertrain_cloud.control.fields import like
 from hetertrain_cloud.control.problems import ProblemError

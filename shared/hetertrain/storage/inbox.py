@@ -10,7 +10,7 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-from hetertrain.transport.store import Store
+from hetertrain.storage.store import Store
 
 Read = Callable[[str, tuple[object, ...]], Iterable[tuple[Any, ...]]]
 """Asks a database a query with values."""

@@ -12,8 +12,8 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from hetertrain.transport.database import read_database, store_errors
-from hetertrain.transport.store import LADDER, Store
+from hetertrain.storage.database import read_database, store_errors
+from hetertrain.storage.store import LADDER, Store
 
 _PENDING = "SELECT seq, content, cells FROM pending"
 _NEXT_SEQ = "next_seq"

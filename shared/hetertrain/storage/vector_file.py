@@ -14,7 +14,7 @@ from hetertrain.core.frames import PAYLOAD, M, pack_head, unpack_as
 from hetertrain.core.layout import Vector
 from hetertrain.errors import FrameError, PayloadError, StoreError
 from hetertrain.logging import Logger
-from hetertrain.transport.files import write_whole
+from hetertrain.storage.files import write_whole
 
 SAVE_SECONDS = 30.0
 SAVE_BYTES_PER_SECOND = 1 << 20

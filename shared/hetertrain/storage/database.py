@@ -22,7 +22,7 @@ from io import TextIOWrapper
 from pathlib import Path
 
 from hetertrain.errors import FormatError, StoreError
-from hetertrain.transport.files import sync
+from hetertrain.storage.files import sync
 
 LOCK_FILE = "owner.lock"
 PAGE_BYTES = 1 << 16

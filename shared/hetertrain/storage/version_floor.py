@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict
 
-from hetertrain.transport.store import Store
+from hetertrain.storage.store import Store
 from hetertrain.wire.model_content import VersionFloor
 from hetertrain.wire.uplink import Uplink
 

@@ -17,7 +17,7 @@ from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.messages import ModelContent
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
-from hetertrain.vector_file import VectorFile, pause_seconds
+from hetertrain.storage.vector_file import VectorFile, pause_seconds
 from hetertrain.wire.model_content import head_of
 
 WriteFile = Callable[[Callable[[], object], float], None]

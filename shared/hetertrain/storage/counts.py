@@ -17,8 +17,8 @@ from typing import Any, TypeVar
 
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
-from hetertrain.transport.files import write_whole
-from hetertrain.transport.store import Store
+from hetertrain.storage.files import write_whole
+from hetertrain.storage.store import Store
 
 SAVE_SECONDS = 60.0
 """How much of the counts a power cut may lose: a shorter time would wear the flash out."""

@@ -37,16 +37,16 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.errors import StoreError
-from hetertrain.transport.database import (
+from hetertrain.storage.database import (
     PAGE_BYTES,
     log_of,
     open_database,
     shorten_log,
     store_errors,
 )
-from hetertrain.transport.files import sync
-from hetertrain.transport.notes import seal, unseal
-from hetertrain.transport.writer import SYNCS, Done, Job, Lane, Then, Writer, nothing
+from hetertrain.storage.files import sync
+from hetertrain.storage.notes import seal, unseal
+from hetertrain.storage.writer import SYNCS, Done, Job, Lane, Then, Writer, nothing
 
 FILE = "state.db"
 LADDER = (
