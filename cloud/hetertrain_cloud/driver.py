@@ -18,8 +18,6 @@ from dataclasses import asdict
 from math import inf
 from pathlib import Path
 
-from hetertrain.cell import Cell, Refusal
-from hetertrain.cell import Event as CellEvent
 from hetertrain.core.aggregation.server_step import try_strategy
 from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.aggregator import Aggregator, Event, NewVersion
@@ -30,12 +28,14 @@ from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, Bundle, Content, Nod
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.errors import FrameError, SettingsError, StoreError
+from hetertrain.link.cell import Cell, Refusal
+from hetertrain.link.cell import Event as CellEvent
+from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
 from hetertrain.storage.database import store_errors
 from hetertrain.storage.inbox import Inbox, forget_before
 from hetertrain.storage.writer import Done, Writer
 from hetertrain.transport import mqtt
-from hetertrain.upstream import Link
 from hetertrain.wire import topics
 from hetertrain.wire.broadcast import IDLE_SECONDS
 from hetertrain.wire.downlink import Downlink

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from math import isfinite
 from typing import Any
 
-from hetertrain.cell import Refusal
 from hetertrain.core.messages import Verdict
+from hetertrain.link.cell import Refusal
 from hetertrain.storage.store import Store
 from hetertrain.wire.events import FrameRefused
 from hetertrain_cloud.history import add_row

@@ -8,10 +8,10 @@ from pathlib import Path
 from hetertrain.downloads import Downloads
 from hetertrain.errors import FrameError
 from hetertrain.file_server import FileServer
+from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
 from hetertrain.storage.stored_files import DAMAGED
 from hetertrain.transport import mqtt
-from hetertrain.upstream import Link
 from hetertrain.wire import topics
 from hetertrain.wire.uplink import Uplink
 

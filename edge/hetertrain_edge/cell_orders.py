@@ -9,10 +9,10 @@ from pathlib import Path
 from hetertrain.core.frames import carries, unpack_as
 from hetertrain.core.messages import Assignment
 from hetertrain.errors import FrameError, StoreError
+from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
 from hetertrain.storage.files import write_whole
 from hetertrain.transport import mqtt
-from hetertrain.upstream import Link
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.reports import CELL_NODES_MAX

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import numpy as np
 
-from hetertrain.cell import Cell
 from hetertrain.core.aggregation.local_merge import LocalMerge
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.gateway import Gateway
+from hetertrain.link.cell import Cell
 from hetertrain.logging import Logger
 from hetertrain.storage.model_cache import ModelCache
 from hetertrain_edge.backlog import Backlog, Loaded

@@ -22,8 +22,6 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Literal
 
-from hetertrain.cell import Cell
-from hetertrain.cell import Event as CellEvent
 from hetertrain.core.aggregation.gate import Gate, quarantine
 from hetertrain.core.aggregation.update import Model, Partial
 from hetertrain.core.events import Tick, Waiting
@@ -41,12 +39,14 @@ from hetertrain.core.messages import (
 )
 from hetertrain.core.tiers import Tier
 from hetertrain.errors import StoreError
+from hetertrain.link.cell import Cell
+from hetertrain.link.cell import Event as CellEvent
+from hetertrain.link.upstream import Link, Upstream
 from hetertrain.logging import Logger
 from hetertrain.storage.outbox import Pending
 from hetertrain.storage.store import Store
 from hetertrain.storage.writer import Done, Writer
 from hetertrain.transport import mqtt
-from hetertrain.upstream import Link, Upstream
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.evaluation import EvaluationReport

@@ -9,8 +9,8 @@ from logging import ERROR, WARNING
 
 from hetertrain.core.gateway import Batch, Gateway
 from hetertrain.core.messages import Outcome, Verdict
+from hetertrain.link.upstream import Upstream
 from hetertrain.logging import Logger
-from hetertrain.upstream import Upstream
 from hetertrain.wire.uplink import Uplink
 from hetertrain_edge.backlog import Loaded
 from hetertrain_edge.forwarding import Passage

@@ -150,7 +150,7 @@ class _Pipe:
 
 
 class VirtualLink:
-    """One client's connection to the broker; a ``hetertrain.cell.Link``."""
+    """One client's connection to the broker; a ``hetertrain.link.cell.Link``."""
 
     def __init__(
         self,

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from hetertrain.cell import Cell
 from hetertrain.core.frames import PROTOCOL_VERSION, pack
 from hetertrain.core.tiers import TIERS
+from hetertrain.link.cell import Cell
 from hetertrain.logging import get_logger
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics

@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 
 from hetertrain import codec
-from hetertrain.cell import Refusal
 from hetertrain.core.aggregation.update import DELTA_MAX
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Begin, Chunk, NodeState, Outcome, Reason, Update
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS
+from hetertrain.link.cell import Refusal
 from hetertrain.logging import silent_logger
 from hetertrain.storage.store import WAIT_SECONDS
 from hetertrain.transport import mqtt

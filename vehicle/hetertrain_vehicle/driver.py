@@ -34,13 +34,13 @@ from hetertrain.core.messages import (
 from hetertrain.core.tiers import Tier
 from hetertrain.core.worker import Event, NotStored, Ready, TrainerReplaced, Worker
 from hetertrain.errors import FrameError, LayoutError, StoreError
+from hetertrain.link.upstream import Link, Upstream
 from hetertrain.logging import Logger
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.version_floor import SavedVersionFloor
 from hetertrain.storage.writer import Done, Writer
 from hetertrain.transport import mqtt
 from hetertrain.transport.pipe import TrainerReady
-from hetertrain.upstream import Link, Upstream
 from hetertrain.wire import topics
 from hetertrain.wire.evaluation_client import Fetched
 from hetertrain.wire.uplink import Heard, Uplink

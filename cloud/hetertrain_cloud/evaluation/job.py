@@ -8,11 +8,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from math import inf
 
-from hetertrain.cell import Cell
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.aggregator import NewVersion
 from hetertrain.core.description import Fingerprint
 from hetertrain.core.evaluation import Result, is_better
+from hetertrain.link.cell import Cell
 from hetertrain.logging import Logger
 from hetertrain.storage.store import Store
 from hetertrain.wire.broadcast import IDLE_SECONDS

@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict, replace
 from functools import partial
 
-from hetertrain.cell import Cell
 from hetertrain.core.aggregation.update import Contribution
 from hetertrain.core.evaluation import NAMED_MAX, Result
 from hetertrain.core.messages import GATEWAY_ROLE, STANDBY
+from hetertrain.link.cell import Cell
 from hetertrain.storage.store import Store
 from hetertrain.wire.evaluation import Blob, Candidate, EvaluationPlan, EvaluationReport
 from hetertrain_cloud.checkpoints import BEST, EVALUATED, kept_versions

@@ -15,9 +15,9 @@ from hetertrain.core.aggregation.update import Model
 from hetertrain.core.events import NodeGone
 from hetertrain.core.messages import Content, Flushed, NodeState, Sync, Verdict
 from hetertrain.errors import TransportError
+from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
 from hetertrain.transport import mqtt
-from hetertrain.upstream import Link
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink, DownlinkEvent, DownlinkReady
 from hetertrain.wire.evaluation import EvaluationReport
