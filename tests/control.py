@@ -13,7 +13,7 @@ from typing import Any
 from fastapi.testclient import TestClient
 
 from hetertrain.core.messages import NodeState
-from hetertrain.security import load_or_make_key, make_request
+from hetertrain.identity.security import load_or_make_key, make_request
 from hetertrain_cloud.control import users
 from hetertrain_cloud.control.api.app import build_app
 from hetertrain_cloud.control.api.limits import Limiter

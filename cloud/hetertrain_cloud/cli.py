@@ -91,7 +91,7 @@ def run_authority_extend(arguments: argparse.Namespace) -> int:
     """Give the fleet's authority another ten years, with the same key."""
     import sys
 
-    from hetertrain.security import read_certificate, utc_now
+    from hetertrain.identity.security import read_certificate, utc_now
     from hetertrain_cloud.control.authority import CERTIFICATE_FILE, Authority
 
     settings = arguments.settings

@@ -18,9 +18,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from hetertrain.certificate_watch import Presented
 from hetertrain.core.frames import header_bytes, pack
 from hetertrain.core.messages import NodeState
+from hetertrain.identity.certificate_watch import Presented
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.events import Outgoing

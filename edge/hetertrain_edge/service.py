@@ -16,12 +16,12 @@ from typing import ClassVar
 
 from pydantic import Field
 
-from hetertrain.certificate_watch import CertificateWatch
 from hetertrain.core.frames import pack
 from hetertrain.core.gateway import Rhythm
 from hetertrain.core.messages import GATEWAY_ROLE, NodeState
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import SettingsError, TransportError
+from hetertrain.identity.certificate_watch import CertificateWatch
 from hetertrain.logging import get_logger, last_lines
 from hetertrain.service import (
     BrokerSettings,

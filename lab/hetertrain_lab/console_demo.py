@@ -23,9 +23,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hetertrain.control import ControlClient
-from hetertrain.enrolment import enrol
 from hetertrain.errors import ControlError
+from hetertrain.identity.control import ControlClient
+from hetertrain.identity.enrolment import enrol
 from hetertrain.storage.outputs import replacing
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.control.authority import CERTIFICATE_FILE

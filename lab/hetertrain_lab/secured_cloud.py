@@ -12,8 +12,8 @@ from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 
-from hetertrain.control import ControlClient
 from hetertrain.errors import SettingsError
+from hetertrain.identity.control import ControlClient
 from hetertrain_cloud.control.authority import CERTIFICATE_FILE, Authority, write_broker_files
 from hetertrain_cloud.control.service import BOOTSTRAP_FILE
 from hetertrain_cloud.control.settings import CloudSettings

@@ -33,7 +33,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from hetertrain.broker_renewal import BrokerRenewer
+    from hetertrain.identity.broker_renewal import BrokerRenewer
     from hetertrain.logging import get_logger
     from hetertrain.service import Mailbox
 
@@ -62,7 +62,7 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _reload(arguments: argparse.Namespace) -> None:
-    from hetertrain.broker_renewal import run_reload, signal_mosquitto
+    from hetertrain.identity.broker_renewal import run_reload, signal_mosquitto
 
     if arguments.reload_command:
         run_reload(arguments.reload_command)

@@ -19,10 +19,10 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.x509.oid import NameOID
 
 from hetertrain.config import read_text
-from hetertrain.control import ControlClient
 from hetertrain.doctor import Check, Finding, failed, ok, skipped
 from hetertrain.errors import ControlError, CredentialError, SettingsError
-from hetertrain.security import certified_role, read_certificate, read_key
+from hetertrain.identity.control import ControlClient
+from hetertrain.identity.security import certified_role, read_certificate, read_key
 from hetertrain.service import BrokerSettings
 from hetertrain.storage.database import owner_of
 

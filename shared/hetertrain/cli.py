@@ -94,7 +94,7 @@ def enrol_command(role: str) -> Command:
 
 def run_enrol(arguments: argparse.Namespace) -> int:
     """Join a fleet."""
-    from hetertrain.enrolment import enrol
+    from hetertrain.identity.enrolment import enrol
 
     claim = arguments.claim
     if arguments.claim_file is not None:

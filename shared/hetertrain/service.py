@@ -177,7 +177,7 @@ class BrokerSettings(ConnectionSettings):
         """
         if self.tls_certificate_file is None or self.tls_key_file is None:
             return None
-        from hetertrain.security import Signer
+        from hetertrain.identity.security import Signer
 
         return Signer(Path(self.tls_key_file), Path(self.tls_certificate_file)).sign
 
@@ -189,7 +189,7 @@ class BrokerSettings(ConnectionSettings):
         """
         if self.authority_file is None:
             return None
-        from hetertrain.security import Verifier
+        from hetertrain.identity.security import Verifier
 
         return Verifier(Path(self.authority_file)).check
 
@@ -204,7 +204,7 @@ class BrokerSettings(ConnectionSettings):
         if self.tls_ca_file is None or self.tls_key_file is None:
             raise SettingsError("to renew a certificate, tls_ca_file and tls_key_file must be set")
         # Its libraries are not loaded where nothing is to be renewed.
-        from hetertrain.enrolment import Renewer
+        from hetertrain.identity.enrolment import Renewer
 
         renewer = Renewer(
             url=self.control_url,

@@ -15,7 +15,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from hetertrain.security import utc_now
+from hetertrain.identity.security import utc_now
 from hetertrain.service import ConnectionSettings
 from hetertrain.transport import mqtt
 from hetertrain_cloud.control.authority import Authority, write_server

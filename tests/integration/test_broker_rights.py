@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 import pytest
 
 from hetertrain.errors import TransportError
-from hetertrain.security import load_or_make_key
+from hetertrain.identity.security import load_or_make_key
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing

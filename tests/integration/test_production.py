@@ -17,7 +17,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from hetertrain.core.frames import pack
-from hetertrain.enrolment import is_renewal_due, renew
+from hetertrain.identity.enrolment import is_renewal_due, renew
 from hetertrain.transport import backoff, mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.certificate_watch import presented_expiry
 from hetertrain.errors import CredentialError, SettingsError, TransportError
-from hetertrain.security import read_key, rewrite, utc_now
+from hetertrain.identity.certificate_watch import presented_expiry
+from hetertrain.identity.security import read_key, rewrite, utc_now
 from hetertrain.transport import backoff, mqtt
 from hetertrain.wire import topics
 from hetertrain_cloud.control.authority import write_broker_files

@@ -14,11 +14,11 @@ import httpx2
 import pytest
 from cryptography import x509
 
-from hetertrain.broker_renewal import BrokerRenewer
 from hetertrain.core.frames import unpack
-from hetertrain.enrolment import LOOK_SECONDS, Renewer, write_enrolment
 from hetertrain.errors import ControlError, TransportError
-from hetertrain.security import Signer, Verifier, is_issued_by, read_certificate
+from hetertrain.identity.broker_renewal import BrokerRenewer
+from hetertrain.identity.enrolment import LOOK_SECONDS, Renewer, write_enrolment
+from hetertrain.identity.security import Signer, Verifier, is_issued_by, read_certificate
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.reports import CellMembers, Member

@@ -11,7 +11,7 @@ import pytest
 
 from hetertrain import cli
 from hetertrain.errors import CredentialError, SettingsError
-from hetertrain.security import utc_now
+from hetertrain.identity.security import utc_now
 from hetertrain_cloud.control.authority import Authority, write_broker_files, write_server
 
 COMPLETE = ("basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign,cRLSign")

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from hetertrain.config import load
-from hetertrain.enrolment import write_enrolment
 from hetertrain.errors import SettingsError
+from hetertrain.identity.enrolment import write_enrolment
 from hetertrain_vehicle.settings import VehicleSettings
 
 URL = "https://cloud.example.org:8443"

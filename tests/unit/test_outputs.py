@@ -8,7 +8,7 @@ import pytest
 
 from hetertrain.cli import main
 from hetertrain.errors import SettingsError
-from hetertrain.security import write_private
+from hetertrain.identity.security import write_private
 from hetertrain.storage.outputs import RECORD_FILE, replacing
 from hetertrain_cloud.control.authority import DYNSEC_FILE, Authority, write_broker_files
 from hetertrain_cloud.control.commands import _download

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from hetertrain.errors import CredentialError, FrameError
-from hetertrain.security import (
+from hetertrain.identity.security import (
     Signer,
     Verifier,
     load_or_make_key,

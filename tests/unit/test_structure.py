@@ -55,7 +55,7 @@ def test_an_agent_loads_large_libraries_only_when_it_uses_them() -> None:
     code = (
         "import sys, hetertrain_vehicle.cli, hetertrain_vehicle.agent\n"
         "assert not {'asyncio', 'cryptography'} & sys.modules.keys()\n"
-        "import hetertrain.enrolment\n"
+        "import hetertrain.identity.enrolment\n"
         "assert 'httpx2' not in sys.modules\n"
         "import asyncio, rich, structlog\n"
         "asyncio.run(structlog.get_logger().ainfo('works'))"

@@ -6,8 +6,8 @@ import pytest
 
 import hetertrain
 from hetertrain import cli, config
-from hetertrain.enrolment import write_enrolment
 from hetertrain.errors import SettingsError
+from hetertrain.identity.enrolment import write_enrolment
 from hetertrain.setting_names import KEYS
 from hetertrain_cloud.control.publishing import _read_options
 from hetertrain_lab.scenario import load_scenario

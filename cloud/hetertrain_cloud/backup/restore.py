@@ -27,7 +27,7 @@ from alembic.script import ScriptDirectory
 from sqlalchemy import inspect, select
 
 from hetertrain.errors import BackupError, CredentialError, StoreError
-from hetertrain.security import load_or_make_key, write_private
+from hetertrain.identity.security import load_or_make_key, write_private
 from hetertrain.storage.database import LOCK_FILE, log_of, own_directory
 from hetertrain.storage.files import reserved_temporary, sync, write_whole
 from hetertrain.storage.notes import unseal

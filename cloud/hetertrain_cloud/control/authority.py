@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from hetertrain.errors import CredentialError, SettingsError
-from hetertrain.security import is_issued_by, load_or_make_key, rewrite, write_private
+from hetertrain.identity.security import is_issued_by, load_or_make_key, rewrite, write_private
 from hetertrain.storage.files import reserved_temporary, write_whole
 from hetertrain.storage.outputs import set_aside
 from hetertrain_cloud.control.broker_access import AGGREGATOR, CONTROL

@@ -27,9 +27,9 @@ from sqlalchemy import delete, func, select, update
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import NAME_PATTERN
-from hetertrain.enrolment import CLAIM_PREFIX
 from hetertrain.errors import CredentialError
-from hetertrain.security import public_digest, read_request
+from hetertrain.identity.enrolment import CLAIM_PREFIX
+from hetertrain.identity.security import public_digest, read_request
 from hetertrain.wire.signing import RESERVED_NAMES
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.authority import Authority

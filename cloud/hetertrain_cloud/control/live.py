@@ -12,8 +12,8 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from threading import Lock
 
-from hetertrain.certificate_watch import Presented
 from hetertrain.core.messages import NOT_ELIGIBLE, NodeState
+from hetertrain.identity.certificate_watch import Presented
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import silence_seconds
 from hetertrain.wire.reports import CELL_NODES_MAX, AggregatorStatus, CellMembers, Member

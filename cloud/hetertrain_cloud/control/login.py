@@ -37,7 +37,7 @@ def connect(arguments: argparse.Namespace) -> Any:
         CredentialError: there is neither.
         SettingsError: what was kept cannot be read.
     """
-    from hetertrain.control import ControlClient
+    from hetertrain.identity.control import ControlClient
 
     path, kept = login_file(), {}
     if path.exists():
@@ -67,8 +67,8 @@ def _authority(kept: str | None) -> str | None:
 
 def run_login(arguments: argparse.Namespace) -> int:
     """Log in, or create the first admin; keep an API token for the commands that follow."""
-    from hetertrain.control import ControlClient, fetch_authority
-    from hetertrain.security import write_private
+    from hetertrain.identity.control import ControlClient, fetch_authority
+    from hetertrain.identity.security import write_private
 
     pem = None
     if arguments.authority_file is not None:
@@ -95,7 +95,7 @@ def run_login(arguments: argparse.Namespace) -> int:
 
 def run_health(arguments: argparse.Namespace) -> int:
     """Say whether a control plane is ready; exit code 0: yes."""
-    from hetertrain.control import ControlClient
+    from hetertrain.identity.control import ControlClient
 
     pem = None
     if arguments.authority_file is not None:

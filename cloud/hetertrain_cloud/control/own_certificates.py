@@ -9,10 +9,10 @@ from pathlib import Path
 from cryptography import x509
 from sqlalchemy import update
 
-from hetertrain.certificate_watch import CertificateWatch
 from hetertrain.errors import CredentialError, HetertrainError
+from hetertrain.identity.certificate_watch import CertificateWatch
+from hetertrain.identity.security import read_certificate
 from hetertrain.logging import get_logger
-from hetertrain.security import read_certificate
 from hetertrain.transport.endpoint import Endpoint
 from hetertrain_cloud.control.authority import CLOCK_SKEW, write_own, write_server
 from hetertrain_cloud.control.broker_access import AGGREGATOR, CONTROL

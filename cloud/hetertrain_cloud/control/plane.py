@@ -12,8 +12,8 @@ from pathlib import Path
 from sqlalchemy import select, update
 from sqlalchemy.exc import OperationalError
 
-from hetertrain.certificate_watch import CertificateWatch, Presented
 from hetertrain.errors import TransportError
+from hetertrain.identity.certificate_watch import CertificateWatch, Presented
 from hetertrain.storage.stored_files import DAMAGED
 from hetertrain_cloud.control import enrolment, events
 from hetertrain_cloud.control.audiences import fleet_rights

@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from hetertrain.config import read_text, read_toml
 from hetertrain.core.release import Manifest
 from hetertrain.errors import CredentialError, SettingsError, TaskError
+from hetertrain.identity.security import load_or_make_key, read_key
 from hetertrain.packages import (
     archive,
     check_publishers,
@@ -34,7 +35,6 @@ from hetertrain.packages import (
     unpack_archive,
 )
 from hetertrain.packages import sign_release as signed_release
-from hetertrain.security import load_or_make_key, read_key
 from hetertrain.storage.files import write_whole
 from hetertrain.task_process import INITIAL_MODEL, try_task
 from hetertrain.text import printable, suggestion

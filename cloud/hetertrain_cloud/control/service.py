@@ -22,8 +22,8 @@ from sqlalchemy.exc import SQLAlchemyError
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Assignment, JobOrder, NodeState, WantedJob
 from hetertrain.errors import FrameError, HetertrainError, TransportError
+from hetertrain.identity.security import Signer, write_private
 from hetertrain.logging import get_logger
-from hetertrain.security import Signer, write_private
 from hetertrain.service import Mailbox, Stop
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics

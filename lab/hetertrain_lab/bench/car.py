@@ -13,10 +13,10 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 
-from hetertrain.control import ControlClient
 from hetertrain.core.messages import Mode, Need
 from hetertrain.core.turns import DAY, PAUSE_SECONDS_MIN, TURN_STEPS, Turns
 from hetertrain.errors import HetertrainError
+from hetertrain.identity.control import ControlClient
 from hetertrain.service import first_state
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.metered_car import Cost, MeteredCar

@@ -10,9 +10,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import astuple, dataclass
 from pathlib import Path
 
-from hetertrain.control import ControlClient
-from hetertrain.enrolment import enrol
 from hetertrain.errors import HetertrainError
+from hetertrain.identity.control import ControlClient
+from hetertrain.identity.enrolment import enrol
 from hetertrain_lab.bench.harness import STOP_SECONDS
 from hetertrain_lab.proxy import ShapingProxy
 

@@ -10,10 +10,10 @@ from fastapi import APIRouter, Depends
 from pydantic import Field, StringConstraints
 from sqlalchemy import select
 
-from hetertrain.broker_renewal import names_digest
 from hetertrain.errors import CredentialError
+from hetertrain.identity.broker_renewal import names_digest
+from hetertrain.identity.security import REQUEST_CHARACTERS_MAX, read_request
 from hetertrain.logging import get_logger
-from hetertrain.security import REQUEST_CHARACTERS_MAX, read_request
 from hetertrain_cloud.control.api.convention import Plane
 from hetertrain_cloud.control.api.limits import limited
 from hetertrain_cloud.control.authority import OWN_LIFETIME, hosts_of, normal_hosts

@@ -11,7 +11,7 @@ from fastapi import APIRouter, Depends, Query, Response
 from pydantic import Field, StringConstraints
 from sqlalchemy import and_, not_, select
 
-from hetertrain.security import REQUEST_CHARACTERS_MAX
+from hetertrain.identity.security import REQUEST_CHARACTERS_MAX
 from hetertrain_cloud.control import enrolment
 from hetertrain_cloud.control.api.convention import (
     Caller,

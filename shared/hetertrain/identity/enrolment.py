@@ -23,8 +23,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from hetertrain.config import PREFIX, read_text
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.errors import ControlError, CredentialError, HetertrainError, SettingsError
-from hetertrain.logging import get_logger
-from hetertrain.security import (
+from hetertrain.identity.security import (
     is_issued_by,
     load_or_make_key,
     make_request,
@@ -33,6 +32,7 @@ from hetertrain.security import (
     utc_now,
     write_private,
 )
+from hetertrain.logging import get_logger
 from hetertrain.storage.outputs import set_aside
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ def enrol(
         CredentialError: the claim is malformed, or somebody else answers at ``url``.
         ControlError: it is refused, not approved in time, or nobody answers.
     """
-    from hetertrain.control import ControlClient, fetch_authority
+    from hetertrain.identity.control import ControlClient, fetch_authority
 
     pem = fetch_authority(url, authority_in(claim))
     request = make_request(load_or_make_key(directory / KEY_FILE), node)
@@ -202,7 +202,7 @@ def renew(*, url: str, key_file: Path, certificate_file: Path, authority_file: P
         CredentialError: key or certificate cannot be read.
     """
     # An agent holds no HTTP library in memory until its certificate is due.
-    from hetertrain.control import ControlClient
+    from hetertrain.identity.control import ControlClient
 
     certificate = _certificate(certificate_file)
     name = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0].value

@@ -20,11 +20,11 @@ from pathlib import Path
 
 from cryptography import x509
 
-from hetertrain.control import ControlClient
-from hetertrain.enrolment import AUTHORITY_FILE, install_renewal
 from hetertrain.errors import ControlError, HetertrainError, StoreError, TransportError
+from hetertrain.identity.control import ControlClient
+from hetertrain.identity.enrolment import AUTHORITY_FILE, install_renewal
+from hetertrain.identity.security import make_request, read_certificate, read_key, rewrite
 from hetertrain.logging import get_logger
-from hetertrain.security import make_request, read_certificate, read_key, rewrite
 from hetertrain.wire import topics
 
 CERTIFICATE_FILE, KEY_FILE = "broker.crt", "broker.key"

@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 import httpx2
 
 from hetertrain.errors import ControlError, CredentialError, SettingsError
-from hetertrain.security import fingerprint
+from hetertrain.identity.security import fingerprint
 from hetertrain.storage.files import reserved_temporary, write_whole
 
 TIMEOUT_SECONDS = 20.0

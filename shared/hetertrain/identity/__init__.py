@@ -1,0 +1,1 @@
+"""Keys, certificates, enrolment and renewal, and the HTTPS client of the control plane."""
