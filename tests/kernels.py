@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain import sandbox
+from hetertrain.ota import sandbox
 
 
 def at_python_start(monkeypatch: pytest.MonkeyPatch, folder: Path, code: str) -> None:

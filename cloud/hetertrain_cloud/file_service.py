@@ -9,8 +9,8 @@ import time
 from pathlib import Path
 
 from hetertrain.errors import FrameError, TransportError
-from hetertrain.file_server import FileServer
 from hetertrain.logging import get_logger
+from hetertrain.ota.file_server import FileServer
 from hetertrain.service import ConnectionSettings, Mailbox, Stop
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics

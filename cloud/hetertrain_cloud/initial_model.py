@@ -16,8 +16,8 @@ from hetertrain.core.description import Fingerprint
 from hetertrain.core.evaluation import Direction
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import TaskError
+from hetertrain.ota.task_process import start_warm
 from hetertrain.task import FROZEN_KEY, frozen_of
-from hetertrain.task_process import start_warm
 from hetertrain_cloud.checkpoints import metadata_of
 from hetertrain_cloud.evaluator import Evaluated, Evaluator
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from hetertrain.downloads import Downloads
 from hetertrain.errors import FrameError
-from hetertrain.file_server import FileServer
 from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
+from hetertrain.ota.downloads import Downloads
+from hetertrain.ota.file_server import FileServer
 from hetertrain.storage.stored_files import DAMAGED
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics

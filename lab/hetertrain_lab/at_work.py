@@ -16,15 +16,15 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Assignment
-from hetertrain.core.release import Manifest
-from hetertrain.downloads import Downloads
 from hetertrain.errors import HetertrainError
 from hetertrain.export import GRAPH
 from hetertrain.logging import silent_logger
-from hetertrain.packages import digest_of, name_publishers, public_bytes, sign_release
-from hetertrain.released import FOLDER, Released, find_release
-from hetertrain.task_process import export_task
-from hetertrain.wire.package import Release
+from hetertrain.ota.downloads import Downloads
+from hetertrain.ota.messages import Release
+from hetertrain.ota.packages import digest_of, name_publishers, public_bytes, sign_release
+from hetertrain.ota.release import Manifest
+from hetertrain.ota.released import FOLDER, Released, find_release
+from hetertrain.ota.task_process import export_task
 from hetertrain_cloud.control.release_files import keep_files
 from hetertrain_lab.case import Case
 from hetertrain_lab.page import Rows

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from hetertrain.arrays import save_initial
     from hetertrain.client import Checkpoint, Session, join
     from hetertrain.core.strategies import Strategy
-    from hetertrain.released import release
+    from hetertrain.ota.released import release
     from hetertrain.tables import read_table
     from hetertrain.task import Node, Step, Task, load_model
 
@@ -44,7 +44,7 @@ _LATER = {
     "join": "hetertrain.client",
     "load_model": "hetertrain.task",
     "read_table": "hetertrain.tables",
-    "release": "hetertrain.released",
+    "release": "hetertrain.ota.released",
     "save_initial": "hetertrain.arrays",
 }
 """Imported when they are used: an agent needs few of them, and the sandbox must be entered before

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.sandbox import weaknesses
+from hetertrain.ota.sandbox import weaknesses
 from hetertrain_cloud.control.alerts import refusal_alerts
 from hetertrain_cloud.history import JobHistory
 from hetertrain_lab.scenario import load_scenario
@@ -29,7 +29,7 @@ needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel canno
 TODAY = Release(ROOT)
 NUMBER_IN_USE = """
 import pathlib, sys
-from hetertrain.released import find_release
+from hetertrain.ota.released import find_release
 model = find_release(pathlib.Path(sys.argv[1]))
 if model is not None:
     model.report(error=0.1)

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from hetertrain.released import find_release
+from hetertrain.ota.released import find_release
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing

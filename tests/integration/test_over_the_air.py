@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import hetertrain
-from hetertrain.sandbox import weaknesses
+from hetertrain.ota.sandbox import weaknesses
 from tests.integration.production import Production
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 

@@ -14,8 +14,8 @@ import pytest
 from safetensors import safe_open
 from safetensors.numpy import load_file, save_file
 
-from hetertrain.released import Released, find_release
-from hetertrain.sandbox import weaknesses
+from hetertrain.ota.released import Released, find_release
+from hetertrain.ota.sandbox import weaknesses
 from tests.integration.production import Production
 from tests.integration.test_over_the_air import TASK, create, write_data
 from tests.integration.waiting import wait_until

@@ -18,7 +18,7 @@ from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.evaluation import Result
 from hetertrain.core.messages import ReleaseState
 from hetertrain.errors import TaskError
-from hetertrain.packages import sign_release
+from hetertrain.ota.packages import sign_release
 from hetertrain.task import build_model, layout_of, load_task, read_tensors
 from hetertrain_cloud.checkpoints import BEST, checkpoint_path, metadata_of, write_model
 from hetertrain_cloud.control import releases

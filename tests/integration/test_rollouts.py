@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from sqlalchemy import delete, select
 
-from hetertrain.core.release import RECALLED, SILENT
-from hetertrain.core.rollout import KEPT
+from hetertrain.ota.release import RECALLED, SILENT
+from hetertrain.ota.rollout import KEPT
 from hetertrain_cloud.control.releases import files_in_use
 from hetertrain_cloud.control.tables import Release, ReleaseVerdict
 from tests.control import enrol

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from hetertrain.errors import TaskError
-from hetertrain.sandbox import weaknesses
-from hetertrain.task_process import export_task, try_task
+from hetertrain.ota.sandbox import weaknesses
+from hetertrain.ota.task_process import export_task, try_task
 from hetertrain.transport.pipe import AgentEnd, TrainerReady
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.trainer_process import TrainerProcess

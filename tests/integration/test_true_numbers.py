@@ -11,8 +11,8 @@ from safetensors.numpy import load_file, save_file
 
 import hetertrain
 from hetertrain.errors import AgentError
-from hetertrain.released import find_release
-from hetertrain.sandbox import weaknesses
+from hetertrain.ota.released import find_release
+from hetertrain.ota.sandbox import weaknesses
 from tests.integration.production import Production
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.core.installation import Install, Offer
-from hetertrain.core.release import Manifest
-from hetertrain.wire.package import Release
+from hetertrain.ota.installation import Install, Offer
+from hetertrain.ota.messages import Release
+from hetertrain.ota.release import Manifest
 from hetertrain_vehicle import model_slot
 from hetertrain_vehicle.model_slot import ModelSlot
 from tests.integration.waiting import WAIT_SECONDS

@@ -9,10 +9,10 @@ from collections import Counter
 
 import pytest
 
-from hetertrain.core import rollout
-from hetertrain.core.installation import Installation
-from hetertrain.core.probation import Trial
-from hetertrain.downloads import Downloads
+from hetertrain.ota import rollout
+from hetertrain.ota.downloads import Downloads
+from hetertrain.ota.installation import Installation
+from hetertrain.ota.probation import Trial
 from hetertrain_lab.release_sim.story import simulate_releases
 from hetertrain_vehicle.model_slot import ModelSlot
 from hetertrain_vehicle.releases import Releases

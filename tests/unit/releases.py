@@ -6,11 +6,11 @@ import hashlib
 import random
 from pathlib import Path
 
-from hetertrain.core.release import Manifest, ReleaseFile
-from hetertrain.difference import pack_file
-from hetertrain.packages import digest_of, sign_release
-from hetertrain.released import find_release
-from hetertrain.wire.package import Release
+from hetertrain.ota.difference import pack_file
+from hetertrain.ota.messages import Release
+from hetertrain.ota.packages import digest_of, sign_release
+from hetertrain.ota.release import Manifest, ReleaseFile
+from hetertrain.ota.released import find_release
 from tests.unit.test_packages import ANNA, LIST
 
 

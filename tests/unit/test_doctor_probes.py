@@ -11,8 +11,8 @@ import pytest
 from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.doctor import Finding, Status
 from hetertrain.errors import TaskError
-from hetertrain.packages import archive, digest_of, publish
-from hetertrain.sandbox import weaknesses
+from hetertrain.ota.packages import archive, digest_of, publish
+from hetertrain.ota.sandbox import weaknesses
 from hetertrain_cloud.initial_model import from_task
 from hetertrain_vehicle.checks import vehicle_checks
 from hetertrain_vehicle.settings import VehicleSettings

@@ -9,11 +9,11 @@ import pytest
 
 from hetertrain.core.messages import NodeState
 from hetertrain.core.tiers import TIERS
-from hetertrain.downloads import Downloads
 from hetertrain.errors import FrameError
-from hetertrain.file_server import FileServer
 from hetertrain.logging import silent_logger
-from hetertrain.packages import digest_of
+from hetertrain.ota.downloads import Downloads
+from hetertrain.ota.file_server import FileServer
+from hetertrain.ota.packages import digest_of
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing

@@ -11,9 +11,9 @@ import pytest
 
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.errors import TaskError
-from hetertrain.file_server import FileServer
 from hetertrain.logging import silent_logger
-from hetertrain.packages import archive, digest_of, publish
+from hetertrain.ota.file_server import FileServer
+from hetertrain.ota.packages import archive, digest_of, publish
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.files import FileChunk, FileRequest

@@ -12,7 +12,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain.core.frames import unpack_as
 from hetertrain.errors import CredentialError, TaskError
-from hetertrain.packages import (
+from hetertrain.ota.messages import TaskPackage
+from hetertrain.ota.packages import (
     archive,
     check_package,
     digest_of,
@@ -21,7 +22,6 @@ from hetertrain.packages import (
     publish,
     unpack_archive,
 )
-from hetertrain.wire.package import TaskPackage
 
 
 def new_key() -> ec.EllipticCurvePrivateKey:

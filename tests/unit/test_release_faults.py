@@ -9,10 +9,10 @@ import shutil
 import pytest
 
 from hetertrain.core.frames import pack, unpack
-from hetertrain.downloads import Downloads
-from hetertrain.file_server import FileServer
 from hetertrain.logging import silent_logger
-from hetertrain.released import find_release
+from hetertrain.ota.downloads import Downloads
+from hetertrain.ota.file_server import FileServer
+from hetertrain.ota.released import find_release
 from hetertrain.transport import mqtt
 from hetertrain_edge.cell_files import CellFiles
 from tests.unit.releases import make_release, whole_number

@@ -11,13 +11,13 @@ import pytest
 import hetertrain
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Assignment, ReleaseState
-from hetertrain.core.release import Mean, WatchRule
-from hetertrain.difference import pack_file, unpack_file
-from hetertrain.downloads import Downloads
 from hetertrain.errors import PayloadError
 from hetertrain.logging import silent_logger
-from hetertrain.released import find_release
-from hetertrain.wire.package import Recall, Release
+from hetertrain.ota.difference import pack_file, unpack_file
+from hetertrain.ota.downloads import Downloads
+from hetertrain.ota.messages import Recall, Release
+from hetertrain.ota.release import Mean, WatchRule
+from hetertrain.ota.released import find_release
 from hetertrain_vehicle.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.unit.releases import make_release, whole_number

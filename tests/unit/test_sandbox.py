@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.sandbox import weaknesses
+from hetertrain.ota.sandbox import weaknesses
 
 ATTACK = """
 import json, os, socket, subprocess, sys
 from pathlib import Path
-from hetertrain.sandbox import Sandbox
+from hetertrain.ota.sandbox import Sandbox
 
 data, scratch, secret = map(Path, sys.argv[1:4])
 Sandbox(reads=(data,), scratch=scratch, hidden=(secret,), file_bytes_max=1 << 20).enter()
@@ -44,7 +44,7 @@ print(json.dumps(done))
 OUTLIVE = """
 import os, sys, time
 from pathlib import Path
-from hetertrain.sandbox import Sandbox, adopt_orphans, kill_orphans
+from hetertrain.ota.sandbox import Sandbox, adopt_orphans, kill_orphans
 
 adopt_orphans()
 child = os.fork()

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.sandbox import explain, weaknesses
+from hetertrain.ota.sandbox import explain, weaknesses
 
 PROGRAM = """
 import sqlite3, sys
 from pathlib import Path
-from hetertrain.sandbox import Sandbox, explain
+from hetertrain.ota.sandbox import Sandbox, explain
 
 data = Path(sys.argv[1])
 Sandbox(reads=(data,), scratch=data.with_name("scratch")).enter()

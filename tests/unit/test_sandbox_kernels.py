@@ -16,7 +16,7 @@ PROGRAM = """
 import ctypes, json, mimetypes, os, socket, struct, sys, threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from hetertrain.sandbox import Sandbox
+from hetertrain.ota.sandbox import Sandbox
 
 root = Path(sys.argv[1])
 data, key, own = root / "data" / "drive.csv", root / "node.key", root / "scratch" / "own"

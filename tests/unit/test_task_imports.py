@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from hetertrain.errors import TaskError
-from hetertrain.packages import archive, locate, unpack_archive
+from hetertrain.ota.packages import archive, locate, unpack_archive
 
 
 def write(folder: Path, files: dict[str, str]) -> None:

@@ -19,9 +19,9 @@ from hetertrain.core.messages import Assignment
 from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.core.tiers import TIERS
 from hetertrain.core.worker import Worker
-from hetertrain.downloads import Downloads
 from hetertrain.errors import TrainError
 from hetertrain.logging import get_logger, last_lines
+from hetertrain.ota.downloads import Downloads
 from hetertrain.service import Mailbox, Stop, first_number, node_claim, report_damage, resident_mib
 from hetertrain.storage.database import own_directory
 from hetertrain.storage.outbox import Outbox

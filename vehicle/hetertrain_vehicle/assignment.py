@@ -21,9 +21,9 @@ from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.errors import FrameError, HetertrainError, StoreError
 from hetertrain.logging import Logger, silent_logger
-from hetertrain.sandbox import folder_bytes, kernel_refusal, weaknesses
+from hetertrain.ota.messages import TaskPackage
+from hetertrain.ota.sandbox import folder_bytes, kernel_refusal, weaknesses
 from hetertrain.storage.files import write_whole
-from hetertrain.wire.package import TaskPackage
 from hetertrain_vehicle.installed_package import InstalledPackage
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.trust import check_trust
@@ -125,7 +125,7 @@ class Choice:
 
     def install(self, file: Path) -> None:
         """Unpack the package that was lacking, if it comes from somebody whom the owner trusts."""
-        from hetertrain.packages import digest_of  # late, as in check_trust
+        from hetertrain.ota.packages import digest_of  # late, as in check_trust
 
         assert self.code is not None, "a package was lacking"
         installed, name = InstalledPackage(self.code), self._package

@@ -10,7 +10,7 @@ from hetertrain.checks_node import node_checks
 from hetertrain.core.tiers import TIERS
 from hetertrain.doctor import Check, Finding, failed, ok, skipped
 from hetertrain.logging import silent_logger
-from hetertrain.sandbox import Sandbox, weaknesses
+from hetertrain.ota.sandbox import Sandbox, weaknesses
 from hetertrain.wire.uplink import Uplink
 from hetertrain_vehicle.assignment import Choice, against_packages
 from hetertrain_vehicle.installed_package import InstalledPackage

@@ -39,7 +39,7 @@ class InstalledPackage:
             StoreError: the disk is full or broken.
             TaskError: the archive cannot be unpacked.
         """
-        from hetertrain.packages import unpack_archive  # late, as in check_trust
+        from hetertrain.ota.packages import unpack_archive  # late, as in check_trust
 
         checksums = unpack_archive(archive, self.folder)
         write_whole(self._checksums, (json.dumps(checksums).encode(),))

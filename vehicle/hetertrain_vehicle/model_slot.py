@@ -4,7 +4,7 @@
     DIGEST/              a release: its manifest and files; the one before stays beside it
     DIGEST.tmp/          one that is being put together
     state.json, .copy    verdicts and recalls (``release_state``)
-    reports              what the program has measured (``hetertrain.released``)
+    reports              what the program has measured (``hetertrain.ota.released``)
 
 So whatever moment a power cut chooses, ``current`` leads to a whole release.
 """
@@ -21,11 +21,11 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
-from hetertrain.core.installation import Install, Inventory
-from hetertrain.core.release import Manifest
-from hetertrain.difference import unpack_file
 from hetertrain.errors import PayloadError
-from hetertrain.released import CURRENT, MANIFEST, REPORTS
+from hetertrain.ota.difference import unpack_file
+from hetertrain.ota.installation import Install, Inventory
+from hetertrain.ota.release import Manifest
+from hetertrain.ota.released import CURRENT, MANIFEST, REPORTS
 from hetertrain.storage.files import sha256_of, sync
 
 TEMPORARY = ".tmp"

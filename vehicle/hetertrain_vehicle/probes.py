@@ -17,7 +17,7 @@ from enum import IntEnum
 from pathlib import Path
 
 from hetertrain.errors import HetertrainError
-from hetertrain.sandbox import REFUSED_EXIT_CODE, Sandbox, python_command
+from hetertrain.ota.sandbox import REFUSED_EXIT_CODE, Sandbox, python_command
 
 NOTICE_SECONDS = 30.0
 """After this time the user is told what the doctor waits for."""

@@ -9,9 +9,9 @@ import json
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.installation import Progress, Save
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
+from hetertrain.ota.installation import Progress, Save
 from hetertrain.storage.files import write_whole
 
 STATE_FILE, COPY_FILE = "state.json", "state.copy"

@@ -1,4 +1,4 @@
-"""The driver of a vehicle's released models: connects each job's ``core.installation`` with orders,
+"""The driver of a vehicle's released models: connects each job's ``ota.installation`` with orders,
 downloads, reports and the disk. It decides nothing, and no failure of the disk leaves it.
 """
 
@@ -14,7 +14,11 @@ from itertools import chain, zip_longest
 from pydantic import ValidationError
 
 from hetertrain.core.frames import carries, unpack_as
-from hetertrain.core.installation import (
+from hetertrain.core.messages import RELEASES_MAX, Assignment, ReleaseState
+from hetertrain.errors import HetertrainError, PayloadError, StoreError
+from hetertrain.logging import Logger
+from hetertrain.ota.downloads import Downloads
+from hetertrain.ota.installation import (
     RETRY_SECONDS,
     Delete,
     Effect,
@@ -28,15 +32,11 @@ from hetertrain.core.installation import (
     Switch,
     Verify,
 )
-from hetertrain.core.messages import RELEASES_MAX, Assignment, ReleaseState
-from hetertrain.core.release import FAILED, Manifest
-from hetertrain.downloads import Downloads
-from hetertrain.errors import HetertrainError, PayloadError, StoreError
-from hetertrain.logging import Logger
-from hetertrain.released import FOLDER, REPORTS
+from hetertrain.ota.messages import Recall, Release
+from hetertrain.ota.release import FAILED, Manifest
+from hetertrain.ota.released import FOLDER, REPORTS
 from hetertrain.storage.writer import nothing
 from hetertrain.wire import topics
-from hetertrain.wire.package import Recall, Release
 from hetertrain_vehicle.model_slot import ModelSlot
 from hetertrain_vehicle.release_state import read_progress, write_progress
 from hetertrain_vehicle.report_file import ReportFile

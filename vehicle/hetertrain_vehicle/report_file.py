@@ -1,4 +1,4 @@
-"""Reads what the vehicle's program reports (``hetertrain.released``), and never waits for it."""
+"""Reads what the vehicle's program reports (``hetertrain.ota.released``), and never waits for it."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from hetertrain.core.installation import Report
 from hetertrain.core.metrics import check_metrics
 from hetertrain.errors import HetertrainError
 from hetertrain.logging import Logger
-from hetertrain.released import REPORTS_BYTES_MAX
+from hetertrain.ota.installation import Report
+from hetertrain.ota.released import REPORTS_BYTES_MAX
 
 _MALFORMED = (ValueError, TypeError, KeyError, AttributeError, RecursionError, HetertrainError)
 _PRINTED = re.compile(rb":\s*[-+]?(?:nan|inf)\b", re.IGNORECASE)

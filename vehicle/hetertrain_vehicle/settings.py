@@ -12,7 +12,7 @@ from hetertrain.config import warn
 from hetertrain.core.eligibility import check_rules
 from hetertrain.core.messages import Need, NodeState
 from hetertrain.errors import SettingsError
-from hetertrain.sandbox import Sandbox
+from hetertrain.ota.sandbox import Sandbox
 from hetertrain.service import BrokerSettings, first_state
 from hetertrain.text import suggestion
 from hetertrain.transport.mqtt import Endpoint

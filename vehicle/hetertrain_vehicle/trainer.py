@@ -31,7 +31,7 @@ from hetertrain.core.frames import pack
 from hetertrain.core.layout import Integers, ParameterLayout, Range, Vector, matches
 from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.errors import TaskError, TrainError
-from hetertrain.sandbox import explain
+from hetertrain.ota.sandbox import explain
 from hetertrain.task import (
     MODEL_SEED,
     Batch,

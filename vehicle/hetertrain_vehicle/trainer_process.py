@@ -20,7 +20,7 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 from hetertrain.errors import SettingsError, TrainError
-from hetertrain.sandbox import (
+from hetertrain.ota.sandbox import (
     REFUSED_EXIT_CODE,
     Sandbox,
     adopt_orphans,

@@ -9,9 +9,9 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 from hetertrain.errors import CredentialError, StoreError
+from hetertrain.ota.messages import Release, TaskPackage
 from hetertrain.storage.files import write_whole
 from hetertrain.storage.notes import seal, unseal
-from hetertrain.wire.package import Release, TaskPackage
 from hetertrain_vehicle.settings import VehicleSettings
 
 SEALED = ".sealed"
@@ -25,7 +25,7 @@ def check_trust(signed: TaskPackage | Release, settings: VehicleSettings) -> Non
         StoreError: the disk is full or broken.
     """
     # Its library takes 7 MiB, which an agent without certificates never needs.
-    from hetertrain.packages import check_package, check_release
+    from hetertrain.ota.packages import check_package, check_release
 
     fleet_key, known = settings.fleet_key or "", settings.directory / "publishers"
     if isinstance(signed, Release):

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.errors import FrameError, TaskError
-from hetertrain.task_process import try_task
+from hetertrain.ota.task_process import try_task
 from hetertrain_cloud.control.problems import ProblemError
 from hetertrain_cloud.control.stored_package import StoredPackage
 
@@ -23,7 +23,7 @@ LOAD_SECONDS = 60.0
 ASK = """
 import json, sys
 from hetertrain.errors import HetertrainError
-from hetertrain.task_process import schema_of
+from hetertrain.ota.task_process import schema_of
 from hetertrain.task import find_task
 from hetertrain_cloud.initial_model import from_task
 try:

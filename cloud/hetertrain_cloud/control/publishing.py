@@ -21,10 +21,9 @@ from typing import Any
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain.config import read_text, read_toml
-from hetertrain.core.release import Manifest
 from hetertrain.errors import CredentialError, SettingsError, TaskError
 from hetertrain.identity.security import load_or_make_key, read_key
-from hetertrain.packages import (
+from hetertrain.ota.packages import (
     archive,
     check_publishers,
     digest_of,
@@ -34,9 +33,10 @@ from hetertrain.packages import (
     publish,
     unpack_archive,
 )
-from hetertrain.packages import sign_release as signed_release
+from hetertrain.ota.packages import sign_release as signed_release
+from hetertrain.ota.release import Manifest
+from hetertrain.ota.task_process import INITIAL_MODEL, try_task
 from hetertrain.storage.files import write_whole
-from hetertrain.task_process import INITIAL_MODEL, try_task
 from hetertrain.text import printable, suggestion
 from hetertrain_cloud.control.login import login_file
 

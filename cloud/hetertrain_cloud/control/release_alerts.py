@@ -11,8 +11,8 @@ from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.orm import load_only
 
 from hetertrain.core.messages import NodeState
-from hetertrain.core.release import FAILED, RECALLED, SILENT
-from hetertrain.core.rollout import OFFERED
+from hetertrain.ota.release import FAILED, RECALLED, SILENT
+from hetertrain.ota.rollout import OFFERED
 from hetertrain_cloud.control import releases, verdicts
 from hetertrain_cloud.control.problems import many
 from hetertrain_cloud.control.tables import Node, Release, ReleaseVerdict

@@ -11,13 +11,13 @@ from pathlib import Path
 
 from sqlalchemy import select
 
-from hetertrain.core.release import Basis, Manifest, ReleaseFile
-from hetertrain.difference import pack_file
 from hetertrain.errors import HetertrainError, TaskError
 from hetertrain.export import WEIGHTS
+from hetertrain.ota.difference import pack_file
+from hetertrain.ota.release import Basis, Manifest, ReleaseFile
+from hetertrain.ota.task_process import export_task
 from hetertrain.storage.database import store_errors
 from hetertrain.storage.files import sha256_of, sync
-from hetertrain.task_process import export_task
 from hetertrain_cloud.control.models import model_file
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.releases import end_export

@@ -5,7 +5,7 @@
     exporting -> unsigned -> [waiting_for_approval] -> rolling_out -> complete
         '-> failed                                          '-----------'-> taken_back
 
-Here are the changes that people make. From ``rolling_out`` on, ``core.rollout`` decides.
+Here are the changes that people make. From ``rolling_out`` on, ``ota.rollout`` decides.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.frames import pack
-from hetertrain.core.release import check_watch
-from hetertrain.core.rollout import OFFERED, Fleet, Rollout, Step, fill_stage, step
-from hetertrain.wire.package import Release as SignedRelease
+from hetertrain.ota.messages import Release as SignedRelease
+from hetertrain.ota.release import check_watch
+from hetertrain.ota.rollout import OFFERED, Fleet, Rollout, Step, fill_stage, step
 from hetertrain_cloud.control import verdicts
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.fields import Body, Labels, Name, like

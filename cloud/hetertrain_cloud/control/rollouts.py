@@ -1,4 +1,4 @@
-"""The driver of ``core.rollout``: heartbeats into the database, and orders out of it.
+"""The driver of ``ota.rollout``: heartbeats into the database, and orders out of it.
 
 The upkeep thread owns it, and is the only writer of verdicts. It keeps a copy of them, which
 changes only after the database has.
@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 from sqlalchemy import delete, select
 
-from hetertrain.core import rollout as machine
-from hetertrain.core.rollout import Labels, Record, Rollout, VehicleOrder
-from hetertrain.wire.release_order import frames_of
+from hetertrain.ota import rollout as machine
+from hetertrain.ota.release_order import frames_of
+from hetertrain.ota.rollout import Labels, Record, Rollout, VehicleOrder
 from hetertrain_cloud.control import releases, verdicts
 from hetertrain_cloud.control.plane import BATCH, ControlPlane
 from hetertrain_cloud.control.tables import Node, Release, ReleaseVerdict

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from hetertrain.core.frames import unpack_as
 from hetertrain.errors import StoreError, TaskError
-from hetertrain.packages import unpack_archive
-from hetertrain.sandbox import kernel_refusal
+from hetertrain.ota.messages import TaskPackage
+from hetertrain.ota.packages import unpack_archive
+from hetertrain.ota.sandbox import kernel_refusal
 from hetertrain.storage.stored_files import StoredFile
-from hetertrain.wire.package import TaskPackage
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""The stored records of ``core.rollout``: what each vehicle has found of each release."""
+"""The stored records of ``ota.rollout``: what each vehicle has found of each release."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from sqlalchemy import ColumnElement, delete, func, insert, select, tuple_
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.rollout import Record
+from hetertrain.ota.rollout import Record
 from hetertrain_cloud.control.tables import Json, Release, ReleaseVerdict
 
 TIMES = ("heard_at", "progress_at")

@@ -11,9 +11,9 @@ from random import Random
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import NodeState, ReleaseState
 from hetertrain.core.tiers import TIERS
-from hetertrain.downloads import Downloads
 from hetertrain.logging import silent_logger
-from hetertrain.released import CURRENT, FOLDER, Released
+from hetertrain.ota.downloads import Downloads
+from hetertrain.ota.released import CURRENT, FOLDER, Released
 from hetertrain.wire.files import FileChunk, FileRequest
 from hetertrain.wire.uplink import Uplink
 from hetertrain_lab.release_sim.cloud import JOB, Cloud

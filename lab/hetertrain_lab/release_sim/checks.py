@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hetertrain.core.rollout import Step
+from hetertrain.ota.rollout import Step
 from hetertrain_lab.release_sim.car import Car
 from hetertrain_lab.release_sim.cloud import Cloud
 

@@ -9,14 +9,14 @@ from random import Random
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from hetertrain.core import rollout as machine
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Assignment, ReleaseState
-from hetertrain.core.release import Manifest, ReleaseFile
-from hetertrain.core.rollout import Labels, Record, Rollout, Step
-from hetertrain.difference import pack_file
-from hetertrain.packages import digest_of, name_publishers, public_bytes, sign_release
-from hetertrain.wire.release_order import frames_of
+from hetertrain.ota import rollout as machine
+from hetertrain.ota.difference import pack_file
+from hetertrain.ota.packages import digest_of, name_publishers, public_bytes, sign_release
+from hetertrain.ota.release import Manifest, ReleaseFile
+from hetertrain.ota.release_order import frames_of
+from hetertrain.ota.rollout import Labels, Record, Rollout, Step
 
 JOB = "driving"
 WATCH, REPORTS = "error <= 0.2 for 100s", 2

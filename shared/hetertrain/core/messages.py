@@ -374,7 +374,7 @@ class Assignment(Message):
     refuses.
     """
     releases: Annotated[tuple[bytes, ...], Field(max_length=RELEASES_MAX)] = ()
-    """The models that are to be at work in it, one for each job (``wire.release_order``)."""
+    """The models that are to be at work in it, one for each job (``ota.release_order``)."""
     signature: Signature = b""
     certificate: Certificate = b""
 

@@ -11,11 +11,11 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.frames import unpack_as
-from hetertrain.core.rollout import OFFERED
 from hetertrain.errors import HetertrainError
-from hetertrain.packages import check_release, digest_of
-from hetertrain.wire.package import Publishers
-from hetertrain.wire.package import Release as SignedRelease
+from hetertrain.ota.messages import Publishers
+from hetertrain.ota.messages import Release as SignedRelease
+from hetertrain.ota.packages import check_release, digest_of
+from hetertrain.ota.rollout import OFFERED
 from hetertrain_cloud.checkpoints import metadata_of
 from hetertrain_cloud.control import releases as rules
 from hetertrain_cloud.control import verdicts

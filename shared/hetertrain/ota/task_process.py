@@ -20,7 +20,7 @@ from hetertrain.core.description import are_alike, fingerprint
 from hetertrain.core.evaluation import Result, choose_headline
 from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.errors import HetertrainError, TaskError
-from hetertrain.sandbox import Sandbox, explain, python_command
+from hetertrain.ota.sandbox import Sandbox, explain, python_command
 from hetertrain.task import (
     FROZEN_KEY,
     Node,
@@ -117,7 +117,7 @@ def export_task(
 
 def _ask(sandbox: Sandbox | None, **question: object) -> Any:
     """Ask a process of its own; return its answer."""
-    command = python_command(sandbox, "hetertrain.task_process")
+    command = python_command(sandbox, "hetertrain.ota.task_process")
     try:
         done = subprocess.run(  # noqa: S603  # our own program
             command,

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pydantic import BaseModel
 
 from hetertrain.core.metrics import METRICS_MAX
-from hetertrain.core.release import SILENT, Judgement, Manifest, Mean, WatchRule
+from hetertrain.ota.release import SILENT, Judgement, Manifest, Mean, WatchRule
 
 VALUE_MAX = 1e100
 """A larger value counts as infinite: sums of its square would overflow."""

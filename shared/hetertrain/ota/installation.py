@@ -27,8 +27,8 @@ from typing import Any
 from pydantic import BaseModel
 
 from hetertrain.core.messages import ReleaseState
-from hetertrain.core.probation import Trial
-from hetertrain.core.release import FAILED, RECALLED, Manifest, WatchRule
+from hetertrain.ota.probation import Trial
+from hetertrain.ota.release import FAILED, RECALLED, Manifest, WatchRule
 
 SAVE_SECONDS = 30.0
 """A power cut loses the finite reports of this long at most."""

@@ -22,7 +22,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from hetertrain.core.messages import ReleaseState
-from hetertrain.core.release import FAILED, RECALLED, SILENT
+from hetertrain.ota.release import FAILED, RECALLED, SILENT
 
 WORSE_SHARE_MAX = 0.2
 """Of the vehicles that have judged a release; with more, it goes back everywhere."""

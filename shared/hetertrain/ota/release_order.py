@@ -12,9 +12,9 @@ from functools import lru_cache
 
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import RELEASES_MAX
-from hetertrain.core.release import Manifest, ReleaseFile
-from hetertrain.core.rollout import VehicleOrder
-from hetertrain.wire.package import RECALLED_MAX, Recall, Release
+from hetertrain.ota.messages import RECALLED_MAX, Recall, Release
+from hetertrain.ota.release import Manifest, ReleaseFile
+from hetertrain.ota.rollout import VehicleOrder
 
 PLACEHOLDER_NUMBER = 1 << 31
 """Older agents take a lower number than their own for a take-back."""

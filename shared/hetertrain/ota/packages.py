@@ -25,9 +25,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain.core.frames import header_bytes, pack, unpack_as
 from hetertrain.errors import CredentialError, FrameError, TaskError
+from hetertrain.ota.messages import Publishers, Release, TaskPackage
+from hetertrain.ota.task_imports import imported_files
 from hetertrain.storage.files import sync
-from hetertrain.task_imports import imported_files
-from hetertrain.wire.package import Publishers, Release, TaskPackage
 
 BYTES_MAX, FILES_MAX = 64 << 20, 4096
 """Of what a package unpacks to."""

@@ -29,8 +29,9 @@ from dataclasses import asdict, dataclass
 from itertools import islice
 from pathlib import Path
 
-from hetertrain import hardware, seccomp
+from hetertrain import hardware
 from hetertrain.errors import TaskError
+from hetertrain.ota import seccomp
 
 REFUSED_EXIT_CODE = 77
 """Of a process that could not enter its sandbox; it says why on standard error."""
@@ -135,7 +136,7 @@ def python_command(sandbox: Sandbox | None, module: str, *arguments: str) -> lis
     if sandbox is None:
         return [sys.executable, "-P", "-m", module, *arguments]
     described = json.dumps(asdict(sandbox), default=str)
-    start = "from hetertrain.sandbox import main; main()"
+    start = "from hetertrain.ota.sandbox import main; main()"
     return [sys.executable, "-P", "-c", start, described, module, *arguments]
 
 

@@ -9,7 +9,7 @@ from pydantic import Field
 
 from hetertrain.core.frames import Message, Payload, message
 from hetertrain.core.messages import Certificate, Count, Name, Signature
-from hetertrain.core.release import FILES_MAX, MANIFEST_BYTES_MAX
+from hetertrain.ota.release import FILES_MAX, MANIFEST_BYTES_MAX
 from hetertrain.wire.files import FileName
 
 RECALLED_MAX = 32
