@@ -13,7 +13,7 @@ import pytest
 from sqlalchemy import delete, func, select
 from sqlalchemy.exc import DBAPIError
 
-from hetertrain.agent_process import LOG_BYTES_MAX, AgentProcess
+from hetertrain.client.agent_process import LOG_BYTES_MAX, AgentProcess
 from hetertrain.core.frames import pack
 from hetertrain.logging import silent_logger
 from hetertrain.storage.store import FILE, Store

@@ -29,8 +29,8 @@ from typing import Any, Self
 
 import numpy as np
 
-from hetertrain.agent_process import END_SECONDS, AgentProcess
 from hetertrain.arrays import Arrays, check_arrays, layout_of_arrays
+from hetertrain.client.agent_process import END_SECONDS, AgentProcess
 from hetertrain.core.description import ModelDescription, differing, fingerprint
 from hetertrain.core.layout import Array, Integers, Role
 from hetertrain.core.messages import TrainCommand, Trained
