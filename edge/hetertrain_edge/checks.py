@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from hetertrain.checks_link import link_check
-from hetertrain.checks_node import node_checks
 from hetertrain.core.tiers import TIERS
-from hetertrain.doctor import Check
+from hetertrain.doctor.checks_link import link_check
+from hetertrain.doctor.checks_node import node_checks
+from hetertrain.doctor.run import Check
 from hetertrain.transport.endpoint import Endpoint
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink

@@ -9,7 +9,7 @@ from typing import Any
 from hetertrain.broker_command import BROKER_RENEW
 from hetertrain.cli import Command, enrol_command
 from hetertrain.config import Settings
-from hetertrain.doctor import Check, doctor_command
+from hetertrain.doctor.run import Check, doctor_command
 
 NEEDS = ("iotcore",)
 

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import NameOID
 
 from hetertrain import config
-from hetertrain.doctor import EXIT_CODES, Finding, Status, examine, exit_code
+from hetertrain.doctor.run import EXIT_CODES, Finding, Status, examine, exit_code
 from hetertrain.identity.security import load_or_make_key
 from hetertrain_edge.checks import edge_checks
 from hetertrain_edge.service import EdgeSettings

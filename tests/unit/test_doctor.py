@@ -11,7 +11,7 @@ import pytest
 
 from hetertrain import cli, errors
 from hetertrain.cli import INTERRUPTED
-from hetertrain.doctor import EXIT_CODES, Check, Finding, Status, examine, exit_code, failed, ok
+from hetertrain.doctor.run import EXIT_CODES, Check, Finding, Status, examine, exit_code, failed, ok
 from hetertrain.storage.database import own_directory, owner_of
 from hetertrain_edge.checks import edge_checks
 from hetertrain_edge.service import EdgeSettings

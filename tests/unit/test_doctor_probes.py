@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from hetertrain.core.messages import Assignment, WantedJob
-from hetertrain.doctor import Finding, Status
+from hetertrain.doctor.run import Finding, Status
 from hetertrain.errors import TaskError
 from hetertrain.ota.packages import archive, digest_of, publish
 from hetertrain.ota.sandbox import weaknesses

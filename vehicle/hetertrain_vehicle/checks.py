@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from hetertrain import hardware
-from hetertrain.checks_link import link_check
-from hetertrain.checks_node import node_checks
 from hetertrain.core.tiers import TIERS
-from hetertrain.doctor import Check, Finding, failed, ok, skipped
+from hetertrain.doctor.checks_link import link_check
+from hetertrain.doctor.checks_node import node_checks
+from hetertrain.doctor.run import Check, Finding, failed, ok, skipped
 from hetertrain.logging import silent_logger
 from hetertrain.ota.sandbox import Sandbox, weaknesses
 from hetertrain.wire.uplink import Uplink

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from hetertrain.cli import Command, enrol_command
 from hetertrain.config import Settings
-from hetertrain.doctor import Check, doctor_command
+from hetertrain.doctor.run import Check, doctor_command
 from hetertrain.errors import SettingsError, install_advice
 from hetertrain.storage.outputs import check_file
 

@@ -17,7 +17,7 @@ from dataclasses import replace
 
 import httpx2
 
-from hetertrain.doctor import Check, Finding, failed, ok, skipped
+from hetertrain.doctor.run import Check, Finding, failed, ok, skipped
 from hetertrain.errors import LinkError, SettingsError
 from hetertrain.transport import mqtt
 from hetertrain.transport.endpoint import Endpoint, tls_context

@@ -19,7 +19,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.x509.oid import NameOID
 
 from hetertrain.config import read_text
-from hetertrain.doctor import Check, Finding, failed, ok, skipped
+from hetertrain.doctor.run import Check, Finding, failed, ok, skipped
 from hetertrain.errors import ControlError, CredentialError, SettingsError
 from hetertrain.identity.control import ControlClient
 from hetertrain.identity.security import certified_role, read_certificate, read_key

@@ -1,0 +1,1 @@
+"""``doctor``: finds the layer that fails between a node and its fleet."""
