@@ -25,8 +25,8 @@ from hetertrain.storage.store import FILE, Write
 from hetertrain.storage.writer import Done, Job, Lane
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.reports import AggregatorStatus
-from hetertrain_cloud.evaluation.record import Record
-from hetertrain_cloud.history import add_evaluation, add_result, add_row, open_store
+from hetertrain_cloud.store.evaluation_record import Record
+from hetertrain_cloud.store.history import add_evaluation, add_result, add_row, open_store
 
 LAYOUT = "test-layout"
 SIZE = 8

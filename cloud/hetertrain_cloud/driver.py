@@ -41,7 +41,12 @@ from hetertrain.wire.broadcast import IDLE_SECONDS
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.evaluation import EvaluationReport
 from hetertrain.wire.reports import AggregatorStatus
-from hetertrain_cloud.checkpoints import (
+from hetertrain_cloud.evaluation.files import ModelFiles
+from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
+from hetertrain_cloud.journal import new_machine, repeat, restored, write_record
+from hetertrain_cloud.refusals import RefusalLog
+from hetertrain_cloud.run_id import is_plausible, later_run_id
+from hetertrain_cloud.store.checkpoints import (
     BEST,
     EVALUATED,
     ROLLBACK_FILE,
@@ -50,9 +55,7 @@ from hetertrain_cloud.checkpoints import (
     read_model,
     write_model,
 )
-from hetertrain_cloud.evaluation.files import ModelFiles
-from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
-from hetertrain_cloud.history import (
+from hetertrain_cloud.store.history import (
     RESTORED_FILE,
     JobHistory,
     add_version,
@@ -61,10 +64,7 @@ from hetertrain_cloud.history import (
     noted_newest,
     open_store,
 )
-from hetertrain_cloud.journal import new_machine, repeat, restored, write_record
-from hetertrain_cloud.refusals import RefusalLog
-from hetertrain_cloud.run_id import is_plausible, later_run_id
-from hetertrain_cloud.thinning import Thinning
+from hetertrain_cloud.store.thinning import Thinning
 
 CHECKPOINT_CUTS = 10
 FLEET_VERSIONS = 1024

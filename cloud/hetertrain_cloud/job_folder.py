@@ -16,15 +16,15 @@ from hetertrain.storage.files import sync, write_whole
 from hetertrain.upgrade import formats
 from hetertrain.upgrade.jobs import convert_history, repeat_journal
 from hetertrain.upgrade.old_stores import ORIGINALS, retire
-from hetertrain_cloud.checkpoints import (
+from hetertrain_cloud.run_id import later_run_id
+from hetertrain_cloud.store.checkpoints import (
     OLDER,
     CheckpointStore,
     checkpoint_path,
     metadata_of,
     write_model,
 )
-from hetertrain_cloud.history import LADDER
-from hetertrain_cloud.run_id import later_run_id
+from hetertrain_cloud.store.history import LADDER
 
 
 def prepare_histories(jobs_directory: Path) -> None:

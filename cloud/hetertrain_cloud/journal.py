@@ -22,7 +22,7 @@ from hetertrain.core.policy import SyncPolicy, WeightPolicy
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.errors import FrameError
 from hetertrain.storage.notes import seal, unseal
-from hetertrain_cloud.checkpoints import Stored
+from hetertrain_cloud.store.checkpoints import Stored
 
 _CUT = b"cut "
 """How the mark of a cut begins; the synchronisation that it ended follows, if any, sealed."""

@@ -17,7 +17,7 @@ from hetertrain.core.messages import Verdict
 from hetertrain.link.cell import Refusal
 from hetertrain.storage.store import Store
 from hetertrain.wire.events import FrameRefused
-from hetertrain_cloud.history import add_row
+from hetertrain_cloud.store.history import add_row
 
 ROWS_MAX = 10_000
 FLUSH_SECONDS = 1.0

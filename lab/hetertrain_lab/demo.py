@@ -28,8 +28,8 @@ from hetertrain.storage.outputs import replacing
 from hetertrain.task import build_model, find_task, load_task, read_tensors
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire import topics
-from hetertrain_cloud.checkpoints import metadata_of
-from hetertrain_cloud.history import JobHistory
+from hetertrain_cloud.store.checkpoints import metadata_of
+from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.at_work import ask, put_to_work
 from hetertrain_lab.fleet import SLOWDOWN_MAX, Fleet, FleetPlan
 from hetertrain_lab.live import FleetView

@@ -28,12 +28,12 @@ from hetertrain.storage.vector_file import VectorFile
 from hetertrain.upgrade import old_codec, prepare_gateway, prepare_vehicle
 from hetertrain.upgrade.old_frames import Frame, recode
 from hetertrain.wire.events import FrameRefused
-from hetertrain_cloud.checkpoints import CheckpointStore, read_model
-from hetertrain_cloud.history import LADDER, JobHistory
 from hetertrain_cloud.initial_model import from_task
 from hetertrain_cloud.job_folder import prepare_job
 from hetertrain_cloud.journal import repeat, restored
 from hetertrain_cloud.replay import replay
+from hetertrain_cloud.store.checkpoints import CheckpointStore, read_model
+from hetertrain_cloud.store.history import LADDER, JobHistory
 from hetertrain_edge.backlog import Backlog
 from hetertrain_edge.forwarding import SavedResidual
 from hetertrain_edge.saved_config import SavedConfig

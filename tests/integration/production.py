@@ -19,7 +19,7 @@ from hetertrain.identity.security import utc_now
 from hetertrain.service import ConnectionSettings
 from hetertrain.transport import mqtt
 from hetertrain_cloud.control.authority import Authority, write_server
-from hetertrain_cloud.history import JobHistory
+from hetertrain_cloud.store.history import JobHistory
 from tests.control import PASSWORD
 from tests.integration.mosquitto import Mosquitto
 from tests.integration.ports import reserve_port

@@ -34,9 +34,9 @@ from hetertrain_cloud.backup.resume import INCOMPLETE_FILE, Revocations, check_c
 from hetertrain_cloud.control.authority import Authority
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.tables import Job, number_after
-from hetertrain_cloud.history import JobHistory
 from hetertrain_cloud.replay import replay
 from hetertrain_cloud.run_id import run_id_at
+from hetertrain_cloud.store.history import JobHistory
 from tests.builders import make_state
 from tests.compat.stored import RELEASES, unpacked
 from tests.compat.test_state import aggregator

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain_cloud.history import JobHistory
+from hetertrain_cloud.store.history import JobHistory
 from tests.integration.ports import reserve_port
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 

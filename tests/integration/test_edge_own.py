@@ -21,7 +21,7 @@ from hetertrain.transport import mqtt
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
-from hetertrain_cloud.history import JobHistory
+from hetertrain_cloud.store.history import JobHistory
 from hetertrain_edge.service import EdgeService, EdgeSettings
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 

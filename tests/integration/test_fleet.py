@@ -18,7 +18,7 @@ from hetertrain.storage.store import FILE
 from hetertrain.transport import mqtt
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire.events import Outgoing
-from hetertrain_cloud.history import JobHistory
+from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.fleet import Fleet, FleetPlan
 from hetertrain_lab.monitor import Monitor
 from tests.integration.waiting import wait_until

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from hetertrain_cloud.checkpoints import checkpoint_path
-from hetertrain_cloud.history import open_store
 from hetertrain_cloud.refusals import RefusalLog
+from hetertrain_cloud.store.checkpoints import checkpoint_path
+from hetertrain_cloud.store.history import open_store
 from tests.builders import make_status, note_metrics, note_version, refusal
 from tests.control import JOB, Bench, control_plane
 

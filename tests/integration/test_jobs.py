@@ -15,9 +15,9 @@ from safetensors.numpy import load
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import NodeState
-from hetertrain_cloud.checkpoints import OLDER, CheckpointStore, kept_versions, read_model
 from hetertrain_cloud.control.jobs import order_to_nodes
 from hetertrain_cloud.control.tables import Job
+from hetertrain_cloud.store.checkpoints import OLDER, CheckpointStore, kept_versions, read_model
 from tests.builders import make_status, note_metrics, note_version
 from tests.control import JOB, TASK, Bench, code, enrol, say
 

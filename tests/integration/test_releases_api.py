@@ -20,11 +20,11 @@ from hetertrain.core.messages import ReleaseState
 from hetertrain.errors import TaskError
 from hetertrain.ota.packages import sign_release
 from hetertrain.task import build_model, layout_of, load_task, read_tensors
-from hetertrain_cloud.checkpoints import BEST, checkpoint_path, metadata_of, write_model
 from hetertrain_cloud.control import releases
 from hetertrain_cloud.control.release_files import export_next
 from hetertrain_cloud.control.rollouts import Rollouts
 from hetertrain_cloud.control.tables import Job, Release
+from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path, metadata_of, write_model
 from tests.builders import note_metrics, note_results, note_row, note_version
 from tests.control import JOB, TASK, Bench, code, enrol, say
 from tests.unit.test_packages import ANNA, LIST

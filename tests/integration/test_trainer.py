@@ -17,7 +17,7 @@ import pytest
 from hetertrain.core.local_model import array
 from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.transport.pipe import AgentEnd, TrainerReady
-from hetertrain_cloud.history import JobHistory
+from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.monitor import Monitor
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.trainer_process import TrainerProcess

@@ -20,7 +20,7 @@ from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.storage.inbox import Inbox
 from hetertrain.storage.store import FILE, Store
-from hetertrain_cloud.checkpoints import CheckpointStore
+from hetertrain_cloud.store.checkpoints import CheckpointStore
 
 SECTOR_BYTES = 512
 LOG_HEADER_BYTES = 32

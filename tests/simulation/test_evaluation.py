@@ -12,8 +12,8 @@ from hetertrain.core.messages import Trained
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain_cloud.control.models import best, model_file
-from hetertrain_cloud.history import JobHistory
 from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab import processes
 from hetertrain_lab.scenario import Scenario
 from hetertrain_lab.simulator import SimulatedFleet, memory_directory

@@ -3,7 +3,7 @@
 import pytest
 
 from hetertrain.core.turns import TURN_STEPS
-from hetertrain_cloud.history import JobHistory
+from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.scenario import parse_scenario
 from hetertrain_lab.simulator import SimulatedFleet, memory_directory, simulate
 

@@ -15,7 +15,7 @@ from hetertrain_cloud.control import calls
 from hetertrain_cloud.control.api.evaluations import evaluation_shown
 from hetertrain_cloud.control.commands import COMMANDS
 from hetertrain_cloud.control.diagnosis import explain
-from hetertrain_cloud.evaluation.record import Record
+from hetertrain_cloud.store.evaluation_record import Record
 from tests.unit.test_diagnosis import says
 
 BASIS = "2 of 3 nodes, 40 examples"

@@ -16,7 +16,7 @@ from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.evaluation import Blob, Candidate, EvaluationReport
 from hetertrain.wire.events import FrameRefused
 from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, ROSTER_SECONDS, Entry, Rounds
-from hetertrain_cloud.history import LADDER, JobHistory, open_store
+from hetertrain_cloud.store.history import LADDER, JobHistory, open_store
 from tests.builders import note_row, note_version
 
 MAE = Headline("mae", "min")

@@ -13,7 +13,7 @@ from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain.storage.store import FILE
 from hetertrain.storage.store import LADDER as COMMON_LADDER
 from hetertrain.wire.traffic import Traffic
-from hetertrain_cloud.history import JobHistory, open_store
+from hetertrain_cloud.store.history import JobHistory, open_store
 from tests.builders import make_aggregator, make_update, note_metrics, note_version, seen
 
 

@@ -26,15 +26,15 @@ from hetertrain.transport import mqtt
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.model_content import VersionFloor
 from hetertrain.wire.uplink import Uplink
-from hetertrain_cloud.checkpoints import (
+from hetertrain_cloud.driver import VERSIONS_AHEAD_MAX, JobDriver
+from hetertrain_cloud.run_id import run_id_at
+from hetertrain_cloud.store.checkpoints import (
     ROLLBACK_FILE,
     CheckpointStore,
     checkpoint_path,
     write_model,
 )
-from hetertrain_cloud.driver import VERSIONS_AHEAD_MAX, JobDriver
-from hetertrain_cloud.history import NEWEST_FILE, JobHistory
-from hetertrain_cloud.run_id import run_id_at
+from hetertrain_cloud.store.history import NEWEST_FILE, JobHistory
 from tests.builders import SIZE, SilentLink, SlowDisk, make_state, make_update
 
 TENSORS = {"weight": np.zeros(SIZE, np.float32)}
@@ -170,7 +170,7 @@ def test_a_job_whose_log_lost_its_end_goes_on_as_another_run(tmp_path: Path) -> 
 def test_the_history_of_versions_is_bounded_unless_the_journal_is_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, keep_journal: bool
 ) -> None:
-    monkeypatch.setattr("hetertrain_cloud.history.VERSIONS_BYTES_MAX", 20_000)
+    monkeypatch.setattr("hetertrain_cloud.store.history.VERSIONS_BYTES_MAX", 20_000)
     (tmp_path / "promoted").mkdir()
     checkpoint_path(tmp_path / "promoted", 7).touch()
     driver = start(tmp_path, keep_journal=keep_journal)

@@ -25,7 +25,6 @@ from hetertrain.wire.events import FrameRefused, Outgoing
 from hetertrain.wire.outdated import OUTDATED
 from hetertrain.wire.transfer import content_digest
 from hetertrain_cloud.driver import JobDriver
-from hetertrain_cloud.history import ALL, JobHistory, open_store
 from hetertrain_cloud.refusal_help import EXPLANATIONS
 from hetertrain_cloud.refusals import (
     DETAIL_CHARACTERS_MAX,
@@ -33,6 +32,7 @@ from hetertrain_cloud.refusals import (
     GROUPS_MAX,
     RefusalLog,
 )
+from hetertrain_cloud.store.history import ALL, JobHistory, open_store
 from tests.builders import SIZE, make_aggregator, make_checkpoint, make_update, refusal
 
 SHARED = Path(__file__).parents[2] / "shared/hetertrain"

@@ -27,7 +27,7 @@ from hetertrain.storage.inbox import Inbox, forget_before, records_since
 from hetertrain.storage.outbox import LOST_CONTENTS_MAX, Outbox, Pending, read_pending
 from hetertrain.storage.store import FILE, LADDER, Store
 from hetertrain.storage.writer import Done, Lane, WriterThreads
-from hetertrain_cloud.checkpoints import KEPT, OLDER, CheckpointStore, kept_versions
+from hetertrain_cloud.store.checkpoints import KEPT, OLDER, CheckpointStore, kept_versions
 from hetertrain_vehicle.agent import LOG_BYTES
 from tests.builders import SlowDisk
 

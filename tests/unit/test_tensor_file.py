@@ -7,7 +7,7 @@ import tracemalloc
 import numpy as np
 from safetensors.numpy import save
 
-from hetertrain_cloud.tensor_file import tensor_file
+from hetertrain_cloud.store.tensor_file import tensor_file
 
 
 def test_a_model_file_is_what_the_formats_own_library_writes() -> None:

@@ -58,7 +58,7 @@ from hetertrain_cloud.control.authority import (
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.tables import AuditEntry
-from hetertrain_cloud.history import LADDER, RESTORED_FILE
+from hetertrain_cloud.store.history import LADDER, RESTORED_FILE
 
 STAGING = ".hetertrain-restore"
 _AUDIT_KIND = "backup"

@@ -30,7 +30,7 @@ from hetertrain_cloud.control.tables import (
     Token,
     number_after,
 )
-from hetertrain_cloud.history import RESTORED_FILE, note_newest
+from hetertrain_cloud.store.history import RESTORED_FILE, note_newest
 
 INCOMPLETE_FILE = ".hetertrain-restore-incomplete"
 """In the state directory, from a restore's first write to its last."""

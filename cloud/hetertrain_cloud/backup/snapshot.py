@@ -18,7 +18,7 @@ from typing import IO, TypeVar
 
 from hetertrain.errors import BackupError
 from hetertrain.storage.database import LOCK_FILE
-from hetertrain_cloud.history import NEWEST_FILE
+from hetertrain_cloud.store.history import NEWEST_FILE
 
 PIN_SECONDS = 120.0
 LOCK_SECONDS = 10.0

@@ -29,8 +29,8 @@ from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import many, time_text
 from hetertrain_cloud.control.release_alerts import release_alerts
 from hetertrain_cloud.control.tables import Claim, Job, Node, Release, Token
-from hetertrain_cloud.history import JobHistory
 from hetertrain_cloud.refusal_help import explanation
+from hetertrain_cloud.store.history import JobHistory
 
 Severity = Literal["critical", "warning", "info"]
 SEVERITIES: tuple[Severity, ...] = ("critical", "warning", "info")

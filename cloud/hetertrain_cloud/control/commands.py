@@ -61,7 +61,7 @@ def _change_job(client: Any, a: argparse.Namespace) -> None:
 def _is_downloaded_model(path: Path) -> bool:
     from safetensors import SafetensorError
 
-    from hetertrain_cloud.checkpoints import metadata_of
+    from hetertrain_cloud.store.checkpoints import metadata_of
 
     try:
         return {"format", "version", "digest"} <= set(metadata_of(path) or ())

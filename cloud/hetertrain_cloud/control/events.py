@@ -21,7 +21,7 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain.core.eligibility import rule_of
 from hetertrain.core.messages import NOT_ELIGIBLE, NodeState
 from hetertrain_cloud.control.tables import AuditEntry, Node, NodeEvent
-from hetertrain_cloud.history import ALL, JobHistory
+from hetertrain_cloud.store.history import ALL, JobHistory
 
 GATHER_SECONDS = 10.0
 WORK_GATHER_SECONDS = 3600.0

@@ -11,7 +11,7 @@ from hetertrain_cloud.control.models import best
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import conflict
 from hetertrain_cloud.control.tables import Job
-from hetertrain_cloud.evaluation.record import Record
+from hetertrain_cloud.store.evaluation_record import Record
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from hetertrain.core.evaluation import Result, summarise
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.problems import conflict
 from hetertrain_cloud.control.tables import Node, VersionGroups
-from hetertrain_cloud.history import JobHistory
+from hetertrain_cloud.store.history import JobHistory
 
 VALUES_MAX = 50
 """A label with more values than that tells nodes apart, and no groups."""

@@ -17,7 +17,8 @@ from safetensors import SafetensorError, safe_open
 from hetertrain.errors import StoreError
 from hetertrain.storage.files import write_whole
 from hetertrain.upgrade.formats import MODEL_FORMATS
-from hetertrain_cloud.checkpoints import (
+from hetertrain_cloud.control.problems import ProblemError, not_found
+from hetertrain_cloud.store.checkpoints import (
     BEST,
     EVALUATED,
     OLDER,
@@ -26,7 +27,6 @@ from hetertrain_cloud.checkpoints import (
     kept_versions,
     metadata_of,
 )
-from hetertrain_cloud.control.problems import ProblemError, not_found
 
 EXPORTS_KEPT = 8
 EXPORTS_AT_ONCE_MAX = 4

@@ -34,7 +34,7 @@ from hetertrain_cloud.control.problems import ProblemError
 from hetertrain_cloud.control.releases import files_in_use
 from hetertrain_cloud.control.settings import ShownSetting
 from hetertrain_cloud.control.tables import Job, Node, Release
-from hetertrain_cloud.history import JobHistory
+from hetertrain_cloud.store.history import JobHistory
 
 FILE_SECONDS = 86_400.0
 BATCH = 500

@@ -30,7 +30,6 @@ from hetertrain.service import Mailbox, Stop, end_with_parent
 from hetertrain.storage.database import own_directory
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain_cloud.backup.resume import check_complete, take_up
-from hetertrain_cloud.checkpoints import metadata_of
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.authority import CERTIFICATE_FILE, Authority, write_own
 from hetertrain_cloud.control.broker_access import AGGREGATOR
@@ -44,6 +43,7 @@ from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.file_service import FileService
 from hetertrain_cloud.job_folder import prepare_histories
 from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.store.checkpoints import metadata_of
 
 LOOK_SECONDS = 0.5
 STOP_SECONDS = 15.0

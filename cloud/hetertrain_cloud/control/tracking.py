@@ -262,7 +262,9 @@ def lineage(version: Row) -> dict[str, str]:
 
 def follow(client: Any, job: str, tracker: Tracker) -> int:
     """Bring a tracker up to date; return how many measurements were new or changed."""
-    from hetertrain_cloud.checkpoints import metadata_of  # Needs a library that trackers bring.
+    from hetertrain_cloud.store.checkpoints import (
+        metadata_of,  # Needs a library that trackers bring.
+    )
 
     shown = client.get(f"/jobs/{job}")
     if shown.get("headline"):

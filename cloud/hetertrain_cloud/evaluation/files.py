@@ -18,7 +18,7 @@ from hetertrain.logging import Logger
 from hetertrain.storage.database import store_errors
 from hetertrain.storage.files import sync
 from hetertrain.task import FROZEN_KEY, PARAMETERS_KEY
-from hetertrain_cloud.checkpoints import (
+from hetertrain_cloud.store.checkpoints import (
     BEST,
     EVALUATED,
     OLDER,

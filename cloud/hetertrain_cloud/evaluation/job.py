@@ -20,11 +20,11 @@ from hetertrain.wire.evaluation import Blob, EvaluationPlan, EvaluationReport
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.evaluation.files import ModelFiles, Subject
 from hetertrain_cloud.evaluation.on_nodes import NodeEvaluation
-from hetertrain_cloud.evaluation.record import Record
 from hetertrain_cloud.evaluation.standing import Standing
 from hetertrain_cloud.evaluator import Average, Evaluated
-from hetertrain_cloud.history import JobHistory
 from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.store.evaluation_record import Record
+from hetertrain_cloud.store.history import JobHistory
 
 TICK_SECONDS, TICK_NODES = 0.5, 1000
 """A tick walks over the fleet, so a larger one has them less often."""

@@ -22,9 +22,7 @@ from hetertrain.core.messages import GATEWAY_ROLE, STANDBY
 from hetertrain.link.cell import Cell
 from hetertrain.storage.store import Store
 from hetertrain.wire.evaluation import Blob, Candidate, EvaluationPlan, EvaluationReport
-from hetertrain_cloud.checkpoints import BEST, EVALUATED, kept_versions
 from hetertrain_cloud.evaluation.files import ModelFiles, Subject
-from hetertrain_cloud.evaluation.record import Record
 from hetertrain_cloud.evaluation.rounds import (
     FRESH_SECONDS,
     ROSTER_SECONDS,
@@ -34,8 +32,10 @@ from hetertrain_cloud.evaluation.rounds import (
     spacing_seconds,
 )
 from hetertrain_cloud.evaluation.standing import Standing
-from hetertrain_cloud.history import JobHistory, add_result, add_row, forget_results
 from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.store.checkpoints import BEST, EVALUATED, kept_versions
+from hetertrain_cloud.store.evaluation_record import Record
+from hetertrain_cloud.store.history import JobHistory, add_result, add_row, forget_results
 
 ROUNDS_NOTE = "rounds"
 SPACING_SECONDS_MIN = 10.0

@@ -11,9 +11,9 @@ from dataclasses import asdict
 from hetertrain.core.evaluation import Headline, Result, Summary, choose_headline, summarise
 from hetertrain.logging import Logger
 from hetertrain.storage.store import Store
-from hetertrain_cloud.evaluation.record import Record, Source
-from hetertrain_cloud.history import HEADLINE_NOTE, add_evaluation, add_metrics
 from hetertrain_cloud.options import JobOptions, StopRule
+from hetertrain_cloud.store.evaluation_record import Record, Source
+from hetertrain_cloud.store.history import HEADLINE_NOTE, add_evaluation, add_metrics
 
 
 class Standing:

@@ -31,7 +31,7 @@ from hetertrain_cloud.control import jobs
 from hetertrain_cloud.control.api.app import build_app
 from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.history import add_row, open_store
+from hetertrain_cloud.store.history import add_row, open_store
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.plane import PASSWORD, REGIONS, USER, full_plane, heartbeat, node_name
 from hetertrain_lab.browser import chromium

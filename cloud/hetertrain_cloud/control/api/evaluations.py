@@ -8,7 +8,7 @@ from pydantic import Field
 
 from hetertrain.core.evaluation import NAMED_MAX
 from hetertrain_cloud.control.fields import Body
-from hetertrain_cloud.evaluation.record import Record
+from hetertrain_cloud.store.evaluation_record import Record
 
 
 class HeadlineShown(Body):

@@ -40,10 +40,10 @@ from hetertrain_cloud.control.problems import ProblemError
 from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.control.strategies import check_strategy
 from hetertrain_cloud.control.tables import Job
-from hetertrain_cloud.evaluation.record import Record
-from hetertrain_cloud.history import JobHistory
 from hetertrain_cloud.options import StopRule
 from hetertrain_cloud.refusal_help import explanation
+from hetertrain_cloud.store.evaluation_record import Record
+from hetertrain_cloud.store.history import JobHistory
 
 RATE_SECONDS, RATE_SECONDS_MIN = 3600.0, 5.0
 RATE_VERSIONS = 50

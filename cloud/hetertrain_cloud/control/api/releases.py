@@ -16,7 +16,6 @@ from hetertrain.ota.messages import Publishers
 from hetertrain.ota.messages import Release as SignedRelease
 from hetertrain.ota.packages import check_release, digest_of
 from hetertrain.ota.rollout import OFFERED
-from hetertrain_cloud.checkpoints import metadata_of
 from hetertrain_cloud.control import releases as rules
 from hetertrain_cloud.control import verdicts
 from hetertrain_cloud.control.api.convention import (
@@ -42,6 +41,7 @@ from hetertrain_cloud.control.models import best, model_file
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError, conflict, not_found
 from hetertrain_cloud.control.tables import Job, Release, ReleaseVerdict
+from hetertrain_cloud.store.checkpoints import metadata_of
 
 VERSIONS_COUNTED = 500
 """Of these, up to the released one, contributors' shares are counted."""

@@ -40,7 +40,7 @@ from hetertrain_cloud.control.models import best, kept, model_file
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError, not_found
 from hetertrain_cloud.control.tables import Job
-from hetertrain_cloud.evaluation.record import Record
+from hetertrain_cloud.store.evaluation_record import Record
 
 router = APIRouter(prefix="/api/v1", tags=["jobs"])
 READ, WRITE = [needs("versions:read")], [needs("versions:write")]

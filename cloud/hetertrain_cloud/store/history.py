@@ -28,7 +28,7 @@ from hetertrain.storage.database import read_database, store_errors
 from hetertrain.storage.notes import seal, unseal
 from hetertrain.storage.store import FILE, Store
 from hetertrain.storage.store import LADDER as COMMON_LADDER
-from hetertrain_cloud.evaluation.record import Record, Source
+from hetertrain_cloud.store.evaluation_record import Record, Source
 
 _EVALUATIONS = """
 CREATE TABLE evaluations (version INTEGER, source TEXT, record TEXT, PRIMARY KEY (source, version));

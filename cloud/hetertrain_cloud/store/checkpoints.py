@@ -26,8 +26,8 @@ from hetertrain.storage.database import store_errors
 from hetertrain.storage.files import write_whole
 from hetertrain.upgrade.formats import MODEL_FORMAT, OLD_MODEL_FORMAT, check_model
 from hetertrain.upgrade.old_models import old_digest
-from hetertrain_cloud.strategy_state import read_state, write_state
-from hetertrain_cloud.tensor_file import tensor_file
+from hetertrain_cloud.store.strategy_state import read_state, write_state
+from hetertrain_cloud.store.tensor_file import tensor_file
 
 KEPT = 3
 OLDER = "older"

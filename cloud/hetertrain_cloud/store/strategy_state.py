@@ -13,7 +13,7 @@ from safetensors.numpy import load_file
 from hetertrain.core.strategies import State
 from hetertrain.errors import StoreError
 from hetertrain.storage.files import write_whole
-from hetertrain_cloud.tensor_file import tensor_file
+from hetertrain_cloud.store.tensor_file import tensor_file
 
 
 def write_state(path: Path, state: State) -> str:

@@ -1,0 +1,1 @@
+"""What the cloud keeps of a job: checkpoints, optimiser state and history."""
