@@ -18,7 +18,7 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import TaskError
 from hetertrain.ota.task_process import start_warm
 from hetertrain.task import FROZEN_KEY, frozen_of
-from hetertrain_cloud.evaluator import Evaluated, Evaluator
+from hetertrain_cloud.evaluation.evaluator import Evaluated, Evaluator
 from hetertrain_cloud.store.checkpoints import metadata_of
 
 

@@ -31,8 +31,8 @@ from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.driver import JobDriver
+from hetertrain_cloud.evaluation.evaluator import Evaluated
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
-from hetertrain_cloud.evaluator import Evaluated
 from hetertrain_cloud.initial_model import InitialModel, from_file, from_task
 from hetertrain_cloud.job_folder import prepare_job
 from hetertrain_cloud.options import JobOptions, TaskReference

@@ -10,8 +10,8 @@ from hetertrain.core.description import ModelDescription
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.logging import silent_logger
 from hetertrain_cloud.control.models import model_file, order_rollback
+from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_cloud.evaluation.files import ModelFiles, Subject
-from hetertrain_cloud.evaluator import Average
 from hetertrain_cloud.store.checkpoints import (
     ROLLBACK_FILE,
     checkpoint_path,

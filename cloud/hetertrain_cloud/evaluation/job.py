@@ -18,10 +18,10 @@ from hetertrain.storage.store import Store
 from hetertrain.wire.broadcast import IDLE_SECONDS
 from hetertrain.wire.evaluation import Blob, EvaluationPlan, EvaluationReport
 from hetertrain.wire.topics import CLOUD_CELL
+from hetertrain_cloud.evaluation.evaluator import Average, Evaluated
 from hetertrain_cloud.evaluation.files import ModelFiles, Subject
 from hetertrain_cloud.evaluation.on_nodes import NodeEvaluation
 from hetertrain_cloud.evaluation.standing import Standing
-from hetertrain_cloud.evaluator import Average, Evaluated
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import JobHistory

@@ -10,7 +10,7 @@ from typing import Literal
 import numpy as np
 
 from hetertrain.core.aggregation.update import Checkpoint
-from hetertrain_cloud.evaluator import Average
+from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_lab.fashion import DEBIAN_DIRECTORY, deal, read_images
 from hetertrain_lab.rivals.learner import Examples, Floats, accuracy, initial_weights
 
