@@ -16,7 +16,7 @@ NOT_CLEAN = 1
 
 def run_aggregator(arguments: argparse.Namespace) -> int:
     """Aggregate one job until stopped."""
-    from hetertrain_cloud.service import AggregatorService
+    from hetertrain_cloud.aggregator.service import AggregatorService
 
     return AggregatorService(arguments.settings).run()
 
@@ -34,7 +34,7 @@ def run_replay(arguments: argparse.Namespace) -> int:
     import sys
     from dataclasses import asdict
 
-    from hetertrain_cloud.replay import replay
+    from hetertrain_cloud.aggregator.replay import replay
 
     settings = arguments.settings
     layout = settings.first_model(on_result=lambda _: None).layout
@@ -115,7 +115,7 @@ def _cloud_settings() -> type[Settings]:
 
 
 def _settings() -> type[Settings]:
-    from hetertrain_cloud.service import AggregatorSettings
+    from hetertrain_cloud.aggregator.service import AggregatorSettings
 
     return AggregatorSettings
 

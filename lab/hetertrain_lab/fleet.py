@@ -23,7 +23,7 @@ from hetertrain.core.tiers import TIERS
 from hetertrain.errors import HetertrainError
 from hetertrain.logging import configure
 from hetertrain.service import end_with_parent
-from hetertrain_cloud.service import AggregatorService, AggregatorSettings
+from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
 from hetertrain_edge.service import EdgeService, EdgeSettings
 from hetertrain_lab.proxy import ShapingProxy
 from hetertrain_vehicle.agent import Agent
@@ -36,7 +36,7 @@ PRELOADED = (
     "torch",
     "torch._dynamo",  # the first optimiser imports it
     "hetertrain_lab.driving",
-    "hetertrain_cloud.service",
+    "hetertrain_cloud.aggregator.service",
     "hetertrain_edge.service",
     "hetertrain_vehicle.agent",
     "hetertrain_vehicle.trainer",

@@ -20,7 +20,7 @@ from hetertrain.storage.store import FILE
 from hetertrain.storage.writer import SYNCS, Done, Job, Writer
 from hetertrain.transport import mqtt
 from hetertrain.wire.events import Outgoing
-from hetertrain_cloud.driver import JobDriver
+from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_edge.driver import GatewayDriver
 from hetertrain_lab.invariants import ViolationError
 from hetertrain_lab.network import KILL_SECONDS, LinkShape, SimulatedCrashError, VirtualLink

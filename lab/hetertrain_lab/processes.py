@@ -16,7 +16,7 @@ from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.uplink import Uplink
-from hetertrain_cloud.driver import JobDriver
+from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_cloud.options import JobOptions
 from hetertrain_edge.driver import GatewayDriver

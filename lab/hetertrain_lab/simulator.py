@@ -27,8 +27,8 @@ from hetertrain.core.worker import State
 from hetertrain.errors import HetertrainError, TaskError, TrainError
 from hetertrain.logging import silent_logger
 from hetertrain.wire import topics
+from hetertrain_cloud.aggregator.run_id import run_id_at
 from hetertrain_cloud.evaluation.evaluator import Average
-from hetertrain_cloud.run_id import run_id_at
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_edge.forwarding import Form
 from hetertrain_lab.fleet_task import Selection

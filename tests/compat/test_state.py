@@ -28,10 +28,10 @@ from hetertrain.storage.vector_file import VectorFile
 from hetertrain.upgrade import old_codec, prepare_gateway, prepare_vehicle
 from hetertrain.upgrade.old_frames import Frame, recode
 from hetertrain.wire.events import FrameRefused
-from hetertrain_cloud.initial_model import from_task
-from hetertrain_cloud.job_folder import prepare_job
-from hetertrain_cloud.journal import repeat, restored
-from hetertrain_cloud.replay import replay
+from hetertrain_cloud.aggregator.initial_model import from_task
+from hetertrain_cloud.aggregator.job_folder import prepare_job
+from hetertrain_cloud.aggregator.journal import repeat, restored
+from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.store.checkpoints import CheckpointStore, read_model
 from hetertrain_cloud.store.history import LADDER, JobHistory
 from hetertrain_edge.backlog import Backlog

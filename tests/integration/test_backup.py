@@ -27,6 +27,8 @@ from hetertrain.errors import BackupError, StoreError
 from hetertrain.storage.database import LOCK_FILE, own_directory
 from hetertrain.storage.notes import seal
 from hetertrain.wire.model_content import VersionFloor
+from hetertrain_cloud.aggregator.replay import replay
+from hetertrain_cloud.aggregator.run_id import run_id_at
 from hetertrain_cloud.backup import create
 from hetertrain_cloud.backup.archive import CHECKSUMS, ArchiveReader, ArchiveWriter
 from hetertrain_cloud.backup.restore import restore, verify
@@ -34,8 +36,6 @@ from hetertrain_cloud.backup.resume import INCOMPLETE_FILE, Revocations, check_c
 from hetertrain_cloud.control.authority import Authority
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.tables import Job, number_after
-from hetertrain_cloud.replay import replay
-from hetertrain_cloud.run_id import run_id_at
 from hetertrain_cloud.store.history import JobHistory
 from tests.builders import make_state
 from tests.compat.stored import RELEASES, unpacked

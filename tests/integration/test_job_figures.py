@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from hetertrain_cloud.refusals import RefusalLog
+from hetertrain_cloud.aggregator.refusals import RefusalLog
 from hetertrain_cloud.store.checkpoints import checkpoint_path
 from hetertrain_cloud.store.history import open_store
 from tests.builders import make_status, note_metrics, note_version, refusal

@@ -23,8 +23,8 @@ from hetertrain.storage.inbox import records_since
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.store import FILE, Store
 from hetertrain.task import layout_of, load_task
-from hetertrain_cloud.journal import read_record
-from hetertrain_cloud.replay import replay
+from hetertrain_cloud.aggregator.journal import read_record
+from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.store.history import LADDER, JobHistory
 from hetertrain_lab.fleet import Fleet, FleetPlan
 from tests.integration.mosquitto import Mosquitto

@@ -13,7 +13,7 @@ from hetertrain.doctor.run import Finding, Status
 from hetertrain.errors import TaskError
 from hetertrain.ota.packages import archive, digest_of, publish
 from hetertrain.ota.sandbox import weaknesses
-from hetertrain_cloud.initial_model import from_task
+from hetertrain_cloud.aggregator.initial_model import from_task
 from hetertrain_vehicle.checks import vehicle_checks
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.kernels import cap_landlock

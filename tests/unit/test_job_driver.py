@@ -26,8 +26,8 @@ from hetertrain.transport import mqtt
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.model_content import VersionFloor
 from hetertrain.wire.uplink import Uplink
-from hetertrain_cloud.driver import VERSIONS_AHEAD_MAX, JobDriver
-from hetertrain_cloud.run_id import run_id_at
+from hetertrain_cloud.aggregator.driver import VERSIONS_AHEAD_MAX, JobDriver
+from hetertrain_cloud.aggregator.run_id import run_id_at
 from hetertrain_cloud.store.checkpoints import (
     ROLLBACK_FILE,
     CheckpointStore,

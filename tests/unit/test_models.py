@@ -27,9 +27,9 @@ from hetertrain.errors import LayoutError, TaskError, TrainError
 from hetertrain.logging import silent_logger
 from hetertrain.task import Node, build_model, layout_of, read_tensors
 from hetertrain.wire.downlink import Downlink
-from hetertrain_cloud.driver import JobDriver
+from hetertrain_cloud.aggregator.driver import JobDriver
+from hetertrain_cloud.aggregator.initial_model import InitialModel, from_task
 from hetertrain_cloud.evaluation.evaluator import Evaluator
-from hetertrain_cloud.initial_model import InitialModel, from_task
 from hetertrain_cloud.store.checkpoints import write_model
 from hetertrain_vehicle.trainer import Trainer
 from tests.builders import SilentLink, make_update

@@ -24,14 +24,14 @@ from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.events import FrameRefused, Outgoing
 from hetertrain.wire.outdated import OUTDATED
 from hetertrain.wire.transfer import content_digest
-from hetertrain_cloud.driver import JobDriver
-from hetertrain_cloud.refusal_help import EXPLANATIONS
-from hetertrain_cloud.refusals import (
+from hetertrain_cloud.aggregator.driver import JobDriver
+from hetertrain_cloud.aggregator.refusals import (
     DETAIL_CHARACTERS_MAX,
     GATHER_SECONDS,
     GROUPS_MAX,
     RefusalLog,
 )
+from hetertrain_cloud.refusal_help import EXPLANATIONS
 from hetertrain_cloud.store.history import ALL, JobHistory, open_store
 from tests.builders import SIZE, make_aggregator, make_checkpoint, make_update, refusal
 
@@ -91,7 +91,7 @@ def test_a_flood_of_many_nodes_is_bounded(tmp_path: Path) -> None:
 def test_the_newest_refusals_are_kept_and_numbers_go_on_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("hetertrain_cloud.refusals.ROWS_MAX", 100)
+    monkeypatch.setattr("hetertrain_cloud.aggregator.refusals.ROWS_MAX", 100)
     for life in range(3):
         log = Book(tmp_path)
         for number in range(70):

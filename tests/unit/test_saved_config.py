@@ -14,7 +14,7 @@ from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPo
 from hetertrain.errors import FrameError
 from hetertrain.storage.notes import seal, unseal
 from hetertrain.storage.store import FILE, Store
-from hetertrain_cloud.journal import read_record, write_record
+from hetertrain_cloud.aggregator.journal import read_record, write_record
 from hetertrain_edge.saved_config import SavedConfig
 
 CONFIG = JobConfig(

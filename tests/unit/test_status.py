@@ -10,7 +10,7 @@ from safetensors.numpy import save_file
 from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPolicy
 from hetertrain.transport import mqtt
-from hetertrain_cloud.service import AggregatorService, AggregatorSettings
+from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
 from hetertrain_edge.service import EdgeService, EdgeSettings
 
 HOUR = 3600

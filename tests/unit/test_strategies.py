@@ -21,13 +21,13 @@ from hetertrain.core.policy import SYNC_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.errors import StrategyError
 from hetertrain.storage.notes import seal
+from hetertrain_cloud.aggregator.journal import read_record
+from hetertrain_cloud.aggregator.replay import replay
+from hetertrain_cloud.aggregator.run_id import run_id_at
 from hetertrain_cloud.console import specification as form
 from hetertrain_cloud.control.jobs import JobSpecification
 from hetertrain_cloud.control.models import model_file, order_rollback
-from hetertrain_cloud.journal import read_record
 from hetertrain_cloud.options import JobOptions
-from hetertrain_cloud.replay import replay
-from hetertrain_cloud.run_id import run_id_at
 from hetertrain_cloud.store.checkpoints import OLDER, STRATEGY, checkpoint_path, kept_versions
 from tests.unit.test_job_driver import LAYOUT, NOW, make_versions, start
 

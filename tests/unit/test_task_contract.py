@@ -18,7 +18,7 @@ from hetertrain.core.messages import TrainCommand
 from hetertrain.errors import LayoutError, TaskError
 from hetertrain.ota.task_process import export_task
 from hetertrain.task import FROZEN_KEY, PARAMETERS_KEY, make_task, read_tensors
-from hetertrain_cloud.initial_model import from_task
+from hetertrain_cloud.aggregator.initial_model import from_task
 from hetertrain_lab.driving import DrivingTask
 from hetertrain_vehicle.trainer import Trainer
 

@@ -25,7 +25,7 @@ import json, sys
 from hetertrain.errors import HetertrainError
 from hetertrain.ota.task_process import schema_of
 from hetertrain.task import find_task
-from hetertrain_cloud.initial_model import from_task
+from hetertrain_cloud.aggregator.initial_model import from_task
 try:
     if parameters := json.load(sys.stdin):
         from_task(sys.argv[1], 0, print, parameters)

@@ -29,6 +29,8 @@ from hetertrain.logging import configure, get_logger
 from hetertrain.service import Mailbox, Stop, end_with_parent
 from hetertrain.storage.database import own_directory
 from hetertrain.transport.broker import EmbeddedBroker
+from hetertrain_cloud.aggregator.file_service import FileService
+from hetertrain_cloud.aggregator.job_folder import prepare_histories
 from hetertrain_cloud.backup.resume import check_complete, take_up
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.authority import CERTIFICATE_FILE, Authority, write_own
@@ -40,8 +42,6 @@ from hetertrain_cloud.control.parked import parked_nodes
 from hetertrain_cloud.control.service import now, run_control
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.tables import Job
-from hetertrain_cloud.file_service import FileService
-from hetertrain_cloud.job_folder import prepare_histories
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.checkpoints import metadata_of
 
@@ -286,7 +286,7 @@ def _child(job: str) -> str:
 
 def run_aggregator(settings: dict[str, Any]) -> str:
     """Be a job's aggregator; return why the job is complete, if it is."""
-    from hetertrain_cloud.service import AggregatorService, AggregatorSettings
+    from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
 
     service = AggregatorService(AggregatorSettings(**settings))
     service.run()

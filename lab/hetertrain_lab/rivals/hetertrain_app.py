@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 
 import hetertrain
-from hetertrain_cloud.service import AggregatorService, AggregatorSettings
+from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
 from hetertrain_lab.rivals.runner import JOB, NodeOrder, PacedLearner, hand_in, main
 
 

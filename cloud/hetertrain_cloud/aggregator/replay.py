@@ -21,7 +21,7 @@ from hetertrain.storage.database import read_database, store_errors
 from hetertrain.storage.inbox import records_since
 from hetertrain.storage.store import FILE
 from hetertrain.upgrade.formats import OLD_INBOX, check_folder
-from hetertrain_cloud.journal import repeat, restored
+from hetertrain_cloud.aggregator.journal import repeat, restored
 from hetertrain_cloud.store.checkpoints import CheckpointStore, Stored
 from hetertrain_cloud.store.history import LADDER, select
 

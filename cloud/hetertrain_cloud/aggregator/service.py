@@ -30,13 +30,13 @@ from hetertrain.transport.single_instance import SingleInstance
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.events import Outgoing
-from hetertrain_cloud.driver import JobDriver
+from hetertrain_cloud.aggregator.driver import JobDriver
+from hetertrain_cloud.aggregator.initial_model import InitialModel, from_file, from_task
+from hetertrain_cloud.aggregator.job_folder import prepare_job
+from hetertrain_cloud.aggregator.run_id import run_id_at
 from hetertrain_cloud.evaluation.evaluator import Evaluated
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
-from hetertrain_cloud.initial_model import InitialModel, from_file, from_task
-from hetertrain_cloud.job_folder import prepare_job
 from hetertrain_cloud.options import JobOptions, TaskReference
-from hetertrain_cloud.run_id import run_id_at
 from hetertrain_cloud.store.checkpoints import CheckpointStore
 
 STATUS_SECONDS = 0.5

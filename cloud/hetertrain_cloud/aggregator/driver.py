@@ -41,11 +41,11 @@ from hetertrain.wire.broadcast import IDLE_SECONDS
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.evaluation import EvaluationReport
 from hetertrain.wire.reports import AggregatorStatus
+from hetertrain_cloud.aggregator.journal import new_machine, repeat, restored, write_record
+from hetertrain_cloud.aggregator.refusals import RefusalLog
+from hetertrain_cloud.aggregator.run_id import is_plausible, later_run_id
 from hetertrain_cloud.evaluation.files import ModelFiles
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
-from hetertrain_cloud.journal import new_machine, repeat, restored, write_record
-from hetertrain_cloud.refusals import RefusalLog
-from hetertrain_cloud.run_id import is_plausible, later_run_id
 from hetertrain_cloud.store.checkpoints import (
     BEST,
     EVALUATED,

@@ -16,7 +16,7 @@ from hetertrain.storage.files import sync, write_whole
 from hetertrain.upgrade import formats
 from hetertrain.upgrade.jobs import convert_history, repeat_journal
 from hetertrain.upgrade.old_stores import ORIGINALS, retire
-from hetertrain_cloud.run_id import later_run_id
+from hetertrain_cloud.aggregator.run_id import later_run_id
 from hetertrain_cloud.store.checkpoints import (
     OLDER,
     CheckpointStore,

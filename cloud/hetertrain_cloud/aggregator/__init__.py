@@ -1,0 +1,1 @@
+"""One job's aggregator: its driver, its journal and its processes."""
