@@ -10,7 +10,7 @@ import pytest
 from fastapi.testclient import TestClient
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from hetertrain_cloud.control.tracking import MlflowTracker, TensorBoardTracker, follow
+from hetertrain_cloud.operator.tracking import MlflowTracker, TensorBoardTracker, follow
 from hetertrain_cloud.store.checkpoints import metadata_of
 from tests.builders import note_metrics, note_version
 from tests.control import JOB, Bench

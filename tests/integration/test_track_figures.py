@@ -14,8 +14,8 @@ from safetensors.numpy import save_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from hetertrain.errors import ControlError, SettingsError
-from hetertrain_cloud.control import tracking
-from hetertrain_cloud.control.tracking import MlflowTracker, TensorBoardTracker, follow, run_track
+from hetertrain_cloud.operator import tracking
+from hetertrain_cloud.operator.tracking import MlflowTracker, TensorBoardTracker, follow, run_track
 
 AT = "2026-01-01T00:00:00Z"
 

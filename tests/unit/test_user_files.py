@@ -9,7 +9,7 @@ from hetertrain import cli, config
 from hetertrain.errors import SettingsError
 from hetertrain.identity.enrolment import write_enrolment
 from hetertrain.setting_names import KEYS
-from hetertrain_cloud.control.publishing import _read_options
+from hetertrain_cloud.operator.publishing import _read_options
 from hetertrain_lab.scenario import load_scenario
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.signals import read_signals

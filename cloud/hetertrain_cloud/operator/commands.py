@@ -8,7 +8,7 @@ from typing import Any
 
 from hetertrain.cli import PARAMETERS, Command, KeyValues
 from hetertrain.storage.outputs import check_file
-from hetertrain_cloud.control.calls import (
+from hetertrain_cloud.operator.calls import (
     Row,
     argument,
     call,
@@ -18,14 +18,14 @@ from hetertrain_cloud.control.calls import (
     print_table,
     show,
 )
-from hetertrain_cloud.control.login import (
+from hetertrain_cloud.operator.login import (
     add_health_arguments,
     add_login_arguments,
     read_password,
     run_health,
     run_login,
 )
-from hetertrain_cloud.control.publishing import (
+from hetertrain_cloud.operator.publishing import (
     add_fleet_key,
     add_publisher,
     change_job,
@@ -34,8 +34,8 @@ from hetertrain_cloud.control.publishing import (
     run_list,
     run_revoke,
 )
-from hetertrain_cloud.control.release_commands import PUBLISHER, RELEASE_COMMANDS
-from hetertrain_cloud.control.summaries import (
+from hetertrain_cloud.operator.release_commands import PUBLISHER, RELEASE_COMMANDS
+from hetertrain_cloud.operator.summaries import (
     group_row,
     latest_figures,
     node_row,
@@ -43,7 +43,7 @@ from hetertrain_cloud.control.summaries import (
     show_version,
     version_row,
 )
-from hetertrain_cloud.control.tracking import run_track
+from hetertrain_cloud.operator.tracking import run_track
 
 NEEDS = ("fastapi",)
 NOT_WHOLE = 1

@@ -38,7 +38,7 @@ from hetertrain.ota.release import Manifest
 from hetertrain.ota.task_process import INITIAL_MODEL, try_task
 from hetertrain.storage.files import write_whole
 from hetertrain.text import printable, suggestion
-from hetertrain_cloud.control.login import login_file
+from hetertrain_cloud.operator.login import login_file
 
 POLL_SECONDS = 1.0
 EXPORT_SECONDS_MAX = 1800.0

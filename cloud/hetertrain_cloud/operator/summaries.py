@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 
 from hetertrain.text import printable
 from hetertrain_cloud import figure_text
-from hetertrain_cloud.control.calls import Row, print_json, show
+from hetertrain_cloud.operator.calls import Row, print_json, show
 
 Line = tuple[str, str]
 """A label and its text; an empty text is not printed."""

@@ -6,9 +6,9 @@ import argparse
 from typing import Any
 
 from hetertrain.cli import KeyValues
-from hetertrain_cloud.control.calls import argument, call, command, listing
-from hetertrain_cloud.control.publishing import create_release, sign_release
-from hetertrain_cloud.control.summaries import node_row, show_release
+from hetertrain_cloud.operator.calls import argument, call, command, listing
+from hetertrain_cloud.operator.publishing import create_release, sign_release
+from hetertrain_cloud.operator.summaries import node_row, show_release
 
 NAME = argument("name", help="the release's name, as driving-3")
 PUBLISHER = argument("--publisher", help="who signs it; needed if there are several here")

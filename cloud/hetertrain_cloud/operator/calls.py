@@ -12,7 +12,7 @@ from typing import Any
 
 from hetertrain.cli import Command
 from hetertrain.text import printable
-from hetertrain_cloud.control.login import URL_VARIABLE, connect
+from hetertrain_cloud.operator.login import URL_VARIABLE, connect
 
 LIST_PAGE = 200
 PIPED_COLUMNS = 200

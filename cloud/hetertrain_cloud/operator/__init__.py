@@ -1,0 +1,1 @@
+"""The commands that an operator runs on a machine of their own, against the API."""
