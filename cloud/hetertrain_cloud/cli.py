@@ -53,7 +53,7 @@ def run_replay(arguments: argparse.Namespace) -> int:
 
 def run_cloud(arguments: argparse.Namespace) -> int:
     """Be the cloud side until stopped."""
-    from hetertrain_cloud.control.supervisor import Supervisor
+    from hetertrain_cloud.server.supervisor import Supervisor
 
     return Supervisor(arguments.settings).run()
 
@@ -74,8 +74,8 @@ def run_broker_files(arguments: argparse.Namespace) -> int:
 
     from hetertrain_cloud.backup.resume import check_complete
     from hetertrain_cloud.control.authority import Authority, write_broker_files
-    from hetertrain_cloud.control.service import now
     from hetertrain_cloud.control.settings import split_hosts
+    from hetertrain_cloud.server.service import now
 
     settings = arguments.settings
     check_complete(settings)

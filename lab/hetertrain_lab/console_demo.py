@@ -29,9 +29,9 @@ from hetertrain.identity.enrolment import enrol
 from hetertrain.storage.outputs import replacing
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.control.authority import CERTIFICATE_FILE
-from hetertrain_cloud.control.service import BOOTSTRAP_FILE
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.control.supervisor import Supervisor
+from hetertrain_cloud.server.service import BOOTSTRAP_FILE
+from hetertrain_cloud.server.supervisor import Supervisor
 from hetertrain_lab.demo import TASKS, DemoSettings, listen_for_interrupts
 from hetertrain_lab.fleet import Fleet, FleetPlan, run_service
 from hetertrain_lab.monitor import await_condition

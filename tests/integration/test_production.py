@@ -25,8 +25,8 @@ from hetertrain.wire.reports import LogLines
 from hetertrain_cloud.control import events
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.dynamic_security import initial_configuration
-from hetertrain_cloud.control.service import now
 from hetertrain_cloud.control.tables import Node
+from hetertrain_cloud.server.service import now
 from tests.integration.postgres import Postgres
 from tests.integration.production import Production
 from tests.integration.waiting import WAIT_SECONDS, wait_until

@@ -39,10 +39,10 @@ from hetertrain_cloud.control.jobs import JobSpecification, end_rollback, note_c
 from hetertrain_cloud.control.models import order_rollback
 from hetertrain_cloud.control.parameters import is_installed
 from hetertrain_cloud.control.parked import parked_nodes
-from hetertrain_cloud.control.service import now, run_control
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.server.service import now, run_control
 from hetertrain_cloud.store.checkpoints import metadata_of
 
 LOOK_SECONDS = 0.5
