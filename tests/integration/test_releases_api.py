@@ -20,9 +20,9 @@ from hetertrain.core.messages import ReleaseState
 from hetertrain.errors import TaskError
 from hetertrain.ota.packages import sign_release
 from hetertrain.task import build_model, layout_of, load_task, read_tensors
-from hetertrain_cloud.control import releases
-from hetertrain_cloud.control.release_files import export_next
-from hetertrain_cloud.control.rollouts import Rollouts
+from hetertrain_cloud.control.ota import releases
+from hetertrain_cloud.control.ota.release_files import export_next
+from hetertrain_cloud.control.ota.rollouts import Rollouts
 from hetertrain_cloud.control.tables import Job, Release
 from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path, metadata_of, write_model
 from tests.builders import note_metrics, note_results, note_row, note_version

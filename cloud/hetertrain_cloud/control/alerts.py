@@ -25,9 +25,9 @@ from hetertrain_cloud.control.events import OFFLINE
 from hetertrain_cloud.control.fleet import EXPIRING, Counts, NodeFilter
 from hetertrain_cloud.control.jobs import why_waiting
 from hetertrain_cloud.control.live import LiveFleet
+from hetertrain_cloud.control.ota.release_alerts import release_alerts
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import many, time_text
-from hetertrain_cloud.control.release_alerts import release_alerts
 from hetertrain_cloud.control.tables import Claim, Job, Node, Release, Token
 from hetertrain_cloud.refusal_help import explanation
 from hetertrain_cloud.store.history import JobHistory

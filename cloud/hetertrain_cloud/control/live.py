@@ -27,7 +27,7 @@ from hetertrain_cloud.control.events import (
     doing_of,
     held_by,
 )
-from hetertrain_cloud.control.release_news import ReleaseNews
+from hetertrain_cloud.control.ota.release_news import ReleaseNews
 
 ONLINE_SECONDS = 20.0
 """A node is online until this long after its last heartbeat, or longer in a large fleet."""

@@ -16,8 +16,8 @@ from typing import Any
 
 from hetertrain.errors import FrameError, TaskError
 from hetertrain.ota.task_process import try_task
+from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.problems import ProblemError
-from hetertrain_cloud.control.stored_package import StoredPackage
 
 LOAD_SECONDS = 60.0
 ASK = """

@@ -30,8 +30,8 @@ from hetertrain_cloud.control.fleet import Fleet
 from hetertrain_cloud.control.jobs import FILE_OPTIONS
 from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.node_logs import NodeLogs
+from hetertrain_cloud.control.ota.releases import files_in_use
 from hetertrain_cloud.control.problems import ProblemError
-from hetertrain_cloud.control.releases import files_in_use
 from hetertrain_cloud.control.settings import ShownSetting
 from hetertrain_cloud.control.tables import Job, Node, Release
 from hetertrain_cloud.store.history import JobHistory

@@ -40,6 +40,8 @@ from hetertrain_cloud.control.fleet import members_known
 from hetertrain_cloud.control.jobs import order_to_nodes, wanted_jobs
 from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.node_logs import FRAME_BYTES_MAX, NodeLogs
+from hetertrain_cloud.control.ota.release_files import export_next
+from hetertrain_cloud.control.ota.rollouts import Rollouts
 from hetertrain_cloud.control.own_certificates import (
     OwnCertificates,
     broker_watches,
@@ -47,9 +49,7 @@ from hetertrain_cloud.control.own_certificates import (
 )
 from hetertrain_cloud.control.own_role import complete_role
 from hetertrain_cloud.control.plane import BATCH, Advertised, ControlPlane
-from hetertrain_cloud.control.release_files import export_next
 from hetertrain_cloud.control.retention import Retention
-from hetertrain_cloud.control.rollouts import Rollouts
 from hetertrain_cloud.control.settings import CloudSettings, split_hosts
 from hetertrain_cloud.control.tables import Job, Node, User, number_messages
 

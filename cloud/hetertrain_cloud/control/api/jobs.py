@@ -34,10 +34,10 @@ from hetertrain_cloud.control.database import find
 from hetertrain_cloud.control.fields import Body, Name, like
 from hetertrain_cloud.control.fleet import most, position_of
 from hetertrain_cloud.control.models import best
+from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.parameters import check_parameters, schema_of
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError
-from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.control.strategies import check_strategy
 from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.options import StopRule

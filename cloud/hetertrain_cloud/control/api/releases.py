@@ -16,8 +16,6 @@ from hetertrain.ota.messages import Publishers
 from hetertrain.ota.messages import Release as SignedRelease
 from hetertrain.ota.packages import check_release, digest_of
 from hetertrain.ota.rollout import OFFERED
-from hetertrain_cloud.control import releases as rules
-from hetertrain_cloud.control import verdicts
 from hetertrain_cloud.control.api.convention import (
     Caller,
     Limit,
@@ -33,11 +31,13 @@ from hetertrain_cloud.control.api.evaluations import (
     evaluation_shown,
 )
 from hetertrain_cloud.control.database import find
-from hetertrain_cloud.control.evidence import evidence_for
 from hetertrain_cloud.control.fields import Body, LongLine, Name, like
 from hetertrain_cloud.control.groups import check_worst
 from hetertrain_cloud.control.jobs import promote
 from hetertrain_cloud.control.models import best, model_file
+from hetertrain_cloud.control.ota import releases as rules
+from hetertrain_cloud.control.ota import verdicts
+from hetertrain_cloud.control.ota.evidence import evidence_for
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError, conflict, not_found
 from hetertrain_cloud.control.tables import Job, Release, ReleaseVerdict

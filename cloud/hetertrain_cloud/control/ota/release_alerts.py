@@ -13,7 +13,7 @@ from sqlalchemy.orm import load_only
 from hetertrain.core.messages import NodeState
 from hetertrain.ota.release import FAILED, RECALLED, SILENT
 from hetertrain.ota.rollout import OFFERED
-from hetertrain_cloud.control import releases, verdicts
+from hetertrain_cloud.control.ota import releases, verdicts
 from hetertrain_cloud.control.problems import many
 from hetertrain_cloud.control.tables import Node, Release, ReleaseVerdict
 

@@ -19,9 +19,9 @@ from hetertrain.ota.task_process import export_task
 from hetertrain.storage.database import store_errors
 from hetertrain.storage.files import sha256_of, sync
 from hetertrain_cloud.control.models import model_file
+from hetertrain_cloud.control.ota.releases import end_export
+from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.releases import end_export
-from hetertrain_cloud.control.stored_package import StoredPackage
 from hetertrain_cloud.control.tables import Job, Release, number_after
 
 WORTHWHILE = 0.9

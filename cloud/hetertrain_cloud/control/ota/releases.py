@@ -25,10 +25,10 @@ from hetertrain.core.frames import pack
 from hetertrain.ota.messages import Release as SignedRelease
 from hetertrain.ota.release import check_watch
 from hetertrain.ota.rollout import OFFERED, Fleet, Rollout, Step, fill_stage, step
-from hetertrain_cloud.control import verdicts
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.fields import Body, Labels, Name, like
 from hetertrain_cloud.control.groups import WORST_PATTERN
+from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.problems import conflict, many
 from hetertrain_cloud.control.tables import Json, Node, Release, ReleaseVerdict
 

@@ -13,7 +13,7 @@ from sqlalchemy import delete, select
 from hetertrain.ota import rollout as machine
 from hetertrain.ota.release_order import frames_of
 from hetertrain.ota.rollout import Labels, Record, Rollout, VehicleOrder
-from hetertrain_cloud.control import releases, verdicts
+from hetertrain_cloud.control.ota import releases, verdicts
 from hetertrain_cloud.control.plane import BATCH, ControlPlane
 from hetertrain_cloud.control.tables import Node, Release, ReleaseVerdict
 
