@@ -16,8 +16,8 @@ from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.authority import DYNSEC_FILE, OWN_LIFETIME, write_broker_files
-from hetertrain_cloud.control.broker_access import CONTROL, node_rights
-from hetertrain_cloud.control.dynamic_security import RESPONSE_TOPIC, DynamicSecurity
+from hetertrain_cloud.control.broker.access import CONTROL, node_rights
+from hetertrain_cloud.control.broker.dynamic_security import RESPONSE_TOPIC, DynamicSecurity
 from tests.control import TASK, Bench, code, enrol
 from tests.integration.production import shipped_mosquitto
 from tests.integration.waiting import WAIT_SECONDS

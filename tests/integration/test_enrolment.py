@@ -15,7 +15,7 @@ from sqlalchemy import select
 from hetertrain.errors import CredentialError
 from hetertrain.wire.signing import RESERVED_NAMES
 from hetertrain_cloud.control.authority import Authority
-from hetertrain_cloud.control.broker_access import Rights, node_rights
+from hetertrain_cloud.control.broker.access import Rights, node_rights
 from hetertrain_cloud.control.tables import Certificate
 from tests.control import Bench, code
 from tests.integration.waiting import WAIT_SECONDS

@@ -23,8 +23,8 @@ from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.reports import LogLines
 from hetertrain_cloud.control import events
+from hetertrain_cloud.control.broker.dynamic_security import initial_configuration
 from hetertrain_cloud.control.database import Database
-from hetertrain_cloud.control.dynamic_security import initial_configuration
 from hetertrain_cloud.control.tables import Node
 from hetertrain_cloud.server.service import now
 from tests.integration.postgres import Postgres

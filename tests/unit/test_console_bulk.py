@@ -19,7 +19,7 @@ from hetertrain_cloud.console.list_screen import List
 from hetertrain_cloud.console.screens.nodes import COLUMNS, FILTERS, SCREEN
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
-from hetertrain_cloud.control.dynamic_security import DynamicSecurity
+from hetertrain_cloud.control.broker.dynamic_security import DynamicSecurity
 from tests.control import PASSWORD, control_plane, enrol
 
 NUM_NODES = 11

@@ -28,8 +28,8 @@ from hetertrain.errors import CredentialError, SettingsError
 from hetertrain.identity.security import is_issued_by, load_or_make_key, rewrite, write_private
 from hetertrain.storage.files import reserved_temporary, write_whole
 from hetertrain.storage.outputs import set_aside
-from hetertrain_cloud.control.broker_access import AGGREGATOR, CONTROL
-from hetertrain_cloud.control.dynamic_security import initial_configuration
+from hetertrain_cloud.control.broker.access import AGGREGATOR, CONTROL
+from hetertrain_cloud.control.broker.dynamic_security import initial_configuration
 from hetertrain_cloud.control.problems import time_text
 
 KEY_FILE = "authority.key"

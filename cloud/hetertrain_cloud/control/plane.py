@@ -16,15 +16,15 @@ from hetertrain.errors import TransportError
 from hetertrain.identity.certificate_watch import CertificateWatch, Presented
 from hetertrain.storage.stored_files import DAMAGED
 from hetertrain_cloud.control import enrolment, events
-from hetertrain_cloud.control.audiences import fleet_rights
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.authority import Authority, expires_at
-from hetertrain_cloud.control.broker_access import (
+from hetertrain_cloud.control.broker.access import (
     AGGREGATOR,
     BrokerAccess,
     Rights,
     aggregator_rights,
 )
+from hetertrain_cloud.control.broker.audiences import fleet_rights
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.fleet import Fleet
 from hetertrain_cloud.control.jobs import FILE_OPTIONS

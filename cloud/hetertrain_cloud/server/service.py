@@ -34,8 +34,9 @@ from hetertrain_cloud.console import mount_console
 from hetertrain_cloud.control import history
 from hetertrain_cloud.control.api.app import build_app
 from hetertrain_cloud.control.authority import Authority, write_server
-from hetertrain_cloud.control.broker_access import CONTROL, WATCHED
-from hetertrain_cloud.control.dynamic_security import RESPONSE_TOPIC, DynamicSecurity
+from hetertrain_cloud.control.broker.access import CONTROL, WATCHED
+from hetertrain_cloud.control.broker.dynamic_security import RESPONSE_TOPIC, DynamicSecurity
+from hetertrain_cloud.control.broker.own_role import complete_role
 from hetertrain_cloud.control.fleet import members_known
 from hetertrain_cloud.control.jobs import order_to_nodes, wanted_jobs
 from hetertrain_cloud.control.live import LiveFleet
@@ -47,7 +48,6 @@ from hetertrain_cloud.control.own_certificates import (
     broker_watches,
     certificate_files,
 )
-from hetertrain_cloud.control.own_role import complete_role
 from hetertrain_cloud.control.plane import BATCH, Advertised, ControlPlane
 from hetertrain_cloud.control.retention import Retention
 from hetertrain_cloud.control.settings import CloudSettings, split_hosts

@@ -34,7 +34,7 @@ from hetertrain_cloud.aggregator.job_folder import prepare_histories
 from hetertrain_cloud.backup.resume import check_complete, take_up
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.authority import CERTIFICATE_FILE, Authority, write_own
-from hetertrain_cloud.control.broker_access import AGGREGATOR
+from hetertrain_cloud.control.broker.access import AGGREGATOR
 from hetertrain_cloud.control.jobs import JobSpecification, end_rollback, note_change
 from hetertrain_cloud.control.models import order_rollback
 from hetertrain_cloud.control.parameters import is_installed

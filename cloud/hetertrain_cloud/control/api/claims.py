@@ -24,7 +24,7 @@ from hetertrain_cloud.control.api.convention import (
     newest_first,
 )
 from hetertrain_cloud.control.api.limits import limited
-from hetertrain_cloud.control.broker_access import node_rights
+from hetertrain_cloud.control.broker.access import node_rights
 from hetertrain_cloud.control.database import find
 from hetertrain_cloud.control.enrolment import NewClaim
 from hetertrain_cloud.control.events import Event

@@ -9,7 +9,7 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from hetertrain_cloud.control.broker_access import Rights, broadcasts, own_rights
+from hetertrain_cloud.control.broker.access import Rights, broadcasts, own_rights
 from hetertrain_cloud.control.tables import Job, Node
 
 

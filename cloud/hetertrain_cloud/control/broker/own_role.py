@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 
 from hetertrain.wire.events import Outgoing
-from hetertrain_cloud.control.broker_access import CONTROL, WATCHED
-from hetertrain_cloud.control.dynamic_security import TOPIC, initial_configuration
+from hetertrain_cloud.control.broker.access import CONTROL, WATCHED
+from hetertrain_cloud.control.broker.dynamic_security import TOPIC, initial_configuration
 
 
 def complete_role(denied: str) -> tuple[Outgoing, ...]:

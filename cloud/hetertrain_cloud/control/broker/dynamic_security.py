@@ -26,7 +26,7 @@ from typing import Any
 from hetertrain.errors import TransportError
 from hetertrain.transport import mqtt
 from hetertrain.wire.events import Outgoing
-from hetertrain_cloud.control.broker_access import CONTROL, ORDERS, WATCHED, Rights
+from hetertrain_cloud.control.broker.access import CONTROL, ORDERS, WATCHED, Rights
 
 TOPIC = "$CONTROL/dynamic-security/v1"
 RESPONSE_TOPIC = f"{TOPIC}/response"

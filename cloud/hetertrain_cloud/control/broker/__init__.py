@@ -1,0 +1,1 @@
+"""Access rights at the broker, and how Mosquitto is made to enforce them."""
