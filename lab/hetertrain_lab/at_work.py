@@ -28,7 +28,7 @@ from hetertrain.ota.task_process import export_task
 from hetertrain_cloud.control.ota.release_files import keep_files
 from hetertrain_lab.case import Case
 from hetertrain_lab.page import Rows
-from hetertrain_vehicle.releases import Releases
+from hetertrain_vehicle.ota.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.trainer_process import node_of
 

@@ -25,7 +25,7 @@ from hetertrain_cloud.store import thinning
 from hetertrain_cloud.store.checkpoints import checkpoint_path, kept_versions
 from hetertrain_cloud.store.history import LADDER, add_metrics, add_row
 from hetertrain_edge.cell_orders import CellOrders
-from hetertrain_vehicle.assignment import JOBS_KEPT
+from hetertrain_vehicle.ota.assignment import JOBS_KEPT
 from tests.builders import SilentLink
 from tests.unit.test_assignment import choice, order
 from tests.unit.test_job_driver import make_versions, start

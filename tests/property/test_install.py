@@ -13,8 +13,8 @@ import pytest
 from hetertrain.ota.installation import Install, Offer
 from hetertrain.ota.messages import Release
 from hetertrain.ota.release import Manifest
-from hetertrain_vehicle import model_slot
-from hetertrain_vehicle.model_slot import ModelSlot
+from hetertrain_vehicle.ota import model_slot
+from hetertrain_vehicle.ota.model_slot import ModelSlot
 from tests.integration.waiting import WAIT_SECONDS
 from tests.unit.releases import make_release, whole_number
 
@@ -75,7 +75,7 @@ KILLS = 50
 SCRIPT = f"""
 import os, random, signal, sys, time
 from pathlib import Path
-from hetertrain_vehicle.model_slot import ModelSlot
+from hetertrain_vehicle.ota.model_slot import ModelSlot
 from tests.property.test_install import install
 from tests.unit.releases import make_release, whole_number
 

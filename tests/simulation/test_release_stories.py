@@ -14,8 +14,8 @@ from hetertrain.ota.downloads import Downloads
 from hetertrain.ota.installation import Installation
 from hetertrain.ota.probation import Trial
 from hetertrain_lab.release_sim.story import simulate_releases
-from hetertrain_vehicle.model_slot import ModelSlot
-from hetertrain_vehicle.releases import Releases
+from hetertrain_vehicle.ota.model_slot import ModelSlot
+from hetertrain_vehicle.ota.releases import Releases
 
 # The function, its text before and after, the invariant that breaks, and a seed that shows it.
 BUGS = [

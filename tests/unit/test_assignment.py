@@ -10,7 +10,7 @@ from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.logging import silent_logger
 from hetertrain.ota.packages import archive, digest_of, name_publishers, public_bytes, publish
 from hetertrain.ota.sandbox import weaknesses
-from hetertrain_vehicle.assignment import Choice
+from hetertrain_vehicle.ota.assignment import Choice
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.unit.test_packages import ANNA, FINGERPRINT, FLEET, LIST
 

@@ -139,7 +139,7 @@ def test_a_damaged_note_loses_no_verdict_and_stops_no_agent(car, file):
 
 def test_the_state_of_a_newer_agent_is_left_alone(car, monkeypatch):
     with monkeypatch.context() as newer:
-        newer.setattr("hetertrain_vehicle.release_state.FORMAT", 3)
+        newer.setattr("hetertrain_vehicle.ota.release_state.FORMAT", 3)
         car.look(90)
     before = (car.folder / "state.json").read_bytes()
     car.start()

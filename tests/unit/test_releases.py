@@ -18,7 +18,7 @@ from hetertrain.ota.downloads import Downloads
 from hetertrain.ota.messages import Recall, Release
 from hetertrain.ota.release import Mean, WatchRule
 from hetertrain.ota.released import find_release
-from hetertrain_vehicle.releases import Releases
+from hetertrain_vehicle.ota.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.unit.releases import make_release, whole_number
 from tests.unit.test_packages import FINGERPRINT

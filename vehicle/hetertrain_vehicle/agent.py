@@ -36,13 +36,13 @@ from hetertrain.wire.evaluation_client import EvaluationClient
 from hetertrain.wire.log_share import LogShare
 from hetertrain.wire.uplink import Uplink
 from hetertrain_vehicle.allowance import Transfers
-from hetertrain_vehicle.assignment import Choice
 from hetertrain_vehicle.budgets import Ledger
 from hetertrain_vehicle.driver import VehicleDriver
 from hetertrain_vehicle.link import Linked, VehicleLink
 from hetertrain_vehicle.network_type import LinkType
+from hetertrain_vehicle.ota.assignment import Choice
+from hetertrain_vehicle.ota.releases import Releases
 from hetertrain_vehicle.permission import Circumstances, Permission, Permissions
-from hetertrain_vehicle.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.signals import (
     POSITION,

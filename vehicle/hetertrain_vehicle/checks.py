@@ -12,8 +12,8 @@ from hetertrain.doctor.run import Check, Finding, failed, ok, skipped
 from hetertrain.logging import silent_logger
 from hetertrain.ota.sandbox import Sandbox, weaknesses
 from hetertrain.wire.uplink import Uplink
-from hetertrain_vehicle.assignment import Choice, against_packages
-from hetertrain_vehicle.installed_package import InstalledPackage
+from hetertrain_vehicle.ota.assignment import Choice, against_packages
+from hetertrain_vehicle.ota.installed_package import InstalledPackage
 from hetertrain_vehicle.probes import END_SECONDS, Outcome, run_probe
 from hetertrain_vehicle.settings import VehicleSettings
 

@@ -69,7 +69,7 @@ def _work_as_assigned(settings: VehicleSettings) -> int:
     from hetertrain.logging import get_logger
     from hetertrain.upgrade.formats import check_folder
     from hetertrain_vehicle.agent import Agent
-    from hetertrain_vehicle.assignment import Choice
+    from hetertrain_vehicle.ota.assignment import Choice
 
     check_folder(settings.directory)  # The choice tidies the folder before an agent looks at it.
     choice = Choice(settings, get_logger(node=settings.node))
@@ -123,7 +123,7 @@ def add_inspect_arguments(parser: argparse.ArgumentParser) -> None:
 def run_inspect(arguments: argparse.Namespace) -> int:
     """Show what would leave the vehicle; send nothing."""
     from hetertrain_vehicle import inspection
-    from hetertrain_vehicle.assignment import chosen_settings
+    from hetertrain_vehicle.ota.assignment import chosen_settings
 
     if arguments.steps < 1 or arguments.values < 0:
         raise SettingsError("--steps must be 1 or more, and --values 0 or more")

@@ -18,7 +18,7 @@ from hetertrain.wire.files import FileChunk, FileRequest
 from hetertrain.wire.uplink import Uplink
 from hetertrain_lab.release_sim.cloud import JOB, Cloud
 from hetertrain_lab.release_sim.disk import Disk, PowerCut
-from hetertrain_vehicle.releases import Releases
+from hetertrain_vehicle.ota.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
 
 CHUNK_BYTES = 400

@@ -37,11 +37,11 @@ from hetertrain.ota.release import FAILED, Manifest
 from hetertrain.ota.released import FOLDER, REPORTS
 from hetertrain.storage.writer import nothing
 from hetertrain.wire import topics
-from hetertrain_vehicle.model_slot import ModelSlot
-from hetertrain_vehicle.release_state import read_progress, write_progress
-from hetertrain_vehicle.report_file import ReportFile
+from hetertrain_vehicle.ota.model_slot import ModelSlot
+from hetertrain_vehicle.ota.release_state import read_progress, write_progress
+from hetertrain_vehicle.ota.report_file import ReportFile
+from hetertrain_vehicle.ota.trust import check_trust
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.trust import check_trust
 
 RunOnDisk = Callable[[Callable[[], None], Callable[[float], None]], None]
 """Does something with the disk in another thread, and then something in the agent's."""

@@ -24,9 +24,9 @@ from hetertrain.logging import Logger, silent_logger
 from hetertrain.ota.messages import TaskPackage
 from hetertrain.ota.sandbox import folder_bytes, kernel_refusal, weaknesses
 from hetertrain.storage.files import write_whole
-from hetertrain_vehicle.installed_package import InstalledPackage
+from hetertrain_vehicle.ota.installed_package import InstalledPackage
+from hetertrain_vehicle.ota.trust import check_trust
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.trust import check_trust
 
 FILE = "jobs.frame"
 JOBS_KEPT = 8

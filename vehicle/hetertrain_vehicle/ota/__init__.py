@@ -1,0 +1,1 @@
+"""The vehicle's side of packages and releases: whom it trusts, and what it installs."""
