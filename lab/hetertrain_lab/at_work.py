@@ -30,7 +30,7 @@ from hetertrain_lab.case import Case
 from hetertrain_lab.page import Rows
 from hetertrain_vehicle.ota.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.trainer_process import node_of
+from hetertrain_vehicle.training.trainer_process import node_of
 
 PUBLISHER = "demo"
 LOOKS = 3

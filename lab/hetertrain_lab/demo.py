@@ -46,7 +46,7 @@ from hetertrain_lab.report import (
     summary_table,
     write_report,
 )
-from hetertrain_vehicle.trainer_process import node_of
+from hetertrain_vehicle.training.trainer_process import node_of
 
 TASKS = {
     "driving": "hetertrain_lab.driving:DrivingTask",

@@ -28,7 +28,7 @@ from hetertrain_edge.service import EdgeService, EdgeSettings
 from hetertrain_lab.proxy import ShapingProxy
 from hetertrain_vehicle.agent import Agent
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.trainer_process import GivenTrainer, start_trainer
+from hetertrain_vehicle.training.trainer_process import GivenTrainer, start_trainer
 
 TIER_CYCLE = ("t3", "t2", "t1", "t0")
 SLOWDOWN_MAX = 10.0
@@ -39,7 +39,7 @@ PRELOADED = (
     "hetertrain_cloud.aggregator.service",
     "hetertrain_edge.service",
     "hetertrain_vehicle.agent",
-    "hetertrain_vehicle.trainer",
+    "hetertrain_vehicle.training.trainer",
 )
 
 

@@ -30,7 +30,7 @@ from hetertrain.task import (
     write_tensors,
 )
 from hetertrain.wire.topics import CLOUD_CELL
-from hetertrain_vehicle.trainer import Trainer
+from hetertrain_vehicle.training.trainer import Trainer
 
 
 class FleetTask:

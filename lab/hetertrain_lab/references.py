@@ -30,7 +30,7 @@ from hetertrain_lab.fleet import fork_server
 from hetertrain_lab.fleet_task import FleetTask, Selection, attributed_to, copy_personal
 from hetertrain_lab.report import ALONE_OWN, POOLED, Report, evaluation_warnings
 from hetertrain_lab.trainers import pooled_batches
-from hetertrain_vehicle.trainer import Trainer
+from hetertrain_vehicle.training.trainer import Trainer
 
 POLL_SECONDS = 0.5
 GROUPS = 2

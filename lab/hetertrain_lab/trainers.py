@@ -29,7 +29,7 @@ from hetertrain_lab.arrival import GrowingTables, with_share
 from hetertrain_lab.fleet_task import FleetTask, attributed_to, copy_personal
 from hetertrain_lab.network import Clock
 from hetertrain_lab.scenario import Learning, is_attacker
-from hetertrain_vehicle.trainer import Trainer, repeated
+from hetertrain_vehicle.training.trainer import Trainer, repeated
 
 SYNTHETIC_EXAMPLES = 100
 

@@ -12,7 +12,7 @@ from hetertrain.ota.sandbox import weaknesses
 from hetertrain.ota.task_process import export_task, try_task
 from hetertrain.transport.pipe import AgentEnd, TrainerReady
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.trainer_process import TrainerProcess
+from hetertrain_vehicle.training.trainer_process import TrainerProcess
 from tests.integration.waiting import WAIT_SECONDS
 from tests.kernels import at_python_start, cap_landlock
 
@@ -98,7 +98,7 @@ def test_a_trainer_holds_all_threads_and_its_loader_works_under_the_longest_name
     (settings.directory / "data").mkdir(parents=True)
     (settings.directory / "data" / "count").write_text("4")
     # The tests' own process must not adopt what other tests leave behind.
-    monkeypatch.setattr("hetertrain_vehicle.trainer_process.adopt_orphans", lambda: None)
+    monkeypatch.setattr("hetertrain_vehicle.training.trainer_process.adopt_orphans", lambda: None)
     trainers = TrainerProcess(multiprocessing.get_context("spawn"), settings, code)
     try:
         with trainers.start() as pipe:

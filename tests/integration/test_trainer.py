@@ -20,7 +20,7 @@ from hetertrain.transport.pipe import AgentEnd, TrainerReady
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.monitor import Monitor
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.trainer_process import TrainerProcess
+from hetertrain_vehicle.training.trainer_process import TrainerProcess
 from tests.integration.mosquitto import Mosquitto
 from tests.integration.troubled_task import HANGS, MISSING
 from tests.integration.waiting import WAIT_SECONDS, wait_until

@@ -22,7 +22,7 @@ from hetertrain_lab.digits import SmallDigitsTask
 from hetertrain_lab.driving import Batch
 from hetertrain_lab.network import Clock
 from hetertrain_lab.trainers import SimulatedTrainer
-from hetertrain_vehicle.trainer import Trainer
+from hetertrain_vehicle.training.trainer import Trainer
 from tests.builders import seen
 
 HOURLY = replace(SYNC_PRESETS["sap"], sync_seconds=3600.0)

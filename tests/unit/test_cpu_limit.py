@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from hetertrain_vehicle.cpu_limit import CpuLimit
+from hetertrain_vehicle.training.cpu_limit import CpuLimit
 
 
 def worked_for(share: float, steps: list[float]) -> tuple[float, float]:

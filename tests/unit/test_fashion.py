@@ -17,7 +17,7 @@ from hetertrain_lab.fashion import (
     FashionRoundsTask,
     deal,
 )
-from hetertrain_vehicle.trainer import Trainer
+from hetertrain_vehicle.training.trainer import Trainer
 
 IMAGES, NODES = 2000, 4
 

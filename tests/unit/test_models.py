@@ -31,7 +31,7 @@ from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.aggregator.initial_model import InitialModel, from_task
 from hetertrain_cloud.evaluation.evaluator import Evaluator
 from hetertrain_cloud.store.checkpoints import write_model
-from hetertrain_vehicle.trainer import Trainer
+from hetertrain_vehicle.training.trainer import Trainer
 from tests.builders import SilentLink, make_update
 from tests.models import FEATURES, PIECES, Adapter, OddTask, Tied, plain_model
 

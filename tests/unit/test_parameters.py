@@ -13,7 +13,7 @@ from hetertrain.core.layout import WHOLE
 from hetertrain.errors import TaskError
 from hetertrain.task import Node, Task, make_task
 from hetertrain_lab.driving import DrivingTask
-from hetertrain_vehicle.trainer import Trainer
+from hetertrain_vehicle.training.trainer import Trainer
 
 NODE = Node(id="n0", labels={"index": "0", "of": "2"})
 

@@ -66,7 +66,7 @@ def test_an_agent_loads_large_libraries_only_when_it_uses_them() -> None:
 def test_an_agent_and_a_gateway_never_import_torch_or_what_draws_tables() -> None:
     code = (
         "import sys, hetertrain_vehicle.cli, hetertrain_vehicle.agent, "
-        "hetertrain_vehicle.trainer_process, "
+        "hetertrain_vehicle.training.trainer_process, "
         "hetertrain_edge.service; sys.exit(bool({'torch', 'rich'} & sys.modules.keys()))"
     )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -20,7 +20,7 @@ from hetertrain.ota.task_process import export_task
 from hetertrain.task import FROZEN_KEY, PARAMETERS_KEY, make_task, read_tensors
 from hetertrain_cloud.aggregator.initial_model import from_task
 from hetertrain_lab.driving import DrivingTask
-from hetertrain_vehicle.trainer import Trainer
+from hetertrain_vehicle.training.trainer import Trainer
 
 ROWS = torch.linspace(-1, 1, 48).reshape(16, 3)
 NODE = Node(id="car")

@@ -14,7 +14,7 @@ from hetertrain.core.local_model import array
 from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.task import Batch, Node
 from hetertrain.transport.pipe import AgentEnd, TrainerReady, TrainFailed
-from hetertrain_vehicle.trainer import serve
+from hetertrain_vehicle.training.trainer import serve
 from tests.models import BATCH, EXAMPLES, FEATURES, WIDTH, Frozen, OddTask, examples_of
 
 TASK = f"{__name__}:DataTask"

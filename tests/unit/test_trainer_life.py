@@ -11,8 +11,8 @@ from hetertrain import Node, Task
 from hetertrain.core.local_model import array
 from hetertrain.core.messages import TrainCommand
 from hetertrain.transport.pipe import AgentEnd, DataChanged
-from hetertrain_vehicle import data_watch, trainer_state
-from hetertrain_vehicle.trainer import Trainer, serve
+from hetertrain_vehicle.training import data_watch, trainer_state
+from hetertrain_vehicle.training.trainer import Trainer, serve
 
 
 class Line(Task):

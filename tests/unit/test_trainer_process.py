@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 
-from hetertrain_vehicle.trainer_process import group_seconds
+from hetertrain_vehicle.training.trainer_process import group_seconds
 
 CHILD_SECONDS = 0.2
 TASK = f"""

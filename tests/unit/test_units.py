@@ -15,7 +15,7 @@ import pytest
 from hetertrain import cli
 from hetertrain.transport.mqtt import Connection
 from hetertrain_vehicle.agent import LAST_REPORT_SECONDS
-from hetertrain_vehicle.trainer_process import END_SECONDS
+from hetertrain_vehicle.training.trainer_process import END_SECONDS
 
 ROOT = Path(__file__).resolve().parents[2]
 UNITS = {

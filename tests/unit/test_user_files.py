@@ -13,7 +13,7 @@ from hetertrain_cloud.operator.publishing import _read_options
 from hetertrain_lab.scenario import load_scenario
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.signals import read_signals
-from hetertrain_vehicle.trainer_process import node_of
+from hetertrain_vehicle.training.trainer_process import node_of
 from tests.unit.test_enrolment_files import URL, answer
 
 RULE = '["Vehicle.Speed < 1"]'

@@ -7,7 +7,7 @@ import math
 import pytest
 
 from hetertrain.core.retry import RETRY_SECONDS_MAX
-from hetertrain_vehicle.watchdog import Watchdog
+from hetertrain_vehicle.training.watchdog import Watchdog
 
 
 def at_work(order_seconds_min: float = 600.0) -> Watchdog:

@@ -52,7 +52,7 @@ from hetertrain_vehicle.signals import (
     coarse_position,
     open_source,
 )
-from hetertrain_vehicle.trainer_supervisor import Said, TrainerSource, TrainerSupervisor
+from hetertrain_vehicle.training.trainer_supervisor import Said, TrainerSource, TrainerSupervisor
 
 LAST_REPORT_SECONDS = 2.0
 """How long an agent that is to end waits for what its trainer still reports."""

@@ -21,7 +21,7 @@ from hetertrain.storage.outputs import check_file
 
 if TYPE_CHECKING:
     from hetertrain_vehicle.settings import VehicleSettings
-    from hetertrain_vehicle.trainer_supervisor import TrainerSource
+    from hetertrain_vehicle.training.trainer_supervisor import TrainerSource
 
 NEEDS = ()
 """A training loop of the user's own needs no torch."""
@@ -39,7 +39,7 @@ def run_vehicle(arguments: argparse.Namespace) -> int:
     """Be a vehicle's agent; it starts the trainer, or was started by it."""
     from hetertrain.config import forget_secrets
     from hetertrain_vehicle.agent import Agent
-    from hetertrain_vehicle.trainer_process import GivenTrainer
+    from hetertrain_vehicle.training.trainer_process import GivenTrainer
 
     settings = arguments.settings
     forget_secrets(type(settings))
@@ -96,7 +96,7 @@ def _work_as_assigned(settings: VehicleSettings) -> int:
 def _trainers(settings: VehicleSettings, code: Path | None = None) -> TrainerSource:
     import multiprocessing
 
-    from hetertrain_vehicle.trainer_process import TrainerProcess
+    from hetertrain_vehicle.training.trainer_process import TrainerProcess
 
     if importlib.util.find_spec("torch") is None:
         raise SettingsError(f"a task needs torch: {install_advice('vehicle')}")

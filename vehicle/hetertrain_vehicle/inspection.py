@@ -55,8 +55,8 @@ from hetertrain_vehicle.signals import (
     coarse_position,
     open_source,
 )
-from hetertrain_vehicle.trainer import Trainer
-from hetertrain_vehicle.trainer_process import node_of
+from hetertrain_vehicle.training.trainer import Trainer
+from hetertrain_vehicle.training.trainer_process import node_of
 
 POLICY = "sap"
 """A dry run has no job to follow, so it keeps to the preset."""

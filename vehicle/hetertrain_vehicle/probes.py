@@ -77,7 +77,9 @@ def _has_ended(process: subprocess.Popen[bytes], seconds: float) -> bool:
 
 def _end_late(process: subprocess.Popen[bytes], log: Path, seconds: float) -> Probed:
     """End a probe; say where it stood, and how much of the time it computed."""
-    from hetertrain_vehicle.trainer_process import group_seconds  # No probe needs its imports.
+    from hetertrain_vehicle.training.trainer_process import (
+        group_seconds,  # No probe needs its imports.
+    )
 
     used = group_seconds(process.pid)
     process.terminate()

@@ -30,7 +30,7 @@ from hetertrain_lab.driving import Batch
 from hetertrain_lab.machine import cpu_seconds, memory_mib
 from hetertrain_lab.monitor import Monitor, await_condition
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.trainer_process import TrainerProcess
+from hetertrain_vehicle.training.trainer_process import TrainerProcess
 
 JOB = "idle"
 TASK = f"{__name__}:VectorTask"

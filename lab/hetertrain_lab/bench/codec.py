@@ -23,7 +23,7 @@ from hetertrain.codec.indices import plan_gaps
 from hetertrain.core.layout import Vector
 from hetertrain.task import Node, load_task
 from hetertrain_lab.bench.harness import Bench, Results
-from hetertrain_vehicle.trainer import Trainer
+from hetertrain_vehicle.training.trainer import Trainer
 
 RESNET18_PARAMETERS = 11_689_512
 DENSITY = 0.01

@@ -18,7 +18,7 @@ from hetertrain.errors import FrameError, TrainError
 from hetertrain.logging import Logger
 from hetertrain.transport.pipe import AgentEnd, DataChanged, TrainerReady, TrainFailed
 from hetertrain_vehicle.driver import VehicleDriver
-from hetertrain_vehicle.watchdog import Watchdog
+from hetertrain_vehicle.training.watchdog import Watchdog
 
 TELL_SECONDS = 10.0
 """How long an agent whose task does not exist waits for its link, to say so before it ends."""

@@ -296,14 +296,14 @@ def run_trainer(
         order = (pipe.fileno(), task, asdict(node), step_seconds_min, cpu_share, threads, folder)
         text = json.dumps(order, default=os.path.abspath)
         os.execv(sys.executable, python_command(sandbox, __name__, text))  # noqa: S606  # ourselves
-    from hetertrain_vehicle.trainer import serve
+    from hetertrain_vehicle.training.trainer import serve
 
     serve(pipe, task, node, step_seconds_min, cpu_share, threads, folder)
 
 
 def _serve_in_sandbox(order: str) -> None:
     """Continue ``run_trainer`` in the new interpreter."""
-    from hetertrain_vehicle.trainer import serve
+    from hetertrain_vehicle.training.trainer import serve
 
     descriptor, task, fields, step_seconds_min, cpu_share, threads, folder = json.loads(order)
     data = fields.pop("data_directory")

@@ -57,11 +57,11 @@ from hetertrain.transport.pipe import (
     TrainerReady,
     TrainFailed,
 )
-from hetertrain_vehicle.cpu_limit import CpuLimit
-from hetertrain_vehicle.data_watch import SCAN_SECONDS, DataWatch
-from hetertrain_vehicle.device import called_from_processor, device_of, find_device, move
-from hetertrain_vehicle.proximal import ProximalTerm
-from hetertrain_vehicle.trainer_state import TrainerState
+from hetertrain_vehicle.training.cpu_limit import CpuLimit
+from hetertrain_vehicle.training.data_watch import SCAN_SECONDS, DataWatch
+from hetertrain_vehicle.training.device import called_from_processor, device_of, find_device, move
+from hetertrain_vehicle.training.proximal import ProximalTerm
+from hetertrain_vehicle.training.trainer_state import TrainerState
 
 
 @dataclass(slots=True)

@@ -1,0 +1,1 @@
+"""The trainer, its process, and the agent's supervision of it."""
