@@ -35,7 +35,7 @@ from hetertrain_cloud.server.supervisor import Supervisor
 from hetertrain_lab.demo import TASKS, DemoSettings, listen_for_interrupts
 from hetertrain_lab.fleet import Fleet, FleetPlan, run_service
 from hetertrain_lab.monitor import await_condition
-from hetertrain_vehicle.signals import LATITUDE, LONGITUDE
+from hetertrain_vehicle.rules.signals import LATITUDE, LONGITUDE
 
 ADMIN = "admin"
 PORT = 8443

@@ -7,11 +7,11 @@ import pytest
 
 from hetertrain.errors import SettingsError
 from hetertrain.logging import silent_logger
-from hetertrain_vehicle.allowance import Transfers
-from hetertrain_vehicle.budgets import Ledger, Limits
-from hetertrain_vehicle.permission import Permission, Permissions
+from hetertrain_vehicle.rules.allowance import Transfers
+from hetertrain_vehicle.rules.budgets import Ledger, Limits
+from hetertrain_vehicle.rules.permission import Permission, Permissions
+from hetertrain_vehicle.rules.signals import SignalTable
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.signals import SignalTable
 
 MB = 1_000_000
 UNSET = datetime(1970, 1, 1)

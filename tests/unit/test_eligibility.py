@@ -24,10 +24,10 @@ from hetertrain.logging import silent_logger
 from hetertrain.storage.counts import CLOCK_SET, PERIODS_MAX, SAVE_SECONDS
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.store import Store
-from hetertrain_vehicle.budgets import FILE, Ledger, Limits
-from hetertrain_vehicle.network_type import network_type
-from hetertrain_vehicle.permission import Permission, Permissions
-from hetertrain_vehicle.signals import SignalsHeard, SignalTable, read_signals
+from hetertrain_vehicle.rules.budgets import FILE, Ledger, Limits
+from hetertrain_vehicle.rules.network_type import network_type
+from hetertrain_vehicle.rules.permission import Permission, Permissions
+from hetertrain_vehicle.rules.signals import SignalsHeard, SignalTable, read_signals
 
 CHARGING = "Vehicle.Powertrain.TractionBattery.Charging.IsCharging"
 NOON = datetime(2026, 12, 2, 12)  # local

@@ -21,8 +21,8 @@ from hetertrain.service import first_state, resident_mib
 from hetertrain_edge.service import EdgeSettings
 from hetertrain_edge.traffic import MonthTraffic
 from hetertrain_vehicle.driver import Circumstances
+from hetertrain_vehicle.rules.signals import LATITUDE, LONGITUDE, coarse_position
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.signals import LATITUDE, LONGITUDE, coarse_position
 from tests.builders import report
 from tests.unit.test_vehicle_driver import SIZE, Wire, at_work, heartbeats
 

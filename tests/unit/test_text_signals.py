@@ -6,9 +6,9 @@ import pytest
 
 from hetertrain import config
 from hetertrain.errors import SettingsError
-from hetertrain_vehicle.permission import Permissions
+from hetertrain_vehicle.rules.permission import Permissions
+from hetertrain_vehicle.rules.signals import SignalsHeard, SignalTable
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.signals import SignalsHeard, SignalTable
 from tests.unit.test_eligibility import NOON, ledger
 
 

@@ -5,10 +5,10 @@ import json
 import pytest
 
 from hetertrain.errors import SettingsError
-from hetertrain_vehicle import network_type
-from hetertrain_vehicle.permission import Permissions
+from hetertrain_vehicle.rules import network_type
+from hetertrain_vehicle.rules.permission import Permissions
+from hetertrain_vehicle.rules.signals import SIGNALS_MAX, SignalsHeard, SignalTable, read_signals
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.signals import SIGNALS_MAX, SignalsHeard, SignalTable, read_signals
 from tests.unit.test_eligibility import NOON, ledger
 
 RULES = ("Vehicle.Speed < 1",)

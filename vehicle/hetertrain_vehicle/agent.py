@@ -35,16 +35,15 @@ from hetertrain.wire import topics
 from hetertrain.wire.evaluation_client import EvaluationClient
 from hetertrain.wire.log_share import LogShare
 from hetertrain.wire.uplink import Uplink
-from hetertrain_vehicle.allowance import Transfers
-from hetertrain_vehicle.budgets import Ledger
 from hetertrain_vehicle.driver import VehicleDriver
 from hetertrain_vehicle.link import Linked, VehicleLink
-from hetertrain_vehicle.network_type import LinkType
 from hetertrain_vehicle.ota.assignment import Choice
 from hetertrain_vehicle.ota.releases import Releases
-from hetertrain_vehicle.permission import Circumstances, Permission, Permissions
-from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.signals import (
+from hetertrain_vehicle.rules.allowance import Transfers
+from hetertrain_vehicle.rules.budgets import Ledger
+from hetertrain_vehicle.rules.network_type import LinkType
+from hetertrain_vehicle.rules.permission import Circumstances, Permission, Permissions
+from hetertrain_vehicle.rules.signals import (
     POSITION,
     SignalsHeard,
     SignalSource,
@@ -52,6 +51,7 @@ from hetertrain_vehicle.signals import (
     coarse_position,
     open_source,
 )
+from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer_supervisor import Said, TrainerSource, TrainerSupervisor
 
 LAST_REPORT_SECONDS = 2.0

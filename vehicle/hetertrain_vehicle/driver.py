@@ -46,7 +46,7 @@ from hetertrain.wire.evaluation_client import Fetched
 from hetertrain.wire.uplink import Heard, Uplink
 from hetertrain_vehicle.evaluation import Evaluations
 from hetertrain_vehicle.participation import Participation
-from hetertrain_vehicle.permission import Circumstances
+from hetertrain_vehicle.rules.permission import Circumstances
 from hetertrain_vehicle.saved_progress import SavedProgress
 
 NO_JOB = "no_job"

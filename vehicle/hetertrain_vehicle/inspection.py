@@ -43,11 +43,10 @@ from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.uplink import Uplink
-from hetertrain_vehicle.budgets import Ledger
 from hetertrain_vehicle.driver import VehicleDriver
-from hetertrain_vehicle.permission import Circumstances
-from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.signals import (
+from hetertrain_vehicle.rules.budgets import Ledger
+from hetertrain_vehicle.rules.permission import Circumstances
+from hetertrain_vehicle.rules.signals import (
     POSITION,
     Position,
     SignalsHeard,
@@ -55,6 +54,7 @@ from hetertrain_vehicle.signals import (
     coarse_position,
     open_source,
 )
+from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer import Trainer
 from hetertrain_vehicle.training.trainer_process import node_of
 

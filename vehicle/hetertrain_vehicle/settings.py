@@ -17,8 +17,8 @@ from hetertrain.service import BrokerSettings, first_state
 from hetertrain.text import suggestion
 from hetertrain.transport.mqtt import Endpoint
 from hetertrain.wire import topics
-from hetertrain_vehicle.allowance import RESERVE_SHARE
-from hetertrain_vehicle.budgets import LINK_TYPES, Limits
+from hetertrain_vehicle.rules.allowance import RESERVE_SHARE
+from hetertrain_vehicle.rules.budgets import LINK_TYPES, Limits
 
 Rules = Annotated[tuple[str, ...], AfterValidator(check_rules)]
 

@@ -23,10 +23,10 @@ from hetertrain.core.eligibility import (
     parse_rules,
 )
 from hetertrain.core.messages import ReleaseState
-from hetertrain_vehicle.allowance import Transfers
-from hetertrain_vehicle.budgets import Ledger
-from hetertrain_vehicle.network_type import network_type
-from hetertrain_vehicle.signals import POSITION, Position, SignalsHeard, SignalTable
+from hetertrain_vehicle.rules.allowance import Transfers
+from hetertrain_vehicle.rules.budgets import Ledger
+from hetertrain_vehicle.rules.network_type import network_type
+from hetertrain_vehicle.rules.signals import POSITION, Position, SignalsHeard, SignalTable
 
 
 @dataclass(frozen=True, slots=True)

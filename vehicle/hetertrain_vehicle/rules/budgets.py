@@ -21,7 +21,7 @@ from hetertrain.logging import Logger
 from hetertrain.storage.counts import CLOCK_SET, DAY, MONTH, CountsFile, turn_to
 from hetertrain.storage.database import used_bytes
 from hetertrain.storage.store import Store
-from hetertrain_vehicle.allowance import RESERVE_SHARE, Allowance, Transfers
+from hetertrain_vehicle.rules.allowance import RESERVE_SHARE, Allowance, Transfers
 
 FILE = "ledger.json"
 ANY = "any"

@@ -11,7 +11,7 @@ from hetertrain.core.eligibility import CELL, NETWORK, TIME
 from hetertrain.errors import SettingsError, install_advice
 from hetertrain.logging import get_logger
 from hetertrain.text import encoding_of
-from hetertrain_vehicle.signals import OnSignals, SignalsHeard, flat
+from hetertrain_vehicle.rules.signals import OnSignals, SignalsHeard, flat
 
 RETRY_SECONDS = 5.0
 INVALID_ARGUMENT, NOT_FOUND, PERMISSION_DENIED = 3, 5, 7

@@ -129,7 +129,7 @@ def open_source(
     if parts.scheme == "mqtt" and parts.hostname and parts.path.strip("/"):
         return MqttSource(parts, ca_file, on_signals)
     if parts.scheme == "kuksa" and parts.hostname:
-        from hetertrain_vehicle.kuksa import KuksaSource
+        from hetertrain_vehicle.rules.kuksa import KuksaSource
 
         return KuksaSource(parts, ca_file, on_signals, token_file)
     raise SettingsError(

@@ -1,0 +1,1 @@
+"""The owner's rules and budgets, and the signals by which they are judged."""
