@@ -228,9 +228,9 @@ def run_simulate(arguments: argparse.Namespace) -> int:
     from hetertrain.storage.outputs import check_file
     from hetertrain_lab.page import is_page, terminal_table
     from hetertrain_lab.progress import track
-    from hetertrain_lab.scenario import load_scenario
+    from hetertrain_lab.sim.scenario import load_scenario
+    from hetertrain_lab.sim.simulator import simulate
     from hetertrain_lab.simulation_report import result_rows, write_simulation_page
-    from hetertrain_lab.simulator import simulate
 
     scenario = load_scenario(arguments.scenario)
     if arguments.plot is not None:
@@ -253,7 +253,7 @@ def _releases(a: argparse.Namespace) -> int:
     if a.scenario or a.fuzz or a.policy or a.plot or a.drop:
         raise SettingsError("--releases goes with --seed and --json only")
     from hetertrain_lab.progress import track
-    from hetertrain_lab.release_sim.story import simulate_releases
+    from hetertrain_lab.sim.releases.story import simulate_releases
 
     counts, failure = Counter[str](), None
     with track("releases", a.releases) as on_progress:
@@ -276,8 +276,8 @@ def _releases(a: argparse.Namespace) -> int:
 
 
 def _fuzz(arguments: argparse.Namespace) -> int:
-    from hetertrain_lab.fuzz import fuzz_one, minimise, parse_drops
     from hetertrain_lab.progress import track
+    from hetertrain_lab.sim.fuzz import fuzz_one, minimise, parse_drops
 
     drops = parse_drops(arguments.drop)
     with track("fuzz", arguments.fuzz) as on_progress:

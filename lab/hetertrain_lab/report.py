@@ -34,7 +34,7 @@ from hetertrain_lab.page import (
     terminal_table,
     write_page,
 )
-from hetertrain_lab.schedule import time_unit
+from hetertrain_lab.sim.schedule import time_unit
 
 LEVELS = (0.9, 0.95)
 """Shares of the way from the fleet's first value to its best."""

@@ -21,10 +21,7 @@ from rich.console import Console
 from hetertrain.core.messages import NodeState
 from hetertrain.errors import SettingsError, TaskError
 from hetertrain.task import Node
-from hetertrain_lab.dealing import Dealt, deal_rows, deal_table
 from hetertrain_lab.demo import listen_for_interrupts
-from hetertrain_lab.fleet_task import FleetTask, attributed_to
-from hetertrain_lab.processes import VehicleProcess
 from hetertrain_lab.progress import track
 from hetertrain_lab.references import References
 from hetertrain_lab.report import (
@@ -39,10 +36,13 @@ from hetertrain_lab.report import (
     summary_table,
     write_report,
 )
-from hetertrain_lab.scenario import Learning, Scenario, Vehicles, plan_vehicles
-from hetertrain_lab.schedule import MONTH_DAYS
-from hetertrain_lab.simulator import Result, SimulatedFleet, memory_directory
-from hetertrain_lab.traffic import (
+from hetertrain_lab.sim.dealing import Dealt, deal_rows, deal_table
+from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to
+from hetertrain_lab.sim.processes import VehicleProcess
+from hetertrain_lab.sim.scenario import Learning, Scenario, Vehicles, plan_vehicles
+from hetertrain_lab.sim.schedule import MONTH_DAYS
+from hetertrain_lab.sim.simulator import Result, SimulatedFleet, memory_directory
+from hetertrain_lab.sim.traffic import (
     SAMPLE_DAYS,
     Traffic,
     measured_traffic,

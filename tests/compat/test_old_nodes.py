@@ -17,7 +17,7 @@ import pytest
 from hetertrain.ota.sandbox import weaknesses
 from hetertrain_cloud.control.alerts import refusal_alerts
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_lab.scenario import load_scenario
+from hetertrain_lab.sim.scenario import load_scenario
 from tests.compat.releases import ROOT, Release, extract
 from tests.integration.mosquitto import Mosquitto
 from tests.integration.production import Production

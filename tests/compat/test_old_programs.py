@@ -22,8 +22,8 @@ from hetertrain.transport.rate_limit import LimitedConnection
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.api.users import GUESSES_MAX
 from hetertrain_lab.driving import DrivingTask
-from hetertrain_lab.scenario import parse_scenario
-from hetertrain_lab.simulator import simulate
+from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.simulator import simulate
 from tests.builders import make_state, merged, note_version, refusal
 from tests.control import JOB, PASSWORD, Bench, code
 from tests.integration.mosquitto import Mosquitto

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from hetertrain.core.tiers import TIERS
-from hetertrain_lab.scenario import parse_scenario
-from hetertrain_lab.simulator import simulate
+from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.simulator import simulate
 from hetertrain_lab.trial import deal_rows
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "commands"

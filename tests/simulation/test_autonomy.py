@@ -12,9 +12,9 @@ from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.reports import AggregatorStatus
 from hetertrain_edge.forwarding import Form
-from hetertrain_lab.processes import JOB
-from hetertrain_lab.scenario import parse_scenario
-from hetertrain_lab.simulator import SimulatedFleet, simulate
+from hetertrain_lab.sim.processes import JOB
+from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.simulator import SimulatedFleet, simulate
 
 LOST_AT, RESTARTED_AT, BACK_AT, ENDS_AT = 6.0, 45.0, 90.0, 110.0
 CELL = {

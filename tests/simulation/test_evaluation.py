@@ -14,10 +14,10 @@ from hetertrain.wire import topics
 from hetertrain_cloud.control.models import best, model_file
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_lab import processes
-from hetertrain_lab.scenario import Scenario
-from hetertrain_lab.simulator import SimulatedFleet, memory_directory
-from hetertrain_lab.trainers import SyntheticLearner
+from hetertrain_lab.sim import processes
+from hetertrain_lab.sim.scenario import Scenario
+from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
+from hetertrain_lab.sim.trainers import SyntheticLearner
 from tests.builders import make_state
 
 SIZE, EXAMPLES = 6000, (900, 90, 10)

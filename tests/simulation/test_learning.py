@@ -20,8 +20,8 @@ from hetertrain.core.worker import Event, Ready, Worker
 from hetertrain.task import Node, Task, build_model, layout_of, read_tensors, write_tensors
 from hetertrain_lab.digits import SmallDigitsTask
 from hetertrain_lab.driving import Batch
-from hetertrain_lab.network import Clock
-from hetertrain_lab.trainers import SimulatedTrainer
+from hetertrain_lab.sim.network import Clock
+from hetertrain_lab.sim.trainers import SimulatedTrainer
 from hetertrain_vehicle.training.trainer import Trainer
 from tests.builders import seen
 

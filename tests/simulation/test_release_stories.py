@@ -13,7 +13,7 @@ from hetertrain.ota import rollout
 from hetertrain.ota.downloads import Downloads
 from hetertrain.ota.installation import Installation
 from hetertrain.ota.probation import Trial
-from hetertrain_lab.release_sim.story import simulate_releases
+from hetertrain_lab.sim.releases.story import simulate_releases
 from hetertrain_vehicle.ota.model_slot import ModelSlot
 from hetertrain_vehicle.ota.releases import Releases
 

@@ -16,10 +16,10 @@ from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.core.worker import Progress
 from hetertrain.errors import SettingsError
 from hetertrain.wire.downlink import Downlink
-from hetertrain_lab.fuzz import fuzz_one, minimise, random_scenario
-from hetertrain_lab.invariants import ViolationError
-from hetertrain_lab.scenario import load_scenario, parse_scenario
-from hetertrain_lab.simulator import Result, simulate
+from hetertrain_lab.sim.fuzz import fuzz_one, minimise, random_scenario
+from hetertrain_lab.sim.invariants import ViolationError
+from hetertrain_lab.sim.scenario import load_scenario, parse_scenario
+from hetertrain_lab.sim.simulator import Result, simulate
 from hetertrain_vehicle.saved_progress import SavedProgress
 
 FLEET = {
@@ -53,8 +53,8 @@ def test_a_seed_gives_the_same_bytes_again_and_in_another_process() -> None:
     first = simulate(scenario, 1)
     assert first.crashes > 0
     program = (
-        "import json; from hetertrain_lab.scenario import parse_scenario;"
-        "from hetertrain_lab.simulator import simulate;"
+        "import json; from hetertrain_lab.sim.scenario import parse_scenario;"
+        "from hetertrain_lab.sim.simulator import simulate;"
         f"r = simulate(parse_scenario(json.loads({json.dumps(json.dumps(FLEET))})), 1);"
         "print(r.model_digest, r.event_digest)"
     )

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from hetertrain.wire.downlink import Downlink
-from hetertrain_lab.scenario import parse_scenario
-from hetertrain_lab.simulator import simulate
+from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.simulator import simulate
 
 FLEET = {
     "name": "slow disks",

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from hetertrain.errors import SettingsError
-from hetertrain_lab.scenario import parse_scenario
-from hetertrain_lab.simulator import simulate
+from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.simulator import simulate
 
 FLEET = {"name": "strategies", "seconds": 15, "vehicles": [{"count": 3}], "gateways": {"count": 1}}
 

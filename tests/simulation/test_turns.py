@@ -4,8 +4,8 @@ import pytest
 
 from hetertrain.core.turns import TURN_STEPS
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_lab.scenario import parse_scenario
-from hetertrain_lab.simulator import SimulatedFleet, memory_directory, simulate
+from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simulate
 
 SIZE = 50_000
 

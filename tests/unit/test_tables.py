@@ -12,7 +12,7 @@ from pyarrow import parquet
 
 from hetertrain import read_table
 from hetertrain.errors import TableError
-from hetertrain_lab.dealing import deal_table
+from hetertrain_lab.sim.dealing import deal_table
 
 CLEAN = "car,town,speed\n007,Köln,1.5\n7,NA,\n7,,-20.125\n"
 GERMAN = CLEAN.replace(",", ";").replace(".", ",")

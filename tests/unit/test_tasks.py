@@ -17,7 +17,7 @@ from hetertrain.task import Node, layout_of, load_task, measure, read_tensors, w
 from hetertrain_lab import digits, driving
 from hetertrain_lab.digits import DigitsTask
 from hetertrain_lab.driving import DrivingTask
-from hetertrain_lab.trainers import pooled_batches
+from hetertrain_lab.sim.trainers import pooled_batches
 from tests.builders import make_status
 
 NUM_NODES = 12

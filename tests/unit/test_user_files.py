@@ -10,7 +10,7 @@ from hetertrain.errors import SettingsError
 from hetertrain.identity.enrolment import write_enrolment
 from hetertrain.setting_names import KEYS
 from hetertrain_cloud.operator.publishing import _read_options
-from hetertrain_lab.scenario import load_scenario
+from hetertrain_lab.sim.scenario import load_scenario
 from hetertrain_vehicle.rules.signals import read_signals
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer_process import node_of

@@ -21,8 +21,8 @@ from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.load import NUM_PROCESSES, Nodes, bear
 from hetertrain_lab.digits import SmallDigitsTask
 from hetertrain_lab.driving import Batch
-from hetertrain_lab.scenario import parse_scenario
-from hetertrain_lab.simulator import SimulatedFleet
+from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.simulator import SimulatedFleet
 
 NUM_VEHICLES, NUM_VEHICLES_QUICK = 500, 60
 SECONDS, SECONDS_QUICK = 90.0, 15.0

@@ -14,8 +14,8 @@ from hetertrain.wire import topics
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.fleet import Fleet, FleetPlan
 from hetertrain_lab.monitor import Monitor, await_condition
-from hetertrain_lab.scenario import Scenario, parse_scenario
-from hetertrain_lab.simulator import simulate
+from hetertrain_lab.sim.scenario import Scenario, parse_scenario
+from hetertrain_lab.sim.simulator import simulate
 
 TASK = "hetertrain_lab.driving:DrivingTask"
 NUM_VEHICLES, NUM_EDGES = 8, 2

@@ -19,10 +19,10 @@ from hetertrain.errors import SettingsError
 from hetertrain.task import Node
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.schemes import NEVER, SECONDS_MAX
-from hetertrain_lab.dealing import deal_rows
 from hetertrain_lab.digits import NUM_DIGITS, DigitsTask
-from hetertrain_lab.scenario import Scenario, parse_scenario
-from hetertrain_lab.simulator import Result, simulate
+from hetertrain_lab.sim.dealing import deal_rows
+from hetertrain_lab.sim.scenario import Scenario, parse_scenario
+from hetertrain_lab.sim.simulator import Result, simulate
 
 NUM_VEHICLES = 8
 VEHICLES = {

@@ -18,9 +18,9 @@ from hetertrain_lab.bench.harness import Results
 from hetertrain_lab.bench.month_tasks import EnergyTask
 from hetertrain_lab.digits import DigitsTask
 from hetertrain_lab.driving import DrivingTask, shuffled_batches
-from hetertrain_lab.scenario import Scenario, parse_scenario
-from hetertrain_lab.schedule import DAY_SECONDS, MONTH_DAYS
-from hetertrain_lab.simulator import SimulatedFleet, memory_directory
+from hetertrain_lab.sim.scenario import Scenario, parse_scenario
+from hetertrain_lab.sim.schedule import DAY_SECONDS, MONTH_DAYS
+from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 
 FLEETS = {"pilot": 10, "city": 300}
 _OWN = "hetertrain_lab.bench.month_tasks"

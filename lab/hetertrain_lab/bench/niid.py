@@ -14,8 +14,8 @@ from hetertrain.task import Node
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.schemes import FLEETS, SECONDS_MAX, SLOW_HEARTBEAT_SECONDS
 from hetertrain_lab.fashion import FashionRoundsTask
-from hetertrain_lab.scenario import Scenario, parse_scenario, plan_vehicles
-from hetertrain_lab.simulator import simulate
+from hetertrain_lab.sim.scenario import Scenario, parse_scenario, plan_vehicles
+from hetertrain_lab.sim.simulator import simulate
 
 NUM_CLIENTS = 10
 ROUNDS = {"fedavg": 50, "sap": 10}

@@ -35,8 +35,8 @@ from hetertrain_lab.digits import (
     training_images,
 )
 from hetertrain_lab.driving import shuffled_batches
-from hetertrain_lab.scenario import parse_scenario
-from hetertrain_lab.simulator import simulate
+from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.simulator import simulate
 
 NUM_STRONG, NUM_WEAK = 12, 4
 WEAK_DIGITS = 8

@@ -18,8 +18,8 @@ from hetertrain.task import Node
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.digits import NUM_DIGITS, SmallDigitsTask
 from hetertrain_lab.driving import Batch
-from hetertrain_lab.scenario import is_attacker, parse_scenario
-from hetertrain_lab.simulator import simulate
+from hetertrain_lab.sim.scenario import is_attacker, parse_scenario
+from hetertrain_lab.sim.simulator import simulate
 
 NUM_VEHICLES = 20
 STEP_SECONDS = (0.05, 0.5)

@@ -22,8 +22,8 @@ from itertools import product
 from statistics import median
 from typing import Any
 
-from hetertrain_lab.scenario import Scenario, parse_scenario, plan_vehicles
-from hetertrain_lab.simulator import Result, simulate
+from hetertrain_lab.sim.scenario import Scenario, parse_scenario, plan_vehicles
+from hetertrain_lab.sim.simulator import Result, simulate
 
 TASK = "hetertrain_lab.digits:SmallDigitsTask"
 NUM_NODES = 16

@@ -6,8 +6,8 @@ from statistics import median
 
 from hetertrain.core.strategies import BUILT_IN
 from hetertrain_lab.bench.harness import Bench, Results
-from hetertrain_lab.scenario import parse_scenario
-from hetertrain_lab.simulator import simulate
+from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.simulator import simulate
 
 TASKS = {
     "digits": "hetertrain_lab.digits:SmallDigitsTask",

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from hetertrain.tables import read_table
 from hetertrain_lab.bench.harness import Bench, Results
-from hetertrain_lab.dealing import deal_table
+from hetertrain_lab.sim.dealing import deal_table
 
 ROWS, QUICK_ROWS = 20_000, 2_000
 VEHICLES = 100

@@ -13,8 +13,8 @@ from typing import Any
 
 from hetertrain.core.tiers import TIERS
 from hetertrain_lab.bench.harness import Bench, Results
-from hetertrain_lab.scenario import Scenario, parse_scenario
-from hetertrain_lab.simulator import simulate
+from hetertrain_lab.sim.scenario import Scenario, parse_scenario
+from hetertrain_lab.sim.simulator import simulate
 
 TASK = "hetertrain_lab.digits:SmallDigitsTask"
 NUM_VEHICLES = 8

@@ -25,10 +25,10 @@ from hetertrain.task import (
     Node,
     Task,
 )
-from hetertrain_lab.arrival import GrowingTables, with_share
-from hetertrain_lab.fleet_task import FleetTask, attributed_to, copy_personal
-from hetertrain_lab.network import Clock
-from hetertrain_lab.scenario import Learning, is_attacker
+from hetertrain_lab.sim.arrival import GrowingTables, with_share
+from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to, copy_personal
+from hetertrain_lab.sim.network import Clock
+from hetertrain_lab.sim.scenario import Learning, is_attacker
 from hetertrain_vehicle.training.trainer import Trainer, repeated
 
 SYNTHETIC_EXAMPLES = 100

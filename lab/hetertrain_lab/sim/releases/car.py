@@ -16,8 +16,8 @@ from hetertrain.ota.downloads import Downloads
 from hetertrain.ota.released import CURRENT, FOLDER, Released
 from hetertrain.wire.files import FileChunk, FileRequest
 from hetertrain.wire.uplink import Uplink
-from hetertrain_lab.release_sim.cloud import JOB, Cloud
-from hetertrain_lab.release_sim.disk import Disk, PowerCut
+from hetertrain_lab.sim.releases.cloud import JOB, Cloud
+from hetertrain_lab.sim.releases.disk import Disk, PowerCut
 from hetertrain_vehicle.ota.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
 

@@ -31,28 +31,28 @@ from hetertrain_cloud.aggregator.run_id import run_id_at
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_edge.forwarding import Form
-from hetertrain_lab.fleet_task import Selection
-from hetertrain_lab.ignition import ScheduledVehicle
-from hetertrain_lab.invariants import (
+from hetertrain_lab.sim.fleet_task import Selection
+from hetertrain_lab.sim.ignition import ScheduledVehicle
+from hetertrain_lab.sim.invariants import (
     Ledger,
     ViolationError,
     check_aggregator,
     check_queue,
     check_wait,
 )
-from hetertrain_lab.network import Clock, VirtualBroker
-from hetertrain_lab.process import Process, between
-from hetertrain_lab.processes import (
+from hetertrain_lab.sim.network import Clock, VirtualBroker
+from hetertrain_lab.sim.process import Process, between
+from hetertrain_lab.sim.processes import (
     CLOUD_SHAPE,
     CloudProcess,
     GatewayProcess,
     Usage,
     VehicleProcess,
 )
-from hetertrain_lab.scenario import NodePlan, Scenario, plan_gateways, plan_vehicles
-from hetertrain_lab.schedule import DAY_SECONDS, MONTH_DAYS, Trip, plan_trips
-from hetertrain_lab.trainers import Lesson
-from hetertrain_lab.write_meter import WriteMeter
+from hetertrain_lab.sim.scenario import NodePlan, Scenario, plan_gateways, plan_vehicles
+from hetertrain_lab.sim.schedule import DAY_SECONDS, MONTH_DAYS, Trip, plan_trips
+from hetertrain_lab.sim.trainers import Lesson
+from hetertrain_lab.sim.write_meter import WriteMeter
 
 CALM_SECONDS = 60.0
 """At the end all troubles stop this long; then everything accepted must have been counted."""

@@ -14,9 +14,9 @@ from typing import Any
 
 from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.errors import SettingsError
-from hetertrain_lab.invariants import ViolationError
-from hetertrain_lab.scenario import Scenario, parse_scenario
-from hetertrain_lab.simulator import simulate
+from hetertrain_lab.sim.invariants import ViolationError
+from hetertrain_lab.sim.scenario import Scenario, parse_scenario
+from hetertrain_lab.sim.simulator import simulate
 
 Plain = dict[str, Any]
 

@@ -8,9 +8,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from hetertrain_lab.scenario import Learning, Scenario, parse_scenario
-from hetertrain_lab.schedule import DAY_SECONDS, MONTH_DAYS
-from hetertrain_lab.simulator import Result, SimulatedFleet, memory_directory
+from hetertrain_lab.sim.scenario import Learning, Scenario, parse_scenario
+from hetertrain_lab.sim.schedule import DAY_SECONDS, MONTH_DAYS
+from hetertrain_lab.sim.simulator import Result, SimulatedFleet, memory_directory
 
 SAMPLE_DAYS = 2
 PARAMETERS_MAX = 20_000

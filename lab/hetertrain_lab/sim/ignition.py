@@ -10,15 +10,15 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from hetertrain_lab.network import WILL_SECONDS, VirtualLink
-from hetertrain_lab.process import mark_power_cut
-from hetertrain_lab.processes import VehicleProcess
-from hetertrain_lab.scenario import NodePlan
-from hetertrain_lab.schedule import Trip
-from hetertrain_lab.trainers import Learner
+from hetertrain_lab.sim.network import WILL_SECONDS, VirtualLink
+from hetertrain_lab.sim.process import mark_power_cut
+from hetertrain_lab.sim.processes import VehicleProcess
+from hetertrain_lab.sim.scenario import NodePlan
+from hetertrain_lab.sim.schedule import Trip
+from hetertrain_lab.sim.trainers import Learner
 
 if TYPE_CHECKING:
-    from hetertrain_lab.simulator import SimulatedFleet
+    from hetertrain_lab.sim.simulator import SimulatedFleet
 
 
 class ScheduledVehicle(VehicleProcess):

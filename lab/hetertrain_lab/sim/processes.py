@@ -20,16 +20,16 @@ from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_cloud.options import JobOptions
 from hetertrain_edge.driver import GatewayDriver
-from hetertrain_lab.invariants import Ledger
-from hetertrain_lab.network import LinkShape, VirtualLink
-from hetertrain_lab.process import Process, T, between, up_seconds
-from hetertrain_lab.scenario import NodePlan
-from hetertrain_lab.trainers import Learner, SimulatedTrainer
+from hetertrain_lab.sim.invariants import Ledger
+from hetertrain_lab.sim.network import LinkShape, VirtualLink
+from hetertrain_lab.sim.process import Process, T, between, up_seconds
+from hetertrain_lab.sim.scenario import NodePlan
+from hetertrain_lab.sim.trainers import Learner, SimulatedTrainer
 from hetertrain_vehicle.agent import LOG_BYTES, PAGE_BYTES
 from hetertrain_vehicle.driver import VehicleDriver
 
 if TYPE_CHECKING:
-    from hetertrain_lab.simulator import SimulatedFleet
+    from hetertrain_lab.sim.simulator import SimulatedFleet
 
 SOUTH = "-south"
 """Ends the client id of a gateway's link to its cell."""

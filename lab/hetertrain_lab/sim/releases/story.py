@@ -8,9 +8,9 @@ from copy import deepcopy
 from pathlib import Path
 from random import Random
 
-from hetertrain_lab.release_sim.car import KINDS, Car
-from hetertrain_lab.release_sim.checks import CarWatch, check_cloud, require
-from hetertrain_lab.release_sim.cloud import Cloud
+from hetertrain_lab.sim.releases.car import KINDS, Car
+from hetertrain_lab.sim.releases.checks import CarWatch, check_cloud, require
+from hetertrain_lab.sim.releases.cloud import Cloud
 
 TICK_SECONDS = 20.0
 TROUBLED_TICKS, CALM_TICKS = 120, 30

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hetertrain.ota.rollout import Step
-from hetertrain_lab.release_sim.car import Car
-from hetertrain_lab.release_sim.cloud import Cloud
+from hetertrain_lab.sim.releases.car import Car
+from hetertrain_lab.sim.releases.cloud import Cloud
 
 FOLDERS_MAX = 4
 

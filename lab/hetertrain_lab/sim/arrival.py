@@ -12,8 +12,8 @@ from pathlib import Path
 
 from hetertrain.errors import SettingsError, TaskError, TrainError
 from hetertrain.task import Node
-from hetertrain_lab.dealing import read_rows
-from hetertrain_lab.fleet_task import FleetTask, attributed_to
+from hetertrain_lab.sim.dealing import read_rows
+from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to
 
 
 def with_share(node: Node, share: float, drift: float) -> Node:

@@ -22,13 +22,13 @@ from hetertrain.transport import mqtt
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_edge.driver import GatewayDriver
-from hetertrain_lab.invariants import ViolationError
-from hetertrain_lab.network import KILL_SECONDS, LinkShape, SimulatedCrashError, VirtualLink
-from hetertrain_lab.scenario import Range, Troubles
+from hetertrain_lab.sim.invariants import ViolationError
+from hetertrain_lab.sim.network import KILL_SECONDS, LinkShape, SimulatedCrashError, VirtualLink
+from hetertrain_lab.sim.scenario import Range, Troubles
 from hetertrain_vehicle.driver import VehicleDriver
 
 if TYPE_CHECKING:
-    from hetertrain_lab.simulator import SimulatedFleet
+    from hetertrain_lab.sim.simulator import SimulatedFleet
 
 T = TypeVar("T")
 

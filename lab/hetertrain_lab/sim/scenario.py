@@ -21,8 +21,8 @@ from hetertrain.task import Node
 from hetertrain.text import printable, suggestion
 from hetertrain_cloud.options import JobOptions
 from hetertrain_edge.forwarding import Form
-from hetertrain_lab.network import LinkShape
-from hetertrain_lab.schedule import DAY_SECONDS, DAYS_MAX, Schedule
+from hetertrain_lab.sim.network import LinkShape
+from hetertrain_lab.sim.schedule import DAY_SECONDS, DAYS_MAX, Schedule
 
 Share = Annotated[float, Field(ge=0, le=1)]
 Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
