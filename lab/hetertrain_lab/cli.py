@@ -228,9 +228,9 @@ def run_simulate(arguments: argparse.Namespace) -> int:
     from hetertrain.storage.outputs import check_file
     from hetertrain_lab.page import is_page, terminal_table
     from hetertrain_lab.progress import track
+    from hetertrain_lab.reports.simulation_report import result_rows, write_simulation_page
     from hetertrain_lab.sim.scenario import load_scenario
     from hetertrain_lab.sim.simulator import simulate
-    from hetertrain_lab.simulation_report import result_rows, write_simulation_page
 
     scenario = load_scenario(arguments.scenario)
     if arguments.plot is not None:

@@ -24,7 +24,7 @@ from hetertrain.task import Node
 from hetertrain_lab.demo import listen_for_interrupts
 from hetertrain_lab.progress import track
 from hetertrain_lab.references import References
-from hetertrain_lab.report import (
+from hetertrain_lab.reports.report import (
     ALONE_ALL,
     ALONE_OWN,
     POOLED,

@@ -13,13 +13,13 @@ from hetertrain_lab.bench import month, month_run
 from hetertrain_lab.bench.harness import Bench
 from hetertrain_lab.bench.month_tasks import INPUTS, CityDrivingTask, WideDrivingTask
 from hetertrain_lab.driving import DrivingTask
+from hetertrain_lab.reports.simulation_report import result_rows
 from hetertrain_lab.sim import write_meter
 from hetertrain_lab.sim.network import VirtualLink
 from hetertrain_lab.sim.scenario import Learning, parse_scenario
 from hetertrain_lab.sim.schedule import DAY_SECONDS
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simulate
 from hetertrain_lab.sim.trainers import Lesson
-from hetertrain_lab.simulation_report import result_rows
 from hetertrain_vehicle.driver import VehicleDriver
 
 DRIVING = "hetertrain_lab.driving:DrivingTask"

@@ -12,8 +12,8 @@ from rich.console import Console
 
 from hetertrain.core.messages import NodeState
 from hetertrain.wire.reports import AggregatorStatus
-from hetertrain_lab.live import FleetView, human_bytes, sparkline
-from hetertrain_lab.report import (
+from hetertrain_lab.reports.live import FleetView, human_bytes, sparkline
+from hetertrain_lab.reports.report import (
     POOLED,
     Report,
     Run,

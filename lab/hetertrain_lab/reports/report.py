@@ -20,7 +20,6 @@ from rich.text import Text
 from hetertrain.core.evaluation import Headline, Result, Summary, choose_headline
 from hetertrain.core.messages import NodeState
 from hetertrain.storage.outputs import check_entries, replacing
-from hetertrain_lab.live import human_bytes
 from hetertrain_lab.page import (
     BLUE,
     GREEN,
@@ -34,6 +33,7 @@ from hetertrain_lab.page import (
     terminal_table,
     write_page,
 )
+from hetertrain_lab.reports.live import human_bytes
 from hetertrain_lab.sim.schedule import time_unit
 
 LEVELS = (0.9, 0.95)
