@@ -24,7 +24,7 @@ from hetertrain.config import Settings
 from hetertrain.errors import SettingsError
 
 if TYPE_CHECKING:
-    from hetertrain_lab.demo import DemoSettings
+    from hetertrain_lab.demo.run import DemoSettings
 
 NEEDS = ("torch", "iotcore", "safetensors", "matplotlib")
 PIPED_COLUMNS = 150
@@ -73,7 +73,7 @@ def add_demo_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_demo(arguments: argparse.Namespace) -> int:
     """Run the main job and print or show what came out."""
-    from hetertrain_lab.demo import DemoSettings, run_demo
+    from hetertrain_lab.demo.run import DemoSettings, run_demo
 
     is_live = arguments.console
     with tempfile.TemporaryDirectory(prefix="hetertrain-demo-") as temporary:
@@ -96,7 +96,7 @@ def run_demo(arguments: argparse.Namespace) -> int:
 
 
 def _run_console_demo(settings: DemoSettings) -> int:
-    from hetertrain_lab import console_demo
+    from hetertrain_lab.demo import console_demo
 
     def show(demo: console_demo.ConsoleDemo) -> None:
         if settings.is_quiet:

@@ -18,8 +18,8 @@ from hetertrain_cloud.control.authority import CERTIFICATE_FILE, Authority, writ
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.server.service import BOOTSTRAP_FILE
 from hetertrain_lab.bench.harness import STOP_SECONDS, running
-from hetertrain_lab.console_demo import ADMIN, START_SECONDS_MAX, free_port, is_open
-from hetertrain_lab.monitor import await_condition
+from hetertrain_lab.demo.console_demo import ADMIN, START_SECONDS_MAX, free_port, is_open
+from hetertrain_lab.demo.monitor import await_condition
 
 _CONFIGURATION = """\
 user {user}

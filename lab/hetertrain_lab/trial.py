@@ -21,9 +21,9 @@ from rich.console import Console
 from hetertrain.core.messages import NodeState
 from hetertrain.errors import SettingsError, TaskError
 from hetertrain.task import Node
-from hetertrain_lab.demo import listen_for_interrupts
+from hetertrain_lab.demo.references import References
+from hetertrain_lab.demo.run import listen_for_interrupts
 from hetertrain_lab.progress import track
-from hetertrain_lab.references import References
 from hetertrain_lab.reports.report import (
     ALONE_ALL,
     ALONE_OWN,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain_lab.monitor import Monitor
+from hetertrain_lab.demo.monitor import Monitor
 from tests.control import Bench, control_plane
 from tests.integration.mosquitto import Mosquitto
 from tests.integration.postgres import Postgres

@@ -23,7 +23,7 @@ from hetertrain.client.session import Checkpoint, Session
 from hetertrain.core.messages import NodeState
 from hetertrain.errors import AgentError, LayoutError, TrainError
 from hetertrain.transport.broker import EmbeddedBroker
-from hetertrain_lab.monitor import Monitor
+from hetertrain_lab.demo.monitor import Monitor
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = pytest.mark.broker

@@ -27,7 +27,7 @@ from hetertrain.storage.store import FILE
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
-from hetertrain_lab.monitor import Monitor
+from hetertrain_lab.demo.monitor import Monitor
 from hetertrain_vehicle.rules.signals import SignalsHeard, SignalTable, open_source
 from hetertrain_vehicle.saved_progress import SavedVector
 from tests.integration.mosquitto import Mosquitto

@@ -19,8 +19,8 @@ from hetertrain.transport import mqtt
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_lab.fleet import Fleet, FleetPlan
-from hetertrain_lab.monitor import Monitor
+from hetertrain_lab.demo.fleet import Fleet, FleetPlan
+from hetertrain_lab.demo.monitor import Monitor
 from tests.integration.waiting import wait_until
 
 pytestmark = pytest.mark.broker

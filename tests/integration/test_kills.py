@@ -26,7 +26,7 @@ from hetertrain.task import layout_of, load_task
 from hetertrain_cloud.aggregator.journal import read_record
 from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.store.history import LADDER, JobHistory
-from hetertrain_lab.fleet import Fleet, FleetPlan
+from hetertrain_lab.demo.fleet import Fleet, FleetPlan
 from tests.integration.mosquitto import Mosquitto
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 

@@ -20,7 +20,7 @@ from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain_lab.bench import transfer
 from hetertrain_lab.bench.harness import Bench
-from hetertrain_lab.proxy import ShapingProxy
+from hetertrain_lab.demo.proxy import ShapingProxy
 from tests.integration.mosquitto import Mosquitto
 from tests.integration.mute_broker import MuteBroker
 from tests.integration.pair import Pair

@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_lab.fleet import Fleet, FleetPlan
+from hetertrain_lab.demo.fleet import Fleet, FleetPlan
 from tests.integration.waiting import wait_until
 from tests.models import plain_model
 

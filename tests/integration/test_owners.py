@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain_lab.monitor import Monitor
+from hetertrain_lab.demo.monitor import Monitor
 from tests.integration.mosquitto import Mosquitto
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain_lab.proxy import ShapingProxy
+from hetertrain_lab.demo.proxy import ShapingProxy
 from tests.integration.production import Production
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 

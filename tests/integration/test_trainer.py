@@ -18,7 +18,7 @@ from hetertrain.core.local_model import array
 from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.transport.pipe import AgentEnd, TrainerReady
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_lab.monitor import Monitor
+from hetertrain_lab.demo.monitor import Monitor
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer_process import TrainerProcess
 from tests.integration.mosquitto import Mosquitto

@@ -16,7 +16,7 @@ from torch import nn
 from hetertrain import Task, read_table
 from hetertrain.errors import SettingsError, TaskError, TrainError
 from hetertrain_lab import cli, trial
-from hetertrain_lab.references import References
+from hetertrain_lab.demo.references import References
 from hetertrain_lab.reports.simulation_report import result_rows, write_simulation_page
 from hetertrain_lab.sim.dealing import deal_table
 from hetertrain_lab.sim.scenario import Learning, parse_scenario

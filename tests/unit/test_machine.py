@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain_lab import machine
-from hetertrain_lab.machine import MachineWatch, processor_seconds, verdict
+from hetertrain_lab.demo import machine
+from hetertrain_lab.demo.machine import MachineWatch, processor_seconds, verdict
 
 RIVALS = 7
 SPIN = "import os; os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})\nwhile True: pass"

@@ -25,10 +25,10 @@ from hetertrain.transport.pipe import AgentEnd, TrainerReady
 from hetertrain.transport.shared_memory import new_memory
 from hetertrain_lab.bench.codec import RESNET18_PARAMETERS
 from hetertrain_lab.bench.harness import Bench, Results, running
+from hetertrain_lab.demo.machine import cpu_seconds, memory_mib
+from hetertrain_lab.demo.monitor import Monitor, await_condition
 from hetertrain_lab.digits import DigitsTask
 from hetertrain_lab.driving import Batch
-from hetertrain_lab.machine import cpu_seconds, memory_mib
-from hetertrain_lab.monitor import Monitor, await_condition
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer_process import TrainerProcess
 

@@ -34,10 +34,10 @@ from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.store.history import add_row, open_store
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.plane import PASSWORD, REGIONS, USER, full_plane, heartbeat, node_name
-from hetertrain_lab.browser import chromium
-from hetertrain_lab.console_demo import free_port, is_open
-from hetertrain_lab.machine import cpu_seconds, memory_mib
-from hetertrain_lab.monitor import await_condition
+from hetertrain_lab.demo.browser import chromium
+from hetertrain_lab.demo.console_demo import free_port, is_open
+from hetertrain_lab.demo.machine import cpu_seconds, memory_mib
+from hetertrain_lab.demo.monitor import await_condition
 
 NODES = 10_000
 HEARTBEAT_SECONDS = 8.0

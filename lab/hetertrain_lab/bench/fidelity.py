@@ -12,8 +12,8 @@ from hetertrain.core.tiers import TIERS
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire import topics
 from hetertrain_lab.bench.harness import Bench, Results
-from hetertrain_lab.fleet import Fleet, FleetPlan
-from hetertrain_lab.monitor import Monitor, await_condition
+from hetertrain_lab.demo.fleet import Fleet, FleetPlan
+from hetertrain_lab.demo.monitor import Monitor, await_condition
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
 from hetertrain_lab.sim.simulator import simulate
 

@@ -20,8 +20,8 @@ from hetertrain.errors import HetertrainError
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire import topics
 from hetertrain_lab.bench.harness import Bench, Results, running
-from hetertrain_lab.machine import memory_mib
-from hetertrain_lab.monitor import Monitor, await_condition
+from hetertrain_lab.demo.machine import memory_mib
+from hetertrain_lab.demo.monitor import Monitor, await_condition
 
 JOB = "large"
 NUM_ARRAYS = 5

@@ -35,8 +35,8 @@ from hetertrain.wire.transfer import Sender
 from hetertrain.wire.uplink import HEARTBEAT_SECONDS, Uplink, UplinkReady
 from hetertrain_lab.bench.codec import BYTES_PER_KEPT, DENSITY, RESNET18_PARAMETERS
 from hetertrain_lab.bench.harness import Bench, running
-from hetertrain_lab.machine import cpu_seconds, memory_mib
-from hetertrain_lab.monitor import await_condition
+from hetertrain_lab.demo.machine import cpu_seconds, memory_mib
+from hetertrain_lab.demo.monitor import await_condition
 
 JOB = "load"
 TIER = TIERS["t4"]

@@ -14,7 +14,7 @@ from hetertrain.errors import HetertrainError
 from hetertrain.identity.control import ControlClient
 from hetertrain.identity.enrolment import enrol
 from hetertrain_lab.bench.harness import STOP_SECONDS
-from hetertrain_lab.proxy import ShapingProxy
+from hetertrain_lab.demo.proxy import ShapingProxy
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.uplink import Uplink
 from hetertrain_lab.bench.harness import Bench, Results
-from hetertrain_lab.machine import memory_mib
+from hetertrain_lab.demo.machine import memory_mib
 
 JOB = "transfer"
 TIER = TIERS["t4"]

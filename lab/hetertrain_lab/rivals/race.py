@@ -21,8 +21,8 @@ import numpy as np
 from hetertrain.config import PREFIX
 from hetertrain.errors import HetertrainError
 from hetertrain.transport.broker import EmbeddedBroker
-from hetertrain_lab.monitor import Monitor, await_condition
-from hetertrain_lab.proxy import ShapingProxy
+from hetertrain_lab.demo.monitor import Monitor, await_condition
+from hetertrain_lab.demo.proxy import ShapingProxy
 from hetertrain_lab.rivals.course import Course, Finish, Referee, Work
 from hetertrain_lab.rivals.runner import JOB, START_SECONDS_MAX, NodeOrder
 

@@ -19,9 +19,9 @@ from playwright.sync_api import Page
 
 from hetertrain.storage.outputs import check_file
 from hetertrain_cloud.console.view import THEME_COOKIE
-from hetertrain_lab.browser import chromium
-from hetertrain_lab.console_demo import RIVAL, running_console
-from hetertrain_lab.demo import DemoSettings
+from hetertrain_lab.demo.browser import chromium
+from hetertrain_lab.demo.console_demo import RIVAL, running_console
+from hetertrain_lab.demo.run import DemoSettings
 
 TRAINING_SECONDS = 90.0
 SETTLE_MS = 2500

@@ -30,12 +30,12 @@ from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire import topics
 from hetertrain_cloud.store.checkpoints import metadata_of
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_lab.at_work import ask, put_to_work
-from hetertrain_lab.fleet import SLOWDOWN_MAX, Fleet, FleetPlan
-from hetertrain_lab.machine import MachineWatch
-from hetertrain_lab.monitor import Monitor
+from hetertrain_lab.demo.at_work import ask, put_to_work
+from hetertrain_lab.demo.fleet import SLOWDOWN_MAX, Fleet, FleetPlan
+from hetertrain_lab.demo.machine import MachineWatch
+from hetertrain_lab.demo.monitor import Monitor
+from hetertrain_lab.demo.references import References
 from hetertrain_lab.page import Rows, terminal_table
-from hetertrain_lab.references import References
 from hetertrain_lab.reports.live import FleetView
 from hetertrain_lab.reports.report import (
     POOLED,

@@ -25,7 +25,7 @@ from hetertrain.logging import configure
 from hetertrain.service import end_with_parent
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
 from hetertrain_edge.service import EdgeService, EdgeSettings
-from hetertrain_lab.proxy import ShapingProxy
+from hetertrain_lab.demo.proxy import ShapingProxy
 from hetertrain_vehicle.agent import Agent
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer_process import GivenTrainer, start_trainer

@@ -32,9 +32,9 @@ from hetertrain_cloud.control.authority import CERTIFICATE_FILE
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.server.service import BOOTSTRAP_FILE
 from hetertrain_cloud.server.supervisor import Supervisor
-from hetertrain_lab.demo import TASKS, DemoSettings, listen_for_interrupts
-from hetertrain_lab.fleet import Fleet, FleetPlan, run_service
-from hetertrain_lab.monitor import await_condition
+from hetertrain_lab.demo.fleet import Fleet, FleetPlan, run_service
+from hetertrain_lab.demo.monitor import await_condition
+from hetertrain_lab.demo.run import TASKS, DemoSettings, listen_for_interrupts
 from hetertrain_vehicle.rules.signals import LATITUDE, LONGITUDE
 
 ADMIN = "admin"

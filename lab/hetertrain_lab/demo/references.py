@@ -26,7 +26,7 @@ from hetertrain.core.layout import matches
 from hetertrain.errors import TrainError
 from hetertrain.task import COMPILED, Node, read_tensors, write_tensors
 from hetertrain_cloud.evaluation.evaluator import Average
-from hetertrain_lab.fleet import fork_server
+from hetertrain_lab.demo.fleet import fork_server
 from hetertrain_lab.reports.report import ALONE_OWN, POOLED, Report, evaluation_warnings
 from hetertrain_lab.sim.fleet_task import FleetTask, Selection, attributed_to, copy_personal
 from hetertrain_lab.sim.trainers import pooled_batches

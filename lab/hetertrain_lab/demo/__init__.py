@@ -1,0 +1,1 @@
+"""The demo: a fleet of real processes on one machine."""
