@@ -20,10 +20,10 @@ from hetertrain.identity.control import ControlClient
 from hetertrain.service import first_state
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.metered_car import Cost, MeteredCar
+from hetertrain_lab.bench.secured_cloud import secured_cloud
 from hetertrain_lab.demo.machine import memory_mib
 from hetertrain_lab.demo.monitor import await_condition
 from hetertrain_lab.demo.proxy import ShapingProxy
-from hetertrain_lab.secured_cloud import secured_cloud
 
 TASKS = {"in-cloud": "CloudEvaluated", "on-vehicle": "VehicleEvaluated"}
 """By where they are evaluated, which also names the job and its car."""
