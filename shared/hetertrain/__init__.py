@@ -8,6 +8,7 @@ MQTT (``transport``).
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from hetertrain import moved  # noqa: F401  # old module names
 from hetertrain.errors import HetertrainError
 
 if TYPE_CHECKING:

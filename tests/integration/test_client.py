@@ -18,8 +18,8 @@ import numpy as np
 import pytest
 
 import hetertrain
+from hetertrain.client import Checkpoint, Session
 from hetertrain.client import session as client
-from hetertrain.client.session import Checkpoint, Session
 from hetertrain.core.messages import NodeState
 from hetertrain.errors import AgentError, LayoutError, TrainError
 from hetertrain.transport.broker import EmbeddedBroker

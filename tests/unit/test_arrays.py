@@ -78,7 +78,7 @@ def test_a_file_that_is_no_model_is_refused(content: bytes | None, tmp_path: Pat
 def test_the_client_is_imported_when_it_is_used() -> None:
     code = (
         "import sys, hetertrain\n"
-        "assert not {'hetertrain.client.session', 'hetertrain.arrays', 'pydantic'} & sys.modules.keys()\n"
+        "assert not {'hetertrain.client', 'hetertrain.arrays', 'pydantic'} & sys.modules.keys()\n"
         "hetertrain.join, hetertrain.Session, hetertrain.Checkpoint, hetertrain.save_initial\n"
         "sys.exit('torch' in sys.modules)"
     )

@@ -1,4 +1,4 @@
-"""Reads what the vehicle's program reports (``hetertrain.ota.released``), and never waits for it."""
+"""Reads what the vehicle's program reports (``hetertrain.release``), and never waits for it."""
 
 from __future__ import annotations
 

@@ -1,0 +1,93 @@
+"""Keeps the module names of earlier releases importable. New code uses today's names."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
+
+_FOLDERS = {
+    ("hetertrain", "hetertrain.client"): ("agent_process"),
+    ("hetertrain", "hetertrain.doctor"): ("checks_link checks_node"),
+    ("hetertrain", "hetertrain.identity"): ("control enrolment security"),
+    ("hetertrain", "hetertrain.link"): ("cell upstream"),
+    ("hetertrain", "hetertrain.ota"): (
+        "difference downloads file_server packages released sandbox task_process"
+    ),
+    ("hetertrain", "hetertrain.storage"): ("counts vector_file"),
+    ("hetertrain.core", "hetertrain.core.aggregation"): (
+        "gate local_merge norm_budget partial_gate relay statistics update"
+    ),
+    ("hetertrain.core", "hetertrain.ota"): ("release"),
+    ("hetertrain.transport", "hetertrain.storage"): (
+        "database files inbox notes outbox store version_floor writer"
+    ),
+    ("hetertrain_cloud", "hetertrain_cloud.aggregator"): (
+        "driver file_service initial_model journal refusals replay run_id service"
+    ),
+    ("hetertrain_cloud", "hetertrain_cloud.evaluation"): ("evaluator"),
+    ("hetertrain_cloud", "hetertrain_cloud.store"): ("checkpoints history tensor_file"),
+    ("hetertrain_cloud.control", "hetertrain_cloud.control.ota"): ("release_files releases"),
+    ("hetertrain_cloud.control", "hetertrain_cloud.operator"): (
+        "calls commands login publishing release_commands tracking"
+    ),
+    ("hetertrain_cloud.control", "hetertrain_cloud.server"): ("service supervisor"),
+    ("hetertrain_edge", "hetertrain.storage"): ("model_cache"),
+    ("hetertrain_lab", "hetertrain_lab.demo"): (
+        "at_work browser console_demo fleet machine monitor proxy references screenshots"
+    ),
+    ("hetertrain_lab", "hetertrain_lab.reports"): ("live report simulation_report"),
+    ("hetertrain_lab", "hetertrain_lab.sim"): (
+        "fuzz invariants network process processes scenario simulator trainers"
+    ),
+    ("hetertrain_vehicle", "hetertrain_vehicle.ota"): ("assignment model_slot releases trust"),
+    ("hetertrain_vehicle", "hetertrain_vehicle.rules"): (
+        "budgets kuksa network_type permission signals"
+    ),
+    ("hetertrain_vehicle", "hetertrain_vehicle.training"): (
+        "cpu_limit device trainer trainer_process trainer_supervisor watchdog"
+    ),
+}
+"""The modules that went from one package to another."""
+MOVED = {
+    **{
+        f"{old}.{name}": f"{new}.{name}"
+        for (old, new), names in _FOLDERS.items()
+        for name in names.split()
+    },
+    "hetertrain.wire.package": "hetertrain.ota.messages",
+    "hetertrain_cloud.control.broker_access": "hetertrain_cloud.control.broker.access",
+}
+
+
+class _Aliases:
+    """Finds and loads an old name as the very module that replaced it."""
+
+    def find_spec(
+        self, name: str, _path: Sequence[str] | None = None, _target: ModuleType | None = None, /
+    ) -> ModuleSpec | None:
+        return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]  # importlib.abc is slow to import
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        # The import system returns what it finds in sys.modules afterwards.
+        sys.modules[module.__name__] = import_module(MOVED[module.__name__])
+
+
+def forward(package: str, module: str) -> Callable[[str], object]:
+    """Return a ``__getattr__`` for a package that used to be its own submodule ``module``."""
+
+    def find(name: str) -> object:
+        # `from package import submodule` asks here first, and must not load `module`.
+        if name.startswith("__") or PathFinder.find_spec(name, sys.modules[package].__path__):
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        return getattr(import_module(f"{package}.{module}"), name)
+
+    return find
+
+
+sys.meta_path.append(_Aliases())
