@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -57,7 +58,21 @@ def extract(commit: str, directory: Path) -> Release:
     release = Release(directory / commit)
     release.tree.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x", "-C", release.tree], input=archive.stdout, check=True)
+    _write_metadata(release.tree)
     # If the installed package won, a test would compare today's code with itself, and pass.
     imported = release.python("-c", "import hetertrain; print(hetertrain.__file__)")
     assert Path(imported.strip()).is_relative_to(release.tree), imported
     return release
+
+
+def _write_metadata(tree: Path) -> None:
+    """Give a release its own entry points: the installed ones name today's modules."""
+    project = tomllib.loads((tree / "pyproject.toml").read_text())["project"]
+    name, version = project["name"], project["version"]
+    folder = tree / PARTS[0] / f"{name}-{version}.dist-info"
+    folder.mkdir(exist_ok=True)
+    (folder / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")
+    lines = []
+    for group, points in project["entry-points"].items():
+        lines += [f"[{group}]", *(f"{point} = {module}" for point, module in points.items())]
+    (folder / "entry_points.txt").write_text("\n".join(lines))

@@ -29,7 +29,7 @@ needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel canno
 TODAY = Release(ROOT)
 NUMBER_IN_USE = """
 import pathlib, sys
-from hetertrain.ota.released import find_release
+from hetertrain.released import find_release
 model = find_release(pathlib.Path(sys.argv[1]))
 if model is not None:
     model.report(error=0.1)

@@ -15,10 +15,10 @@ OLD_AGENT = """
 import sys
 from pathlib import Path
 from hetertrain.core.frames import unpack
-from hetertrain.ota.downloads import Downloads
+from hetertrain.downloads import Downloads
 from hetertrain.logging import silent_logger
-from hetertrain.ota.released import find_release
-from hetertrain_vehicle.ota.releases import Releases
+from hetertrain.released import find_release
+from hetertrain_vehicle.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
 
 top, log = Path(sys.argv[1]), silent_logger()
