@@ -88,13 +88,20 @@ class JobOptions(BaseModel):
     """A job's options beside its task."""
 
     policy: Literal["sap", "fedavg", "fedbuff", "fedasync", "ssgd", "asgd", "ssp"] = Field(
-        "sap", description="the synchronisation scheme"
+        "sap", description="the synchronisation scheme; it sets the defaults of the timing options"
     )
-    sync_seconds: Seconds = Field(None, description="time between synchronisations")
-    sync_deadline_seconds: Seconds = Field(None, description="how long a sync may take")
-    cut_seconds: Seconds = Field(None, description="a cut at the latest so long after an update")
+    sync_seconds: Seconds = Field(None, description="time between synchronisations of all nodes")
+    sync_deadline_seconds: Seconds = Field(
+        None, description="how long a synchronisation waits for the nodes' updates"
+    )
+    cut_seconds: Seconds = Field(
+        None, description="longest time from a version's first update to its aggregation"
+    )
     cut_fraction: float | None = Field(
-        None, gt=0, le=1, description="the share of nodes that makes a cut"
+        None,
+        gt=0,
+        le=1,
+        description="share of the active nodes whose updates trigger an aggregation step",
     )
     pace_steps: int | None = Field(
         None, ge=1, le=1 << 31, description="local steps per update, and per turn"
@@ -111,7 +118,10 @@ class JobOptions(BaseModel):
         "auto", description="compress updates and versions: on, off, or auto (only with sap)"
     )
     server_rate: float | None = Field(
-        None, gt=0, le=100, description="how far a cut moves along the weighted mean"
+        None,
+        gt=0,
+        le=100,
+        description="server learning rate: the factor on the weighted mean of the updates",
     )
     strategy: str = Field(
         "fedavg",
@@ -121,22 +131,22 @@ class JobOptions(BaseModel):
     strategy_options: dict[str, StrategyOption] = Field(
         {},
         max_length=32,
-        description="numbers for the strategy: server_momentum and server_learning_rate (fedavgm); "
-        "eta, beta_1, beta_2 and tau (fedadam, fedyogi); proximal_mu (all)",
+        description="the strategy's hyperparameters: server_momentum and server_learning_rate "
+        "(fedavgm); eta, beta_1, beta_2 and tau (fedadam, fedyogi); proximal_mu (all)",
         examples=[{"proximal_mu": 0.1}],
     )
     parameters: dict[str, bool | int | float | str] = Field(
         {},
         max_length=64,
-        description="the task's own parameters; a change acts from the next version on",
+        description="the task's own parameters; a change takes effect with the next version",
         examples=[{"learning_rate": 0.0003}],
     )
-    seed: int = Field(0, ge=0, lt=1 << 63, description="seeds the initial model")
+    seed: int = Field(0, ge=0, lt=1 << 63, description="random seed of the initial model")
     keep_journal: bool = Field(
-        False, description="keep every update, so that the whole job can be repeated"
+        False, description="keep every update, so that the whole job can be replayed"
     )
     new_run: bool = Field(
-        False, description="begin the job though nodes hold versions of an earlier run of it"
+        False, description="start the job even if nodes hold versions of an earlier run of it"
     )
     evaluate_on_nodes: bool = Field(
         False, description="nodes evaluate versions on their own held-out data"
@@ -158,7 +168,9 @@ class JobOptions(BaseModel):
         examples=["mae"],
     )
     headline_direction: Literal["min", "max"] | None = Field(
-        None, description="min or max: which is better; unset: the task's, else by the name"
+        None,
+        description="whether min or max of the headline metric is better; unset: the task's "
+        "choice, else inferred from the metric's name",
     )
     max_versions: int | None = Field(
         None, ge=1, lt=1 << 62, description="end the job at this version; unset: never"

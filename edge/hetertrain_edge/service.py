@@ -63,71 +63,78 @@ class EdgeSettings(BrokerSettings):
 
     node: str = Field(description="this gateway's stable id, and the name of its cell")
     tier: str = Field(
-        "t4", description="the class of this gateway's link to the cloud to begin with: t0 to t4"
+        "t4", description="initial bandwidth tier of the link to the cloud: t0 (slowest) to t4"
     )
-    follow_link: bool = Field(
-        True, description="change the tier when transfers show that the link is in another one"
-    )
+    follow_link: bool = Field(True, description="adapt the tier to the measured throughput")
     south_host: str | None = Field(
         None,
-        description="the cell's own broker, reached with the same credential; unset: the cloud's",
+        description="host of the cell's own broker, reached with the same credential; unset: the "
+        "cell uses the cloud's broker",
     )
     south_port: int | None = Field(
-        None, ge=0, le=65535, description="its port; 0: a free one, where it is south_embedded"
+        None,
+        ge=0,
+        le=65535,
+        description="port of the cell's broker; 0: any free port, with south_embedded only",
     )
     south_embedded: bool = Field(
         False,
-        description="be the cell's broker too; it has no TLS and lets everybody do everything, so "
-        "for networks of trusted devices only",
+        description="run the cell's broker in the gateway; it has no TLS and no access control, "
+        "so use it on trusted networks only",
     )
     south_bind: str = Field(
         "127.0.0.1", description="the IPv4 address that south_embedded listens on; 0.0.0.0: all"
     )
     forward: Form = Field(
         Form.EXACT,
-        description="how updates go to the cloud: exact, their sums or one by one, whichever is "
-        "less; encoded, their sums in what the link's tier has for an update, for slow links; "
-        "bundle, one by one, so that the cloud examines each",
+        description="how updates are forwarded to the cloud. exact: losslessly, summed or one by "
+        "one, whichever is smaller; encoded: summed and compressed to the tier's budget, for slow "
+        "links; bundle: one by one, so that the cloud validates each",
     )
     forward_seconds: float | None = Field(
         None,
         gt=0,
-        description="updates gather for so long before they go up together; unset: in the rhythm "
-        "of the job's cuts",
+        description="collect updates for this long before forwarding them; unset: at the pace of "
+        "the job's aggregation steps",
     )
     forward_mib: int | None = Field(
-        None, ge=1, description="or until they take so much, where forward_seconds is set"
+        None,
+        ge=1,
+        description="forward earlier once the collected updates reach this size; needs "
+        "forward_seconds",
     )
     inbox_mib_max: int = Field(
         1024,
         ge=1,
-        description="disk for updates that the cloud has not settled; beyond it vehicles keep "
-        "theirs",
+        description="disk space for updates that the cloud has not settled; when it is full, "
+        "vehicles keep their updates",
     )
     local_versions: bool = Field(
-        False, description="make versions for the cell while the cloud is out of reach"
+        False, description="aggregate local versions for the cell while the cloud is unreachable"
     )
     local_after_seconds: float = Field(
-        30.0, ge=0, description="how long the cloud must be out of reach before that"
+        30.0,
+        ge=0,
+        description="how long the cloud must be unreachable before local_versions takes effect",
     )
     share_log: bool = Field(
-        True, description="show the end of this gateway's log to an operator who asks for it"
+        True, description="let operators fetch the last lines of this gateway's log"
     )
     latitude: float | None = Field(
-        None, ge=-90, le=90, description="where the gateway stands, in degrees, for maps"
+        None, ge=-90, le=90, description="the gateway's latitude in degrees, for maps"
     )
     longitude: float | None = Field(
-        None, ge=-180, le=180, description="where the gateway stands, in degrees, for maps"
+        None, ge=-180, le=180, description="the gateway's longitude in degrees, for maps"
     )
     task: str | None = Field(
         None,
-        description="train on this machine's own data too, as node NAME.own: the task as "
-        "module:Class",
+        description="also train this task (module:Class) on the gateway's own data, as node "
+        "NAME.own",
     )
     own_work_config: Path | None = Field(
         None,
-        description="settings file of the node that trains here; where nodes have credentials it "
-        "is enrolled as a vehicle of its own",
+        description="settings file of the node that trains on the gateway; in a secured fleet, "
+        "enrol that node as a separate vehicle",
     )
 
     def check(self) -> None:

@@ -14,14 +14,14 @@ def install_advice(extra: str) -> str:
 
 
 class HetertrainError(Exception):
-    """Root of all deliberate errors."""
+    """Base class of all errors that Heter-Train raises deliberately."""
 
     code: ClassVar[str] = "error"
     exit_code: ClassVar[int] = 1
 
 
 class SettingsError(HetertrainError):
-    """A setting is missing or wrong; the message names flag, variable and file key."""
+    """A setting is missing or invalid; the message names flag, variable and file key."""
 
     code = "settings_invalid"
     exit_code = 2
@@ -40,14 +40,14 @@ class ColumnError(TableError, KeyError):
 
 
 class TaskError(HetertrainError):
-    """The user's task cannot be loaded or broke its contract."""
+    """The user's task cannot be loaded, or violates the task interface."""
 
     code = "task_invalid"
     exit_code = 3
 
 
 class StrategyError(TaskError):
-    """A job's strategy cannot be loaded, or a step of it failed."""
+    """A job's strategy cannot be loaded, or one of its steps failed."""
 
     code = "strategy_invalid"
 
@@ -67,11 +67,11 @@ class PayloadError(HetertrainError):
 
 
 class NonFiniteError(PayloadError):
-    """A codec payload has values that are not numbers, or infinite."""
+    """A codec payload contains NaN or infinity."""
 
 
 class FrameError(HetertrainError):
-    """A frame is damaged, foreign, oversized or misplaced; ``reason`` labels the counter."""
+    """A frame is corrupt, of another protocol, oversized or misdirected; ``reason`` says which."""
 
     code = "frame_invalid"
     exit_code = 6
@@ -82,7 +82,7 @@ class FrameError(HetertrainError):
 
 
 class ProtocolError(FrameError):
-    """A frame is of an older or a newer wire protocol."""
+    """A frame uses an older or a newer wire protocol."""
 
     def __init__(self, protocol: str, *, is_newer: bool) -> None:
         self.protocol, self.is_newer = protocol, is_newer
@@ -95,7 +95,7 @@ class ProtocolError(FrameError):
 
 
 class TransportError(HetertrainError):
-    """A connection ended for good, such as when another process took over this node's session."""
+    """A connection ended permanently, such as when another process took over its session."""
 
     code = "transport_failed"
     exit_code = 7
@@ -103,7 +103,7 @@ class TransportError(HetertrainError):
 
 class LinkError(TransportError):
     """A connection to a broker failed in one ``layer`` (dns, tcp, tls, websocket, mqtt or acl);
-    ``advice`` says what to do. ``is_refusal``: our credential is not good for anything there.
+    ``advice`` says what to do. ``is_refusal``: the broker rejects the credential.
     """
 
     def __init__(self, layer: str, reason: str, advice: str, *, is_refusal: bool = False) -> None:
@@ -119,7 +119,7 @@ class StoreError(HetertrainError):
 
 
 class FormatError(StoreError):
-    """Stored state is of a later release, or of none; it was not changed."""
+    """Stored state has a newer or unknown format; it is left unchanged."""
 
     @classmethod
     def of(cls, what: object, found: str) -> FormatError:
@@ -131,7 +131,7 @@ class FormatError(StoreError):
 
 
 class BackupError(StoreError):
-    """A backup or a restore is refused; ``reason`` is a stable word for why."""
+    """A backup or a restore is refused; ``reason`` is a stable code for the cause."""
 
     code = "backup_refused"
 
@@ -166,8 +166,8 @@ class ControlError(HetertrainError):
 
 
 class AgentError(HetertrainError):
-    """The agent of a session ended, or has nothing to say; ``agent_exit_code`` is its exit code
-    (None: it has none yet), ``last_words`` the end of its log.
+    """A session's agent exited, or the wait for it timed out; ``agent_exit_code`` is its exit code
+    (None while it runs), and ``last_words`` the end of its log.
     """
 
     code = "agent_ended"

@@ -113,18 +113,23 @@ class ConnectionSettings(Settings):
     section: ClassVar[str] = "common"
 
     state_directory: Path = Field(
-        Path("state"), description="where durable state is kept, in a folder for each part"
+        Path("state"), description="directory for durable state, with a subdirectory for each part"
     )
     broker_host: str = Field("127.0.0.1", description="the broker's host name or address")
     broker_port: int = Field(1883, ge=1, le=65535, description="the broker's TCP port")
-    broker_username: str | None = Field(None, description="user name at the broker")
-    broker_password: SecretStr | None = Field(None, description="password at the broker")
+    broker_username: str | None = Field(None, description="user name for the broker")
+    broker_password: SecretStr | None = Field(None, description="password for the broker")
     broker_websocket_path: str | None = Field(
-        None, description="set: MQTT over WebSocket at this path, as /mqtt on port 443"
+        None,
+        description="connect by MQTT over WebSocket at this path, such as /mqtt; unset: by TCP",
     )
-    tls_ca_file: str | None = Field(None, description="PEM file of the broker's CA; set: TLS")
-    tls_certificate_file: str | None = Field(None, description="PEM file of our certificate")
-    tls_key_file: str | None = Field(None, description="PEM file of our key")
+    tls_ca_file: str | None = Field(
+        None, description="PEM file of the CA that issued the broker's certificate; turns TLS on"
+    )
+    tls_certificate_file: str | None = Field(None, description="PEM file of the client certificate")
+    tls_key_file: str | None = Field(
+        None, description="PEM file of the client certificate's private key"
+    )
 
     def endpoint(self, client_id: str) -> Endpoint:
         """Describe the broker for a connection.
@@ -161,12 +166,15 @@ class BrokerSettings(ConnectionSettings):
 
     job: str = Field(description="the job to work on")
     control_url: str | None = Field(
-        None, description="the control plane; set: our certificate is renewed there, in time"
+        None,
+        description="URL of the control plane, which renews the client certificate before it "
+        "expires",
     )
 
     authority_file: str | None = Field(
         None,
-        description="certificate of the fleet's authority; set: what we take must be signed",
+        description="certificate of the fleet CA; if set, received models and updates must be "
+        "signed",
     )
 
     def signer(self) -> Sign | None:

@@ -28,75 +28,84 @@ class VehicleSettings(BrokerSettings):
 
     section: ClassVar[str] = "vehicle"
 
-    job: str = Field("", description="the job to work on; unset: the control plane says on which")
+    job: str = Field("", description="the job to work on; unset: the control plane assigns one")
     accept_jobs: tuple[str, ...] = Field(
-        ("*",), description="jobs that the control plane may choose, as names with * and ?"
+        ("*",), description="jobs that the control plane may assign, as patterns with * and ?"
     )
     fleet_key: str | None = Field(
         None,
-        description="fingerprint of the key that names the fleet's publishers; set: tasks may come "
-        "over the air, and released models, from them",
+        description="fingerprint of the key that authorises the fleet's publishers; needed to "
+        "accept tasks over the air and released models",
     )
     accept_publishers: tuple[str, ...] = Field(
-        ("*",), description="publishers whose tasks and models may come, as names with * and ?"
+        ("*",),
+        description="publishers whose tasks and models are accepted, as patterns with * and ?",
     )
     allow_weak_sandbox: bool = Field(
-        False, description="take tasks over the air though this kernel cannot hold all of a sandbox"
+        False,
+        description="accept tasks over the air even if the kernel cannot enforce the whole sandbox",
     )
     allow_older_landlock: bool = Field(
         False,
-        description="take tasks over the air on Linux 5.13 to 6.11: files and network stay closed "
-        "to them, signals and abstract sockets do not",
+        description="accept tasks over the air on Linux 5.13 to 6.11, where the sandbox restricts "
+        "files and network, but not signals and abstract sockets",
     )
     node: str = Field(description="this node's stable id")
-    cell: str = Field(topics.CLOUD_CELL, description="the gateway to speak to at first, or 'cloud'")
+    cell: str = Field(topics.CLOUD_CELL, description="the gateway to connect to first, or 'cloud'")
     cells: dict[str, str] = Field(
         {},
-        description="brokers of the cells that the vehicle comes through, as cell=HOST:PORT; it "
-        "goes to the one that the signal 'cell' names, and to the next where it has no link",
+        description="brokers of the cells that the vehicle passes, as cell=HOST:PORT; it connects "
+        "to the one that the signal 'cell' names, and to the next when it has no link",
     )
     cell_patience_seconds: float = Field(
         15.0, ge=1, description="how long without a link before the next of the cells is tried"
     )
-    tier: str = Field("t2", description="the class of this node's link to begin with: t0 to t4")
-    follow_link: bool = Field(
-        True, description="change the tier when transfers show that the link is in another one"
+    tier: str = Field(
+        "t2", description="initial bandwidth tier of this node's link: t0 (slowest) to t4"
     )
+    follow_link: bool = Field(True, description="adapt the tier to the measured throughput")
     limit_link: bool = Field(
-        False, description="hold the link to the tier's rate, and stay in the tier"
+        False, description="throttle the link to the tier's rate, and never change the tier"
     )
     takes_turns: bool = Field(
-        True, description="rest when the aggregator says so; a loop of your own only if this is set"
+        True,
+        description="pause training between the turns that the aggregator assigns; your own "
+        "training loop does so only if this is set explicitly",
     )
     task: str | None = Field(
         None,
-        description="the task to train: module:Class or file.py; a loop of your own needs none",
+        description="the task to train: module:Class or file.py; your own training loop needs none",
     )
     labels: dict[str, str] = Field({}, description="labels of this node, as key=value")
-    seed: int = Field(0, ge=0, description="seeds the order of batches")
-    step_seconds_min: float = Field(0.0, ge=0, description="pad each step to this duration")
+    seed: int = Field(0, ge=0, description="random seed for the order of batches")
+    step_seconds_min: float = Field(
+        0.0, ge=0, description="pad each training step to at least this duration"
+    )
     trainer_nice: int = Field(
-        0, ge=0, le=19, description="how much the trainer gives way to other programs"
+        0,
+        ge=0,
+        le=19,
+        description="niceness of the trainer process; higher means lower CPU priority",
     )
     trainer_memory_mib: int | None = Field(
-        None, ge=64, description="memory that the trainer may have; unset: what there is"
+        None, ge=64, description="memory limit of the trainer; unset: no limit"
     )
     trainer_device: str = Field(
-        "auto", description="what the trainer computes on: auto, cpu, cuda, or cuda:1"
+        "auto", description="device to train on: auto, cpu, cuda, or cuda:1"
     )
     trainer_threads: int = Field(
-        1, ge=1, le=1024, description="threads that the trainer computes with"
+        1, ge=1, le=1024, description="number of the trainer's compute threads"
     )
     trainer_load_seconds: float = Field(
         3600.0,
         gt=0,
-        description="a trainer that takes longer to load its task has hung and is replaced",
+        description="restart a trainer that takes longer than this to load its task",
     )
     trainer_patience_seconds: float = Field(
         600.0,
         gt=0,
-        description="a trainer whose step takes longer, and twenty times as long as usual, has "
-        "hung and is replaced",
+        description="restart a trainer whose step takes longer than this, and twenty times as "
+        "long as usual",
     )
     signals: str | None = Field(
         None,
@@ -104,58 +113,66 @@ class VehicleSettings(BrokerSettings):
         "kuksa://HOST:PORT",
     )
     signals_ca_file: str | None = Field(
-        None, description="PEM file of the CA of the signals' source; set: TLS"
+        None, description="PEM file of the signal source's CA; turns TLS on"
     )
     signals_token_file: str | None = Field(
         None, description="file with the access token for a KUKSA databroker"
     )
     signals_seconds_max: float | None = Field(
-        None, gt=0, description="a signal not repeated for this long is unknown; unset: it stands"
+        None,
+        gt=0,
+        description="a signal that is not refreshed for this long becomes unknown; unset: values "
+        "never expire",
     )
     train_when: Rules = Field(
-        (), description="train only when this holds, as 'Vehicle.Speed < 1'; may be repeated"
+        (), description="train only while all these rules hold, such as 'Vehicle.Speed < 1'"
     )
     send_when: Rules = Field(
-        (), description="use the link only when this holds, as 'network in wifi, ethernet'"
+        (),
+        description="use the link only while all these rules hold, such as 'network in wifi, "
+        "ethernet'",
     )
     install_when: Rules = Field(
         (),
-        description="let another released model go to work only when this holds, as 'Vehicle.Speed "
-        "< 1'",
+        description="activate a new released model only while all these rules hold, such as "
+        "'Vehicle.Speed < 1'",
     )
     follow_job_rules: bool = Field(
-        True, description="the job's own rules count too; off: the owner's alone"
+        True, description="apply the job's rules in addition to the owner's"
     )
     megabytes_per_month: dict[str, float] = Field(
-        {}, description="what may cross a link, by its type, as cellular=500; any: all together"
+        {},
+        description="monthly data budget by type of link, as cellular=500; any: all links together",
     )
     reserve_share: float = Field(
         RESERVE_SHARE,
         ge=0,
         lt=1,
-        description="share of each monthly budget that training leaves to releases and rollbacks",
+        description="share of each monthly budget that is reserved for releases and rollbacks",
     )
     processor_seconds_per_day: float | None = Field(
-        None, gt=0, description="processor time that training may take in a day"
+        None, gt=0, description="daily budget of CPU time for training; unset: no limit"
     )
     disk_mib: float | None = Field(
-        None, gt=0, description="room that this node's state may take before training rests"
+        None,
+        gt=0,
+        description="pause training when this node's state exceeds this size; unset: no limit",
     )
     trainer_cpu_share: float | None = Field(
         None,
         gt=0,
         le=1,
-        description="share of one core that the trainer may take, by rests between its steps",
+        description="share of one core that the trainer may use, enforced by pauses between steps",
     )
     share_position: bool = Field(
         False,
-        description="say in the heartbeat where the vehicle is, to about 100 m, by the signals "
-        "Vehicle.CurrentLocation.Latitude and .Longitude",
+        description="include the vehicle's position in the heartbeat, to about 100 m, from the "
+        "signals Vehicle.CurrentLocation.Latitude and .Longitude",
     )
     share_log: bool = Field(
         False,
-        description="show the end of this agent's log to an operator who asks for it; it may tell "
-        "of the driver",
+        description="let operators fetch the last lines of this agent's log, which may reveal the "
+        "driver's behaviour",
     )
 
     @property

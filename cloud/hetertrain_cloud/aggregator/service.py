@@ -51,19 +51,21 @@ class AggregatorSettings(JobOptions, BrokerSettings):
     section: ClassVar[str] = "aggregator"
 
     task: TaskReference | None = Field(
-        None, description="the task to train, as module:Class; unset: nodes have own loops"
+        None,
+        description="the task to train, as module:Class; unset: nodes run their own training loops",
     )
     initial_model: Path | None = Field(
         None,
-        description="a safetensors file to begin with; with a task, a warm start",
+        description="safetensors file with the initial weights; with a task, a warm start",
     )
 
     package: str | None = Field(
-        None, description="SHA-256 of the package that has the task's code; for the history"
+        None, description="SHA-256 of the task's package, recorded in the job's history"
     )
 
     parked_nodes: tuple[str, ...] = Field(
-        (), description="vehicles that count as part of the fleet for a week, though not heard yet"
+        (),
+        description="vehicles that count as part of the fleet for a week before they first connect",
     )
 
     @property

@@ -50,13 +50,17 @@ class CloudSettings(ConnectionSettings):
     section: ClassVar[str] = "cloud"
 
     listen_host: str = Field("127.0.0.1", description="address that the API listens on")
-    listen_port: int = Field(8443, ge=0, le=65535, description="its port; 0: a free one")
+    listen_port: int = Field(
+        8443, ge=0, le=65535, description="port that the API listens on; 0: any free port"
+    )
     hosts: str = Field(
         "localhost,127.0.0.1",
-        description="names and addresses of this machine, for the API's certificate",
+        description="comma-separated names and addresses of this machine, for the API's "
+        "certificate",
     )
     tls_directory: Path | None = Field(
-        None, description="set: tls.crt and tls.key of the API, instead of one of our authority"
+        None,
+        description="directory with the API's tls.crt and tls.key; unset: the fleet CA issues them",
     )
     trusted_proxies: Annotated[str, AfterValidator(check_networks)] = Field(
         "",
@@ -64,30 +68,32 @@ class CloudSettings(ConnectionSettings):
         "10.0.0.0/8,::1; for their requests, X-Forwarded-For names the caller",
     )
     database_url: SecretStr | None = Field(
-        None, description="the database; unset: SQLite in the state directory"
+        None, description="SQLAlchemy URL of the database; unset: SQLite in the state directory"
     )
     database_password_file: Path | None = Field(
         None, description="a file that holds the password, for a database_url without one"
     )
     authority_directory: Path | None = Field(
-        None, description="authority.key and .crt; unset: in the state directory"
+        None,
+        description="directory with the fleet CA's authority.key and authority.crt; unset: in the "
+        "state directory",
     )
     authority_passphrase_file: Path | None = Field(
-        None, description="passphrase of authority.key; unset: one is made"
+        None, description="file with the passphrase of authority.key; unset: one is generated"
     )
     broker: Literal["embedded", "mosquitto"] = Field(
         "embedded",
-        description="embedded: one of our own, on loopback; mosquitto: with dynamic security, "
-        "where the cloud logs in with certificates",
+        description="embedded: a built-in broker on loopback; mosquitto: an external Mosquitto "
+        "with dynamic security, to which the cloud authenticates with certificates",
     )
     advertised_host: str | None = Field(
         None, description="the broker's host as nodes reach it; unset: broker_host"
     )
     advertised_port: int | None = Field(
-        None, ge=1, le=65535, description="the broker's port as nodes reach it"
+        None, ge=1, le=65535, description="the broker's port as nodes reach it; unset: broker_port"
     )
     advertised_websocket_path: str | None = Field(
-        None, description="set: nodes use MQTT over WebSocket at this path"
+        None, description="nodes connect by MQTT over WebSocket at this path; unset: by TCP"
     )
     retired_broker_hosts: str = Field(
         "",
@@ -97,14 +103,17 @@ class CloudSettings(ConnectionSettings):
 
     allow_older_landlock: bool = Field(
         False,
-        description="run packaged tasks on Linux 5.13 to 6.11: files and network stay closed to "
-        "them, signals and abstract sockets do not",
+        description="run packaged tasks on Linux 5.13 to 6.11, where the sandbox restricts files "
+        "and network, but not signals and abstract sockets",
     )
     require_second_approval: bool = Field(
-        False, description="a release waits for the approval of somebody who did not create it"
+        False, description="a release must be approved by a user other than its creator"
     )
     audit_retention_days: int | None = Field(
-        None, ge=1, le=36_500, description="delete older audit entries; unset: keep all"
+        None,
+        ge=1,
+        le=36_500,
+        description="delete audit entries after this many days; unset: keep all",
     )
     credential_retention_days: int | None = Field(
         None,

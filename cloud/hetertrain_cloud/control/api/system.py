@@ -310,15 +310,15 @@ def _gauge_fleet(registry: CollectorRegistry, plane: ControlPlane) -> None:
         return Gauge(f"hetertrain_{name}", text, labels, registry=registry)
 
     counts = plane.fleet.census(plane.now()).total
-    nodes = gauge("nodes", "Enrolled nodes", "role", "state")
+    nodes = gauge("nodes", "Enrolled nodes by role and enrolment state", "role", "state")
     for enrolment, count in counts.by_enrolment.items():
         nodes.labels(*enrolment).set(count)
     gauge("nodes_online", "Active nodes that are online").set(counts.online)
     is_connected = not plane.live.broker_error
-    gauge("broker_connected", "1: connected to the broker").set(is_connected)
-    lost = "Events of nodes that were dropped since the start because too many waited"
+    gauge("broker_connected", "1 if the broker is connected, else 0").set(is_connected)
+    lost = "Node events dropped because the queue was full, since the control plane started"
     gauge("node_events_lost", lost).set(plane.live.events.num_lost)
-    needing = gauge("alerts", "Things that need a human", "code", "severity")
+    needing = gauge("alerts", "Active alerts", "code", "severity")
     for code, (_, severity, _) in alerts.KNOWN.items():
         needing.labels(code, severity).set(0)
     for alert in alerts.alerts(plane):
@@ -329,13 +329,13 @@ def _gauge_jobs(registry: CollectorRegistry, plane: ControlPlane) -> None:
     def gauge(name: str, text: str, *labels: str) -> Gauge:
         return Gauge(f"hetertrain_job_{name}", text, ["job", *labels], registry=registry)
 
-    state = gauge("state", "1: the job is in this state", "state")
-    version = gauge("version", "Newest version")
+    state = gauge("state", "1 for the job's current state", "state")
+    version = gauge("version", "Number of the newest model version")
     active = gauge("active_nodes", "Nodes that work on the job")
-    opened = gauge("open_updates", "Updates in the open version")
-    refused = gauge("refused", "Refused updates and frames since the start", "reason")
-    metric = gauge("metric", "Newest measurement", "metric")
-    restarts = gauge("restarts", "Failures of the aggregator since the job's start")
+    opened = gauge("open_updates", "Accepted updates that await the next aggregation step")
+    refused = gauge("refused", "Updates and frames that the aggregator has refused", "reason")
+    metric = gauge("metric", "Latest value of each evaluation metric", "metric")
+    restarts = gauge("restarts", "Aggregator failures since the job was started")
     with plane.database.read() as transaction:
         jobs = list(transaction.scalars(select(Job)))
     for job in jobs:
