@@ -44,6 +44,7 @@ from hetertrain.wire.events import FrameRefused, LinkReady, Outgoing
 from hetertrain.wire.heartbeat import Heartbeat
 from hetertrain.wire.log_share import LogShare
 from hetertrain.wire.model_content import VersionFloor, read_model
+from hetertrain.wire.outdated import NOTICE
 from hetertrain.wire.reassembly import Reassembly
 from hetertrain.wire.reports import LogRequest
 from hetertrain.wire.signing import Check, Sign, Signable, check_signature, signed
@@ -317,7 +318,8 @@ class Uplink:
         if topic == topics.probe(self.state.node, self.state.cell):
             return self.beat(now)
         try:
-            self._take(topic, unpack(frame), now)
+            if frame != NOTICE:  # Queued for this node before its upgrade.
+                self._take(topic, unpack(frame), now)
         except ProtocolError as error:
             cell = self.state.cell
             sender = "the cloud" if cell == topics.CLOUD_CELL else f"gateway {cell}"
