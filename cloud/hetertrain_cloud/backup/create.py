@@ -41,6 +41,7 @@ from hetertrain_cloud.backup.resume import check_complete
 from hetertrain_cloud.backup.snapshot import Files, begin_reading, copy_database, files_in, pinned
 from hetertrain_cloud.control.authority import CERTIFICATE_FILE, KEY_FILE
 from hetertrain_cloud.control.database import Database
+from hetertrain_cloud.control.jobs import unknown_folders
 from hetertrain_cloud.control.settings import CloudSettings
 
 SCRATCH_PREFIX = ".hetertrain-backup-"
@@ -122,10 +123,18 @@ class _Backup:
 
     def write(self, stream: IO[bytes], now: datetime, progress: Progress) -> Summary:
         settings = self._settings
+        # Before the database is pinned: a job that is created later is not missing from it.
+        existing = unknown_folders(settings.jobs_directory, ())
         with ExitStack() as stack:
             pins = pinned(settings.directory, self._control_files, self._begin_reading)
             files, source = stack.enter_context(pins)
             header = self._describe(source, now)
+            self._warnings += [
+                f"{folder} was left out: {name_of(self._database)} has no such job. Check "
+                "database_url, or move the folder away"
+                for folder in unknown_folders(settings.jobs_directory, header.jobs)
+                if folder in existing
+            ]
             # An open folder keeps its inode, which tells a job from a later one of its name.
             folders: dict[Path, int] = {}
             for folder in (settings.jobs_directory / job for job in header.jobs):

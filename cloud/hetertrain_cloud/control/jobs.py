@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import secrets
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -199,6 +199,12 @@ def delete(change: Change, name: str, jobs_directory: Path) -> None:
     if (jobs_directory / name).exists():
         deleted = f"{DELETED_PREFIX}{name}-{secrets.token_hex(4)}"
         (jobs_directory / name).rename(jobs_directory / deleted)
+
+
+def unknown_folders(jobs_directory: Path, names: Collection[str]) -> list[Path]:
+    """Return the job folders that a database with these jobs lacks: it may be the wrong one."""
+    folders = (path for path in jobs_directory.glob("*") if topics.is_name(path.name))
+    return sorted(path for path in folders if path.name not in names and path.is_dir())
 
 
 def clean_up(jobs_directory: Path) -> None:

@@ -27,13 +27,13 @@ from hetertrain_cloud.control.broker.access import (
 from hetertrain_cloud.control.broker.audiences import fleet_rights
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.fleet import Fleet
-from hetertrain_cloud.control.jobs import FILE_OPTIONS
+from hetertrain_cloud.control.jobs import FILE_OPTIONS, unknown_folders
 from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.node_logs import NodeLogs
 from hetertrain_cloud.control.ota.releases import files_in_use
 from hetertrain_cloud.control.problems import ProblemError
 from hetertrain_cloud.control.settings import ShownSetting
-from hetertrain_cloud.control.tables import Job, Node, Release
+from hetertrain_cloud.control.tables import AuditHead, Job, Node, Release
 from hetertrain_cloud.store.history import JobHistory
 
 FILE_SECONDS = 86_400.0
@@ -215,11 +215,18 @@ class ControlPlane:
             enrolment.forget_expired(transaction, self.now())
 
     def forget_files(self) -> None:
-        """Delete files that no job and no release has named for a day."""
+        """Delete files that no job and no release has named for a day.
+
+        All stay while the database is unused or lacks a job that has a folder: after a start with
+        the wrong ``database_url``, the right database still names them.
+        """
         with self.database.read() as transaction:
-            found = [job.specification for job in transaction.scalars(select(Job))]
+            is_used = transaction.scalar(select(AuditHead.number))
+            found = {job.name: job.specification for job in transaction.scalars(select(Job))}
             released = files_in_use(transaction.scalars(select(Release)))
-        named = {each.get(key) for each in found for key in FILE_OPTIONS} | released
+        if not is_used or unknown_folders(self.jobs_directory, found):
+            return
+        named = {each.get(key) for each in found.values() for key in FILE_OPTIONS} | released
         for path in self.files_directory.glob("*"):
             with suppress(FileNotFoundError):  # An upload has just ended.
                 is_old = path.stat().st_mtime < self.now().timestamp() - FILE_SECONDS
