@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import argparse
 
-from hetertrain.broker_command import BROKER_RENEW
 from hetertrain.cli import Command
+from hetertrain.cli.broker_command import BROKER_RENEW
 from hetertrain.config import Settings
 from hetertrain_cloud.backup import commands as backup
 
-NEEDS = ("safetensors", "torch", "fastapi")
+NEEDS = ("torch", "fastapi")
 NOT_CLEAN = 1
 """The exit code where something is not what it should be."""
 

@@ -6,8 +6,8 @@ import argparse
 from collections.abc import Sequence
 from typing import Any
 
-from hetertrain.broker_command import BROKER_RENEW
 from hetertrain.cli import Command, enrol_command
+from hetertrain.cli.broker_command import BROKER_RENEW
 from hetertrain.config import Settings
 from hetertrain.doctor.run import Check, doctor_command
 

@@ -26,7 +26,7 @@ from hetertrain.errors import SettingsError
 if TYPE_CHECKING:
     from hetertrain_lab.demo.run import DemoSettings
 
-NEEDS = ("torch", "iotcore", "safetensors", "matplotlib")
+NEEDS = ("torch", "iotcore", "matplotlib")
 PIPED_COLUMNS = 150
 """The width of wide tables that go to a file."""
 VEHICLES, VEHICLES_WITH_CONSOLE = 12, 8

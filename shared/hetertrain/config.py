@@ -15,8 +15,9 @@ import os
 import tomllib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from enum import Enum
 from pathlib import Path
-from typing import Any, ClassVar, Generic, TypeVar, get_args, get_origin
+from typing import Any, ClassVar, Generic, Literal, TypeVar, get_args, get_origin
 
 from pydantic import BaseModel, ConfigDict, SecretStr, ValidationError
 from pydantic.fields import FieldInfo
@@ -178,7 +179,18 @@ def forget_secrets(settings_class: type[Settings]) -> None:
             del os.environ[variable]
 
 
-def add_flags(parser: argparse.ArgumentParser, settings_class: type[Settings]) -> None:
+def choices_of(annotation: Any) -> tuple[str, ...]:
+    """Return the values that a setting of this type may have; empty: they are not few."""
+    if get_origin(annotation) is Literal:
+        return tuple(map(str, get_args(annotation)))
+    if isinstance(annotation, type) and issubclass(annotation, Enum):
+        return tuple(str(each.value) for each in annotation)
+    others = [each for each in get_args(annotation) if each is not type(None)]
+    is_optional = len(others) == 1 < len(get_args(annotation))
+    return choices_of(others[0]) if is_optional else ()
+
+
+def add_flags(parser: argparse._ActionsContainer, settings_class: type[Settings]) -> None:
     """Add one flag per field; a flag that is not used is absent from the namespace."""
     for name, info in settings_class.model_fields.items():
         if is_secret(info):
@@ -186,6 +198,7 @@ def add_flags(parser: argparse.ArgumentParser, settings_class: type[Settings]) -
         help_text = info.description or ""
         if not info.is_required() and info.default not in (None, {}, ()):
             help_text += f" (default: {info.default})"
+        help_text = help_text.replace("%", "%%")
         options: dict[str, Any] = {"dest": name, "default": argparse.SUPPRESS, "help": help_text}
         if info.annotation is bool:
             options["action"] = argparse.BooleanOptionalAction
@@ -193,6 +206,9 @@ def add_flags(parser: argparse.ArgumentParser, settings_class: type[Settings]) -
             options |= {"action": "append", "metavar": "KEY=VALUE"}
         elif get_origin(info.annotation) is tuple:
             options |= {"action": "append", "metavar": "TEXT"}
+        elif choices := choices_of(info.annotation):
+            # Only shown: a wrong value gets the same error as from a file or a variable.
+            options["metavar"] = "{" + ",".join(choices) + "}"
         else:
             options["metavar"] = name.rsplit("_", 1)[-1].upper()
         parser.add_argument(flag_name(name), **options)

@@ -9,8 +9,23 @@ from typing import ClassVar
 
 
 def install_advice(extra: str) -> str:
-    """Say how to install an extra: by path, because the project is on no package index."""
-    return f"run pip install -c constraints.txt '.[{extra}]' in the Heter-Train checkout"
+    """Say how to install an extra from where this copy came: the project is on no package index."""
+    import json
+    import shlex
+    from importlib.metadata import PackageNotFoundError, distribution
+    from urllib.parse import unquote
+
+    try:  # Installers record the origin (PEP 610).
+        origin = json.loads(distribution("hetertrain").read_text("direct_url.json") or "{}")
+    except (PackageNotFoundError, ValueError):
+        origin = {}
+    url, vcs = origin.get("url", ""), origin.get("vcs_info")
+    if vcs is not None:
+        url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
+    if url and "dir_info" not in origin:
+        return f"run pip install {shlex.quote(f'hetertrain[{extra}] @ {url}')}"
+    where = f" ({unquote(url.removeprefix('file://'))})" if url else ""
+    return f"run pip install -c constraints.txt '.[{extra}]' in the Heter-Train checkout{where}"
 
 
 class HetertrainError(Exception):

@@ -9,6 +9,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 
 _FOLDERS = {
+    ("hetertrain", "hetertrain.cli"): ("broker_command completion"),
     ("hetertrain", "hetertrain.client"): ("agent_process"),
     ("hetertrain", "hetertrain.doctor"): ("checks_link checks_node"),
     ("hetertrain", "hetertrain.identity"): ("control enrolment security"),

@@ -150,6 +150,6 @@ def test_a_deleted_experiment_is_explained(store: Any) -> None:
 
 
 def test_the_install_hint_names_a_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "torch.utils.tensorboard", None)
-    with pytest.raises(SettingsError, match=r"pip install '\.\[tensorboard\]'"):
+    monkeypatch.setitem(sys.modules, "tensorboard.summary.writer.event_file_writer", None)
+    with pytest.raises(SettingsError, match=r"pip install .*'\.\[tensorboard\]'"):
         run_track(Api([]), options(tmp_path))

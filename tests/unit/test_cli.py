@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import subprocess
 import sys
@@ -135,7 +136,7 @@ def test_a_typed_error_becomes_one_line_and_its_exit_code(
     assert cli.main(["part"]) == TrainError.exit_code
     assert capsys.readouterr().err == "error[train_failed]: out of memory\n"
     assert cli.main(["prat"]) == SettingsError.exit_code
-    assert "unknown command prat; installed: part" in capsys.readouterr().err
+    assert "unknown command prat: did you mean part?" in capsys.readouterr().err
 
 
 def test_a_part_whose_needs_are_not_installed_does_not_show(
@@ -143,13 +144,14 @@ def test_a_part_whose_needs_are_not_installed_does_not_show(
 ) -> None:
     everything = cli.installed_commands()
     assert {"vehicle", "edge", "aggregator", "demo"} <= everything.keys()
-    found = cli.importlib.util.find_spec
-    missing = ("safetensors", "iotcore", "matplotlib", "fastapi")
+    found = importlib.util.find_spec
+    missing = ("torch", "iotcore", "matplotlib", "fastapi")
     monkeypatch.setattr(
-        cli.importlib.util, "find_spec", lambda name: None if name in missing else found(name)
+        importlib.util, "find_spec", lambda name: None if name in missing else found(name)
     )
     shown = cli.installed_commands().keys()
-    assert shown == {"vehicle", "vehicle enroll", "vehicle doctor", "vehicle inspect"}
+    assert {"vehicle", "vehicle enroll", "login", "job create", "release create"} <= shown
+    assert not {"cloud", "aggregator", "backup", "edge", "demo", "broker renew"} & shown
 
 
 def test_a_shell_completes_commands_of_two_words_and_their_flags(

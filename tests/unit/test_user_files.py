@@ -115,11 +115,11 @@ def test_release_outside_the_enrolment_folder_names_its_config_argument() -> Non
 
 @pytest.mark.parametrize(
     ("command", "extra"),
-    [("try a.py", "lab"), ("login", "cloud"), ("broker files", "cloud"), ("edge", "edge")],
+    [("try a.py", "lab"), ("backup", "cloud"), ("broker files", "cloud"), ("edge", "edge")],
 )
 def test_a_command_names_its_missing_extra(
     command: str, extra: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(cli.importlib.util, "find_spec", lambda _: None)
+    monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
     assert cli.main(command.split()) == SettingsError.exit_code
     assert f"'.[{extra}]'" in capsys.readouterr().err

@@ -16,91 +16,28 @@ import shutil
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 
-from pydantic import AfterValidator, ConfigDict, Field, model_validator
 from sqlalchemy import ColumnElement, and_, case
 
-from hetertrain.core.eligibility import RULE_CHARACTERS_MAX, RULES_MAX, check_rules
 from hetertrain.core.messages import ASSIGNED_MAX, JobOrder, WantedJob
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS
 from hetertrain.wire import topics
 from hetertrain_cloud.control.audit import Change
-from hetertrain_cloud.control.fields import Body, Name, like
+from hetertrain_cloud.control.fields import Body, Name
 from hetertrain_cloud.control.fleet import Census, Counts
+from hetertrain_cloud.control.job_specification import JobSpecification as JobSpecification
 from hetertrain_cloud.control.live import STATUS_SECONDS_MAX, LiveFleet
 from hetertrain_cloud.control.problems import conflict, many
 from hetertrain_cloud.control.tables import Job, Node, number_after
-from hetertrain_cloud.options import PRESET_OPTIONS, TASK_PATTERN, JobOptions, TaskReference
+from hetertrain_cloud.options import PRESET_OPTIONS
 
-Rules = Annotated[
-    tuple[Annotated[str, Field(max_length=RULE_CHARACTERS_MAX)], ...],
-    Field(max_length=RULES_MAX, strict=False),
-    AfterValidator(check_rules),
-]
-FileName = Annotated[str, like(r"[0-9a-f]{64}", "the SHA-256 of a file that was uploaded")]
 FILE_OPTIONS = ("package", "initial_model")
 """Options that name a file."""
 Action = Literal["start", "pause", "stop"]
 WANTED_BY_ACTION = {"start": "running", "pause": "paused", "stop": "stopped"}
 DELETED_PREFIX = ".deleted-"
 """Begins the names of folders that are being deleted; no job's name begins like this."""
-
-
-class JobSpecification(JobOptions):
-    """A job's task and options, and which nodes may work on it."""
-
-    model_config = ConfigDict(extra="forbid", strict=True)
-
-    task: (
-        Annotated[TaskReference, like(TASK_PATTERN, "module:Class, such as fleet.task:Traffic")]
-        | None
-    ) = Field(
-        None,
-        description="the task to train, as module:Class; unset: nodes train in loops of their own",
-        examples=["hetertrain_lab.driving:DrivingTask"],
-    )
-    package: FileName | None = Field(
-        None, description="the package that has the task's code; unset: nodes have it installed"
-    )
-    initial_model: FileName | None = Field(
-        None, description="the model that the job begins with; unset: the task builds it"
-    )
-    eligible_labels: dict[str, str] = Field(
-        {},
-        max_length=16,
-        description="only nodes with all of these labels; none: every node",
-        examples=[{"region": "north"}],
-    )
-    priority: int = Field(
-        0,
-        ge=-100,
-        le=100,
-        description="vehicles that may work on several jobs work on the one with the highest",
-    )
-    needs: Rules = Field(
-        (),
-        description="what a vehicle must have: memory_mib, cores, gpu, torch",
-        examples=[["memory_mib >= 4000", "torch >= 2.4"]],
-    )
-    train_when: Rules = Field(
-        (),
-        description="a vehicle trains only while all of these hold",
-        examples=[["Vehicle.Powertrain.TractionBattery.Charging.IsCharging == true"]],
-    )
-    send_when: Rules = Field(
-        (),
-        description="a vehicle uses its link only while all of these hold",
-        examples=[["network in wifi, ethernet"]],
-    )
-
-    @model_validator(mode="after")
-    def _check(self) -> JobSpecification:
-        if self.task is None and self.initial_model is None:
-            raise ValueError("give a task, or an initial_model for loops of your own")
-        if self.package is not None and self.initial_model is None:
-            raise ValueError("a package needs an initial_model: its code never runs in the cloud")
-        return self
 
 
 class NewJob(Body):

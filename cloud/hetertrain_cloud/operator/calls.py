@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from hetertrain.cli import Command
+from hetertrain.errors import SettingsError
 from hetertrain.text import printable
 from hetertrain_cloud.operator.login import URL_VARIABLE, connect
 
-LIST_PAGE = 200
+LIST_PAGE, LIST_DEFAULT = 200, 1000
 PIPED_COLUMNS = 200
 """The width of tables that go to a file."""
 Row = dict[str, Any]
@@ -28,7 +29,7 @@ def argument(*names: str, **options: Any) -> Argument:
     return names, options
 
 
-def command(name: str, text: str, run: Run, *arguments: Argument) -> Command:
+def command(name: str, text: str, run: Run, *arguments: Argument, is_list: bool = False) -> Command:
     """Return a command that uses a client of the API."""
 
     def add(parser: argparse.ArgumentParser) -> None:
@@ -36,9 +37,17 @@ def command(name: str, text: str, run: Run, *arguments: Argument) -> Command:
             parser.add_argument(*names, **options)
         parser.add_argument("--url", help=f"the control plane (else {URL_VARIABLE}, else login)")
         parser.add_argument("--json", action="store_true", help="print JSON")
-        parser.add_argument("--limit", type=int, default=1000, help="longest list (1000)")
+        if is_list:
+            text = f"list at most N ({LIST_DEFAULT})"
+            parser.add_argument("--limit", type=int, default=LIST_DEFAULT, metavar="N", help=text)
+        else:  # Earlier releases took it everywhere.
+            parser.add_argument("--limit", type=int, help=argparse.SUPPRESS)
 
     def main(namespace: argparse.Namespace) -> int:
+        if is_list and namespace.limit < 0:
+            raise SettingsError(f"--limit must be 0 or more, not {namespace.limit}")
+        if not is_list and namespace.limit is not None:
+            sys.stderr.write(f"warning: --limit has no effect on {name}\n")
         with connect(namespace) as client:
             return run(client, namespace) or 0
 
@@ -103,13 +112,17 @@ def listing(
 
     def run(client: Any, a: argparse.Namespace) -> None:
         where, query = path.format_map(vars(a)), _given(arguments, path, a)
-        rows = list(_all(client, where, query, a.limit))
+        found = list(_all(client, where, query, a.limit + 1))
+        rows = found[: a.limit]
         if a.json:
             print_json(rows)
-        else:
+            return
+        if rows or not found:
             print_table([readable(row) for row in rows], columns.split())
+        if len(found) > a.limit:
+            sys.stderr.write(f"there are more than {a.limit}: raise --limit to see them\n")
 
-    return command(name, text, run, *arguments)
+    return command(name, text, run, *arguments, is_list=True)
 
 
 def _all(client: Any, path: str, query: Row, left: int) -> Iterator[Row]:

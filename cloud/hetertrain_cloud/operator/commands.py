@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.cli import PARAMETERS, Command, KeyValues
+from hetertrain.core.messages import Reason
 from hetertrain.storage.outputs import check_file
 from hetertrain_cloud.operator.calls import (
     Row,
@@ -45,7 +46,8 @@ from hetertrain_cloud.operator.summaries import (
 )
 from hetertrain_cloud.operator.tracking import run_track
 
-NEEDS = ("fastapi",)
+NEEDS = ()
+"""An operator's machine has neither PyTorch nor the server's libraries."""
 NOT_WHOLE = 1
 """Exit code of an audit trail that was altered."""
 
@@ -112,8 +114,17 @@ NAME = argument("name", help="its name")
 LABELS = argument(
     "--label", dest="labels", action=KeyValues, default={}, metavar="KEY=VALUE", help="a label"
 )
-KIND = argument("--role", choices=("vehicle", "edge"))
+KIND = argument("--role", choices=("vehicle", "edge"), help="only of this role")
 USER_ROLES = ("viewer", "operator", "releaser", "admin")
+RIGHTS = (
+    *(f"{kind}:read" for kind in ("audit", "logs", "metrics", "settings")),
+    *(
+        f"{kind}:{verb}"
+        for kind in ("claims", "jobs", "nodes", "releases", "users", "versions")
+        for verb in ("read", "write")
+    ),
+)
+"""For the help only: the control plane checks them, and a newer one may know more."""
 JOB = argument("job", help="the job's name")
 VERSION = argument("version", type=int, help="the version")
 FILE = argument("file", type=Path, nargs="?", help="a TOML or JSON file of options")
@@ -156,11 +167,19 @@ COMMANDS = (
         "list nodes",
         "/nodes",
         "name role state labels live.is_online live.doing live.version",
-        argument("--state", choices=("pending", "active", "revoked", "decommissioned")),
+        argument(
+            "--state",
+            choices=("pending", "active", "revoked", "decommissioned"),
+            help="only in this state",
+        ),
         KIND,
         argument("--label", metavar="KEY=VALUE", help="only with this label"),
         argument("--cell", help="only in this cell: a gateway's name, or cloud"),
-        argument("--sort", choices=("name", "version", "updates", "bytes_up", "seen")),
+        argument(
+            "--sort",
+            choices=("name", "version", "updates", "bytes_up", "seen"),
+            help="the order (name)",
+        ),
         argument("--descending", action="store_true", help="the greatest or latest first"),
     ),
     call("node show", "show a node", "GET /nodes/{name}", NAME),
@@ -185,7 +204,12 @@ COMMANDS = (
         "claim create",
         "create a claim, with which nodes enrol",
         "POST /claims",
-        argument("--role", choices=("vehicle", "edge"), default="vehicle"),
+        argument(
+            "--role",
+            choices=("vehicle", "edge"),
+            default="vehicle",
+            help="what the nodes are (vehicle)",
+        ),
         argument("--node", help="for this node only, which may have been enrolled before"),
         LABELS,
         argument("--uses", type=int, default=1, help="how many nodes may enrol with it (1)"),
@@ -302,7 +326,7 @@ COMMANDS = (
         "follow a job into MLflow or TensorBoard, until interrupted",
         run_track,
         JOB,
-        argument("--to", choices=("mlflow", "tensorboard"), required=True),
+        argument("--to", choices=("mlflow", "tensorboard"), required=True, help="the tracker"),
         argument("--at", help="MLflow's address, or TensorBoard's folder"),
         argument("--once", action="store_true", help="bring it up to date, and end"),
     ),
@@ -314,7 +338,7 @@ COMMANDS = (
         "at count node seq base_version reason detail",
         JOB,
         argument("--node", help="only of this node"),
-        argument("--reason", help="only for this reason"),
+        argument("--reason", help=f"only for this reason: {', '.join(Reason)}"),
     ),
     listing(
         "audit list",
@@ -334,7 +358,7 @@ COMMANDS = (
         "add a user",
         _create_user,
         NAME,
-        argument("--role", choices=USER_ROLES, required=True),
+        argument("--role", choices=USER_ROLES, required=True, help="what the user may do"),
         *PASSWORDS,
     ),
     command(
@@ -342,8 +366,13 @@ COMMANDS = (
         "change a user",
         _change_user,
         NAME,
-        argument("--role", choices=USER_ROLES),
-        argument("--active", action=argparse.BooleanOptionalAction, default=None),
+        argument("--role", choices=USER_ROLES, help="what the user may do"),
+        argument(
+            "--active",
+            action=argparse.BooleanOptionalAction,
+            default=None,
+            help="whether the user may log in",
+        ),
         *PASSWORDS,
     ),
     listing(
@@ -359,7 +388,8 @@ COMMANDS = (
             dest="scopes",
             action="append",
             required=True,
-            help="a right, such as nodes:read",
+            metavar="RIGHT",
+            help=f"a right, once or more: {', '.join(RIGHTS)}",
         ),
         argument("--days", type=int, default=90, help="how long it is valid (90)"),
         shows="secret",

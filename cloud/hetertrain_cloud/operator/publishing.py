@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import base64
+import importlib.util
 import json
 import sys
 import tempfile
@@ -21,7 +22,7 @@ from typing import Any
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain.config import read_text, read_toml
-from hetertrain.errors import CredentialError, SettingsError, TaskError
+from hetertrain.errors import CredentialError, SettingsError, TaskError, install_advice
 from hetertrain.identity.security import load_or_make_key, read_key
 from hetertrain.ota.packages import (
     archive,
@@ -136,8 +137,13 @@ def prepare(
 
     Raises:
         CredentialError: nobody can sign it.
+        SettingsError: PyTorch is not installed.
         TaskError: it does not work; the message says why.
     """
+    if importlib.util.find_spec("torch") is None:
+        raise SettingsError(
+            f"--task builds the model here, which needs torch: {install_advice('vehicle')}"
+        )
     source, module, class_name = locate(reference)
     content = archive(source)
     package = publish(content, *Keys.here().signer(publisher))
@@ -150,7 +156,8 @@ def prepare(
 
 
 def _read_options(file: Path) -> Any:
-    from hetertrain_cloud.control.jobs import JobSpecification  # Too slow to import for --help.
+    # Too slow to import for --help.
+    from hetertrain_cloud.control.job_specification import JobSpecification
 
     try:
         is_json = file.suffix.lower() == ".json"

@@ -23,7 +23,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any, Protocol
 
-from hetertrain.errors import ControlError, SettingsError, TransportError
+from hetertrain.errors import ControlError, SettingsError, TransportError, install_advice
 
 LOOK_SECONDS = 5.0
 METRICS_MAX = 5000
@@ -184,11 +184,12 @@ class TensorBoardTracker:
 
     def __init__(self, job: str, created_at: str, address: str) -> None:
         """Begin again: what an earlier start has written is replaced."""
-        from torch.utils.tensorboard import SummaryWriter
+        from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
         del created_at
-        self._writer: Any = SummaryWriter(str(Path(address) / job), purge_step=0)
+        self._writer: Any = EventFileWriter(str(Path(address) / job))
         self._texts: dict[tuple[int, str], str] = {}
+        self._purge(0)
         self._figures: dict[int, dict[str, float]] = {}
         """What was written for the rows of the last poll, by version."""
         self.version = -1
@@ -203,25 +204,37 @@ class TensorBoardTracker:
             for row in (row for row in rows if row["version"] >= changed[0]):
                 seconds = _milliseconds(row["at"]) / 1000
                 for name, value in figures[row["version"]].items():
-                    self._writer.add_scalar(name, value, row["version"], seconds)
+                    scalar = {"tag": name, "simple_value": value}
+                    self._write(row["version"], seconds, summary={"value": [scalar]})
             self._writer.flush()
         self._figures, self.version = figures, _last_final(rows, self.version)
         return len(changed)
 
     def _purge(self, first: int) -> None:
         """Discard the scalars from step ``first`` on."""
-        from tensorboard.compat.proto import event_pb2  # type: ignore[import-untyped]  # no stubs
-
-        start = event_pb2.SessionLog(status=event_pb2.SessionLog.START)
-        self._writer.file_writer.add_event(event_pb2.Event(session_log=start), first)
+        self._write(first, time.time(), session_log={"status": "START"})
         for (step, tag), text in sorted(self._texts.items()):
             if step >= first:
-                self._writer.add_text(tag, text, step)
+                self._write_text(step, tag, text)
+
+    def _write(self, step: int, seconds: float, **content: object) -> None:
+        from tensorboard.compat.proto.event_pb2 import Event
+
+        self._writer.add_event(Event(step=step, wall_time=seconds, **content))
+
+    def _write_text(self, step: int, tag: str, text: str) -> None:
+        shape = {"dim": [{"size": 1}]}
+        value = {
+            "tag": f"{tag}/text_summary",
+            "metadata": {"plugin_data": {"plugin_name": "text"}},
+            "tensor": {"dtype": "DT_STRING", "string_val": [text.encode()], "tensor_shape": shape},
+        }
+        self._write(step, time.time(), summary={"value": [value]})
 
     def _text(self, step: int, tag: str, text: str) -> None:
         if self._texts.get((step, tag)) != text:
             self._texts[step, tag] = text
-            self._writer.add_text(tag, text, step)
+            self._write_text(step, tag, text)
             self._writer.flush()
 
     def describe(self, headline: Row) -> None:
@@ -262,9 +275,7 @@ def lineage(version: Row) -> dict[str, str]:
 
 def follow(client: Any, job: str, tracker: Tracker) -> int:
     """Bring a tracker up to date; return how many measurements were new or changed."""
-    from hetertrain_cloud.store.checkpoints import (
-        metadata_of,  # Needs a library that trackers bring.
-    )
+    from hetertrain_cloud.store.checkpoints import metadata_of  # Too slow to import for --help.
 
     shown = client.get(f"/jobs/{job}")
     if shown.get("headline"):
@@ -329,9 +340,7 @@ def _open_tracker(a: argparse.Namespace, created_at: str) -> Tracker:
     try:
         return TRACKERS[a.to](a.job, created_at, a.at or PLACES[a.to])
     except ImportError as error:
-        raise SettingsError(
-            f"{error}: in Heter-Train's source folder, run pip install '.[{a.to}]'"
-        ) from error
+        raise SettingsError(f"{error}: {install_advice(a.to)}") from error
     except OSError as error:
         raise SettingsError(f"cannot write for {a.to}: {error}; check --at") from error
 

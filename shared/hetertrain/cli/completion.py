@@ -31,7 +31,8 @@ def bash_completion(parsers: Mapping[str, argparse.ArgumentParser]) -> str:
         first, _, second = name.partition(" ")
         words[""].append(first)
         words[f"{first} "] += [second] if second else []
-        flags = (flag for action in parser._actions for flag in action.option_strings)
+        shown = (action for action in parser._actions if action.help != argparse.SUPPRESS)
+        flags = (flag for action in shown for flag in action.option_strings)
         words[f"{name} "] += [flag for flag in flags if flag.startswith("--")]
     # The shell takes the first that fits, so the longest stand first.
     cases = (

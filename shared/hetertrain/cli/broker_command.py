@@ -8,7 +8,7 @@ import time
 from functools import partial
 from pathlib import Path
 
-from hetertrain.cli import Command
+from hetertrain.cli.command import Command
 from hetertrain.errors import HetertrainError, SettingsError
 
 RETRY_SECONDS = 30.0
@@ -72,7 +72,7 @@ def _reload(arguments: argparse.Namespace) -> None:
 
 BROKER_RENEW = Command(
     name="broker renew",
-    help="renew a Mosquitto's certificate and a cell's revocations, and reload it",
+    help="renew a Mosquitto's certificate and a cell's revocations",
     run=_run,
     add_arguments=_add_arguments,
 )

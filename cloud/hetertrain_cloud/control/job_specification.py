@@ -1,0 +1,74 @@
+"""A job's specification. Operators' commands read it too, so it imports no server library."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pydantic import AfterValidator, ConfigDict, Field, model_validator
+
+from hetertrain.core.eligibility import RULE_CHARACTERS_MAX, RULES_MAX, check_rules
+from hetertrain_cloud.control.fields import like
+from hetertrain_cloud.options import TASK_PATTERN, JobOptions, TaskReference
+
+Rules = Annotated[
+    tuple[Annotated[str, Field(max_length=RULE_CHARACTERS_MAX)], ...],
+    Field(max_length=RULES_MAX, strict=False),
+    AfterValidator(check_rules),
+]
+FileName = Annotated[str, like(r"[0-9a-f]{64}", "the SHA-256 of a file that was uploaded")]
+
+
+class JobSpecification(JobOptions):
+    """A job's task and options, and which nodes may work on it."""
+
+    model_config = ConfigDict(extra="forbid", strict=True)
+
+    task: (
+        Annotated[TaskReference, like(TASK_PATTERN, "module:Class, such as fleet.task:Traffic")]
+        | None
+    ) = Field(
+        None,
+        description="the task to train, as module:Class; unset: nodes train in loops of their own",
+        examples=["hetertrain_lab.driving:DrivingTask"],
+    )
+    package: FileName | None = Field(
+        None, description="the package that has the task's code; unset: nodes have it installed"
+    )
+    initial_model: FileName | None = Field(
+        None, description="the model that the job begins with; unset: the task builds it"
+    )
+    eligible_labels: dict[str, str] = Field(
+        {},
+        max_length=16,
+        description="only nodes with all of these labels; none: every node",
+        examples=[{"region": "north"}],
+    )
+    priority: int = Field(
+        0,
+        ge=-100,
+        le=100,
+        description="vehicles that may work on several jobs work on the one with the highest",
+    )
+    needs: Rules = Field(
+        (),
+        description="what a vehicle must have: memory_mib, cores, gpu, torch",
+        examples=[["memory_mib >= 4000", "torch >= 2.4"]],
+    )
+    train_when: Rules = Field(
+        (),
+        description="a vehicle trains only while all of these hold",
+        examples=[["Vehicle.Powertrain.TractionBattery.Charging.IsCharging == true"]],
+    )
+    send_when: Rules = Field(
+        (),
+        description="a vehicle uses its link only while all of these hold",
+        examples=[["network in wifi, ethernet"]],
+    )
+
+    @model_validator(mode="after")
+    def _check(self) -> JobSpecification:
+        if self.task is None and self.initial_model is None:
+            raise ValueError("give a task, or an initial_model for loops of your own")
+        if self.package is not None and self.initial_model is None:
+            raise ValueError("a package needs an initial_model: its code never runs in the cloud")
+        return self

@@ -1,0 +1,86 @@
+"""The one console script, ``hetertrain``: runs the commands of the parts that are installed.
+
+A command's name is one word, or two where it belongs to a group (``job list``). A word may be both
+a command and a group (``vehicle``, ``vehicle enroll``).
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import traceback
+from collections.abc import Mapping, Sequence
+
+from hetertrain import config
+from hetertrain.cli.command import PARAMETERS, Command, KeyValues
+from hetertrain.cli.enrol import enrol_command
+from hetertrain.cli.parser import BUILT_IN, build_parser, members
+from hetertrain.cli.parts import installed_commands
+from hetertrain.errors import HetertrainError
+
+__all__ = ["PARAMETERS", "Command", "KeyValues", "enrol_command", "installed_commands", "main"]
+
+INTERRUPTED = 130
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run a command and return its exit code; typed errors become one line and their exit code."""
+    words = list(sys.argv[1:] if argv is None else argv)
+    commands = _commands_for(words)
+    namespace = argparse.Namespace(log_level="info")
+    try:
+        if not _is_runnable(words, commands):
+            from hetertrain.cli.overview import explain
+
+            sys.stdout.write(explain(words, commands))
+            return 0
+        namespace = _parse(_join(words, commands), commands)
+        _load_settings(namespace, commands)
+        from hetertrain import logging  # Help and errors do not wait for its library.
+
+        logging.configure(namespace.log_level, json=namespace.log_json)
+        return int(namespace.run(namespace))
+    except HetertrainError as error:
+        if namespace.log_level == "debug":
+            traceback.print_exc()
+        sys.stderr.write(f"error[{error.code}]: {error}\n")
+        return error.exit_code
+    except KeyboardInterrupt:
+        return INTERRUPTED
+
+
+def _commands_for(words: list[str]) -> dict[str, Command]:
+    """Return all commands, or where a part is named like the first word, those of that part: an
+    agent does not load, and keep, what is the cloud's.
+    """
+    own = installed_commands(words[0]) if words else {}
+    return own if words and words[0] in own else installed_commands()
+
+
+def _is_runnable(words: list[str], commands: Mapping[str, Command]) -> bool:
+    """Tell whether the parser takes these words: they name neither a group nor anything unknown."""
+    first, second = (*words, "", "")[:2]
+    if first.startswith("-") or first in BUILT_IN:
+        return words != ["config"]
+    if members(first, commands) and second and not second.startswith("-"):
+        return f"{first} {second}" in commands
+    return first in commands
+
+
+def _join(words: list[str], commands: Mapping[str, Command]) -> list[str]:
+    """Make the words of a command of two words one."""
+    pair = " ".join(words[:2])
+    return [pair, *words[2:]] if pair in commands else words
+
+
+def _parse(words: list[str], commands: Mapping[str, Command]) -> argparse.Namespace:
+    used = None if words[0] == "completion" else words[0]
+    return build_parser(commands, used).parse_args(words)
+
+
+def _load_settings(namespace: argparse.Namespace, commands: Mapping[str, Command]) -> None:
+    chosen = commands.get(namespace.command)
+    if chosen is not None and chosen.settings is not None and not chosen.checks_settings:
+        settings_class = chosen.settings()
+        flags = config.flags_of(namespace, settings_class)
+        namespace.settings = config.load(settings_class, flags, namespace.config).settings

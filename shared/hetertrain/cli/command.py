@@ -1,0 +1,51 @@
+"""What a part declares its commands with."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from hetertrain import config
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Command:
+    """One subcommand of a part."""
+
+    name: str
+    help: str
+    run: Callable[[argparse.Namespace], int]
+    add_arguments: Callable[[argparse.ArgumentParser], None] | None = None
+    settings: Callable[[], type[config.Settings]] | None = None
+    """Returns the settings class; it is imported only when the command is used."""
+    checks_settings: bool = False
+    """It loads its settings itself, and says what is wrong with them."""
+
+
+class KeyValues(argparse.Action):
+    """Gathers KEY=VALUE, given once or more."""
+
+    def __call__(
+        self,
+        _parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        value: Any,
+        _option: str | None = None,
+    ) -> None:
+        """Take one."""
+        key, sign, text = str(value).partition("=")
+        if not sign:
+            raise argparse.ArgumentError(self, f"write {self.metavar}, not {value}")
+        setattr(namespace, self.dest, getattr(namespace, self.dest) | {key: text})
+
+
+PARAMETERS: dict[str, Any] = {
+    "dest": "parameters",
+    "action": KeyValues,
+    "default": {},
+    "metavar": "NAME=VALUE",
+    "help": "a parameter of the task",
+}
+"""How ``--set`` is declared."""

@@ -1,0 +1,108 @@
+"""What is printed when no command is named: the top-level help, a group's help, or an error."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Mapping
+
+from hetertrain.cli.command import Command
+from hetertrain.cli.parser import BUILT_IN, listed, members
+from hetertrain.cli.parts import parts
+from hetertrain.errors import SettingsError, install_advice
+from hetertrain.text import printable, suggestion
+
+COLUMNS = 80
+SECTIONS = {
+    "Develop a model": {
+        "new": "write a working task with sample data",
+        "try": "train your task on a small simulated fleet",
+        "demo simulate bench": "run the demo, a scenario or a benchmark",
+    },
+    "Operate a fleet": {
+        "login": "log in at a control plane",
+        "job version track": "train; inspect, roll back or track model versions",
+        "release publisher": "send models to vehicles; say who may sign them",
+        "node gateway claim": "manage nodes and their enrolment tokens",
+        "alerts health refusal": "find out what is wrong",
+        "user token audit": "manage access, and read the audit trail",
+    },
+    "Run the cloud": {
+        "cloud": "run the control plane and each job's aggregator",
+        "backup restore": "save or restore the cloud's state",
+        "authority": "extend the fleet's certificate authority",
+        "aggregator replay": "aggregate one job alone; replay its journal",
+    },
+    "Run a node or a broker": {
+        "vehicle": "enrol, run or diagnose a vehicle",
+        "edge": "enrol, run or diagnose a gateway",
+        "broker": "set up, renew or run an MQTT broker",
+    },
+    "Anywhere": {"config completion": "show the settings; complete commands in a shell"},
+}
+"""The first words of commands by who uses them; related ones share a line."""
+
+
+def top_help(commands: Mapping[str, Command]) -> str:
+    """Return one screen about all installed commands."""
+    left = {name.partition(" ")[0]: c.help for name, c in commands.items()} | BUILT_IN
+    sections: dict[str, dict[str, str]] = {}
+    for title, rows in SECTIONS.items():
+        for words, text in rows.items():
+            if here := [word for word in words.split() if left.pop(word, None) is not None]:
+                sections.setdefault(title, {})[", ".join(here)] = text
+    if left:
+        sections["Other"] = left
+    width = max(len(words) for rows in sections.values() for words in rows)
+    blocks = ["usage: hetertrain [--version] COMMAND ...   (more: hetertrain COMMAND --help)\n"]
+    for title, rows in sections.items():
+        blocks.append(f"{title}:\n" + listed({w.ljust(width): text for w, text in rows.items()}))
+    if absent := [name for name, missing, _ in parts() if missing]:
+        note = f"More commands come with the extras {', '.join(absent)}. To add one,"
+        blocks.append(f"{textwrap.fill(note, COLUMNS)}\n{install_advice('EXTRA')}\n")
+    return "\n".join(blocks)
+
+
+def explain(words: list[str], commands: Mapping[str, Command]) -> str:
+    """Return the help that words ask for which name no installed command.
+
+    Raises:
+        SettingsError: they name a command of a part that is not installed, or nothing known.
+    """
+    if not words:
+        return top_help(commands)
+    group, rest = words[0], words[1:]
+    below = {"show": BUILT_IN["config"]} if group == "config" else members(group, commands)
+    asks = rest[:1] in (["-h"], ["--help"])
+    if not (below and asks):
+        _check_installed(words, is_group_here=bool(below))
+    if below and (asks or not rest):
+        return (
+            f"usage: hetertrain {group} COMMAND ...\n\ncommands:\n{listed(below)}\n"
+            f"More: hetertrain {group} COMMAND --help\n"
+        )
+    if below:
+        hint = suggestion(rest[0], below) or "."
+        raise SettingsError(
+            f"unknown command {group} {printable(rest[0])}{hint} "
+            f"The commands of {group} are {', '.join(below)}"
+        )
+    hint = suggestion(group, {name.partition(" ")[0] for name in (*commands, *BUILT_IN)}) or "."
+    raise SettingsError(f"unknown command {printable(group)}{hint} See hetertrain --help")
+
+
+def _check_installed(words: list[str], *, is_group_here: bool) -> None:
+    """Raise a ``SettingsError`` that names the extra, if the command's part lacks a module."""
+    owners = {c.name: (name, missing) for name, missing, commands in parts() for c in commands}
+    command = " ".join(words[:2])
+    if command not in owners:
+        command = words[0]
+        if not is_group_here:
+            owners = {name.partition(" ")[0]: owner for name, owner in owners.items()} | owners
+        elif words[1:] and not words[1].startswith("-"):
+            return  # A misspelt command of a group that is installed.
+    extra, missing = owners.get(command, ("", []))
+    if missing:
+        raise SettingsError(
+            f"{command} needs the extra {extra} (missing: {', '.join(missing)}): "
+            f"{install_advice(extra)}"
+        )

@@ -1,0 +1,122 @@
+"""Builds the ``argparse`` parser, with one subparser for each command's whole name."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from hetertrain import __version__, config
+from hetertrain.cli.command import Command
+
+BUILT_IN = {
+    "config": "show the settings and where each comes from",
+    "completion": "print a script for the shell's completion",
+}
+"""The commands that belong to no part."""
+
+
+class _TopParser(argparse.ArgumentParser):
+    commands: Mapping[str, Command]
+
+    def format_help(self) -> str:
+        from hetertrain.cli.overview import top_help
+
+        return top_help(self.commands)
+
+
+def build_parser(
+    commands: Mapping[str, Command], used: str | None = None
+) -> argparse.ArgumentParser:
+    """Return the parser of all commands, or only of the ``used`` one: declaring a command's flags
+    imports its settings.
+    """
+    parser = _TopParser(
+        prog="hetertrain",
+        description="Federated training over vehicles, gateways and a cloud, over MQTT.",
+    )
+    parser.commands = commands
+    parser.add_argument("--version", action="version", version=f"hetertrain {__version__}")
+    subparsers = parser.add_subparsers(
+        dest="command", metavar="COMMAND", required=True, parser_class=argparse.ArgumentParser
+    )
+    for name, command in commands.items():
+        if used in (None, name):
+            _add_command(subparsers, command, commands)
+    if used in (None, "config"):
+        _add_config(subparsers, commands)
+    if used in (None, "completion"):
+        _add_completion(subparsers)
+    return parser
+
+
+def members(group: str, commands: Mapping[str, Command]) -> dict[str, str]:
+    """Return the help of a group's commands, by their second word."""
+    prefix = f"{group} "
+    return {n.removeprefix(prefix): c.help for n, c in commands.items() if n.startswith(prefix)}
+
+
+def listed(helps: Mapping[str, str]) -> str:
+    """Return a line for each command."""
+    width = max(map(len, helps))
+    return "".join(f"  {name:<{width}}  {text}\n" for name, text in helps.items())
+
+
+def _add_command(subparsers: Any, command: Command, commands: Mapping[str, Command]) -> None:
+    name, description = command.name, command.help
+    if below := members(name, commands):
+        description += f"\n\ncommands (hetertrain {name} COMMAND):\n{listed(below)}"
+    parser = subparsers.add_parser(
+        name,
+        help=command.help,
+        description=description,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    if command.add_arguments is not None:
+        command.add_arguments(parser)
+    if command.settings is not None:
+        parser.add_argument("--config", type=Path, metavar="FILE", help="settings file (TOML)")
+        # Dozens of settings would push the list of commands off the screen.
+        parser.usage = parser.format_usage().removeprefix("usage: ").rstrip() + " [SETTINGS]"
+        settings = parser.add_argument_group(
+            "settings", "Each is also an environment variable and a key of the settings file."
+        )
+        config.add_flags(settings, command.settings())
+    _add_common(parser)
+    parser.set_defaults(run=command.run)
+
+
+def _add_common(parser: argparse.ArgumentParser) -> None:
+    levels = ("debug", "info", "warning", "error")
+    parser.add_argument("--log-level", choices=levels, default="info", help="least level to log")
+    parser.add_argument("--log-json", action="store_true", help="log one JSON object per line")
+
+
+def _add_config(subparsers: Any, commands: Mapping[str, Command]) -> None:
+    from hetertrain.cli import config_show
+
+    text = BUILT_IN["config"]
+    parser = subparsers.add_parser("config", help=text, description=text)
+    actions = parser.add_subparsers(dest="action", metavar="show", required=True)
+    show = actions.add_parser("show", help=text, description=text)
+    config_show.add_arguments(show, commands)
+    _add_common(show)
+
+
+def _add_completion(subparsers: Any) -> None:
+    text = BUILT_IN["completion"]
+    parser = subparsers.add_parser("completion", help=text, description=text)
+    parser.add_argument("shell", choices=("bash", "zsh"), help="eval its output in your profile")
+    _add_common(parser)
+
+    def run(namespace: argparse.Namespace) -> int:
+        from hetertrain.cli.completion import bash_completion
+
+        if namespace.shell == "zsh":
+            sys.stdout.write("autoload -U +X bashcompinit && bashcompinit\n")
+        sys.stdout.write(bash_completion(subparsers.choices))
+        return 0
+
+    parser.set_defaults(run=run)

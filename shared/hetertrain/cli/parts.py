@@ -1,0 +1,30 @@
+"""Finds the parts that are installed.
+
+Parts announce their commands by entry points (group ``hetertrain.commands``): modules that are
+cheap to import, with the modules they need in ``NEEDS`` and their commands in ``COMMANDS``. A part
+is named after the extra that installs its needs; without them, its commands do not show.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+from collections.abc import Iterator
+from importlib.metadata import entry_points
+
+from hetertrain.cli.command import Command
+
+GROUP = "hetertrain.commands"
+
+
+def installed_commands(only: str | None = None) -> dict[str, Command]:
+    """Return the commands of the parts, or ``only`` that part, whose needs are installed."""
+    return {c.name: c for _, missing, commands in parts(only) if not missing for c in commands}
+
+
+def parts(only: str | None = None) -> Iterator[tuple[str, list[str], tuple[Command, ...]]]:
+    """Yield each part's name, the modules that it lacks, and its commands."""
+    for entry_point in sorted(entry_points(group=GROUP), key=lambda point: point.name):
+        if only in (None, entry_point.name):
+            part = entry_point.load()
+            missing = [module for module in part.NEEDS if not importlib.util.find_spec(module)]
+            yield entry_point.name, missing, part.COMMANDS

@@ -1,0 +1,141 @@
+"""Help as people ask for it, and flags that do what it says."""
+
+from __future__ import annotations
+
+import argparse
+import importlib.util
+import json
+import re
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+
+from hetertrain import cli
+from hetertrain.cli.parser import build_parser
+from hetertrain.errors import SettingsError, install_advice
+from hetertrain_cloud.control.users import ROLES
+from hetertrain_cloud.operator import calls
+
+COMMANDS = cli.installed_commands()
+GROUPS = sorted({name.split()[0] for name in COMMANDS if " " in name})
+
+
+@pytest.fixture
+def run(capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+
+    def run(line: str, code: int = 0):
+        try:
+            assert cli.main(line.split()) == code
+        except SystemExit as end:
+            assert end.code == code  # noqa: PT017
+        return capsys.readouterr()
+
+    return run
+
+
+@pytest.mark.parametrize("line", ["", "--help", "-h"])
+def test_the_top_level_help_is_one_screen_with_every_command(run, line: str) -> None:
+    lines = run(line).out.splitlines()
+    assert len(lines) <= 30
+    assert max(map(len, lines)) <= 80
+    named = [
+        word for line in lines if line[:2] == "  " for word in line[2:].split("  ")[0].split(", ")
+    ]
+    assert sorted(named) == sorted(
+        {name.split()[0] for name in (*COMMANDS, "config", "completion")}
+    )
+    assert "Other:" not in lines
+
+
+@pytest.mark.parametrize("group", GROUPS)
+def test_a_group_lists_its_commands(run, group: str) -> None:
+    text = run(f"{group} --help").out
+    for name, command in COMMANDS.items():
+        if name.startswith(f"{group} "):
+            assert re.search(
+                rf"^  {name.split()[1]} +{re.escape(command.help)}$", text, re.MULTILINE
+            )
+    if group not in COMMANDS:
+        assert run(group).out == text
+
+
+def test_every_command_has_help_for_every_argument() -> None:
+    top = build_parser(COMMANDS)
+    (subparsers,) = (a for a in top._actions if isinstance(a, argparse._SubParsersAction))
+    for name in COMMANDS:
+        parser = subparsers.choices[name]
+        assert parser.format_help().startswith(f"usage: hetertrain {name}")
+        assert [action.dest for action in parser._actions if not action.help] == [], name
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        ("jbo list", "unknown command jbo: did you mean job?"),
+        ("job lst", "unknown command job lst: did you mean list?"),
+        ("job --json", "The commands of job are list, status"),
+        ("vehicle enrol --node a", "did you mean enroll?"),
+    ],
+)
+def test_a_misspelt_command_names_the_nearest(run, line: str, said: str) -> None:
+    assert said in run(line, SettingsError.exit_code).err
+
+
+def test_a_group_that_is_partly_installed_lists_what_is_there(run, monkeypatch) -> None:
+    found = importlib.util.find_spec
+    monkeypatch.setattr(importlib.util, "find_spec", lambda m: None if m == "torch" else found(m))
+    assert "extras cloud, lab." in run("--help").out
+    assert re.findall(r"^  (\w+)", run("broker --help").out, re.MULTILINE) == ["renew"]
+    assert "needs the extra lab" in run("broker --port 0", 2).err
+    assert "needs the extra cloud" in run("broker files", 2).err
+    assert "needs the extra cloud" in run("authority", 2).err
+    assert "did you mean renew?" in run("broker renw", 2).err
+
+
+def test_choices_are_listed(run) -> None:
+    text = run("aggregator --help").out
+    assert "--policy {sap,fedavg,fedbuff,fedasync,ssgd,asgd,ssp}" in text
+    assert "--headline-direction {min,max}" in text
+    assert "--forward {exact," in run("edge --help").out
+    assert set(re.findall(r"\w+:(?:read|write)", run("token create --help").out)) == ROLES["admin"]
+
+
+def test_limit_acts_where_it_is_shown_and_warns_elsewhere(run, monkeypatch) -> None:
+    def get(_path, cursor=None, limit=0, **_):
+        begin = cursor or 0
+        end = min(begin + limit, 3)
+        items = [{"name": f"user-{number}"} for number in range(begin, end)]
+        return {"items": items, "next_cursor": end if end < 3 else None}
+
+    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(SimpleNamespace(get=get)))
+    assert "--limit" in run("user list --help").out
+    assert len(json.loads(run("user list --limit 2 --json").out)) == 2
+    assert "more than 2" in run("user list --limit 2").err
+    assert run("user list --limit 3").err == ""
+    assert "none yet" not in run("user list --limit 0").out
+    assert "0 or more" in run("user list --limit -1", 2).err
+    assert "--limit" not in run("node show --help").out
+    assert "--limit has no effect on node show" in run("node show car --limit 2").err
+
+
+@pytest.mark.parametrize(
+    ("origin", "advice"),
+    [
+        (None, "-c constraints.txt '.[lab]' in the Heter-Train checkout"),
+        (
+            {"url": "file:///my%20src", "dir_info": {}},
+            "'.[lab]' in the Heter-Train checkout (/my src)",
+        ),
+        ({"url": "file:///h.whl", "archive_info": {}}, "'hetertrain[lab] @ file:///h.whl'"),
+        (
+            {"url": "https://example.org/h.git", "vcs_info": {"vcs": "git", "commit_id": "abc"}},
+            "'hetertrain[lab] @ git+https://example.org/h.git@abc'",
+        ),
+    ],
+)
+def test_an_extra_is_installed_from_where_this_copy_came(origin, advice, monkeypatch) -> None:
+    installed = SimpleNamespace(read_text=lambda _: origin and json.dumps(origin))
+    monkeypatch.setattr("importlib.metadata.distribution", lambda _: installed)
+    assert install_advice("lab").endswith(advice)
