@@ -28,7 +28,8 @@ from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain_lab.demo.monitor import Monitor
-from hetertrain_vehicle.rules.signals import SignalsHeard, SignalTable, open_source
+from hetertrain_vehicle.rules.signals import SignalsHeard, SignalTable
+from hetertrain_vehicle.rules.sources import open_source
 from hetertrain_vehicle.saved_progress import SavedVector
 from tests.integration.mosquitto import Mosquitto
 from tests.integration.waiting import WAIT_SECONDS, poll, wait_until

@@ -46,11 +46,10 @@ from hetertrain_vehicle.rules.permission import Circumstances, Permission, Permi
 from hetertrain_vehicle.rules.signals import (
     POSITION,
     SignalsHeard,
-    SignalSource,
     SignalTable,
     coarse_position,
-    open_source,
 )
+from hetertrain_vehicle.rules.sources import SignalSource, open_source
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer_supervisor import Said, TrainerSource, TrainerSupervisor
 

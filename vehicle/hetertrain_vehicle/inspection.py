@@ -52,8 +52,8 @@ from hetertrain_vehicle.rules.signals import (
     SignalsHeard,
     SignalTable,
     coarse_position,
-    open_source,
 )
+from hetertrain_vehicle.rules.sources import open_source
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer import Trainer
 from hetertrain_vehicle.training.trainer_process import node_of

@@ -3,20 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from nicegui.element import Element
 from nicegui.events import GenericEventArguments
 
 from hetertrain_cloud.console import words
-from hetertrain_cloud.console.client import ProblemAnswer
+from hetertrain_cloud.console.client import ApiClient, ProblemAnswer
 from hetertrain_cloud.console.elements import Handler, button, tag
-
-if TYPE_CHECKING:
-    from hetertrain_cloud.console.view import View
 
 ABOUT_OWN_PASSWORD = {"password_wrong": "own_password", "guesses_used_up": "own_password"}
 """Refusals that are about the field of the viewer's own password."""
+
+
+class Page(Protocol):
+    """What dialogs and forms need of the view that shows them."""
+
+    @property
+    def api(self) -> ApiClient:
+        """The API, with the viewer's session."""
+
+    def dialogs(self) -> Element:
+        """Return the element that holds dialogs."""
+
+    def refuse(self, problem: ProblemAnswer) -> None:
+        """Show a refusal that belongs to no field."""
+
+    def say(self, text: str, *, is_bad: bool = False) -> None:
+        """Show a notification."""
 
 
 class Field(Element, component="static/field.js"):
@@ -85,7 +99,7 @@ class Dialog(Element, component="static/modal.js"):
     """A dialog, to be filled; it is deleted when it is closed."""
 
     def __init__(
-        self, view: View, title: str, *, is_wide: bool = False, is_open: bool = True
+        self, view: Page, title: str, *, is_wide: bool = False, is_open: bool = True
     ) -> None:
         with view.dialogs():
             super().__init__()
@@ -118,7 +132,7 @@ def own_password_field(label: str = "Your password") -> Field:
 
 
 def complain(
-    view: View,
+    view: Page,
     fields: Mapping[str, Field],
     problem: ProblemAnswer,
     about: Mapping[str, str] | None = None,
@@ -158,7 +172,7 @@ def focus_faulty(fields: Iterable[Field]) -> None:
 
 
 async def send(
-    view: View,
+    view: Page,
     fields: Mapping[str, Field],
     request: tuple[str, str],
     body: object = None,

@@ -1,0 +1,154 @@
+"""Where signals come from: a file, a local MQTT broker or a KUKSA databroker.
+
+A source has a thread of its own and hands on what it hears; where it is lost it says so, and what
+it knew is no longer known. Nor is what somebody said whose newest message cannot be read.
+"""
+
+from __future__ import annotations
+
+import secrets
+import threading
+from pathlib import Path
+from typing import Protocol
+from urllib.parse import SplitResult, urlsplit
+
+from hetertrain.core.eligibility import Value
+from hetertrain.errors import SettingsError
+from hetertrain.logging import get_logger
+from hetertrain.transport import mqtt
+from hetertrain_vehicle.rules.signals import OnSignals, SignalsHeard, flat, parse_json, read_signals
+
+POLL_SECONDS = 0.5
+"""How often a file is looked at."""
+
+
+class SignalSource(Protocol):
+    """Hands on what it hears, from a thread of its own."""
+
+    def want(self, names: frozenset[str]) -> None:
+        """Say which signals matter from now on; the first call starts the source."""
+
+    def stop(self) -> None:
+        """End the source."""
+
+
+def open_source(
+    url: str, ca_file: str | None, on_signals: OnSignals, token_file: str | None = None
+) -> SignalSource:
+    """Return the source that a URL names.
+
+    ``file:PATH`` is a JSON file; ``mqtt://HOST:PORT/PREFIX`` topics below a prefix;
+    ``kuksa://HOST:PORT`` a databroker. Of the last two ``ca_file`` makes the connection one with
+    TLS. ``token_file`` holds a databroker's access token.
+
+    Raises:
+        SettingsError: it is none of these.
+    """
+    parts = urlsplit(url)
+    if parts.scheme == "file" and parts.path:
+        return FileSource(Path(parts.path), on_signals)
+    if parts.scheme == "mqtt" and parts.hostname and parts.path.strip("/"):
+        return MqttSource(parts, ca_file, on_signals)
+    if parts.scheme == "kuksa" and parts.hostname:
+        from hetertrain_vehicle.rules.kuksa import KuksaSource
+
+        return KuksaSource(parts, ca_file, on_signals, token_file)
+    raise SettingsError(
+        f"signals {url!r} is none of file:PATH, mqtt://HOST:PORT/PREFIX, kuksa://HOST:PORT"
+    )
+
+
+class FileSource:
+    """A JSON object by signal names, nested or with dots, that another program keeps up to date.
+
+    The writer replaces the file as a whole (``rename``), so that it is never read half.
+    """
+
+    def __init__(self, path: Path, on_signals: OnSignals) -> None:
+        self._path = path
+        self._on_signals = on_signals
+        self._stopping = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def want(self, names: frozenset[str]) -> None:
+        """Start to look at the file; it has all names."""
+        del names
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._watch, name="signals", daemon=True)
+            self._thread.start()
+
+    def stop(self) -> None:
+        """End the thread."""
+        self._stopping.set()
+
+    def _watch(self) -> None:
+        log, seen, problem = get_logger(part="signals"), (0, 0, 0), ""
+        while not self._stopping.is_set():
+            try:
+                status = self._path.stat()
+                mark = (status.st_mtime_ns, status.st_ino, status.st_size)
+                if mark != seen:
+                    values = read_signals(self._path.read_bytes())
+                    seen, problem = mark, ""
+                    self._on_signals(SignalsHeard(values, is_whole=True))
+            except Exception as error:  # whatever it is, what was known must not stand
+                seen = (0, 0, 0)
+                if str(error) != problem:
+                    problem = str(error)
+                    log.warning("signals_lost", source=str(self._path), error=problem)
+                    self._on_signals(SignalsHeard({}, is_whole=True))
+            self._stopping.wait(POLL_SECONDS)
+
+
+class MqttSource:
+    """Topics of a broker in the vehicle: ``PREFIX/Vehicle/Speed`` with a JSON value, or any topic
+    below the prefix with a JSON object by names.
+    """
+
+    def __init__(self, parts: SplitResult, ca_file: str | None, on_signals: OnSignals) -> None:
+        self._prefix = parts.path.strip("/")
+        self._on_signals = on_signals
+        self._log = get_logger(part="signals")
+        assert parts.hostname is not None, "checked by open_source"
+        self._endpoint = mqtt.Endpoint(
+            host=parts.hostname,
+            port=parts.port or 1883,
+            client_id=f"hetertrain-signals-{secrets.token_hex(8)}",
+            ca_file=ca_file,
+            session_seconds=0,
+        )
+        self._connection: mqtt.Connection | None = None
+
+    def want(self, names: frozenset[str]) -> None:
+        """Connect, or connect again if that ended for good; all below the prefix is heard."""
+        del names
+        if self._connection is None or not self._connection.is_alive():
+            topics = (f"{self._prefix}/#",)
+            self._connection = mqtt.Connection(self._endpoint, topics, self._take)
+            self._connection.start()
+
+    def stop(self) -> None:
+        """Disconnect."""
+        if self._connection is not None:
+            self._connection.stop()
+
+    def _take(self, event: mqtt.Event) -> None:
+        match event:
+            case mqtt.Received(topic, payload):
+                try:
+                    values = self._read(topic, payload)
+                except ValueError as error:
+                    self._log.warning("signal_refused", topic=topic[:128], error=str(error)[:200])
+                    self._on_signals(SignalsHeard({}, is_whole=True, topic=topic))
+                    return
+                self._on_signals(SignalsHeard(values, is_whole=False, topic=topic))
+            case mqtt.Disconnected(reason):
+                self._log.warning("signals_lost", source="mqtt", error=reason)
+                self._on_signals(SignalsHeard({}, is_whole=True))
+            case mqtt.Denied(what, reason):
+                self._log.error("signals_denied", what=what, reason=reason)
+
+    def _read(self, topic: str, payload: bytes) -> dict[str, Value | None]:
+        name = topic.removeprefix(f"{self._prefix}/").replace("/", ".")
+        content = parse_json(payload)
+        return flat(content if isinstance(content, dict) else {name: content})
