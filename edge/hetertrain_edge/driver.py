@@ -19,6 +19,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from dataclasses import asdict, replace
+from logging import ERROR, WARNING
 from pathlib import Path
 from typing import Literal
 
@@ -26,13 +27,14 @@ from hetertrain.core.aggregation.gate import Gate, quarantine
 from hetertrain.core.aggregation.update import Model, Partial
 from hetertrain.core.events import Tick, Waiting
 from hetertrain.core.frames import pack
-from hetertrain.core.gateway import Event, Gateway, Ready, Rhythm
+from hetertrain.core.gateway import Batch, Event, Gateway, Ready, Rhythm
 from hetertrain.core.messages import (
     Assignment,
     Content,
     Invitation,
     JobOrder,
     ModelContent,
+    Outcome,
     Reason,
     Update,
     Verdict,
@@ -56,10 +58,8 @@ from hetertrain.wire.reports import AggregatorStatus
 from hetertrain.wire.uplink import Heard, Uplink
 from hetertrain_edge.backlog import INBOX_BYTES_MAX, Loaded
 from hetertrain_edge.cell_versions import CellVersions
-from hetertrain_edge.flight import Flight
-from hetertrain_edge.forwarding import Form
+from hetertrain_edge.forwarding import Form, Passage
 from hetertrain_edge.stores import Stores
-from hetertrain_edge.waiting import waiting_for
 
 INVITATION_NOTE = "invitation"
 Side = Literal["north", "south"]
@@ -107,7 +107,10 @@ class GatewayDriver:
         self.cell.limit(0)
         self._rhythm = rhythm
         self.machine: Gateway | None = None
-        self.flight = Flight(uplink, self._north, self._stores, self._step, log)
+        self.num_partials = 0
+        self.offered: int | None = None
+        """Number of the partial that is on its way."""
+        self._written_at = 0.0
         self._writer: Writer | None = None
         self._versions = CellVersions(
             self.cell, self._stores.backlog, directory, log, local_after_seconds
@@ -151,7 +154,7 @@ class GatewayDriver:
         if pending is not None:
             if forwarding.leaves_out(pending.content):
                 self._add_up_again(pending, machine, now)
-            self.flight.offer(pending.seq, pending.content, now)
+            self._offer(pending.seq, pending.content, now)
         self._limit()
         self._log.info("gateway_recovered", updates=len(machine.waiting))
         return machine
@@ -381,7 +384,7 @@ class GatewayDriver:
         if ready.done:
             self._stores.backlog.forget(ready.done)
         if ready.forward is not None:
-            self.flight.begin(ready.forward, machine, now)
+            self._forward(ready.forward, machine, now)
         if ready.sync is not None:
             self.cell.begin_sync(ready.sync, now)
         if ready.flushed is not None:
@@ -396,13 +399,70 @@ class GatewayDriver:
         is_well = not self._stores.failure
         self.cell.limit(self._stores.backlog.room_bytes(self.machine) if is_well else 0)
 
+    def _forward(self, batch: Batch, machine: Gateway, now: float) -> None:
+        """Put a batch together, and offer it."""
+        forwarding = self._stores.forwarding
+        passage = forwarding.begin(batch, machine)
+
+        def take(updates: Loaded, is_last: bool, now: float) -> bool:
+            if machine.gate.run_id != batch.run_id:
+                # The models that it is of are gone.
+                self._end_unsent(Outcome.REJECTED, now)
+                return False
+            forwarding.add(passage, updates, machine)
+            if is_last:
+                self._write_partial(passage, machine, now)
+            return True
+
+        self._stores.backlog.load(batch.keys, take, now)
+
+    def _write_partial(self, passage: Passage, machine: Gateway, now: float) -> None:
+        if passage.is_empty:  # All of it was damaged on the disk.
+            self._end_unsent(Outcome.QUARANTINED, now)
+            return
+        waited, is_flush = now - self._written_at, passage.batch.sync is not None
+        budget = machine.policy.budget_bytes(
+            self.uplink.tier, machine.gate.size, waited, is_flush=is_flush
+        )
+        self._written_at = now
+        self.num_partials += 1
+        store, outbox = self._stores.store, self._stores.backlog.outbox
+        seq, forwarding = outbox.next_seq, self._stores.forwarding
+        content = forwarding.write(passage, seq, machine.statistics, budget)
+        outbox.put(seq, content)
+        # After a power cut an exact partial is put together again, without what the cloud has by
+        # then. What an encoded one has left out would be lost.
+        when = store.then if forwarding.leaves_out(content) else store.soon
+        when(lambda now: self._offer(seq, content, now), now)
+
+    def _end_unsent(self, outcome: Outcome, now: float) -> None:
+        """Settle a batch that never left."""
+        self._step(Verdict(node=self.uplink.state.node, seq=0, outcome=outcome), now)
+
+    def _offer(self, seq: int, content: bytes, now: float) -> None:
+        """Send what is in the outbox, unless it is on its way already."""
+        if seq != self.offered:
+            self.offered = seq
+            self._north.apply(self.uplink.offer(seq, content, now), now)
+
     def _settle(self, verdict: Verdict, now: float) -> None:
-        self.flight.offered = None
+        """End the duty for a partial's updates, or keep those that the cloud has not got."""
+        self.offered = None
         if self.machine is None or self._stores.failure:
             return  # It is offered once more when the disk is well again, and is a duplicate.
         if verdict.is_refusal:
             self.cell.refused["partial"] += 1
-        self.flight.settle(verdict, now)
+            is_lost = verdict.outcome is Outcome.QUARANTINED
+            self._log.log(
+                ERROR if is_lost else WARNING,
+                "partial_quarantined" if is_lost else "partial_refused",
+                seq=verdict.seq,
+                reason=verdict.reason,
+                detail=verdict.detail,
+            )
+        self._stores.forwarding.settled(verdict.seq, verdict.outcome)
+        self._stores.backlog.outbox.settle()
+        self._step(verdict, now)
 
     def _show_orphans(self, machine: Gateway) -> None:
         """Count and log accepted updates whose run of versions ended before the cloud had them."""
@@ -412,17 +472,24 @@ class GatewayDriver:
             self._log.error("updates_orphaned", updates=lost)
 
     def _waiting_for(self, now: float) -> Waiting:
-        down_since, backlog = self._down_since, self._stores.backlog
-        failure = self._stores.failure or self.store.silence(now)
-        is_full = self.cell.is_full and not failure
-        return waiting_for(
-            self.machine,
-            failure=failure,
-            away_seconds=None if down_since is None else now - down_since,
-            is_wanted=self._is_wanted,
-            full_bytes=backlog.num_bytes if is_full else None,
-            local_number=self._versions.local_number,
-        )
+        """Return what holds the gateway up: its own affairs before its machine's."""
+        if failure := self._stores.failure or self.store.silence(now):
+            return Waiting("store", failure)
+        if self.machine is None:
+            return Waiting("model", "the first model")
+        since = self._down_since
+        away = "" if since is None else f"the cloud, out of reach for {now - since:.0f} s"
+        rests = "" if self._is_wanted else "the job's start"
+        if self.cell.is_full:
+            mib = self._stores.backlog.num_bytes >> 20
+            why = away or rests or "the cloud's verdicts on what is in it"
+            text = f"the inbox is full ({mib} MiB), nodes keep their updates: {why}"
+            return Waiting("inbox", text)
+        if not away:
+            return Waiting("order", rests) if rests else self.machine.waiting_for()
+        number = self._versions.local_number
+        own = f"; local version {number} on {self.machine.version}" if number else ""
+        return Waiting("cloud", away + own)
 
     def _report(self, now: float) -> None:
         backlog, fetched = self._stores.backlog, self.uplink.evaluation
@@ -443,7 +510,7 @@ class GatewayDriver:
                 active=sum(each.active for each in self.cell.downlink.nodes.values()),
                 doing=f"{doing}; {self.own_work}"[:500] if self.own_work else doing,
                 waiting_for=self._waiting_for(now).text[:500],
-                updates=self.flight.num_partials,
+                updates=self.num_partials,
                 bytes_up=self._north.link.bytes_up,
                 bytes_down=self._north.link.bytes_down,
             )

@@ -401,4 +401,4 @@ class EdgeService:
         self._traffic.save(math.inf)
         self._driver.keep(time.monotonic())
         self._driver.close(time.monotonic())
-        self._log.info("gateway_stopped", partials=self._driver.flight.num_partials)
+        self._log.info("gateway_stopped", partials=self._driver.num_partials)

@@ -78,7 +78,7 @@ class Gateway:
 
     def settle(self, outcome: str, now: float) -> None:
         """Send the cloud's verdict on the partial that is on its way."""
-        message = Verdict(node="edge", seq=self.driver.flight.offered, outcome=outcome)
+        message = Verdict(node="edge", seq=self.driver.offered, outcome=outcome)
         self.driver.take("north", mqtt.Received(topics.inbox("edge"), pack(message)), now)
         self.driver.tick(now)
 
@@ -175,13 +175,13 @@ def test_a_partial_that_is_on_its_way_when_the_disk_fills_is_settled_once(tmp_pa
     gateway.give_version(1, 1.0)
     gateway.send("n0", 1, 1, 2.0)
     assert gateway.forwarded() == 1
-    seq = driver.flight.offered
+    seq = driver.offered
     with full_disk():
         gateway.settle("merged", 3.0)
         driver.tick(3.0 + WAIT_SECONDS)
         assert driver.status(9.0).waiting_code == "store"
     driver.tick(70.0)
-    assert driver.flight.offered == seq, "after a restart of the stores it goes up once more"
+    assert driver.offered == seq, "after a restart of the stores it goes up once more"
     gateway.settle("duplicate", 71.0)
     assert len(driver._stores.backlog) == 0
     assert driver._stores.backlog.outbox.pending() is None
