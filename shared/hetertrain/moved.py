@@ -9,41 +9,41 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 
 _FOLDERS = {
-    ("hetertrain", "hetertrain.cli"): ("broker_command completion"),
-    ("hetertrain", "hetertrain.client"): ("agent_process"),
-    ("hetertrain", "hetertrain.doctor"): ("checks_link checks_node"),
-    ("hetertrain", "hetertrain.identity"): ("control enrolment security"),
-    ("hetertrain", "hetertrain.link"): ("cell upstream"),
+    ("hetertrain", "hetertrain.cli"): "broker_command completion",
+    ("hetertrain", "hetertrain.client"): "agent_process",
+    ("hetertrain", "hetertrain.doctor"): "checks_link checks_node",
+    ("hetertrain", "hetertrain.identity"): "control enrolment security",
+    ("hetertrain", "hetertrain.link"): "cell upstream",
     ("hetertrain", "hetertrain.ota"): (
         "difference downloads file_server packages released sandbox task_process"
     ),
-    ("hetertrain", "hetertrain.storage"): ("counts vector_file"),
+    ("hetertrain", "hetertrain.storage"): "counts vector_file",
     ("hetertrain.core", "hetertrain.core.aggregation"): (
         "gate local_merge norm_budget partial_gate relay statistics update"
     ),
-    ("hetertrain.core", "hetertrain.ota"): ("release"),
+    ("hetertrain.core", "hetertrain.ota"): "release",
     ("hetertrain.transport", "hetertrain.storage"): (
         "database files inbox notes outbox store version_floor writer"
     ),
     ("hetertrain_cloud", "hetertrain_cloud.aggregator"): (
         "driver file_service initial_model journal refusals replay run_id service"
     ),
-    ("hetertrain_cloud", "hetertrain_cloud.evaluation"): ("evaluator"),
-    ("hetertrain_cloud", "hetertrain_cloud.store"): ("checkpoints history tensor_file"),
-    ("hetertrain_cloud.control", "hetertrain_cloud.control.ota"): ("release_files releases"),
+    ("hetertrain_cloud", "hetertrain_cloud.evaluation"): "evaluator",
+    ("hetertrain_cloud", "hetertrain_cloud.store"): "checkpoints history tensor_file",
+    ("hetertrain_cloud.control", "hetertrain_cloud.control.ota"): "release_files releases",
     ("hetertrain_cloud.control", "hetertrain_cloud.operator"): (
         "calls commands login publishing release_commands tracking"
     ),
-    ("hetertrain_cloud.control", "hetertrain_cloud.server"): ("service supervisor"),
-    ("hetertrain_edge", "hetertrain.storage"): ("model_cache"),
+    ("hetertrain_cloud.control", "hetertrain_cloud.server"): "service supervisor",
+    ("hetertrain_edge", "hetertrain.storage"): "model_cache",
     ("hetertrain_lab", "hetertrain_lab.demo"): (
         "at_work browser console_demo fleet machine monitor proxy references screenshots"
     ),
-    ("hetertrain_lab", "hetertrain_lab.reports"): ("live report simulation_report"),
+    ("hetertrain_lab", "hetertrain_lab.reports"): "live report simulation_report",
     ("hetertrain_lab", "hetertrain_lab.sim"): (
-        "fuzz invariants network process processes scenario simulator trainers"
+        "fuzz invariants network processes scenario simulator trainers"
     ),
-    ("hetertrain_vehicle", "hetertrain_vehicle.ota"): ("assignment model_slot releases trust"),
+    ("hetertrain_vehicle", "hetertrain_vehicle.ota"): "assignment model_slot releases trust",
     ("hetertrain_vehicle", "hetertrain_vehicle.rules"): (
         "budgets kuksa network_type permission signals"
     ),
@@ -58,6 +58,7 @@ MOVED = {
         for (old, new), names in _FOLDERS.items()
         for name in names.split()
     },
+    "hetertrain_lab.process": "hetertrain_lab.sim.processes",
     "hetertrain.wire.package": "hetertrain.ota.messages",
     "hetertrain_cloud.control.broker_access": "hetertrain_cloud.control.broker.access",
 }

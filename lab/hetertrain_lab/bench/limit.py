@@ -18,7 +18,8 @@ from hetertrain.task import load_task, measure
 from hetertrain_lab.bench.schemes import TARGETS, TASK
 from hetertrain_lab.digits import BATCH_EXAMPLES, training_images
 from hetertrain_lab.driving import shuffled_batches
-from hetertrain_lab.sim.simulator import EVALUATION_SPACING, EVALUATIONS_MEAN
+from hetertrain_lab.sim.simulator import EVALUATIONS_MEAN
+from hetertrain_lab.sim.world import EVALUATION_SPACING
 
 GRADIENTS_A_STEP = (1, 2, 4, 8, 16, 64)
 LEARNING_RATES = (0.2, 0.4, 0.8)

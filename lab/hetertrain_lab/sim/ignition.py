@@ -8,26 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from hetertrain_lab.sim.network import WILL_SECONDS, VirtualLink
-from hetertrain_lab.sim.process import mark_power_cut
-from hetertrain_lab.sim.processes import VehicleProcess
+from hetertrain_lab.sim.processes import VehicleProcess, mark_power_cut
 from hetertrain_lab.sim.scenario import NodePlan
 from hetertrain_lab.sim.schedule import Trip
 from hetertrain_lab.sim.trainers import Learner
-
-if TYPE_CHECKING:
-    from hetertrain_lab.sim.simulator import SimulatedFleet
+from hetertrain_lab.sim.world import World
 
 
 class ScheduledVehicle(VehicleProcess):
     """A vehicle with an ignition schedule."""
 
-    def __init__(
-        self, fleet: SimulatedFleet, plan: NodePlan, index: int, trips: Sequence[Trip]
-    ) -> None:
+    def __init__(self, fleet: World, plan: NodePlan, index: int, trips: Sequence[Trip]) -> None:
         super().__init__(fleet, plan, index)
+        fleet.enrolled.append(self.name)
         self.trips = trips
         self.num_trips = 0
         """Those that have begun."""

@@ -11,10 +11,10 @@ around the cloud's ``Aggregator``::
         event = events.get(until=wake_at) or Tick()
         ready = machine.handle(event, now())
         journal.write(ready.persist)       # on disk before anything below is done
-        for verdict in ready.verdicts:
-            send(verdict)                  # the node may now forget its update
-        if ready.notice:
-            broadcast(ready.notice)        # a synchronisation begins
+        if ready.verdict:
+            send(ready.verdict)            # the node may now forget its update
+        if ready.sync:
+            broadcast(ready.sync)          # a synchronisation begins
         if ready.new_version:
             broadcast(ready.new_version)
         for node in ready.pulls:
@@ -25,5 +25,5 @@ The loop around a vehicle's ``Worker`` is the same, but its ``Ready`` has an upd
 then send, and steps to train. The real drivers are the files ``driver.py`` of the three parts. They
 let work go ahead of a slow disk, so that only the verdicts wait for it (``storage.store``).
 
-Read ``update`` first: it says what an update is, and how updates become a version.
+Read ``aggregation.update`` first: it says what an update is, and how updates become a version.
 """

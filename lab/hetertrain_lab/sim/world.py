@@ -1,0 +1,212 @@
+"""What the processes of a simulated fleet share: clock, broker, task, and the ledger of what they
+have done (``invariants``). It evaluates the versions that they make.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from hetertrain.core.aggregation.update import Checkpoint, Model
+from hetertrain.core.aggregator import Aggregator, NewVersion
+from hetertrain.core.evaluation import Summary, summarise
+from hetertrain.core.frames import unpack, unpack_as
+from hetertrain.core.messages import Outcome, Update, Verdict
+from hetertrain.core.policy import JobConfig, Statistics
+from hetertrain.logging import silent_logger
+from hetertrain.wire import topics
+from hetertrain_cloud.aggregator.run_id import run_id_at
+from hetertrain_cloud.evaluation.evaluator import Average
+from hetertrain_cloud.store.history import JobHistory
+from hetertrain_edge.forwarding import Form
+from hetertrain_lab.sim.fleet_task import Selection
+from hetertrain_lab.sim.invariants import (
+    Ledger,
+    ViolationError,
+)
+from hetertrain_lab.sim.network import Clock, VirtualBroker
+from hetertrain_lab.sim.scenario import Scenario, plan_gateways
+from hetertrain_lab.sim.schedule import DAY_SECONDS
+from hetertrain_lab.sim.trainers import Lesson
+from hetertrain_lab.sim.write_meter import WriteMeter
+
+EVALUATION_SPACING = 0.02
+"""Evaluations are so far apart, as a share of the time since the start."""
+_MILLISECONDS = 1_700_000_000_000
+"""The wall clock at virtual second 0."""
+
+
+@dataclass(frozen=True, slots=True)
+class Evaluation:
+    """The metrics of a version, and when it was made."""
+
+    seconds: float
+    version: int
+    metrics: dict[str, float]
+    summary: Summary
+
+
+class World:
+    """One run of a scenario, without its processes."""
+
+    def __init__(
+        self, scenario: Scenario, seed: int, directory: Path, num_vehicles: int, *, is_checked: bool
+    ) -> None:
+        self.scenario, self.seed, self.directory = scenario, seed, directory
+        self.clock = Clock()
+        self.rng = random.Random(f"{scenario.name} {seed}")  # noqa: S311  # replayed, not secret
+        self.log = silent_logger()
+        self.is_calm = False
+        self.num_crashes = 0
+        self.num_disks_lost = 0
+        self.num_steps = 0
+        self.evaluations: list[Evaluation] = []
+        self.on_version: Callable[[Checkpoint], None] = lambda _version: None
+        """Hears each version as it was made, not averaged."""
+        self.write_meter = WriteMeter() if scenario.has_schedule else None
+        self._evaluate_at = 0.0
+        self._average = Average() if scenario.learning.averages else None
+        self.is_checked = is_checked
+        self.open_since: float | None = None
+        """When the cloud's open version got its first update."""
+        self._is_orphaned = False
+        self.policy, self.weights = scenario.policies()
+        self.strategy = scenario.options().strategy_config()
+        self.lesson = Lesson(scenario.learning, num_vehicles, seed, directory / "data")
+        self.layout, self.initial = self.lesson.layout, self.lesson.initial
+        self._selection = Selection(self.lesson.task)
+        self._newest = self.initial
+        self._best: Evaluation | None = None
+        self._last: Evaluation | None = None
+        scale = 1.0
+        if scenario.message_bytes is not None:
+            scale = scenario.message_bytes / (4 * self.layout.size)
+        self.tiers = scenario.tiers(scale)
+        self.broker = VirtualBroker(
+            self.clock, self.rng, scale, self._delivered if is_checked else None
+        )
+        may_restart = scenario.cloud.disk_loss > 0
+        is_exact = scenario.gateways.forward is not Form.ENCODED
+        self.ledger = Ledger(
+            self.policy,
+            self.weights,
+            self.initial,
+            self.layout.buffers(),
+            may_restart,
+            is_exact,
+            self.strategy,
+        )
+        config = JobConfig(
+            layout=self.layout.digest,
+            run_id=self.run_id(),
+            policy=self.policy,
+            weights=self.weights,
+            statistics={0: Statistics()},
+        )
+        self.installed = Model(self.initial, config)
+        self.cells = tuple(plan.name for plan in plan_gateways(scenario))
+        self.visited: dict[str, set[str]] = {}
+        """The cells that each vehicle has been in."""
+        self.enrolled: list[str] = []
+        """The vehicles that a control plane would know as parked: those with a schedule."""
+
+    def run_id(self) -> str:
+        """Name the run that the cloud would begin now: each lost disk makes another."""
+        return run_id_at(self.wall_milliseconds() / 1000, self.num_disks_lost)
+
+    def wall_milliseconds(self) -> int:
+        """Return the wall clock."""
+        return _MILLISECONDS + int(self.clock.now * 1000)
+
+    def stepped(self, node: str, steps: int) -> None:
+        """Count a vehicle's local steps."""
+        self.num_steps += steps
+        self.ledger.steps_unsent[node] += steps
+
+    def version_made(self, new_version: NewVersion) -> None:
+        """Check a version against its serial repetition, and measure it if it is time."""
+        checkpoint = new_version.model.checkpoint
+        if new_version.contributions:
+            self.open_since = None
+            if self.is_checked:
+                keys = [(item.node, item.seq) for item in new_version.contributions]
+                self.ledger.version_made(checkpoint.version, checkpoint.digest(), keys)
+        self.on_version(checkpoint)
+        self._newest = (
+            checkpoint
+            if self._average is None
+            else self._average.add(checkpoint, (each.node for each in new_version.contributions))
+        )
+        if self.clock.now >= self._evaluate_at and not self.scenario.has_schedule:
+            self._evaluate(self._newest)
+
+    def _evaluate_regularly(self, count: int = 1) -> None:
+        """Measure by the clock: with a schedule, days may pass without a version."""
+        if self.is_calm:
+            return
+        scenario = self.scenario
+        self._evaluate(self._newest)
+        is_set = "evaluation_seconds" in scenario.model_fields_set
+        at = count * (scenario.evaluation_seconds if is_set else DAY_SECONDS)
+        if self.clock.now < scenario.seconds:
+            self.clock.at(min(at, scenario.seconds), lambda: self._evaluate_regularly(count + 1))
+
+    def _evaluate(self, checkpoint: Checkpoint) -> None:
+        now = self.clock.now
+        self._evaluate_at = now + max(self.scenario.evaluation_seconds, EVALUATION_SPACING * now)
+        results = self.lesson.results(checkpoint)
+        if not results:
+            return
+        is_best, headline = self._selection.offer(results), self._selection.headline
+        summary = summarise(results, None if headline is None else headline.name)
+        self._last = Evaluation(now, checkpoint.version, summary.metrics, summary)
+        if headline is not None and headline.name in summary.figures:
+            self.evaluations.append(self._last)
+        if is_best:
+            self._best = self._last
+
+    def update_stored(self, content: bytes) -> None:
+        """Note an update that entered its outbox."""
+        if self.is_checked:
+            self.ledger.update_stored(unpack_as(Update, content))
+
+    def cloud_recovered(self, machine: Aggregator) -> None:
+        """Let the ledger catch up with versions made in the moment of a crash."""
+        self.open_since = None
+        if not self.is_checked:
+            return
+        history = JobHistory(self.directory / topics.CLOUD_CELL)
+        for row in history.after(self.ledger.checkpoint.version):
+            keys = [(item[0], item[1]) for item in row["contributions"]]
+            self.ledger.version_made(row["version"], row["digest"], keys)
+        if machine.checkpoint.digest() != self.ledger.digest:
+            raise ViolationError(f"version {machine.checkpoint.version} came back otherwise")
+        if machine.checkpoint.version > self.ledger.checkpoint.version:
+            self.ledger.skip_to(machine.checkpoint.version)
+
+    def disk_lost(self, name: str) -> None:
+        """What only that disk knew may be lost, and nothing else."""
+        self.num_disks_lost += 1
+        if name == topics.CLOUD_CELL:
+            self.ledger.restart()
+            # What gateways have accepted on versions that no longer exist has no model to go to.
+            self._is_orphaned = bool(self.cells)
+        for vehicle, cells in self.visited.items():
+            if name in cells:
+                mine = {key for key in self.ledger.stored if key[0] == vehicle}
+                self.ledger.forgiven |= mine
+
+    def _delivered(self, client_id: str, topic: str, frame: bytes) -> None:
+        """Note acknowledgements as they reach their vehicles."""
+        if not topic.endswith("/in"):
+            return
+        message = unpack(frame)
+        if isinstance(message, Verdict) and client_id.startswith("vehicle"):
+            key = (message.node, message.seq)
+            if message.outcome == Outcome.REJECTED:
+                # What is refused may be sent again.
+                self.ledger.steps_unsent[message.node] += self.ledger.steps[key]
+            if message.outcome in (Outcome.MERGED, Outcome.DUPLICATE):
+                self.ledger.acknowledged.setdefault(key, self.clock.now)
