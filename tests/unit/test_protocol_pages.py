@@ -1,0 +1,397 @@
+"""The protocol's pages and test vectors, against the product and against an independent agent."""
+
+from __future__ import annotations
+
+import ast
+import dataclasses
+import hashlib
+import json
+import re
+import types
+import typing
+import zlib
+from datetime import datetime, timedelta
+from enum import StrEnum
+from importlib import import_module
+from pathlib import Path
+
+import msgpack
+import numpy as np
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from pydantic import TypeAdapter
+
+from hetertrain import codec
+from hetertrain.codec.levels import write_block
+from hetertrain.codec.payload import head, whole
+from hetertrain.core import frames, messages
+from hetertrain.core.aggregation.gate import Gate
+from hetertrain.core.aggregation.update import Checkpoint, model_digest
+from hetertrain.core.aggregator import Aggregator
+from hetertrain.core.description import ModelDescription
+from hetertrain.core.events import SyncOrdered
+from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.policy import SyncPolicy, WeightPolicy
+from hetertrain.core.tiers import TIERS
+from hetertrain.errors import FrameError, PayloadError
+from hetertrain.identity.security import Signer, Verifier, load_or_make_key
+from hetertrain.ota import difference, packages
+from hetertrain.wire import signing, topics
+from hetertrain.wire.downlink import Downlink
+from hetertrain.wire.files import FileName
+from tests.control import Bench, control_plane
+from tests.unit import independent_agent as independent
+
+ROOT = Path(__file__).resolve().parents[2]
+PROTOCOL = (ROOT / "docs" / "protocol.md").read_text(encoding="utf-8")
+MESSAGES = (ROOT / "docs" / "protocol" / "messages.md").read_text(encoding="utf-8")
+VECTORS = json.loads((ROOT / "docs" / "protocol" / "vectors.json").read_text(encoding="utf-8"))
+FRAMES = {vector["message"]: vector for vector in VECTORS["frames"]}
+VALID_AT = datetime.fromisoformat(VECTORS["valid_at"])
+ALIASES = {
+    "name": messages.Name,
+    "count": messages.Count,
+    "int": messages.Integer,
+    "text": messages.Text,
+    "short text": messages.ShortText,
+    "digest": messages.Digest,
+    "sha256": FileName,
+    "seconds": messages.Seconds,
+    "finite": messages.Number,
+    "rules": messages.Rules,
+    "metrics": messages.Metrics,
+    "raw metrics": messages.RawMetrics,
+}
+SIGNS = {"ge": "≥", "le": "≤", "lt": "<", "max_length": "≤"}
+unhex = bytes.fromhex
+
+
+def each(key: str, name: str = "name"):
+    return pytest.mark.parametrize("vector", VECTORS[key], ids=lambda vector: vector[name])
+
+
+def rows(page: str, heading: str) -> list[list[str]]:
+    """Return the cells of the tables under a heading, without their first two lines."""
+    section = re.split(r"\n#+ ", page.partition(f"# {heading}\n")[2])[0]
+    tables = re.findall(r"(?:^\|.*\n)+", section, re.MULTILINE)
+    lines = [line for table in tables for line in table.splitlines()[2:]]
+    return [[cell.strip(" `") for cell in line.split("|")[1:-1]] for line in lines]
+
+
+def kinds() -> dict[int, type]:
+    """Return all messages, whichever part defines them."""
+    for path in ROOT.glob("*/hetertrain*/**/*.py"):
+        if "\n@message(" in path.read_text(encoding="utf-8"):
+            import_module(".".join(path.relative_to(ROOT).with_suffix("").parts[1:]))
+    return {n: kind for n, kind in frames.KINDS.items() if kind.__module__.startswith("hetertrain")}
+
+
+def number_text(number: int) -> str:
+    is_power = number >= 1 << 20 and number.bit_count() == 1
+    return f"2^{number.bit_length() - 1}" if is_power else str(number)
+
+
+def type_text(hint: object, nested: list[type]) -> str:
+    """Write a type as the page does, and note the structures in it."""
+    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    if alias := next((name for name, known in ALIASES.items() if hint == known), None):
+        return alias
+    if origin is typing.Annotated:
+        limits = [
+            f"{sign} {number_text(getattr(limit, key))}"
+            for limit in arguments[1].metadata
+            for key, sign in SIGNS.items()
+            if hasattr(limit, key)
+        ]
+        return f"{type_text(arguments[0], nested)} {', '.join(limits)}"
+    inner = [type_text(argument, nested) for argument in arguments]
+    if origin in (typing.Union, types.UnionType):
+        return " or ".join(inner)
+    if origin in (tuple, dict):
+        return f"[{', '.join(inner)}]" if origin is tuple else f"{{{': '.join(inner)}}}"
+    if dataclasses.is_dataclass(hint):
+        nested.append(hint)
+    plain = {bytes: "bin", types.NoneType: "nil", ...: "…"}
+    return plain.get(hint) or ("str" if issubclass(hint, StrEnum) else hint.__name__)
+
+
+def table_of(kind: type, nested: list[type]) -> list[list[str]]:
+    """Return name, type and default of each field, as the page has them."""
+    hints, found = typing.get_type_hints(kind, include_extras=True), []
+    for field in dataclasses.fields(kind):
+        if field.init and field.name != "payload":
+            default = field.default
+            if field.default_factory is not dataclasses.MISSING:
+                default = field.default_factory()
+            text = "" if default is dataclasses.MISSING else json.dumps(default, default=bytes.hex)
+            text = "nil" if default is None else text
+            found.append([field.name, type_text(hints[field.name], nested), text])
+    return [*found, ["payload", "", ""]] if "payload" in hints else found
+
+
+def from_json(value: object) -> object:
+    if isinstance(value, dict):
+        if list(value) == ["bin"]:
+            return unhex(value["bin"])
+        return {int(k) if k.isdigit() else k: from_json(v) for k, v in value.items()}
+    return [from_json(item) for item in value] if isinstance(value, list) else value
+
+
+def test_the_page_has_every_messages_number() -> None:
+    listed = {
+        int(number): name
+        for numbers, names, _ in rows(MESSAGES, "Numbers")
+        for number, name in zip(numbers.split(", "), re.findall(r"[A-Z]\w+", names), strict=True)
+    }
+    assert listed == {number: kind.__name__ for number, kind in kinds().items()}
+
+
+def test_the_page_has_the_fields_and_a_vector_of_all_that_a_vehicle_speaks() -> None:
+    known = kinds()
+    spoken = [known[int(row[0])] for row in rows(MESSAGES, "Numbers") if row[0].isdigit()]
+    assert {kind.__name__ for kind in spoken} == FRAMES.keys()
+    for kind in spoken:  # It grows by the nested structures.
+        assert [row[:3] for row in rows(MESSAGES, kind.__name__)] == table_of(kind, spoken), kind
+    assert set(re.findall(r"^### (\w+)", MESSAGES, re.MULTILINE)) == {k.__name__ for k in spoken}
+
+
+def test_the_pages_have_every_value_of_an_enumeration() -> None:
+    for values in (messages.Mode, messages.Need, messages.Outcome, messages.Reason):
+        assert [v for v in values if f"`{v}`" not in PROTOCOL + MESSAGES] == []
+
+
+def test_the_page_has_the_topics_and_tiers() -> None:
+    assert [row[0] for row in rows(PROTOCOL, "Topics")] == [
+        topics.state("NODE", "JOB", "CELL"),
+        topics.up("JOB", "CELL", "TIER", "NODE"),
+        topics.files("NODE", "CELL"),
+        topics.log("NODE"),
+        topics.inbox("NODE"),
+        topics.down("JOB", "CELL", "TIER"),
+        topics.sync("JOB", "CELL"),
+        topics.order("JOB"),
+        topics.jobs("NODE"),
+        topics.probe("NODE", "CELL"),
+    ]
+    assert rows(PROTOCOL, "Tiers") == [
+        [tier.name, *(f"{n:,}" for n in dataclasses.astuple(tier)[1:])] for tier in TIERS.values()
+    ]
+
+
+def test_the_independent_agent_imports_nothing_of_ours() -> None:
+    tree = ast.parse(Path(independent.__file__).read_text(encoding="utf-8"))
+    lines = [ast.unparse(n) for n in ast.walk(tree) if isinstance(n, ast.Import | ast.ImportFrom)]
+    assert lines
+    assert [line for line in lines if re.search("hetertrain|tests|importlib", line)] == []
+
+
+@each("frames", "message")
+def test_both_write_and_read_a_frame(vector: dict) -> None:
+    number, header = vector["number"], from_json(vector["header"])
+    payload, frame = unhex(vector["payload"]), unhex(vector["frame"])
+    kind = frames.KINDS[number]
+    message = TypeAdapter(kind).validate_python(header | {"payload": payload})
+
+    assert kind.__name__ == vector["message"]
+    assert frames.pack(message).hex() == vector["frame"]
+    assert frames.unpack(frame) == message
+    assert independent.write_frame(number, header, payload) == frame
+    assert independent.read_frame(frame) == (number, header, payload)
+
+
+@each("bad_frames")
+def test_both_refuse_a_bad_frame(vector: dict) -> None:
+    with pytest.raises(FrameError):
+        frames.unpack(unhex(vector["frame"]))
+    with pytest.raises(ValueError, match=r"start|length|digest"):
+        independent.read_frame(unhex(vector["frame"]))
+
+
+@pytest.mark.parametrize("name", [kind.__name__ for kind in typing.get_args(signing.Signable)])
+def test_both_verify_a_signature(name: str, tmp_path: Path) -> None:
+    frame, data = unhex(FRAMES[name]["frame"]), unhex(FRAMES[name]["signed"])
+    (tmp_path / "authority.crt").write_text(VECTORS["authority"])
+    verifier, message = Verifier(tmp_path / "authority.crt", lambda: VALID_AT), frames.unpack(frame)
+    signing.check_signature(message, "fleet", "cloud", verifier.check)
+    assert signing.signed(message, "fleet", "cloud", lambda data: (data, b"")).signature == data
+
+    header = independent.read_frame(frame)[1]
+    _, who, place = next(row for row in rows(PROTOCOL, "Signatures") if name in row[0])
+    place = place.replace("JOB", "fleet").replace("CELL", "cloud").replace("NODE", "car-1")
+    signer = "car-1" if who == "the vehicle's name" else who.partition("`")[0]
+    authority = x509.load_pem_x509_certificate(VECTORS["authority"].encode())
+    assert independent.signed_bytes(name, place, header) == data
+    independent.verify(header, data, signer, authority, VALID_AT)
+    with pytest.raises(ValueError, match="signature"):
+        independent.verify(header, data + b"!", signer, authority, VALID_AT)
+
+
+def test_both_verify_what_publishers_sign() -> None:
+    names = ("Publishers", "TaskPackage", "Release")
+    ours = [frames.unpack(unhex(FRAMES[name]["frame"])) for name in names]
+    assert packages.check_package(ours[1], VECTORS["fleet_key"]) == ours[0]
+    assert packages.check_release(ours[2], VECTORS["fleet_key"]) == ours[0]
+
+    listed, package, release = (from_json(FRAMES[name]["header"]) for name in names)
+    archive = hashlib.sha256(unhex(FRAMES["TaskPackage"]["payload"])).hexdigest().encode()
+    bare, key = msgpack.packb(listed | {"signature": b""}), listed["keys"][release["publisher"]]
+    assert hashlib.sha256(listed["fleet_key"]).hexdigest() == VECTORS["fleet_key"]
+    for name, header, public, data in (
+        ("Publishers", listed, listed["fleet_key"], b"hetertrain publishers\n" + bare),
+        ("TaskPackage", package, key, b"hetertrain package\n" + archive),
+        ("Release", release, key, b"hetertrain release\n" + release["manifest"]),
+    ):
+        assert data.hex() == FRAMES[name]["signed"]
+        verifying = serialization.load_der_public_key(public)
+        verifying.verify(header["signature"], data, independent.ECDSA)
+
+
+def not_zero(vector: np.ndarray) -> list[list[float]]:
+    return [[int(index), float(vector[index])] for index in np.flatnonzero(vector)]
+
+
+def read_independently(payload: bytes, size: int) -> list[list[float]]:
+    return sorted([i, value] for i, value in independent.decode(payload, size).items() if value)
+
+
+@each("payloads")
+def test_both_read_a_payload(vector: dict) -> None:
+    payload, size = unhex(vector["payload"]), vector["size"]
+    decoded = codec.parse(payload, size)
+    assert not_zero(decoded.dense()) == vector["values"]
+    assert read_independently(payload, size) == vector["values"]
+    if decoded.floats is not None:
+        assert b"".join(whole(decoded.floats)) == payload
+    elif all(block.places is not None for block in decoded.blocks):  # zstd's bytes may change.
+        assert head(decoded) + b"".join(map(write_block, decoded.blocks)) == payload
+
+
+@each("bad_payloads")
+def test_both_refuse_a_bad_payload(vector: dict) -> None:
+    with pytest.raises(PayloadError):
+        codec.parse(unhex(vector["payload"]), vector["size"])
+    with pytest.raises(ValueError, match=vector["name"].partition(":")[0]):
+        independent.decode(unhex(vector["payload"]), vector["size"])
+
+
+@pytest.mark.parametrize("budget", [30, 300, 2500, 6000, 12_000, None])
+def test_the_independent_agent_reads_what_the_encoder_writes_today(budget: int | None) -> None:
+    delta = np.random.default_rng(0).standard_t(2, 12_001).astype(np.float32)
+    encoded = codec.encode(delta, budget)
+    assert read_independently(encoded.payload, delta.size) == not_zero(encoded.decoded.dense())
+
+
+def test_both_compute_the_digests() -> None:
+    layout, model, plan = (VECTORS[key] for key in ("layout", "model", "plan"))
+    ours = ParameterLayout.from_plain(layout["tensors"], {"mask": np.zeros(2)})
+    assert ours.digest == independent.layout_digest(layout["tensors"]) == layout["digest"]
+
+    described = unhex(VECTORS["description"])
+    assert ModelDescription.from_bytes(described) == ModelDescription(ours, proximal_mu=0.1)
+    assert json.loads(zlib.decompress(described)) == [layout["tensors"], {}, {"proximal_mu": 0.1}]
+
+    run_id, vector, integers = model["run_id"], model["vector"], model["integers"]
+    assert model_digest(np.float32(vector), np.int64(integers), run_id) == model["digest"]
+    assert independent.model_digest(run_id, vector, integers) == model["digest"]
+
+    assert frames.unpack(unhex(FRAMES["EvaluationPlan"]["frame"])).digest == plan["digest"]
+    assert independent.plan_digest(FRAMES["EvaluationPlan"]["header"]) == plan["digest"]
+
+
+@each("difference")
+def test_both_add_a_difference_to_a_model_with_a_negative_zero(vector: dict) -> None:
+    model, payload = VECTORS["model"], unhex(vector["payload"])
+    ours = np.float32(model["vector"])
+    codec.parse(payload, ours.size).add_to(ours)
+    theirs = independent.add(model["vector"], payload)
+    assert model_digest(ours, np.int64(model["integers"]), model["run_id"]) == vector["digest"]
+    assert independent.model_digest(model["run_id"], theirs, model["integers"]) == vector["digest"]
+
+
+def test_both_unpack_a_file(tmp_path: Path) -> None:
+    base, packed, file = (unhex(VECTORS["packed"][key]) for key in ("base", "packed", "file"))
+    (tmp_path / "base").write_bytes(base)
+    (tmp_path / "packed").write_bytes(packed)
+    difference.unpack_file(tmp_path / "packed", tmp_path / "base", tmp_path / "file", len(file))
+    assert (tmp_path / "file").read_bytes() == independent.unpack_file(packed, base) == file
+
+
+class Cloud:
+    """The product's aggregator with signatures, and its agents, in virtual time."""
+
+    def __init__(self, bench: Bench, size: int) -> None:
+        folder, authority, now = bench.directory, bench.plane.authority, bench.clock.now()
+        key = load_or_make_key(folder / "own.key").public_key()
+        issued = authority.issue_node("aggregator", None, key, now, timedelta(days=1))
+        (folder / "own.crt").write_text(issued.pem)
+        (folder / "ca.crt").write_text(authority.pem)
+        sign = Signer(folder / "own.key", folder / "own.crt").sign
+        check = Verifier(folder / "ca.crt", bench.clock.now).check
+        self.link = Downlink("fleet", "cloud", sign=sign, check=check)
+        self.machine = Aggregator(
+            gate=Gate("layout", size, 1, 64, "run"),
+            policy=SyncPolicy(sync_seconds=None),
+            weights=WeightPolicy(),
+            checkpoint=Checkpoint(0, np.zeros(size, np.float32), np.int64([3])),
+        )
+        self.agents: list[independent.Agent] = []
+        self.now = 0.0
+        self.carry(self.link.announce(self.machine.model(), self.now))
+
+    def carry(self, ready) -> None:
+        for item in ready.send:
+            for agent in self.agents:
+                if item.topic in agent.topics:
+                    agent.receive(item.topic, item.frame)
+        for event in ready.events:
+            assert isinstance(event, messages.Message), event
+            self.handle(event)
+
+    def handle(self, event) -> None:
+        ready = self.machine.handle(event, self.now)
+        if ready.verdict:
+            self.carry(self.link.answer(ready.verdict, self.now))
+        if ready.sync:
+            self.carry(self.link.begin_sync(ready.sync, self.now))
+        if ready.new_version:
+            self.carry(self.link.announce(ready.new_version.model, self.now))
+
+    def run(self, seconds: int) -> None:
+        for _ in range(seconds):
+            self.now += 1
+            self.carry(self.link.tick(self.now))
+            for agent in self.agents:
+                agent.beat()
+                while agent.outbox:
+                    self.carry(self.link.received(*agent.outbox.pop(0), self.now))
+
+
+def test_the_independent_agent_enrols_and_trains(tmp_path: Path) -> None:
+    target = np.random.default_rng(0).normal(size=2500)
+    with control_plane(tmp_path) as bench:
+        cloud = Cloud(bench, target.size)
+        first, *late = (
+            independent.Agent(f"car-{i}", "fleet", "layout", bench.clock.now()) for i in range(2)
+        )
+        for agent in (first, *late):
+            agent.enrol(bench.client(None), bench.claim(bench.client()))
+    cloud.agents.append(first)
+    cloud.run(5)
+    for number in range(5):
+        first.send_update(list(0.7 * (target - first.vector)), examples=100)
+        if number == 2:  # A chunk is lost.
+            del first.outbox[2]
+            first.announce()
+        cloud.run(3)
+    cloud.agents += late  # It is given its model alone, window by window.
+    cloud.run(10)
+    cloud.handle(SyncOrdered())
+    cloud.run(2)
+
+    assert first.verdicts == ["merged"] * 5
+    assert first.num_differences >= 5
+    assert np.linalg.norm(target - cloud.machine.checkpoint.vector) < 0.05 * np.linalg.norm(target)
+    for agent in cloud.agents:
+        assert (agent.head["version"], agent.head["sync"]) == (5, 1)
+        assert np.linalg.norm(target - agent.vector) < 0.05 * np.linalg.norm(target)
