@@ -1,0 +1,164 @@
+"""The formulas of docs/algorithm.md, in plain numpy, against the product."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import pytest
+
+from hetertrain import codec
+from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.events import Tick
+from hetertrain.core.local_model import LocalModel
+from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS
+from hetertrain.core.tiers import TIERS
+from hetertrain_cloud.evaluation.evaluator import Average
+from tests.builders import SIZE, make_aggregator, make_update, seen
+
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "algorithm.md").read_text(encoding="utf-8")
+PRESETS = {
+    name: (float(a), float(eta), float(phi), syncs == "yes", compresses == "yes")
+    for name, a, eta, phi, syncs, compresses in re.findall(
+        r"^\| `(\w+)` \| ([\d.]+) \| ([\d.]+) \| ([\d.]+) \| (\w+) \| (\w+) \|$", PAGE, re.MULTILINE
+    )
+}
+
+
+class Sent(NamedTuple):
+    node: str
+    b: int
+    n: int
+    d: np.ndarray
+
+
+@dataclass
+class Formulas:
+    """The server, with the page's symbols."""
+
+    a: float
+    eta: float
+    phi: float
+    x: np.ndarray = field(default_factory=lambda: np.zeros(SIZE))
+    C: list[float] = field(default_factory=lambda: [2**16])
+    M: list[float] = field(default_factory=lambda: [0.0])
+    D: float = 1.0
+    samples: dict[str, tuple[int, Sent]] = field(default_factory=dict)
+
+    def s(self, tau: int) -> float:
+        return round((1 + min(tau, 64)) ** -self.a * 2**20) / 2**20
+
+    def share(self, update: Sent) -> float:
+        norm, base = np.linalg.norm(update.d), self.M[update.b]
+        if base:
+            return min(1, norm / (3 * base))
+        return norm / (3 * self.M[-1]) if self.M[-1] else 0
+
+    def step(self, updates: list[Sent]) -> None:
+        v = len(self.C) - 1
+        sums, masses = {}, {}
+        for node, b, n, d in updates:
+            m = min(n, self.C[b])
+            c = min(1, 3 * self.M[b] / np.linalg.norm(d)) if self.M[b] else 1
+            sums[b] = sums.get(b, 0) + np.round(2**32 * m / self.C[b] * c * d)
+            masses[node] = max(m, masses.get(node, 0))
+        fleet = sum(min(sample.n, self.C[v]) for _, sample in self.samples.values())
+        z = max(sum(masses.values()), self.phi * fleet)
+        terms = (min(2, self.s(v - b) / self.D) * 2**-32 * self.C[b] * sums[b] for b in sums)
+        self.x = self.x + self.eta / z * sum(terms)
+
+        newest = {update.node: (v, update) for update in updates}
+        self.D = 0.8 * self.D + 0.2 * np.mean([self.s(v - u.b) for _, u in newest.values()])
+        self.samples = {k: s for k, s in (self.samples | newest).items() if v - s[0] <= 64}
+        norm = np.median([np.linalg.norm(sample.d) for _, sample in self.samples.values()])
+        self.C.append(4 * np.median([sample.n for _, sample in self.samples.values()]))
+        self.M.append(0.8 * self.M[v] + 0.2 * norm if self.M[v] else norm)
+
+
+def test_the_table_of_presets_is_the_codes() -> None:
+    found = {}
+    for name, weights in WEIGHT_PRESETS.items():
+        policy = SYNC_PRESETS[name]
+        numbers = (weights.lag_exponent, weights.server_rate, weights.fleet_share)
+        found[name] = (*numbers, policy.sync_seconds is not None, not policy.is_dense)
+    assert found == PRESETS
+
+
+@pytest.mark.parametrize("preset", ["sap", "fedbuff", "fedasync", "asgd"])
+def test_versions_follow_the_formulas(preset: str) -> None:
+    """With stale, repeated, oversized and overweight updates, and nodes that fall silent."""
+    rng = np.random.default_rng(0)
+    machine = make_aggregator(
+        replace(SYNC_PRESETS["sap"], sync_seconds=None), WEIGHT_PRESETS[preset]
+    )
+    machine.handle(seen("crowd", active=100), 0.0)  # So only the deadline makes a version.
+    formulas, seq = Formulas(*PRESETS[preset][:3]), 0
+    for v in range(90):
+        updates = []
+        for k in rng.integers(12 if v < 10 else 8, size=rng.integers(2, 6)):
+            d = rng.normal(size=SIZE).astype(np.float32) * (20 if k == 0 else 1)
+            b = max(0, v - rng.choice([0, 1, 2, 40, 64] if v < 70 else [0, 64, 64, 64, 64]))
+            sent = Sent(f"n{k}", int(b), 90_000 if k == 1 else int(50 + 10 * k), d.astype(float))
+            seq += 1
+            update = make_update(sent.node, seq, d, base_version=sent.b, examples=sent.n)
+            own = [each for each in (*updates, sent) if each.node == sent.node]
+            is_admitted = sum(map(formulas.share, own)) <= 4
+            assert machine.handle(update, 10.0 * v).verdict.is_refusal != is_admitted
+            updates += [sent] * int(is_admitted)
+        assert machine.handle(Tick(), 10.0 * v + 1.9).new_version is None
+        made = machine.handle(Tick(), 10.0 * v + 2).new_version.model
+        formulas.step(updates)
+
+        assert made.version == v + 1
+        np.testing.assert_allclose(made.checkpoint.vector, formulas.x, rtol=1e-5, atol=1e-4)
+
+
+def test_a_node_follows_the_formulas() -> None:
+    rng, size = np.random.default_rng(0), 5000
+    node = LocalModel()
+    node.rebase(np.zeros(size, np.float32))
+    w, r, e = np.zeros((3, size))
+    for _ in range(5):
+        for has_version in (True, False):
+            trained = rng.normal(size=size).astype(np.float32)
+            node.vector[:] += trained
+            w = w + trained
+            if has_version:
+                x = rng.normal(size=size).astype(np.float32)
+                node.rebase(x)
+                w, r = x + (w - r), x
+        payload = codec.parse(node.make_update(1000, returns=True).payload, size)
+
+        u = (w - r) + e
+        k = np.floor(np.abs(u) / payload.step + 0.4)
+        sigma = np.mean((np.abs(u) - k * payload.step)[k >= 1])
+        d = np.where(k >= 1, np.sign(u) * (k * payload.step + sigma), 0)
+        e, r = u - d, r + d
+        w = r
+        assert 0 < np.count_nonzero(d) < size / 2
+        for found, due in ((payload.dense(), d), (node.vector[:], w), (node.unsent(), e)):
+            np.testing.assert_allclose(found, due, atol=1e-4)
+
+
+@pytest.mark.parametrize("size", [1000, 100_000, 20_000_000])
+def test_budgets_follow_the_formulas(size: int) -> None:
+    policy = SYNC_PRESETS["sap"]
+    for tier in TIERS.values():
+        rate = tier.rate_bits_per_second
+        period = max(1, 0.032 * size / rate)
+        assert policy.period_seconds(rate, size) == pytest.approx(period)
+        for t in (0.1, 3, 30, 3600):
+            budget = 16 + min(rate / 16 * np.clip(t, period, 4 * period), max(0.55 * size, 4096))
+            assert policy.budget_bytes(tier, size, t) == pytest.approx(budget, abs=1.5)
+            assert policy.tolerance(t) == pytest.approx(max(0.05, 0.4 * (2 / max(t, 2)) ** 0.5))
+
+
+def test_the_average_follows_the_formula() -> None:
+    average, z = Average(), 0.0
+    for q, x in enumerate(np.random.default_rng(0).normal(size=(30, SIZE)), start=1):
+        z = z + 9 / (q + 8) * (x - z)
+        found = average.add(Checkpoint(q, x.astype(np.float32), np.empty(0, np.int64)), ["n0"])
+        np.testing.assert_allclose(found.vector, z, atol=1e-5)
