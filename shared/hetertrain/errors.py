@@ -32,7 +32,9 @@ class HetertrainError(Exception):
     """Base class of all errors that Heter-Train raises deliberately."""
 
     code: ClassVar[str] = "error"
+    """Stable identifier of the class, for programs and logs."""
     exit_code: ClassVar[int] = 1
+    """Exit code of a command that fails with this error."""
 
 
 class SettingsError(HetertrainError):

@@ -1,0 +1,12 @@
+"""Writes the reference pages into a folder."""
+
+import argparse
+from pathlib import Path
+
+from hetertrain_lab.reference import pages
+
+parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("folder", type=Path)
+folder = parser.parse_args().folder
+for name, text in pages().items():
+    (folder / name).write_text(text, encoding="utf-8")
