@@ -1,0 +1,108 @@
+"""The generated reference says what the code does, and the manual builds as a site."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from hetertrain_lab.reference import errors, markdown, metrics, pages
+from tests.control import control_plane
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def test_the_reference_is_up_to_date() -> None:
+    committed = {p.name: p.read_text(encoding="utf-8") for p in ROOT.glob("docs/reference/*.md")}
+    generated = pages()
+    stale = sorted(n for n in committed | generated if committed.get(n) != generated.get(n))
+    assert not stale, f"docs/reference is out of date ({', '.join(stale)}): run script/docs"
+
+
+def test_the_metrics_read_from_the_source_are_those_that_are_served(tmp_path: Path) -> None:
+    with control_plane(tmp_path) as bench:
+        client = bench.client()
+        bench.enrol(client, "car-1")
+        job = {"name": "fleet", "specification": {"task": "fleet:Task"}}
+        assert client.post("/api/v1/jobs", json=job).is_success
+        served = list(text_string_to_metric_families(client.get("/metrics").text))
+
+    declared = {each.name: each for each in metrics.declared()}
+    assert {(each.name, each.type, each.documentation) for each in served} == {
+        (each.name, each.kind, each.help) for each in declared.values()
+    }
+    labelled = {(s.name, frozenset(s.labels)) for each in served for s in each.samples}
+    assert ("hetertrain_job_state", frozenset({"job", "state"})) in labelled
+    assert labelled <= {(each.name, frozenset(each.labels)) for each in declared.values()}
+
+
+def test_problem_codes_are_found_however_the_source_chooses_them() -> None:
+    found = {(code, status) for code, status, _ in errors.problems()}
+    assert found >= {
+        ("job_exists", "409"),
+        ("credential_missing", "401"),
+        ("claim_expired", "403"),
+        ("body_too_large", "413"),
+        ("request_refused", "other"),
+    }
+
+
+def test_a_problem_code_that_cannot_be_read_is_not_left_out_silently() -> None:
+    tree = ast.parse("def refuse(code): raise ProblemError(400, code, 'no')")
+    with pytest.raises(ValueError, match="refuse"):
+        list(errors.problems_in(tree))
+
+
+def test_texts_from_the_source_are_not_read_as_markup() -> None:
+    cell = markdown.prose("a | b, <c> and * in ``x | *y``")
+    assert markdown.table(["h"], [[cell]]).endswith(r"| a \| b, \<c> and \* in `x \| *y` |")
+
+
+@pytest.mark.slow
+def test_the_manual_builds_as_a_searchable_site_without_dead_links(tmp_path: Path) -> None:
+    source, site = tmp_path / "source", tmp_path / "site"
+    unwanted = shutil.ignore_patterns(".*", "__pycache__", "build", "runs", "state", "wheels")
+    shutil.copytree(ROOT, source, ignore=unwanted)
+    late = "# Late\n\n$a \\lt b$, [a folder](../examples/range/) and [a file](../script/docs)\n"
+    (source / "docs" / "late.md").write_text(late)
+
+    command = [sys.executable, "-m", "sphinx", "-q", "-W", "-c", source / "docs", source, site]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=900, check=False)
+    assert done.returncode == 0, done.stderr
+
+    script = (site / "searchindex.js").read_text(encoding="utf-8")
+    index = json.loads(script[script.index("{") : script.rindex("}") + 1])
+    written = [*source.glob("*.md"), *source.glob("docs/**/*.md"), *source.glob("examples/**/*.md")]
+    names = {page.relative_to(source).as_posix().removesuffix(".md") for page in written}
+    assert set(index["docnames"]) == names
+    hits = index["terms"]["hetertrain_vehicle_broker_host"]
+    hits = hits if isinstance(hits, list) else [hits]
+    assert "docs/reference/settings" in {index["docnames"][hit] for hit in hits}
+
+    html = {page: page.read_text(encoding="utf-8") for page in site.rglob("*.html")}
+    start = html[site / "docs" / "index.html"]
+    listed = {(site / "docs" / to).resolve() for to in re.findall(r'href="([^"#]+\.html)"', start)}
+    assert listed >= {site / f"{name}.html" for name in names - {"docs/index"}}
+    assert "<mo>&lt;</mo>" in html[site / "docs" / "late.html"]
+    assert [link for page in html for link in dead_links(page, html)] == []
+    loaded = r'<(?:script|link|img)\b[^>]*(?:src|href)="(?:https?:)?//[^"]*'
+    assert [found for text in html.values() for found in re.findall(loaded, text)] == []
+
+
+def dead_links(page: Path, html: dict[Path, str]) -> list[str]:
+    dead = []
+    for address in set(re.findall(r'<(?:a|img)\b[^>]* (?:href|src)="([^"]+)"', html[page])):
+        link = urlsplit(address)
+        target = (page.parent / unquote(link.path)).resolve() if link.path else page
+        is_anchored = not link.fragment or f'id="{unquote(link.fragment)}"' in html.get(target, "")
+        if not link.scheme and not (target.is_file() and is_anchored):
+            dead.append(f"{page.name}: {address}")
+    return dead
