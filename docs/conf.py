@@ -16,7 +16,6 @@ from typing import Any
 from docutils import nodes
 from docutils.utils.math import MathError
 from docutils.utils.math.latex2mathml import tex2mathml
-from pygments.lexers.special import TextLexer
 from sphinx import addnodes
 from sphinx.application import Sphinx
 from sphinx.util import logging
@@ -144,7 +143,6 @@ def write_redirect(app: Sphinx, error: Exception | None) -> None:
 def setup(app: Sphinx) -> None:
     """Register the above."""
     app.add_html_math_renderer("mathml", (write_math, None), (write_math, None))
-    app.add_lexer("mermaid", TextLexer)
     app.connect("source-read", add_title)
     app.connect("source-read", add_navigation)
     app.connect("doctree-read", link_files, priority=100)  # before downloads are collected

@@ -39,7 +39,7 @@ def page() -> Iterator[str]:
     yield "## Exit codes of the doctor"
     yield (
         "A `doctor` command exits with the code of the first layer that failed, or with 0. "
-        "[Vehicles](../vehicle.md) describes what it checks in each."
+        "See [what it checks](../vehicle.md#the-doctor) in each."
     )
     yield table(("Exit code", "Layer"), ((str(n), code(name)) for name, n in EXIT_CODES.items()))
     yield "## Refused updates"
