@@ -25,11 +25,11 @@ from sqlalchemy.exc import SQLAlchemyError
 from hetertrain.arrays import LAYOUT_KEY
 from hetertrain.core.retry import RetryDelay
 from hetertrain.errors import HetertrainError, SettingsError
-from hetertrain.logging import configure, get_logger
-from hetertrain.service import Mailbox, Stop, end_with_parent
+from hetertrain.identity.security import utc_now
+from hetertrain.logging import get_logger
+from hetertrain.service import Mailbox, Stop
 from hetertrain.storage.database import own_directory
 from hetertrain.transport.broker import EmbeddedBroker
-from hetertrain_cloud.aggregator.file_service import FileService
 from hetertrain_cloud.aggregator.job_folder import prepare_histories
 from hetertrain_cloud.backup.resume import check_complete, take_up
 from hetertrain_cloud.control.audit import Change
@@ -42,7 +42,7 @@ from hetertrain_cloud.control.parked import parked_nodes
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.options import JobOptions
-from hetertrain_cloud.server.service import now, run_control
+from hetertrain_cloud.server.children import run_aggregator, run_child, run_control, run_files
 from hetertrain_cloud.store.checkpoints import metadata_of
 
 LOOK_SECONDS = 0.5
@@ -89,11 +89,11 @@ class Supervisor:
         self._mailbox.stop_on_signals()
         self._database.migrate()
         prepare_histories(self._settings.jobs_directory)
-        take_up(self._settings, self._database, now())
+        take_up(self._settings, self._database, utc_now())
         authority = Authority(
-            self._settings.authority, now(), self._settings.authority_passphrase_file
+            self._settings.authority, utc_now(), self._settings.authority_passphrase_file
         )
-        write_own(authority, self._settings.directory / "credentials", now())
+        write_own(authority, self._settings.directory / "credentials", utc_now())
         if self._settings.broker == "embedded":
             directory = self._settings.state_directory / "broker"
             with EmbeddedBroker(directory, self._settings.broker_port):
@@ -159,7 +159,7 @@ class Supervisor:
             self._end(name)  # The next one goes on from the journal, and tells the nodes.
         if name not in self._children:
             with self._database.read() as transaction:
-                settings["parked_nodes"] = parked_nodes(transaction, job, now())
+                settings["parked_nodes"] = parked_nodes(transaction, job, utc_now())
         failure = self._keep(name, moment, run_aggregator, settings)
         if failure is not None:
             self._note(job, "failed", failure, restarts=job.restarts + 1)
@@ -222,7 +222,7 @@ class Supervisor:
     ) -> None:
         here, there = self._context.Pipe(duplex=False)
         process = self._context.Process(
-            target=_be, args=(target, argument, there), name=name, daemon=True
+            target=run_child, args=(target, argument, there), name=name, daemon=True
         )
         process.start()
         there.close()
@@ -257,7 +257,7 @@ class Supervisor:
             failure = str(error)
             self._log.error("rollback_failed", job=job.name, error=failure)
         with self._database.begin() as transaction:
-            change = Change(transaction, "supervisor", now())
+            change = Change(transaction, "supervisor", utc_now())
             end_rollback(change, job.name, job.rollback_to, failure)
 
     def _note(self, job: Job, state: str, reason: str, restarts: int | None = None) -> None:
@@ -270,7 +270,7 @@ class Supervisor:
             if row is not None and row.wanted == job.wanted:
                 row.state, row.reason = state, reason
                 row.restarts = row.restarts if restarts is None else restarts
-                row.state_at = now()
+                row.state_at = utc_now()
                 note_change(row, row.state_at)
 
 
@@ -282,29 +282,3 @@ def _parameters(settings: Any) -> Any:
 
 def _child(job: str) -> str:
     return f"job {job}"
-
-
-def run_aggregator(settings: dict[str, Any]) -> str:
-    """Be a job's aggregator; return why the job is complete, if it is."""
-    from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
-
-    service = AggregatorService(AggregatorSettings(**settings))
-    service.run()
-    return service.outcome
-
-
-def run_files(settings: CloudSettings) -> None:
-    """Be the server of files."""
-    own = settings.model_copy(update=settings.credential(AGGREGATOR))
-    FileService(own, settings.files_directory).run()
-
-
-def _be(target: Callable[[Any], str | None], argument: object, report: Connection) -> None:
-    """Be one child, and say why it ends."""
-    configure("info", json=True)
-    end_with_parent()
-    try:
-        report.send_bytes((target(argument) or "").encode()[:4096])
-    except HetertrainError as error:
-        report.send_bytes(f"{error.code}: {error}".encode()[:4096])
-        raise SystemExit(error.exit_code) from error

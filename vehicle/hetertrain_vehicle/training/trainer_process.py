@@ -12,8 +12,10 @@ import signal
 import stat
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
+from importlib import import_module
 from multiprocessing.connection import Connection, Pipe, wait
 from multiprocessing.context import ForkServerContext, SpawnContext
 from multiprocessing.process import BaseProcess
@@ -28,6 +30,7 @@ from hetertrain.ota.sandbox import (
     python_command,
 )
 from hetertrain.service import end_with_process
+from hetertrain.startup import large_imports
 from hetertrain.task import Node
 from hetertrain_vehicle.settings import VehicleSettings
 
@@ -296,15 +299,20 @@ def run_trainer(
         order = (pipe.fileno(), task, asdict(node), step_seconds_min, cpu_share, threads, folder)
         text = json.dumps(order, default=os.path.abspath)
         os.execv(sys.executable, python_command(sandbox, __name__, text))  # noqa: S606  # ourselves
-    from hetertrain_vehicle.training.trainer import serve
+    _import_serve()(pipe, task, node, step_seconds_min, cpu_share, threads, folder)
 
-    serve(pipe, task, node, step_seconds_min, cpu_share, threads, folder)
+
+def _import_serve() -> Callable[..., None]:
+    with large_imports():
+        from hetertrain_vehicle.training.trainer import serve
+
+        import_module("torch._dynamo")  # The first optimiser would.
+    return serve
 
 
 def _serve_in_sandbox(order: str) -> None:
     """Continue ``run_trainer`` in the new interpreter."""
-    from hetertrain_vehicle.training.trainer import serve
-
+    serve = _import_serve()
     descriptor, task, fields, step_seconds_min, cpu_share, threads, folder = json.loads(order)
     data = fields.pop("data_directory")
     node = Node(**fields, data_directory=data and Path(data))

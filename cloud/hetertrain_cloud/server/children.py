@@ -1,0 +1,55 @@
+"""What the supervisor's processes run. Each imports only its own part: an aggregator does not load
+the web server and the console.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from multiprocessing.connection import Connection
+from typing import TYPE_CHECKING, Any
+
+from hetertrain.errors import HetertrainError
+from hetertrain.logging import configure
+from hetertrain.service import end_with_parent
+from hetertrain.startup import large_imports
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.control.settings import CloudSettings
+
+
+def run_control(settings: CloudSettings) -> None:
+    """Be the control plane."""
+    with large_imports():
+        from hetertrain_cloud.server import service
+
+    service.run_control(settings)
+
+
+def run_aggregator(settings: dict[str, Any]) -> str:
+    """Be a job's aggregator; return why the job is complete, if it is."""
+    with large_imports():
+        from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
+
+    service = AggregatorService(AggregatorSettings(**settings))
+    service.run()
+    return service.outcome
+
+
+def run_files(settings: CloudSettings) -> None:
+    """Be the server of files."""
+    from hetertrain_cloud.aggregator.file_service import FileService
+    from hetertrain_cloud.control.broker.access import AGGREGATOR
+
+    own = settings.model_copy(update=settings.credential(AGGREGATOR))
+    FileService(own, settings.files_directory).run()
+
+
+def run_child(target: Callable[[Any], str | None], argument: object, report: Connection) -> None:
+    """Be one child, and say why it ends."""
+    configure("info", json=True)
+    end_with_parent()
+    try:
+        report.send_bytes((target(argument) or "").encode()[:4096])
+    except HetertrainError as error:
+        report.send_bytes(f"{error.code}: {error}".encode()[:4096])
+        raise SystemExit(error.exit_code) from error
