@@ -1,10 +1,15 @@
 """What all tests share."""
 
 import os
+import re
 import signal
+from collections.abc import Generator
+from pathlib import Path
 
 import pytest
 from hypothesis import settings
+
+from hetertrain.startup import large_imports
 
 # No test asserts how long something takes.
 settings.register_profile("any speed", deadline=None)
@@ -21,6 +26,23 @@ os.environ["HETERTRAIN_VEHICLE_TAKES_TURNS"] = "false"
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"
 # Thread pools that spin for each other take hundreds of times as long on a busy machine.
 os.environ["OMP_NUM_THREADS"] = "1"
+
+SLOW_FILE = re.compile(r"^pytestmark = (\[\n    )?.*mark\.slow", re.MULTILINE)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the libraries that test modules import out of every later garbage collection."""
+    with large_imports():
+        return (yield)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not even import a file of slow tests where those are left out."""
+    if config.getoption("markexpr") == "not slow" and collection_path.match("test_*.py"):
+        source = collection_path.read_text(encoding="utf-8")
+        return bool(SLOW_FILE.search(source)) or None
+    return None
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

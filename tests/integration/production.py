@@ -9,7 +9,6 @@ import os
 import queue
 import socket
 import subprocess
-import sys
 from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
@@ -21,12 +20,13 @@ from hetertrain.transport import mqtt
 from hetertrain_cloud.control.authority import Authority, write_server
 from hetertrain_cloud.store.history import JobHistory
 from tests.control import PASSWORD
+from tests.integration import commands
+from tests.integration.commands import HETERTRAIN
 from tests.integration.mosquitto import Mosquitto
 from tests.integration.ports import reserve_port
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 
 CONFIGURATION = Path(__file__).resolve().parents[2] / "broker_cfg" / "mosquitto.conf"
-HETERTRAIN = Path(sys.executable).with_name("hetertrain")
 TASK = "hetertrain_lab.driving:DrivingTask"
 
 
@@ -34,6 +34,14 @@ def shipped_mosquitto(directory: Path) -> Mosquitto:
     """Return a broker with the configuration that we ship, and its files in ``directory``."""
     text = CONFIGURATION.read_text().replace("/etc/mosquitto/hetertrain", str(directory))
     return Mosquitto(directory, text.replace("listener 8883\n", ""))
+
+
+def shipped_cell_mosquitto(directory: Path, *, checks_revocations: bool) -> Mosquitto:
+    """Return a cell's broker with the configuration that we ship."""
+    (directory / "edge-acl").write_text(CONFIGURATION.with_name("edge-acl").read_text())
+    text = CONFIGURATION.with_name("edge-mosquitto.conf").read_text()
+    text = text.replace("/etc/mosquitto/hetertrain", str(directory)).replace("listener 8883\n", "")
+    return Mosquitto(directory, text.replace("#crlfile", "crlfile") if checks_revocations else text)
 
 
 @dataclass
@@ -97,14 +105,7 @@ class Production:
         return done.stdout
 
     def _command(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            [HETERTRAIN, *arguments],
-            env=self.environment,
-            capture_output=True,
-            text=True,
-            timeout=WAIT_SECONDS,
-            check=False,
-        )
+        return commands.run(arguments, self.environment)
 
     def node_log(self, node: str) -> list[str]:
         """Ask for the end of a node's log until it answers; return its lines.

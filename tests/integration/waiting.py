@@ -8,6 +8,7 @@ from collections.abc import Callable
 WAIT_SECONDS = 300.0
 """The deadline of every wait: only what hangs takes that long, however busy the machine is."""
 POLL_SECONDS = 0.1
+REST_SECONDS_MAX = 2.0
 
 
 def poll() -> None:
@@ -16,10 +17,17 @@ def poll() -> None:
 
 
 def wait_until(
-    condition: Callable[[], bool], what: str, *, meanwhile: Callable[[], None] = poll
+    condition: Callable[[], bool], what: str, *, meanwhile: Callable[[], None] | None = None
 ) -> None:
     """Return when ``condition`` holds; fail, saying ``what`` was waited for, at the deadline."""
     deadline = time.monotonic() + WAIT_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline, f"waited {WAIT_SECONDS:g} s for: {what}"
-        meanwhile()
+    while True:
+        began = time.monotonic()
+        if condition():
+            return
+        now = time.monotonic()
+        assert now < deadline, f"waited {WAIT_SECONDS:g} s for: {what}"
+        if meanwhile is not None:
+            meanwhile()
+        else:  # An expensive question must not take the processor from what it asks about.
+            time.sleep(min(max(POLL_SECONDS, 3 * (now - began)), REST_SECONDS_MAX))
