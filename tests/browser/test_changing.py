@@ -5,12 +5,17 @@ from __future__ import annotations
 import re
 
 import pytest
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Locator, Page, expect
 
 from tests.browser.looking import Looker, go, until
 from tests.integration.production import Production
 
-pytestmark = pytest.mark.broker
+pytestmark = [pytest.mark.broker, pytest.mark.slow]
+
+
+def state_of(page: Page, state: str) -> Locator:
+    """Find a state beside the page's heading."""
+    return page.get_by_role("heading", level=1).locator("..").get_by_text(state, exact=True)
 
 
 def test_labels_are_changed_and_bad_ones_complained_of_at_the_field(page: Page) -> None:
@@ -58,7 +63,9 @@ def test_a_mistyped_confirmation_is_said_and_nothing_is_done(page: Page, fleet: 
     expect(word).to_be_focused()
     word.fill("missed")
     word.press("Enter")
-    expect(page.get_by_role("main").get_by_text("revoked", exact=True)).to_be_visible()
+    # The activity gets the same word, with a refresh of its own.
+    expect(page.get_by_role("table").get_by_text("revoked", exact=True)).to_be_visible()
+    expect(state_of(page, "revoked")).to_be_visible()
 
 
 def test_quick_ticks_all_count_and_stay_from_filter_to_action(page: Page) -> None:
@@ -140,7 +147,7 @@ def test_a_revoked_node_is_dropped(page: Page, fleet: Production) -> None:
         dialog = page.get_by_role("dialog", name="Revoke stolen?")
         dialog.get_by_label("Type stolen to confirm").fill("stolen")
         dialog.get_by_role("button", name="Revoke").click()
-        expect(page.get_by_role("main").get_by_text("revoked", exact=True)).to_be_visible()
+        expect(state_of(page, "revoked")).to_be_visible()
         expect(page.get_by_role("button", name="Revoke")).to_have_count(0)
     finally:
         connection.stop()

@@ -8,10 +8,12 @@ import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page
 
-from tests.browser.looking import ALL, PHONE, Looker, go, until
+from tests.browser.looking import ALL, PHONE, WAIT_MS, Looker, go, until
 
-pytestmark = pytest.mark.broker
+pytestmark = [pytest.mark.broker, pytest.mark.slow]
 SEVERE = ("serious", "critical")
+AXE = {"resultTypes": ["violations"], "preload": {"assets": ["cssom", "media"], "timeout": WAIT_MS}}
+"""By default it waits 10 s for style sheets, and then warns."""
 TABS_MAX = 400
 IS_DARK = "document.body.classList.contains('body--dark')"
 
@@ -44,7 +46,7 @@ def severe_violations(page: Page) -> list[tuple[str, list[str]]]:
     """Return what axe finds that keeps somebody from using a page: its rules, and where."""
     return [
         (each["id"], [node["html"][:200] for node in each["nodes"]][:3])
-        for each in Axe().run(page).response["violations"]
+        for each in Axe().run(page, options=AXE).response["violations"]
         if each["impact"] in SEVERE
     ]
 

@@ -10,7 +10,7 @@ from playwright.sync_api import Page, expect
 from tests.browser.looking import Looker, go, until
 from tests.integration.production import Production
 
-pytestmark = pytest.mark.broker
+pytestmark = [pytest.mark.broker, pytest.mark.slow]
 
 
 def test_a_node_joins_with_a_claim_made_here_and_both_sides_see_it(

@@ -10,7 +10,7 @@ from playwright.sync_api import Page, expect
 from tests.browser.looking import Looker, go
 from tests.control import PASSWORD
 
-pytestmark = pytest.mark.broker
+pytestmark = [pytest.mark.broker, pytest.mark.slow]
 
 
 LOG_OUT = """() => fetch("/api/v1/sessions/current", { method: "DELETE" })"""

@@ -19,7 +19,7 @@ from tests.builders import make_state
 from tests.integration.production import Production
 from tests.integration.waiting import WAIT_SECONDS
 
-pytestmark = pytest.mark.broker
+pytestmark = [pytest.mark.broker, pytest.mark.slow]
 SIGNAL = "Vehicle.Powertrain.TractionBattery.Charging.IsCharging == true"
 BEYOND = """() => {
   const range = document.createRange();
