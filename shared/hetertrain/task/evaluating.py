@@ -42,9 +42,13 @@ def evaluate(
     Raises:
         TrainError: what the task returns are no metrics.
     """
+    import torch
+
     with _preserved(model), _seeded():
         model.eval()
-        metrics = check_metrics(task.evaluate(model, node))
+        returned = task.evaluate(model, node)
+        with torch.no_grad():  # Else torch warns when a loss becomes a number.
+            metrics = check_metrics(returned)
     examples = examples_in(metrics)
     if examples is not None:
         del metrics[EXAMPLES]

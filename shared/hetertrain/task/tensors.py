@@ -50,27 +50,61 @@ def _takes_node(build: Callable[..., object]) -> bool:
 
 
 def frozen_of(task: Task, model: nn.Module) -> dict[str, tuple[float, ...]]:
-    """Return fingerprints of the tensors that must be the same everywhere and do not travel."""
+    """Return fingerprints of the tensors that must be the same everywhere and do not travel.
+
+    Of those in ``local``, these are the floats in the ``state_dict`` that training leaves alone.
+    """
     from hetertrain.core.description import fingerprint
 
-    travelling = {
-        place.name for place in unchecked_layout(task, model).places if place.role.travels
-    }
-    state = {n.replace(COMPILED, ""): t.detach() for n, t in model.named_buffers()} | state_of(
-        model
-    )
-    arrays = StateArrays(state)
-    return {
-        name: fingerprint(arrays[name])
-        for name, tensor in state.items()
-        if name not in travelling and not matches(name, task.local) and is_plain(name, tensor)
-    }
+    exempt = {p.name for p in unchecked_layout(task, model).places if p.role.travels}
+    exempt.update(personal_of(task, model))
+    state = state_of(model)
+    found = {}
+    for name, value in (_outside_state(model) | state).items():
+        is_array = isinstance(value, np.ndarray)
+        if name in exempt or not (is_array or _has_memory(name, value)):
+            continue
+        if not matches(name, task.local) or (name in state and value.is_floating_point()):
+            found[name] = fingerprint(value if is_array else StateArrays({name: value})[name])
+    return found
+
+
+def _has_memory(name: str, value: Any) -> bool:
+    """Tell a plain tensor from a subclass that wraps others, as quantised weights do."""
+    import torch
+
+    return type(value) in (torch.Tensor, torch.nn.Parameter) and is_plain(name, value)
+
+
+def _outside_state(model: nn.Module) -> dict[str, Any]:
+    """Return the buffers, and the tensors and arrays that modules hold as plain attributes: a
+    ``state_dict`` may lack them, but an exported model computes with them.
+    """
+    import torch
+
+    def memory(tensor: torch.Tensor) -> int:
+        return tensor.untyped_storage().data_ptr() if _has_memory("", tensor) else 0
+
+    registered = {0, *map(memory, (*model.parameters(), *model.buffers()))}
+    found: dict[str, Any] = {name: each.detach() for name, each in model.named_buffers()}
+    for prefix, module in model.named_modules():
+        for key, value in vars(module).items():
+            name = f"{prefix}.{key}" if prefix else key
+            if isinstance(value, np.ndarray) and value.dtype.kind in "biuf":
+                found[name] = value
+            # A view or a function of weights changes with them.
+            elif (
+                isinstance(value, torch.Tensor)
+                and value.is_leaf
+                and memory(value) not in registered
+            ):
+                found[name] = value.detach()
+    return {name.replace(COMPILED, ""): value for name, value in found.items()}
 
 
 def personal_of(task: Task, model: nn.Module) -> list[str]:
     """Name the ``local`` tensors that training changes, so that each node has its own values."""
-    named = model.named_parameters(remove_duplicate=False)
-    fixed = {name.replace(COMPILED, "") for name, each in named if not each.requires_grad}
+    _, fixed = _untrained(task, model)
     arrays = read_tensors(model)
     return [
         name
@@ -127,7 +161,7 @@ def layout_of(task: Task, model: nn.Module) -> ParameterLayout:
             pattern of ``local`` or ``shared`` matches nothing.
     """
     layout = unchecked_layout(task, model)
-    names = [*state_of(model), *(name.replace(COMPILED, "") for name, _ in model.named_buffers())]
+    names = [*state_of(model), *_outside_state(model)]
     check_patterns("local", task.local, names)
     check_patterns("shared", tuple(task.shared), names)
     return layout
@@ -157,14 +191,27 @@ def freeze(task: Task, model: nn.Module) -> tuple[list[nn.Module], set[str]]:
     """Freeze what the task neither shares nor names in ``local``. Return the modules whose
     statistics must not change either, and the names of all frozen tensors.
     """
+    modules, names = _untrained(task, model)
+    for name, parameter in model.named_parameters(remove_duplicate=False):
+        if name.replace(COMPILED, "") in names:
+            parameter.requires_grad_(False)
+    return modules, names
+
+
+def _untrained(task: Task, model: nn.Module) -> tuple[list[nn.Module], set[str]]:
+    """Return what ``freeze`` does, without changing the model."""
     trained = (*task.shared, *task.local)
+    named = model.named_parameters(remove_duplicate=False)
+    # A tied parameter is frozen under all of its names if one of them is not trained.
+    fixed = {
+        id(parameter)
+        for name, parameter in named
+        if not parameter.requires_grad or not matches(name.replace(COMPILED, ""), trained)
+    }
     modules, names = [], set()
     for prefix, module in model.named_modules(remove_duplicate=False):
         own = dict(module.named_parameters(prefix, recurse=False, remove_duplicate=False))
-        for name, parameter in own.items():
-            if not matches(name.replace(COMPILED, ""), trained):
-                parameter.requires_grad_(False)
-        frozen = {name for name, parameter in own.items() if not parameter.requires_grad}
+        frozen = {name for name, parameter in own.items() if id(parameter) in fixed}
         buffers = {name for name, _ in module.named_buffers(prefix, recurse=False)}
         is_trained = any(matches(name.replace(COMPILED, ""), trained) for name in buffers)
         if buffers and len(frozen) == len(own) and (own or not is_trained):

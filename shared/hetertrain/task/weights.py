@@ -61,7 +61,8 @@ def load_model(
     if frozen and (names := differing(frozen_of(task, model), frozen)):
         raise TaskError(
             f"the task builds other frozen tensors here than the job has: {', '.join(names)}. "
-            "Initialise them with torch's generator or a fixed seed, or pin what they are read from"
+            "Build them alike everywhere: from torch's generator, a fixed seed or a pinned file, "
+            "and not from a node's data"
         )
     return model.eval()
 
