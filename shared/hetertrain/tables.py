@@ -14,6 +14,8 @@ from hetertrain.errors import ColumnError, TableError
 from hetertrain.text import printable, suggestion
 
 _THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{3})+(?:\.\d+)?")
+_SPACED = re.compile(r"[+-]?[1-9]\d{0,2}(?:[ '\xa0\u202f\u2019]\d{3})+(?:[.,]\d+)?")
+"""Thousands between spaces or apostrophes, which are never a decimal mark."""
 
 
 class Columns:
@@ -72,8 +74,11 @@ class Row(Mapping[str, Any]):
         """
         cell = self[name] if default is None or name in self else None
         text = str(int(cell) if isinstance(cell, bool) else cell).strip()
+        text = text.replace("\N{MINUS SIGN}", "-")
         if default is not None and text.lower() in MISSING:
             return default
+        if _SPACED.fullmatch(text):
+            text = re.sub(r"[^\d.,+-]", "", text)
         if "," in text:
             if decimal is None and AMBIGUOUS_NUMBER.fullmatch(text):
                 fix = 'give the decimal mark as decimal="," or decimal="."'
@@ -82,8 +87,10 @@ class Row(Mapping[str, Any]):
                 text = text.replace(",", "")
             elif decimal != "." and COMMA_NUMBER.fullmatch(text):
                 text = with_decimal_point(text)
+        if "_" in text:  # Python would read an identifier such as 12_3 as 123.
+            raise self._error(name, "is not a number")
         try:
-            value = float(text.replace("\N{MINUS SIGN}", "-"))
+            value = float(text)
         except ValueError as error:
             raise self._error(name, "is not a number") from error
         if not math.isfinite(value):
