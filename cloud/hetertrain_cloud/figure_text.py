@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from hetertrain.core.metrics import EXAMPLES
+
 Evaluation = Mapping[str, Any] | None
 """None: metrics that an earlier release stored or serves have no evaluation record."""
 Headline = Mapping[str, str] | None
@@ -35,7 +37,10 @@ def means(metrics: Mapping[str, float] | None, evaluation: Evaluation) -> dict[s
     """Return a version's values; a candidate has provisional ones in its evaluation only."""
     if evaluation is None:
         return dict(metrics or {})
-    return {name: figure["mean"] for name, figure in evaluation["figures"].items()}
+    found = {name: figure["mean"] for name, figure in evaluation["figures"].items()}
+    if evaluation.get("is_held_out") and len(found) > 1:
+        found.pop(EXAMPLES, None)  # The nodes' mean count; each basis has their sum.
+    return found
 
 
 def basis(evaluation: Evaluation, name: str) -> str:

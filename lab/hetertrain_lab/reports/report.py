@@ -19,6 +19,7 @@ from rich.text import Text
 
 from hetertrain.core.evaluation import Headline, Result, Summary, choose_headline
 from hetertrain.core.messages import NodeState
+from hetertrain.core.metrics import EXAMPLES
 from hetertrain.storage.outputs import check_entries, replacing
 from hetertrain_lab.page import (
     BLUE,
@@ -284,6 +285,9 @@ def _draw_bytes(axes: Any, report: Report) -> None:
     if sizes:
         axes.set_yscale("log")
         axes.set_ylim(min(sizes) / 3, max(sizes) * 1.5)
+        is_narrow = max(sizes) < LOG_SCALE_RATIO * min(sizes)
+        axes.yaxis.get_major_locator().set_params(subs=(1, 2, 5) if is_narrow else (1,))
+        axes.yaxis.set_minor_formatter("")
     axes.yaxis.set_major_formatter(lambda value, _: human_bytes(int(value)))
     axes.grid(visible=False, axis="x")
     axes.set_title("Bytes by tier", pad=26)
@@ -318,7 +322,10 @@ def _better(report: Report) -> str:
 def _outcome(report: Report) -> Rows:
     """Compare what was learnt; a row says what the figures above it rest on."""
     rows: list[tuple[str, ...]] = []
-    columns = {name: report.figures(name).values() for name in report.runs[0].final}
+    fleet = report.runs[0]
+    columns = {name: report.figures(name).values() for name in fleet.final}
+    if fleet.summary is not None and fleet.summary.is_held_out and report.metric != EXAMPLES:
+        columns.pop(EXAMPLES, None)  # The vehicles' mean count; each basis has their sum.
     for bases, names in groupby(columns, lambda name: [basis for _, basis in columns[name]]):
         rows += [(name, *(format_number(value) for value, _ in columns[name])) for name in names]
         rows.append(("basis", *bases))

@@ -202,7 +202,7 @@ async def build(view: View) -> None:
         with card("Nodes"):
             work = Region(partial(show_work, name))
         with card("Lag of updates"):
-            lags = Plot(("Nothing merged yet", "Updates are counted here while the job runs."))
+            lags = Plot(("No updates counted", "Updates are counted here while the job runs."))
     own_data = card("Latest evaluation on the nodes' own data", "card-flush")
     with own_data:
         on_nodes = Table("What nodes measured on their own data", ON_NODES, key="metric")
