@@ -5,15 +5,17 @@ from __future__ import annotations
 import ipaddress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import AfterValidator, Field, SecretStr
+from pydantic import AfterValidator, Field, SecretStr, model_validator
 
 from hetertrain.config import is_secret, read_text, variable_name
 from hetertrain.service import ConnectionSettings
 from hetertrain_cloud.control.database import Database
 
 CONTROL_DIRECTORY = "control"
+MANAGED_PORT = 8883
+_LOOPBACKS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  # binds nothing
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,10 +83,12 @@ class CloudSettings(ConnectionSettings):
     authority_passphrase_file: Path | None = Field(
         None, description="file with the passphrase of authority.key; unset: one is generated"
     )
-    broker: Literal["embedded", "mosquitto"] = Field(
+    broker: Literal["embedded", "mosquitto", "managed"] = Field(
         "embedded",
         description="embedded: a built-in broker on loopback; mosquitto: an external Mosquitto "
-        "with dynamic security, to which the cloud authenticates with certificates",
+        "with dynamic security, to which the cloud authenticates with certificates; managed: the "
+        "cloud runs such a Mosquitto itself, by default on port 8883 of listen_host, and "
+        "advertises the first of hosts",
     )
     advertised_host: str | None = Field(
         None, description="the broker's host as nodes reach it; unset: broker_host"
@@ -121,6 +125,24 @@ class CloudSettings(ConnectionSettings):
         le=36_500,
         description="delete API tokens and unused claims this long after they expire; unset: never",
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _place_managed_broker(cls, given: Any) -> Any:
+        if not isinstance(given, dict) or given.get("broker") != "managed":
+            return given
+        if given.get("broker_websocket_path"):
+            raise ValueError("the managed broker has no WebSocket: unset broker_websocket_path")
+        listens, hosts = (
+            str(given.get(name, cls.model_fields[name].default))
+            for name in ("listen_host", "hosts")
+        )
+        defaults = {
+            "broker_host": _LOOPBACKS.get(listens, listens),
+            "broker_port": MANAGED_PORT,
+            "advertised_host": next(iter(split_hosts(hosts)), None),
+        }
+        return defaults | given
 
     @property
     def directory(self) -> Path:

@@ -82,7 +82,7 @@ class ControlService:
         self._live = LiveFleet()
         self._database = settings.open_database()
         self._authority = Authority(settings.authority, now(), settings.authority_passphrase_file)
-        is_mosquitto = settings.broker == "mosquitto"
+        is_mosquitto = settings.broker != "embedded"
         # New each time, so that no earlier session or process of this name is in the way.
         own = settings.model_copy(update=settings.credential(CONTROL))
         endpoint = own.endpoint(f"{CONTROL}-{secrets.token_hex(4)}")

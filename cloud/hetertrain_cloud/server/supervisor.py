@@ -43,6 +43,7 @@ from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.server.children import run_aggregator, run_child, run_control, run_files
+from hetertrain_cloud.server.mosquitto import ManagedMosquitto
 from hetertrain_cloud.store.checkpoints import metadata_of
 
 LOOK_SECONDS = 0.5
@@ -98,13 +99,18 @@ class Supervisor:
             directory = self._settings.state_directory / "broker"
             with EmbeddedBroker(directory, self._settings.broker_port):
                 self._supervise()
+        elif self._settings.broker == "managed":
+            with ManagedMosquitto(self._settings, authority, utc_now) as broker:
+                self._supervise(broker)
         else:
             self._supervise()
         return 0
 
-    def _supervise(self) -> None:
+    def _supervise(self, broker: ManagedMosquitto | None = None) -> None:
         try:
             while not isinstance(self._mailbox.take(time.monotonic() + LOOK_SECONDS), Stop):
+                if broker is not None:
+                    broker.look(time.monotonic())
                 self._look(time.monotonic())
         finally:
             for name in list(self._children):
