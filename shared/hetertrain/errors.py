@@ -21,6 +21,7 @@ def install_advice(extra: str) -> str:
         origin = {}
     url, vcs = origin.get("url", ""), origin.get("vcs_info")
     if vcs is not None:
+        url = url.replace("file:///", "file://localhost/")  # An older pip needs a host here.
         url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
     if url and "dir_info" not in origin:
         return f"run pip install {shlex.quote(f'hetertrain[{extra}] @ {url}')}"

@@ -130,6 +130,10 @@ def test_limit_acts_where_it_is_shown_and_warns_elsewhere(run, monkeypatch) -> N
         ),
         ({"url": "file:///h.whl", "archive_info": {}}, "'hetertrain[lab] @ file:///h.whl'"),
         (
+            {"url": "file:///h", "vcs_info": {"vcs": "git", "commit_id": "abc"}},
+            "'hetertrain[lab] @ git+file://localhost/h@abc'",
+        ),
+        (
             {"url": "https://example.org/h.git", "vcs_info": {"vcs": "git", "commit_id": "abc"}},
             "'hetertrain[lab] @ git+https://example.org/h.git@abc'",
         ),

@@ -26,7 +26,9 @@ from hetertrain_cloud.operator.login import (
     run_health,
     run_login,
 )
+from hetertrain_cloud.operator.new_task import NEW
 from hetertrain_cloud.operator.publishing import (
+    Keys,
     add_fleet_key,
     add_publisher,
     change_job,
@@ -50,6 +52,11 @@ NEEDS = ()
 """An operator's machine has neither PyTorch nor the server's libraries."""
 NOT_WHOLE = 1
 """Exit code of an audit trail that was altered."""
+
+
+def _log_in(a: argparse.Namespace) -> int:
+    run_login(a)
+    return run_create(a) if a.as_publisher and a.name not in Keys.here().names else 0
 
 
 def _create_job(client: Any, a: argparse.Namespace) -> None:
@@ -137,10 +144,11 @@ PASSWORDS = (
     argument("--new-password-file", type=Path, help="read the user's new password there"),
 )
 COMMANDS = (
+    NEW,
     Command(
         name="login",
         help="log in at a control plane, or create its first admin",
-        run=run_login,
+        run=_log_in,
         add_arguments=add_login_arguments,
     ),
     Command(

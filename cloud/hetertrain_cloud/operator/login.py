@@ -70,16 +70,22 @@ def run_login(arguments: argparse.Namespace) -> int:
     from hetertrain.identity.control import ControlClient, fetch_authority
     from hetertrain.identity.security import write_private
 
-    pem = None
-    if arguments.authority_file is not None:
-        pem = read_text(arguments.authority_file, "the authority's certificate")
-    elif arguments.authority_fingerprint is not None:
+    authority_file, bootstrap_file = _files(arguments)
+    pem = first = None
+    if arguments.authority_fingerprint is not None:
         pem = fetch_authority(arguments.url, arguments.authority_fingerprint)
-    password = read_password(arguments.password_file, "Password: ")
+    elif authority_file is not None:
+        pem = read_text(authority_file, "the authority's certificate")
+    if bootstrap_file is not None:
+        first = read_text(bootstrap_file, "the one-time token").strip()
+    prompt = "Password: " if first is None else "New password (12 characters or more): "
+    password = read_password(arguments.password_file, prompt)
+    is_typed = first is not None and arguments.password_file is None and sys.stdin.isatty()
+    if is_typed and read_password(None, "Again: ") != password:
+        raise CredentialError("the two passwords differ")
     with ControlClient(arguments.url, authority_pem=pem) as client:
         credentials = {"name": arguments.name, "password": password}
-        if arguments.bootstrap_file is not None:
-            first = read_text(arguments.bootstrap_file, "the one-time token").strip()
+        if first is not None:
             client.post("/bootstrap", credentials | {"token": first})
         client.post("/sessions", credentials)
         rights = client.get("/me")["rights"]
@@ -91,6 +97,21 @@ def run_login(arguments: argparse.Namespace) -> int:
     write_private(login_file(), "".join(lines).encode())
     sys.stderr.write(f"logged in as {arguments.name}; kept in {login_file()}\n")
     return 0
+
+
+def _files(arguments: argparse.Namespace) -> tuple[Path | None, Path | None]:
+    """Return the authority's certificate and the one-time token: as named, else the cloud's."""
+    authority, token = arguments.authority_file, arguments.bootstrap_file
+    if arguments.cloud_state is None:
+        return authority, token
+    control = arguments.cloud_state / "control"
+    if not os.access(control, os.R_OK):
+        raise SettingsError(f"cannot read {control}: give the state directory of a running cloud")
+    offered = control / "bootstrap-token"
+    return (
+        authority or control / "authority" / "authority.crt",
+        token or (offered if offered.exists() else None),
+    )
 
 
 def run_health(arguments: argparse.Namespace) -> int:
@@ -115,7 +136,10 @@ def add_health_arguments(parser: argparse.ArgumentParser) -> None:
 def read_password(file: Path | None, prompt: str) -> str:
     """Read a password from a file, else ask for it."""
     if file is None:
-        return getpass.getpass(prompt)
+        try:
+            return getpass.getpass(prompt)
+        except EOFError:
+            raise SettingsError("no password was typed: give it in a file (see --help)") from None
     return read_text(file, "the password").rstrip("\n")
 
 
@@ -126,6 +150,18 @@ def add_login_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--password-file", type=Path, help="read the password there, do not ask")
     parser.add_argument(
         "--bootstrap-file", type=Path, help="create the first admin, with the token in this file"
+    )
+    parser.add_argument(
+        "--cloud-state",
+        type=Path,
+        metavar="DIR",
+        help="on the cloud's machine, its state directory: trust its authority, and become its "
+        "first admin if it has none",
+    )
+    parser.add_argument(
+        "--as-publisher",
+        action="store_true",
+        help="also run `publisher create` for this name, unless it is a publisher already",
     )
     trust = parser.add_mutually_exclusive_group()
     trust.add_argument("--authority-file", type=Path, help="certificate of the fleet's authority")

@@ -10,6 +10,7 @@ import argparse
 import base64
 import importlib.util
 import json
+import math
 import sys
 import tempfile
 import time
@@ -22,7 +23,13 @@ from typing import Any
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain.config import read_text, read_toml
-from hetertrain.errors import CredentialError, SettingsError, TaskError, install_advice
+from hetertrain.errors import (
+    ControlError,
+    CredentialError,
+    SettingsError,
+    TaskError,
+    install_advice,
+)
 from hetertrain.identity.security import load_or_make_key, read_key
 from hetertrain.ota.packages import (
     archive,
@@ -40,6 +47,7 @@ from hetertrain.ota.task_process import INITIAL_MODEL, try_task
 from hetertrain.storage.files import write_whole
 from hetertrain.text import printable, suggestion
 from hetertrain_cloud.operator.login import login_file
+from hetertrain_cloud.operator.summaries import latest_figures
 
 POLL_SECONDS = 1.0
 EXPORT_SECONDS_MAX = 1800.0
@@ -231,6 +239,8 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
         "worst": a.worst,
     } | ({"without_metrics": True} if a.without_metrics else {})
     keys = Keys.here().signer(a.publisher)  # Before anything is made that nobody here can sign.
+    if a.wait_seconds is not None:
+        _wait_for_end(client, a.job, a.wait_seconds)
     release = client.post("/releases", body)
     sys.stderr.write(f"{release['name']}: version {release['version']} is being exported …\n")
     if caveat := release["origin"].get("caveat"):
@@ -250,6 +260,31 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
         raise TaskError(f"{release['name']} cannot be exported: {release['reason']}")
     asked = {name: body[name] for name in ("job", "version", "watch", "reports")}
     return _sign(client, release, keys, asked)
+
+
+def _wait_for_end(client: Any, name: str, seconds: float) -> None:
+    """Return when a job has completed or was stopped; meanwhile say how it is getting on."""
+    if not 0 <= seconds < math.inf:
+        raise SettingsError(f"--wait-seconds must be 0 or more, not {seconds:g}")
+    give_up_at, said = time.monotonic() + seconds, ""
+    while True:
+        job = client.get(f"/jobs/{name}")
+        if job["state"] == "completed" or job["state"] == job["wanted"] == "stopped":
+            return
+        if not any(job["specification"].get(rule) for rule in ("stop_when", "max_versions")):
+            raise SettingsError(
+                f"{name} has neither stop_when nor max_versions, so it does not end: leave out "
+                "--wait-seconds to release its best version so far"
+            )
+        figures = latest_figures(job) or "not evaluated yet"
+        news = printable(f"{name} is {job['state']}, {job['nodes_online']} online: {figures}")
+        if time.monotonic() >= give_up_at:
+            text = f"after {seconds:g} s, {news}; nothing was released. See hetertrain job status"
+            raise ControlError("job_not_ended", f"{text} {name}")
+        if news != said:
+            sys.stderr.write(f"{news}\n")
+        said = news
+        time.sleep(POLL_SECONDS)
 
 
 def sign_release(client: Any, a: argparse.Namespace) -> Any:

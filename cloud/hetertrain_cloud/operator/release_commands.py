@@ -66,6 +66,12 @@ RELEASE_COMMANDS = (
             action="store_true",
             help="although the file lacks the personal tensors with which nodes evaluated it",
         ),
+        argument(
+            "--wait-seconds",
+            type=float,
+            metavar="S",
+            help="first wait at most this long for the job to end, as by its stop_when",
+        ),
         PUBLISHER,
     ),
     listing(

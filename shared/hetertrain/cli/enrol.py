@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from pathlib import Path
 
 from hetertrain import config
 from hetertrain.cli.command import Command
+from hetertrain.errors import SettingsError, StoreError
 
 
 def enrol_command(role: str) -> Command:
@@ -26,6 +28,11 @@ def enrol_command(role: str) -> Command:
         parser.add_argument(
             "--wait-seconds", type=float, default=600.0, help="how long to wait for approval (600)"
         )
+        if role == "vehicle":
+            parser.add_argument(
+                "--data", type=Path, metavar="DIR", help="link the data directory to this folder"
+            )
+        parser.add_argument("--start", action="store_true", help="then run until stopped")
 
     return Command(
         name=f"{role} enroll", help=f"join a fleet as {role}", run=run_enrol, add_arguments=add
@@ -36,6 +43,9 @@ def run_enrol(arguments: argparse.Namespace) -> int:
     """Join a fleet."""
     from hetertrain.identity.enrolment import enrol
 
+    data = getattr(arguments, "data", None)
+    if data is not None and not data.is_dir():  # Before the claim is used up.
+        raise SettingsError(f"--data {data} is not a folder")
     claim = arguments.claim
     if arguments.claim_file is not None:
         claim = config.read_text(arguments.claim_file, "the claim")
@@ -50,11 +60,33 @@ def run_enrol(arguments: argparse.Namespace) -> int:
     )
     jobs = ", ".join(enrolled.jobs) or "none yet"
     sys.stderr.write(f"enrolled as {enrolled.node}; jobs: {jobs}\n")
-    if enrolled.data_directory is not None:
+    if data is not None:
+        _link(enrolled.data_directory, data.resolve())
+    elif enrolled.data_directory is not None:
         sys.stderr.write(f"create or link this vehicle's data folder: {enrolled.data_directory}\n")
     role = arguments.command.partition(" ")[0]
     sys.stdout.write(f"hetertrain {role} --config {enrolled.settings}\n")
+    if arguments.start:
+        sys.stdout.flush()
+        flags = ["--log-level", arguments.log_level, *["--log-json"] * arguments.log_json]
+        command = ["-P", "-m", "hetertrain", role, "--config", str(enrolled.settings), *flags]
+        # A new program has neither the claim in its arguments nor the HTTP library in memory.
+        os.execv(sys.executable, [sys.executable, *command])  # noqa: S606  # our own program
     return 0
+
+
+def _link(place: Path | None, folder: Path) -> None:
+    if place is None:
+        raise SettingsError("the claim is for a gateway, which has no data directory")
+    if os.path.realpath(place) == str(folder):
+        return
+    try:
+        place.parent.mkdir(parents=True, exist_ok=True)
+        place.symlink_to(folder, target_is_directory=True)
+    except FileExistsError:
+        raise SettingsError(f"{place} exists: move it away, or leave out --data") from None
+    except OSError as error:
+        raise StoreError(f"cannot link {place} to {folder}: {error}") from error
 
 
 def _say_waiting() -> None:

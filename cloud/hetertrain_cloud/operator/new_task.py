@@ -1,0 +1,72 @@
+"""``hetertrain new``: writes the files of ``template``, and sample data for three vehicles."""
+
+from __future__ import annotations
+
+import argparse
+import random
+import shlex
+import sys
+from pathlib import Path
+
+from hetertrain.cli import Command
+from hetertrain.errors import SettingsError
+
+TEMPLATE = Path(__file__).with_name("template")
+FILES = ("task.py", "job.toml", "predict.py")
+HEADER = "vehicle,speed_kmh,slope_percent,load_kg,litres_per_100_km\n"
+VEHICLES = {"car-1": (30, 3), "car-2": (70, 6), "car-3": (120, 3)}
+"""The most frequent speed and the steepest slope: in town, in the hills, and on the motorway."""
+ROWS, SEED = 400, 1
+
+
+def sample_rows() -> dict[str, str]:
+    """Return each vehicle's CSV rows, from a made-up formula with noise; always the same."""
+    chance = random.Random(SEED)  # noqa: S311  # sample data
+
+    def row(vehicle: str, usual: float, steepest: float) -> str:
+        speed, slope = chance.triangular(20, 130, usual), chance.uniform(-steepest, steepest)
+        load = chance.uniform(0, 500)
+        litres = 3 + 80 / speed + speed**2 / 3000 + load / 300 + 0.5 * slope * (1 + load / 1500)
+        return f"{vehicle},{speed:.1f},{slope:.1f},{load:.0f},{litres + chance.gauss(0, 0.2):.2f}\n"
+
+    return {name: "".join(row(name, *way) for _ in range(ROWS)) for name, way in VEHICLES.items()}
+
+
+def _run(arguments: argparse.Namespace) -> int:
+    from hetertrain.storage.database import store_errors
+    from hetertrain.wire.topics import check_name
+
+    folder: Path = arguments.name
+    name = check_name("the task's name", folder.absolute().name)
+    rows = sample_rows()
+    files = {file: (TEMPLATE / file).read_text("utf-8").replace("{name}", name) for file in FILES}
+    files["trips.csv"] = HEADER + "".join(rows.values())
+    files |= {f"data/{vehicle}/trips.csv": HEADER + text for vehicle, text in rows.items()}
+    with store_errors(f"write {folder}"):
+        if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
+            raise SettingsError(f"{folder} exists and is not an empty folder: choose another name")
+        for file, text in files.items():
+            (folder / file).parent.mkdir(parents=True, exist_ok=True)
+            with (folder / file).open("x", encoding="utf-8") as target:
+                target.write(text)
+    at = shlex.quote(str(folder))
+    sys.stdout.write(
+        f"Wrote {folder}: {', '.join(FILES)}, and generated sample data.\n\n"
+        "Train it on a simulated fleet:\n"
+        f"  hetertrain try {at}/task.py --data {at}/trips.csv --by vehicle --vehicles 3 "
+        "--steps 300\n\n"
+        "Then on a real one (docs/quickstart.md sets one up):\n"
+        f"  hetertrain job create {name} {at}/job.toml --task {at}/task.py "
+        f"--sample {at}/data/car-1 --start\n"
+        f"  hetertrain release create {name} --wait-seconds 900\n"
+    )
+    return 0
+
+
+def _add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", type=Path, help="the folder to create; it also names the job")
+
+
+NEW = Command(
+    name="new", help="write a working task with sample data", run=_run, add_arguments=_add_arguments
+)

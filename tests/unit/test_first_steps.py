@@ -1,0 +1,133 @@
+"""``new``, and the flags that shorten the way to a first release."""
+
+from __future__ import annotations
+
+import shlex
+from argparse import Namespace
+from contextlib import nullcontext
+from pathlib import Path
+from unittest.mock import MagicMock
+
+import pytest
+
+from hetertrain import cli, read_table
+from hetertrain.errors import ControlError, SettingsError
+from hetertrain.identity.enrolment import Enrolled
+from hetertrain_cloud.control.job_specification import JobSpecification
+from hetertrain_cloud.operator import publishing
+from hetertrain_cloud.operator.publishing import Keys
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "operator"))
+
+
+def printed_commands(capsys) -> list[list[str]]:
+    lines = capsys.readouterr().out.splitlines()
+    return [shlex.split(line)[1:] for line in lines if line.startswith("  hetertrain ")]
+
+
+def test_new_writes_the_same_sample_each_time_and_prints_commands_that_parse(capsys) -> None:
+    assert cli.main(["new", "my tasks/fuel-2"]) == 0
+    printed, commands = printed_commands(capsys), cli.installed_commands()
+    tried, created, released = (cli._parse(cli._join(w, commands), commands) for w in printed)
+    assert all(Path(path).exists() for path in (tried.task, tried.data, created.sample))
+    assert created.name == released.job == "fuel-2"
+    assert 'JOB = "fuel-2"' in Path("my tasks/fuel-2/predict.py").read_text()
+    JobSpecification(task="task:Consumption", **publishing._read_options(created.file))
+    assert {row["vehicle"] for row in read_table(tried.data)} == {"car-1", "car-2", "car-3"}
+    assert cli.main(["new", "other"]) == 0
+    assert Path("other/trips.csv").read_bytes() == tried.data.read_bytes()
+
+
+@pytest.mark.slow
+def test_a_new_task_can_be_tried_as_printed(capsys) -> None:
+    cli.main(["new", "fuel"])
+    assert cli.main([*printed_commands(capsys)[0], "--steps", "20"]) == 0
+    assert "mae" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("name", ["folder", "folder/mine", "folder/mine/below", "no name", ".."])
+def test_new_overwrites_nothing_and_refuses_what_is_no_name(name: str, capsys) -> None:
+    Path("folder").mkdir()
+    Path("folder/mine").write_text("mine")
+    assert cli.main(["new", name]) != 0
+    assert capsys.readouterr().err.startswith("error[")
+    assert [str(path) for path in Path().rglob("*")] == ["folder", "folder/mine"]
+    assert Path("folder/mine").read_text() == "mine"
+
+
+def test_enrolment_links_the_data_once_and_replaces_nothing(monkeypatch, capsys) -> None:
+    place = Path("car/state/car/data")
+    enrol = MagicMock(return_value=Enrolled("car", (), Path("car/hetertrain.toml"), place))
+    monkeypatch.setattr("hetertrain.identity.enrolment.enrol", enrol)
+    words = ["vehicle", "enroll", "--url=u", "--claim=c", "--node=car", "--directory=car", "--data"]
+    assert cli.main([*words, "trips"]) == SettingsError.exit_code
+    enrol.assert_not_called()
+    Path("trips").mkdir()
+    Path("others").mkdir()
+    assert cli.main([*words, "trips"]) == cli.main([*words, "trips"]) == 0
+    assert cli.main([*words, "others"]) == SettingsError.exit_code
+    assert "exists: move it away" in capsys.readouterr().err
+    assert place.resolve() == Path("trips").resolve()
+
+
+def test_login_bootstraps_and_makes_a_publisher_only_once(monkeypatch, capsys) -> None:
+    client = MagicMock(**{"post.return_value": {"secret": "s"}})
+    trusted = MagicMock(return_value=nullcontext(client))
+    monkeypatch.setattr("hetertrain.identity.control.ControlClient", trusted)
+    monkeypatch.setattr("sys.stdin", MagicMock(isatty=lambda: True))
+    typed = iter(["one", "typo", "one", "one", "one"])
+    monkeypatch.setattr("getpass.getpass", lambda _: next(typed))
+    words = ["login", "--url=u", "--name=admin", "--cloud-state=state", "--as-publisher"]
+    assert cli.main(words) == SettingsError.exit_code
+    Path("state/control/authority").mkdir(parents=True)
+    Path("state/control/authority/authority.crt").write_text("pem")
+    Path("state/control/bootstrap-token").write_text("once\n")
+    assert cli.main(words) != 0
+    assert "passwords differ" in capsys.readouterr().err
+    assert (client.post.call_count, Keys.here().names) == (0, [])
+
+    assert cli.main(words) == 0
+    trusted.assert_called_with("u", authority_pem="pem")
+    client.post.assert_any_call("/bootstrap", {"name": "admin", "password": "one", "token": "once"})
+    signer = Keys.here().signer("admin")[2]
+    Path("state/control/bootstrap-token").unlink()
+    assert cli.main(words) == 0
+    assert [call.args[0] for call in client.post.call_args_list].count("/bootstrap") == 1
+    assert Keys.here().signer("admin")[2] == signer
+
+
+def job(state: str, **rule: object) -> dict[str, object]:
+    known = {"wanted": "running", "nodes_online": 3, "newest": None}
+    return known | {"state": state, "specification": rule}
+
+
+@pytest.mark.parametrize(
+    ("answers", "seconds", "error", "said"),
+    [
+        ([job("running", stop_when="r"), job("completed")], 1e6, LookupError, "released"),
+        (
+            [job("stopped", max_versions=3), job("stopped") | {"wanted": "stopped"}],
+            1e6,
+            LookupError,
+            "released",
+        ),
+        ([job("running", stop_when="r")], 0, ControlError, "nothing was released"),
+        ([job("running")], 1e6, SettingsError, "neither stop_when nor max_versions"),
+        ([], float("nan"), SettingsError, "0 or more"),
+    ],
+)
+def test_a_release_waits_for_the_jobs_end(answers, seconds, error, said, monkeypatch) -> None:
+    monkeypatch.setattr(publishing, "POLL_SECONDS", 0)
+    Keys.here().add("admin")
+    commands = cli.installed_commands()
+    arguments: Namespace = cli._parse(
+        ["release create", "j", f"--wait-seconds={seconds}"], commands
+    )
+    client = MagicMock(**{"get.side_effect": answers, "post.side_effect": LookupError("released")})
+    with pytest.raises(error, match=said):
+        publishing.create_release(client, arguments)
+    assert client.get.call_count == len(answers)
