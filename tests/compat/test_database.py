@@ -123,6 +123,7 @@ def test_the_api_answers_what_the_release_did(commit, kind, address, tmp_path, m
             assert verify(transaction).broken_at is None
 
 
+@pytest.mark.slow
 def test_a_killed_migration_leaves_the_database_as_it_was(tmp_path):
     path = unpacked(OLDEST, tmp_path) / "control.db"
     before, events = dump(path), query(path, "SELECT text FROM node_event")

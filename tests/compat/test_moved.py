@@ -4,6 +4,8 @@ import subprocess
 import sys
 from importlib import import_module
 
+import pytest
+
 from hetertrain.moved import MOVED
 
 
@@ -11,6 +13,7 @@ def test_an_old_name_is_the_module_that_replaced_it():
     assert [old for old, new in MOVED.items() if import_module(old) is not import_module(new)] == []
 
 
+@pytest.mark.slow
 def test_a_program_imports_by_old_names_in_every_form():
     program = (
         "from hetertrain_lab import scenario\n"

@@ -24,7 +24,7 @@ from tests.integration.production import Production
 from tests.integration.test_over_the_air import TASK, create, fleet_of, write_data
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 
-pytestmark = pytest.mark.broker
+pytestmark = [pytest.mark.broker, pytest.mark.slow]
 needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel cannot hold a sandbox")
 TODAY = Release(ROOT)
 NUMBER_IN_USE = """
@@ -147,7 +147,6 @@ def test_nodes_of_9600e20_train_and_take_releases_and_their_take_backs(
         assert "access_denied" not in processes.log(node)
 
 
-@pytest.mark.slow
 @needs_sandbox
 def test_a_task_whose_model_takes_no_node_is_trained_and_released(
     fleet: Production, processes: Processes
@@ -183,9 +182,7 @@ def start_job(
     return JobHistory(state / "fleet")
 
 
-@pytest.mark.parametrize(
-    ("name", "policy"), [("numpy", "ssp"), pytest.param("torch", "asgd", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize(("name", "policy"), [("numpy", "ssp"), ("torch", "asgd")])
 def test_the_examples_of_9092b99_train_under_its_policies(
     first: Release, second: Release, broker: Mosquitto, processes: Processes, name: str, policy: str
 ) -> None:
@@ -221,7 +218,6 @@ def test_a_node_of_9092b99_and_its_operator_are_told_to_upgrade_it(
     assert alert.text.endswith("older protocol (release 9092b99): upgrade the node.")
 
 
-@pytest.mark.slow
 def test_a_vehicle_of_9092b99_raises_an_alert_on_a_secured_broker_too(
     first: Release, fleet: Production, processes: Processes
 ) -> None:

@@ -56,6 +56,7 @@ def test_a_task_can_extend_a_shipped_one_without_a_node() -> None:
     assert len(build_model(Squashed(), None)) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("policy", "gateways", "loss"), [("asgd", 0, 0), ("ssp", 0, 0), ("ssp", 1, 0), ("ssp", 0, 0.05)]
 )

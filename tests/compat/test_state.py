@@ -235,6 +235,7 @@ def test_a_damaged_old_outbox_is_kept_and_ends_no_start(oldest):
     assert (oldest / "car-1/before-upgrade/outbox.db").read_bytes() == b"torn" * 999
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", PREPARE)
 def test_a_conversion_survives_a_kill_at_each_step(oldest, tmp_path, part):
     def converted(folder):

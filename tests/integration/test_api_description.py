@@ -16,6 +16,28 @@ TOO_LARGE = 413
 """A body of any size may be tried, and is refused before it is read."""
 
 
+def test_what_is_read_from_the_api_has_the_described_form(bench: Bench) -> None:
+    client = bench.client()
+    bench.enrol(client, "car-1")
+    client.post("/api/v1/jobs", json=JOB)
+    schema = schemathesis.openapi.from_asgi("/openapi.json", bench.app)
+    # Events are waited for, and a node's log needs a broker.
+    reads = schema.include(method="GET").exclude(path_regex="v1/events$|/log$").get_all_operations()
+    num_answered = 0
+
+    for operation in (each.ok() for each in reads):
+        name = "car-1" if "/nodes/" in operation.path else JOB["name"]
+        names = {
+            each.name: name if each.name == "name" else 1 for each in operation.path_parameters
+        }
+        case = operation.Case(path_parameters=names)
+        answer = case.call(headers={"Authorization": client.headers["authorization"]})
+        case.validate_response(answer, excluded_checks=[positive_data_acceptance])
+        num_answered += answer.status_code == 200
+    assert num_answered > 20
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [GenerationMode.POSITIVE, GenerationMode.NEGATIVE])
 def test_the_api_answers_as_its_description_says(bench: Bench, mode: GenerationMode) -> None:
     client = bench.client()

@@ -9,7 +9,7 @@ import pytest
 from tests.integration.production import Production
 from tests.integration.waiting import wait_until
 
-pytestmark = pytest.mark.broker
+pytestmark = [pytest.mark.broker, pytest.mark.slow]
 
 REGIONS = {"car-0": "north", "car-1": "south", "car-2": "north"}
 

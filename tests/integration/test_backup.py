@@ -187,6 +187,7 @@ def test_a_job_that_prunes_all_it_had_at_each_step_of_a_backup_comes_back_whole(
     assert_whole(put_back(site(), content))
 
 
+@pytest.mark.slow
 @on_both
 def test_backups_beside_running_writers_are_consistent(site, source):
     stopping = threading.Event()
@@ -449,6 +450,7 @@ def test_jobs_may_be_on_another_file_system(site, source):
         assert_whole(put_back(site(), backup_of(target)))
 
 
+@pytest.mark.slow
 @on_both
 @pytest.mark.parametrize("commit", RELEASES)
 def test_state_of_an_earlier_release_comes_back_as_it_was_and_then_upgrades(site, commit):

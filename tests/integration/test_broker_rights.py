@@ -97,6 +97,7 @@ def rig(bench: Bench) -> Iterator[Rig]:
         yield Rig(bench, ends)
 
 
+@pytest.mark.slow
 def test_enrolment_and_revocation_work_with_200_jobs_of_the_longest_names(rig: Rig) -> None:
     jobs, gateway = [f"{number:064}" for number in range(200)], "g" * 64
     enrol(rig.bench, rig.client, [f"car-{number}" for number in range(30)])

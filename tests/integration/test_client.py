@@ -93,6 +93,7 @@ def published(session: Session, checkpoint: Checkpoint) -> dict[str, np.ndarray]
     return arrays
 
 
+@pytest.mark.slow
 def test_a_loop_gets_the_global_model_for_fedprox_without_its_own_progress(tmp_path: Path) -> None:
     def save(path: Path) -> None:
         hetertrain.save_initial(INITIAL, path, local=LOCAL)
@@ -122,9 +123,8 @@ def is_running(pid: int) -> bool:
     return Path(f"/proc/{pid}").exists()
 
 
-@pytest.mark.parametrize(
-    "example", ["numpy_loop", pytest.param("torch_loop", marks=pytest.mark.slow)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("example", ["numpy_loop", "torch_loop"])
 def test_two_loops_learn_together_and_end_with_ctrl_c(example: str, tmp_path: Path) -> None:
     script = str(ROOT / "examples" / f"{example}.py")
 
@@ -238,6 +238,7 @@ def test_an_agent_that_cannot_start_says_why(job: Job) -> None:
     assert caught.value.agent_exit_code == 2
 
 
+@pytest.mark.slow
 def test_limits_that_a_loop_of_ones_own_would_not_keep_are_refused(job: Job) -> None:
     for setting in ({"trainer_nice": 5}, {"trainer_cpu_share": 0.5}, {"trainer_memory_mib": 512}):
         with (
@@ -263,6 +264,7 @@ def test_a_loop_waits_while_its_vehicle_may_not_train(job: Job) -> None:
         assert next(session).arrays["own"].tolist() == [8.0, 8.0]
 
 
+@pytest.mark.slow
 def test_what_a_loop_learnt_without_a_link_is_in_its_next_session(job: Job) -> None:
     signals = job.directory / "network.json"
     signals.write_text('{"network": "wifi"}')
@@ -359,6 +361,7 @@ def test_the_agent_ends_after_a_loop_that_is_killed(job: Job) -> None:
         wait_until(lambda: not job.monitor.nodes()["orphan"].is_online, "its farewell")
 
 
+@pytest.mark.slow
 def test_a_loop_that_does_nothing_for_long_does_not_silence_its_agent(job: Job) -> None:
     with loop_process(job, "busy") as (loop, _):
         loop.send_signal(signal.SIGSTOP)

@@ -61,6 +61,7 @@ COMMANDS = {line: None for block in blocks() if "&" not in block for line in blo
 """Each once. ``script/test`` is what runs this."""
 
 
+@pytest.mark.slow
 @pytest.mark.broker
 @pytest.mark.parametrize("line", [c for c in COMMANDS if not c.startswith("script/test")])
 def test_a_documented_command_runs(line: str, tmp_path: Path) -> None:
@@ -76,6 +77,7 @@ def test_a_documented_command_runs(line: str, tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.broker
 @pytest.mark.parametrize("block", BACKGROUND)
 def test_documented_parts_train_together(block: str, tmp_path: Path) -> None:

@@ -277,6 +277,7 @@ def test_a_wrong_password_and_a_forbidden_topic_are_told_apart(
     assert text in said
 
 
+@pytest.mark.slow
 def test_a_port_that_is_silent_to_mqtt_and_a_broker_that_acknowledges_nothing_are_told_apart(
     fleet: Production, servers: ExitStack, tmp_path: Path
 ) -> None:
@@ -308,6 +309,7 @@ def test_mqtt_over_websocket_is_looked_at_too(
     assert (name, "404" in said) == ("websocket", True)
 
 
+@pytest.mark.slow
 def test_the_command_disturbs_no_running_agent_and_says_that_it_is_there(
     fleet: Production,
 ) -> None:

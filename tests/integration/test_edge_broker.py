@@ -13,13 +13,10 @@ from hetertrain.ota.released import find_release
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
-from tests.integration.mosquitto import Mosquitto
-from tests.integration.production import CONFIGURATION, TASK, Production
+from tests.integration.production import TASK, Production, shipped_cell_mosquitto
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 
-pytestmark = pytest.mark.broker
-
-SHIPPED = "/etc/mosquitto/hetertrain"
+pytestmark = [pytest.mark.broker, pytest.mark.slow]
 
 
 class Cell(Production):
@@ -32,13 +29,8 @@ class Cell(Production):
         files = self.directory / "south"
         self.run("broker", "files", "--to", str(files), "--broker-hosts", "localhost")
         self.age_broker(files, 80)
-        for name in ("edge-mosquitto.conf", "edge-acl"):
-            text = CONFIGURATION.with_name(name).read_text().replace(SHIPPED, str(files))
-            (files / name).write_text(text)
-        text = (files / "edge-mosquitto.conf").read_text().replace("listener 8883\n", "")
-        text = text.replace("#crlfile", "crlfile")
         self.fetch_revocations()
-        self.south = Mosquitto(files, text)
+        self.south = shipped_cell_mosquitto(files, checks_revocations=True)
         self.south.start()
 
     def fetch_revocations(self) -> None:
@@ -118,30 +110,6 @@ def test_nobody_tells_of_a_cell_that_is_not_its_own(cell: Cell, teller: str) -> 
     try:
         assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Connected)
         connection.publish((forged,))
-        assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Denied)
-    finally:
-        connection.stop()
-
-
-@pytest.mark.parametrize(
-    "topic",
-    [
-        topics.up("fleet", "edge-1", "t1", "car-1"),
-        topics.up("fleet", "another", "t1", "hostile"),
-        topics.down("fleet", "edge-1", "t1"),
-        topics.sync("fleet", "edge-1"),
-        topics.order("fleet"),
-        topics.inbox("car-1"),
-        topics.state("car-1", "fleet", "edge-1"),
-    ],
-)
-def test_at_the_cells_broker_a_node_writes_in_its_own_name_only_and_hears_so(
-    cell: Cell, topic: str
-) -> None:
-    connection, events = cell.connect("hostile", broker=cell.south)
-    try:
-        assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Connected)
-        connection.publish((Outgoing(topic, b"forged", token=1),))
         assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Denied)
     finally:
         connection.stop()

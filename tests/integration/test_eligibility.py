@@ -31,6 +31,7 @@ from hetertrain_lab.demo.monitor import Monitor
 from hetertrain_vehicle.rules.signals import SignalsHeard, SignalTable
 from hetertrain_vehicle.rules.sources import open_source
 from hetertrain_vehicle.saved_progress import SavedVector
+from tests.integration.first_model import aggregator_of
 from tests.integration.mosquitto import Mosquitto
 from tests.integration.waiting import WAIT_SECONDS, poll, wait_until
 
@@ -176,7 +177,7 @@ def test_losing_eligibility_stops_a_running_step_and_later_it_goes_on_where_it_w
     vehicle += ["--train-when", "Vehicle.Speed < 1", "--step-seconds-min", str(STEP_SECONDS)]
     with ExitStack() as stack:
         url, say = stack.enter_context(mqtt_source(tmp_path, broker))
-        stack.enter_context(running(tmp_path, broker, ["aggregator", *TASK]))
+        stack.enter_context(running(tmp_path, broker, aggregator_of(tmp_path)))
         agent = stack.enter_context(running(tmp_path, broker, [*vehicle, "--signals", url]))
 
         wait_until(lambda: does("not_eligible"), "a vehicle of which nothing is known")
@@ -254,6 +255,7 @@ def test_a_databroker_takes_a_token_and_names_the_network(tmp_path, broker):
         signals.stop()
 
 
+@pytest.mark.slow
 def test_a_paused_trainer_ends_with_its_agent_however_that_ends(
     tmp_path: Path, broker: Mosquitto, monitor: Monitor
 ) -> None:
@@ -294,6 +296,7 @@ def test_a_link_that_may_not_be_used_is_closed_with_the_reason_and_opened_again(
         wait_until(lambda: monitor.nodes()["car-1"].is_online, "the link again")
 
 
+@pytest.mark.slow
 def test_a_jobs_mistaken_rule_cuts_no_vehicle_off_for_longer_than_until_it_looks_again(
     tmp_path: Path, broker: Mosquitto, monitor: Monitor
 ) -> None:
@@ -318,7 +321,7 @@ def test_a_jobs_mistaken_rule_cuts_no_vehicle_off_for_longer_than_until_it_looks
     vehicle = ["vehicle", "--node", "car-1", *TASK, "--labels", "index=0", "--labels", "of=4"]
     with ExitStack() as stack:
         stack.callback(control.stop)
-        stack.enter_context(running(tmp_path, broker, ["aggregator", *TASK]))
+        stack.enter_context(running(tmp_path, broker, aggregator_of(tmp_path)))
         stack.enter_context(running(tmp_path, broker, vehicle, HASTY))
 
         def state() -> NodeState:
@@ -341,6 +344,7 @@ def test_a_jobs_mistaken_rule_cuts_no_vehicle_off_for_longer_than_until_it_looks
         assert state().bytes_down - before.bytes_down < 1 << 20
 
 
+@pytest.mark.slow
 def test_versions_of_the_time_without_a_link_do_not_cross_it_when_it_opens_again(
     tmp_path: Path, broker: Mosquitto, monitor: Monitor
 ) -> None:
@@ -354,7 +358,7 @@ def test_versions_of_the_time_without_a_link_do_not_cross_it_when_it_opens_again
     others.start()
     with ExitStack() as stack:
         stack.callback(others.stop)
-        stack.enter_context(running(tmp_path, broker, ["aggregator", *TASK]))
+        stack.enter_context(running(tmp_path, broker, aggregator_of(tmp_path)))
         stack.enter_context(running(tmp_path, broker, vehicle))
 
         def state() -> NodeState:
@@ -372,6 +376,7 @@ def test_versions_of_the_time_without_a_link_do_not_cross_it_when_it_opens_again
         assert state().bytes_down - before.bytes_down < 1 << 20
 
 
+@pytest.mark.slow
 def test_what_is_learnt_while_the_link_is_closed_is_sent_after_a_restart(
     tmp_path: Path, broker: Mosquitto, monitor: Monitor
 ) -> None:
@@ -382,7 +387,7 @@ def test_what_is_learnt_while_the_link_is_closed_is_sent_after_a_restart(
     state = tmp_path / "vehicle" / "car-1" / "jobs" / "job"
     kept = state / "progress.frame"
 
-    with running(tmp_path, broker, ["aggregator", *TASK]):
+    with running(tmp_path, broker, aggregator_of(tmp_path)):
         with running(tmp_path, broker, vehicle) as agent:
             wait_until(lambda: "car-1" in monitor.nodes(), "the agent")
             wait_until(lambda: monitor.nodes()["car-1"].updates > 0, "its first update")
@@ -402,6 +407,7 @@ def test_what_is_learnt_while_the_link_is_closed_is_sent_after_a_restart(
     assert re.search(rf"progress_taken_up.*steps.*{head.steps}\b", log)
 
 
+@pytest.mark.slow
 def test_the_jobs_rules_count_unless_the_owner_says_otherwise(
     tmp_path: Path, broker: Mosquitto, monitor: Monitor
 ) -> None:
@@ -435,6 +441,7 @@ def test_the_jobs_rules_count_unless_the_owner_says_otherwise(
     connection.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("budget", "doing", "reason"),
     [
@@ -447,7 +454,7 @@ def test_what_is_used_up_is_used_no_more_and_the_fleet_is_told(
 ) -> None:
     vehicle = ["vehicle", "--node", "car-1", *TASK, "--labels", "index=0", "--labels", "of=4"]
     with ExitStack() as stack:
-        stack.enter_context(running(tmp_path, broker, ["aggregator", *TASK]))
+        stack.enter_context(running(tmp_path, broker, aggregator_of(tmp_path)))
         stack.enter_context(running(tmp_path, broker, [*vehicle, *budget]))
 
         def does(doing: str) -> bool:
@@ -460,6 +467,7 @@ def test_what_is_used_up_is_used_no_more_and_the_fleet_is_told(
         assert "of 0.0" in state.budgets
 
 
+@pytest.mark.slow
 def test_a_vehicle_that_reaches_its_reserve_stays_online_and_says_why(
     tmp_path: Path, broker: Mosquitto, monitor: Monitor
 ) -> None:
@@ -475,6 +483,7 @@ def test_a_vehicle_that_reaches_its_reserve_stays_online_and_says_why(
         assert monitor.nodes()["car-1"].doing == "not_eligible"
 
 
+@pytest.mark.slow
 def test_what_a_trainer_took_that_failed_before_its_first_report_is_counted(
     tmp_path: Path, broker: Mosquitto
 ) -> None:
@@ -486,6 +495,7 @@ def test_what_a_trainer_took_that_failed_before_its_first_report_is_counted(
     assert seconds > 0.5, "to load torch alone takes longer"
 
 
+@pytest.mark.slow
 def test_a_vehicle_goes_to_the_next_cell_where_it_has_no_link_and_to_the_one_that_signals_name(
     tmp_path: Path, broker: Mosquitto
 ) -> None:

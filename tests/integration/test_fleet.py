@@ -67,6 +67,7 @@ def watched(tmp_path: Path) -> Iterator[Watched]:
             monitor.stop()
 
 
+@pytest.mark.slow
 def test_versions_go_on_when_a_vehicle_and_a_gateway_are_killed(watched: Watched) -> None:
     wait_until(lambda: watched.version() >= 5, "the first versions")
     watched.fleet.kill("vehicle-01")
@@ -99,6 +100,7 @@ def test_a_killed_aggregator_resumes_where_it_was_and_loses_nothing(watched: Wat
     assert_each_update_counted_once(history)
 
 
+@pytest.mark.slow
 def test_a_full_disk_is_shown_and_training_goes_on_when_there_is_room(watched: Watched) -> None:
     """A limit on the size of its files makes every write fail, as a full disk does."""
     wait_until(lambda: watched.version() >= 3, "the first versions")
@@ -118,6 +120,7 @@ def test_a_full_disk_is_shown_and_training_goes_on_when_there_is_room(watched: W
     assert_each_update_counted_once(watched.history())
 
 
+@pytest.mark.slow
 def test_a_damaged_journal_is_said_and_the_job_goes_on_as_another_run(watched: Watched) -> None:
     wait_until(lambda: watched.version() >= 5, "the first versions")
     watched.fleet.kill("cloud")
@@ -179,6 +182,7 @@ def test_garbage_and_replays_on_every_topic_are_counted_and_change_nothing(
     assert json.loads(capsys.readouterr().out)["is_clean"]
 
 
+@pytest.mark.slow
 def test_a_stopped_fleet_leaves_no_process_and_a_final_model(watched: Watched) -> None:
     wait_until(lambda: watched.version() >= 2, "the first versions")
     processes = [*watched.fleet.processes.values()]

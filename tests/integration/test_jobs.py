@@ -5,21 +5,24 @@ from __future__ import annotations
 import sys
 import tracemalloc
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 from safetensors.numpy import load
+from sqlalchemy import select
 
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.messages import NodeState
-from hetertrain_cloud.control.jobs import order_to_nodes
+from hetertrain.core.messages import Assignment, NodeState
+from hetertrain_cloud.control.jobs import order_to_nodes, wanted_jobs
 from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.store.checkpoints import OLDER, CheckpointStore, kept_versions, read_model
 from tests.builders import make_status, note_metrics, note_version
 from tests.control import JOB, TASK, Bench, code, enrol, say
+from tests.unit.test_assignment import choice, taken
 
 
 def test_labels_decide_which_jobs_a_node_may_hear(bench: Bench) -> None:
@@ -32,6 +35,30 @@ def test_labels_decide_which_jobs_a_node_may_hear(bench: Bench) -> None:
     assert bench.enrol(client, "car-2", labels={"r": "s"})["jobs"] == ["fleet"]
     client.patch("/api/v1/nodes/car-2", json={"labels": {"r": "n"}}, headers={"If-Match": '"1"'})
     assert "ht/1/north/+/sync" in set().union(*bench.plane.rights()["car-2"].shared.values())
+
+
+def test_a_vehicle_is_told_to_take_the_running_job_of_the_highest_priority_that_wants_it(
+    bench: Bench, tmp_path: Path
+) -> None:
+    client, numbers = bench.client(), count(1)
+    vehicles = {region: choice(tmp_path / region) for region in ("north", "south")}
+
+    def jobs_taken() -> list[str | None]:
+        with bench.plane.database.read() as transaction:
+            jobs = list(transaction.scalars(select(Job)))
+        for region, vehicle in vehicles.items():
+            wanted = wanted_jobs({"region": region}, jobs)
+            vehicle.take(Assignment(node="car-1", number=next(numbers), jobs=wanted))
+        return [taken(vehicle) for vehicle in vehicles.values()]
+
+    urgent = {"task": TASK, "priority": 5, "eligible_labels": {"region": "north"}}
+    for job in (JOB, {"name": "urgent", "specification": urgent}):
+        bench.clock.move(seconds=1)
+        client.post("/api/v1/jobs", json=job)
+        client.post(f"/api/v1/jobs/{job['name']}/start")
+    assert jobs_taken() == ["urgent", "fleet"]
+    client.post("/api/v1/jobs/urgent/stop")
+    assert jobs_taken() == ["fleet", "fleet"]
 
 
 def test_a_custom_strategy_is_tried_outside_the_control_plane(

@@ -66,6 +66,7 @@ def is_settled(tiers: list[str], expected: set[str]) -> bool:
     return len(tiers) >= SETTLED_TRANSFERS and expected.issuperset(tiers[-SETTLED_TRANSFERS:])
 
 
+@pytest.mark.slow
 def test_the_tier_follows_a_link_from_64_kilobits_to_50_megabits_and_back(start: Start) -> None:
     pair, link = start(64e3, tier="t0", model_size=3_000, follows_link=True)
     seqs = iter(range(100))

@@ -13,6 +13,8 @@ from hetertrain_lab.demo.fleet import Fleet, FleetPlan
 from tests.integration.waiting import wait_until
 from tests.models import plain_model
 
+pytestmark = pytest.mark.slow
+
 NODES = {"vehicle-01", "vehicle-02"}
 END_SECONDS = 60.0
 

@@ -19,6 +19,7 @@ from tests.integration.production import Production
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.broker,
     pytest.mark.skipif(bool(weaknesses()), reason="this kernel cannot hold a sandbox"),
 ]

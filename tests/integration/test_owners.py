@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 
 from hetertrain_lab.demo.monitor import Monitor
+from tests.integration.first_model import aggregator_of
 from tests.integration.mosquitto import Mosquitto
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = pytest.mark.broker
 HETERTRAIN = Path(sys.executable).with_name("hetertrain")
 TASK = ["--task", "hetertrain_lab.driving:DrivingTask"]
-AGGREGATOR = ["aggregator", *TASK]
 VEHICLE = ["vehicle", "--node", "car-1", "--cell", "cloud", *TASK, "--labels", "index=0"]
 TRANSPORT_FAILED = 7
 
@@ -54,10 +54,10 @@ def is_running(monitor: Monitor) -> bool:
 def test_a_second_aggregator_is_refused_and_the_first_undisturbed(
     start: Start, monitor: Monitor, tmp_path: Path
 ) -> None:
-    first = start(AGGREGATOR)
+    first = start(aggregator_of(tmp_path))
     wait_until(lambda: is_running(monitor), "the first aggregator")
 
-    second = start(AGGREGATOR)
+    second = start(aggregator_of(tmp_path))
 
     assert second.wait(WAIT_SECONDS) == TRANSPORT_FAILED
     assert "another process is connected as job-aggregator" in (tmp_path / "log-1").read_text()
@@ -65,13 +65,14 @@ def test_a_second_aggregator_is_refused_and_the_first_undisturbed(
     assert "disconnected" not in (tmp_path / "log-0").read_text()
 
 
+@pytest.mark.slow
 def test_an_aggregator_that_was_paused_and_replaced_ends_when_it_goes_on(
     start: Start, monitor: Monitor, tmp_path: Path
 ) -> None:
-    first = start(AGGREGATOR)
+    first = start(aggregator_of(tmp_path))
     wait_until(lambda: is_running(monitor), "the first aggregator")
     first.send_signal(signal.SIGSTOP)
-    second = start(AGGREGATOR)
+    second = start(aggregator_of(tmp_path))
     wait_until(lambda: "connected" in (tmp_path / "log-1").read_text(), "the second aggregator")
 
     first.send_signal(signal.SIGCONT)
@@ -84,7 +85,7 @@ def test_an_aggregator_that_was_paused_and_replaced_ends_when_it_goes_on(
 def test_a_second_node_of_a_name_is_refused_and_the_first_undisturbed(
     start: Start, monitor: Monitor, tmp_path: Path
 ) -> None:
-    start(AGGREGATOR)
+    start(aggregator_of(tmp_path))
     first = start([*VEHICLE, "--labels", "of=2"])
     wait_until(lambda: "car-1" in monitor.nodes(), "the first vehicle")
 
@@ -121,6 +122,7 @@ class Flat(Task):
 """
 
 
+@pytest.mark.slow
 def test_a_vehicle_on_a_plateau_rests_keeps_its_name_and_wakes_with_new_data(
     start: Start, monitor: Monitor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -82,6 +82,7 @@ def test_nodes_evaluate_versions_on_their_own_data(fleet: Production) -> None:
     assert measured["least"] <= measured["mean"] <= 1
 
 
+@pytest.mark.slow
 def test_another_learning_rate_reaches_a_running_fleet_and_a_typo_nobody(
     fleet: Production,
 ) -> None:
@@ -331,6 +332,7 @@ def test_a_job_ends_by_its_own_rule_and_says_why(fleet: Production) -> None:
     assert status["version"] >= limit
 
 
+@pytest.mark.slow
 def test_a_stopped_job_is_deleted_with_its_folder(fleet: Production) -> None:
     fleet.create_job("trial")
     folder = fleet.directory / "cloud" / "jobs" / "trial"

@@ -21,6 +21,7 @@ from tests.integration.test_over_the_air import TASK, create, write_data
 from tests.integration.waiting import wait_until
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.broker,
     pytest.mark.skipif(bool(weaknesses()), reason="this kernel cannot hold a sandbox"),
 ]

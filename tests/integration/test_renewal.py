@@ -58,6 +58,7 @@ def test_a_brokers_alert_lasts_until_it_is_reloaded_and_no_session_ends(fleet: P
     fleet.enrol("car-2")  # The plugin works after the reload.
 
 
+@pytest.mark.slow
 def test_a_renewal_that_cannot_work_is_refused(fleet: Production, tmp_path: Path) -> None:
     renew = ("broker", "renew", "--url", fleet.url, "--directory", str(tmp_path))
     fleet.run(*renew, code=CredentialError.exit_code)
@@ -66,6 +67,7 @@ def test_a_renewal_that_cannot_work_is_refused(fleet: Production, tmp_path: Path
     fleet.run(*renew, code=TransportError.exit_code)  # No broker runs there.
 
 
+@pytest.mark.slow
 def test_the_containers_broker_comes_back_from_an_expired_certificate(
     fleet: Production, tmp_path: Path
 ) -> None:
@@ -100,6 +102,7 @@ def test_a_renewed_certificate_ends_the_wait_for_the_next_connection(
         connection.stop()
 
 
+@pytest.mark.slow
 def test_a_parked_car_that_starts_before_the_cloud_is_reachable_comes_back(
     fleet: Production,
 ) -> None:

@@ -82,6 +82,7 @@ def test_a_rival_that_crashes_is_an_error_and_no_defeat(tmp_path) -> None:
         Race(COURSE, 0.2, 1, tmp_path).flower(Path("false"), Work("steps", 1), 60.0)
 
 
+@pytest.mark.slow
 @pytest.mark.broker
 def test_our_side_finishes_in_real_processes_with_the_first_model_counted(tmp_path) -> None:
     finish = Race(COURSE, 0.2, 1, tmp_path).hetertrain(300.0)

@@ -87,7 +87,8 @@ def test_no_code_runs_beside_a_thread_that_began_earlier(
         try_task(code, code.with_name("scratch"), "counting:", {})
 
 
-@pytest.mark.parametrize("abi", [1, pytest.param(6, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("abi", [1, 6])
 def test_a_trainer_holds_all_threads_and_its_loader_works_under_the_longest_name(
     code: Path, monkeypatch: pytest.MonkeyPatch, abi: int
 ) -> None:

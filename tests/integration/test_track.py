@@ -16,6 +16,8 @@ from tests.builders import note_metrics, note_version
 from tests.control import JOB, Bench
 from tests.integration.test_releases_api import keep_versions
 
+pytestmark = pytest.mark.slow
+
 CREATED = "2026-01-01T00:00:00Z"
 
 

@@ -17,6 +17,8 @@ from hetertrain.errors import ControlError, SettingsError
 from hetertrain_cloud.operator import tracking
 from hetertrain_cloud.operator.tracking import MlflowTracker, TensorBoardTracker, follow, run_track
 
+pytestmark = pytest.mark.slow
+
 AT = "2026-01-01T00:00:00Z"
 
 

@@ -71,6 +71,7 @@ def does(monitor: Monitor, doing: str) -> bool:
     return state is not None and state.doing == doing
 
 
+@pytest.mark.slow
 @pytest.mark.broker
 def test_a_task_that_finds_no_data_is_told_of_and_tried_again(
     tmp_path: Path, broker: Mosquitto, monitor: Monitor
@@ -88,6 +89,7 @@ def test_a_task_that_finds_no_data_is_told_of_and_tried_again(
         wait_until(lambda: does(monitor, "joining"), "a trainer that has loaded")
 
 
+@pytest.mark.slow
 @pytest.mark.broker
 def test_a_step_that_hangs_is_ended_told_of_and_training_goes_on(
     tmp_path: Path, broker: Mosquitto, monitor: Monitor
@@ -108,6 +110,7 @@ def test_a_step_that_hangs_is_ended_told_of_and_training_goes_on(
         wait_until(lambda: does(monitor, "training"), "the next trainer's steps")
 
 
+@pytest.mark.slow
 @pytest.mark.broker
 def test_a_vehicle_without_the_memory_to_train_a_whole_model_trains_a_part(
     tmp_path: Path, broker: Mosquitto, monitor: Monitor
@@ -124,6 +127,7 @@ def test_a_vehicle_without_the_memory_to_train_a_whole_model_trains_a_part(
             wait_until(lambda: (JobHistory(tmp_path / "job").newest() or 0) > 0, "a version")
 
 
+@pytest.mark.slow
 @pytest.mark.broker
 def test_an_agent_whose_task_does_not_exist_says_so_and_ends(
     tmp_path: Path, broker: Mosquitto, monitor: Monitor
@@ -141,7 +145,14 @@ def children_of(pid: int) -> list[int]:
 
 
 @pytest.mark.broker
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGKILL])
+@pytest.mark.parametrize(
+    "number",
+    [
+        pytest.param(signal.SIGTERM, marks=pytest.mark.slow),
+        pytest.param(signal.SIGINT, marks=pytest.mark.slow),
+        signal.SIGKILL,
+    ],
+)
 def test_a_task_may_load_its_data_in_processes_and_they_end_with_the_agent(
     number: signal.Signals, tmp_path: Path, broker: Mosquitto, monitor: Monitor
 ) -> None:
@@ -154,6 +165,7 @@ def test_a_task_may_load_its_data_in_processes_and_they_end_with_the_agent(
         wait_until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in started), "their end")
 
 
+@pytest.mark.slow
 @pytest.mark.broker
 def test_a_trainer_keeps_to_its_share_of_the_processor_and_stops_at_once(tmp_path: Path) -> None:
     share = 0.1

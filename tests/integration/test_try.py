@@ -68,6 +68,7 @@ def table(tmp_path: Path) -> Path:
     return tmp_path / "trips.parquet"
 
 
+@pytest.mark.slow
 def test_a_file_and_a_table_are_enough_to_see_what_a_fleet_brings(
     table: Path, tmp_path: Path
 ) -> None:

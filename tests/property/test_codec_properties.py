@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
@@ -149,6 +150,7 @@ def test_sums_are_exact_whatever_the_order_and_the_form(
     assert sums.tolist() == exact_sums([each.decoded.dense() for each in encoded], factors)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32), weights)
 def test_long_vectors_add_up_across_the_blocks_of_scratch(seed: int, weight: float) -> None:
     delta = np.random.default_rng(seed).standard_normal(140_000).astype(np.float32)

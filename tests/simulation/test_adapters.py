@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from hetertrain.core.tiers import TIERS
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import simulate
 from hetertrain_lab.trial import deal_rows
+
+pytestmark = pytest.mark.slow
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "commands"
 WHOLE_MODEL_BYTES = 4 * 22_700_000

@@ -29,15 +29,26 @@ CELL = {
     },
 }
 
+SYNTHETIC = {"parameters": 50}
+"""For what does not depend on how well the model learns."""
+
 
 class LongOutage:
     """A fleet of one cell that loses its cloud, and its gateway for a moment in the middle."""
 
-    def __init__(self, directory: Path, local_after_seconds: float | None, **limits: int) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        local_after_seconds: float | None,
+        learning: object = CELL["learning"],
+        **limits: int,
+    ) -> None:
         gateways = {"count": 1, "local_after_seconds": local_after_seconds} | limits
-        self.fleet = SimulatedFleet(parse_scenario(CELL | {"gateways": gateways}), 1, directory)
+        plain = CELL | {"gateways": gateways, "learning": learning}
+        self.fleet = SimulatedFleet(parse_scenario(plain), 1, directory)
         self.gateway = self.fleet.gateways[0]
-        self.accuracies: list[float] = []
+        self.metrics: list[dict[str, float]] = []
+        self.digests: list[str] = []
         self.versions: list[int] = []
         self.waiting: list[str] = []
         self.inbox_bytes: list[int] = []
@@ -53,12 +64,17 @@ class LongOutage:
         fleet, driver = self.fleet, self.gateway.driver
         model = driver.cell.downlink.broadcaster.model
         assert model is not None
-        self.accuracies.append(fleet.lesson.measure(model.checkpoint)["accuracy"])
+        self.metrics.append(fleet.lesson.measure(model.checkpoint))
+        self.digests.append(model.checkpoint.digest())
         self.versions.append(model.version)
         status = driver.status(fleet.clock.now)
         assert status is not None
         self.waiting.append(status.waiting_for)
         self.inbox_bytes.append(driver._stores.backlog.num_bytes)
+
+    @property
+    def accuracies(self) -> list[float]:
+        return [each["accuracy"] for each in self.metrics]
 
     def lost(self) -> list[tuple[str, int]]:
         """Return what was acknowledged and is nowhere in the cloud a minute later."""
@@ -66,6 +82,18 @@ class LongOutage:
         return self.fleet.ledger.lost(set(still_open), ENDS_AT)
 
 
+def test_a_cell_without_its_cloud_is_served_local_versions_and_loses_no_update(
+    tmp_path: Path,
+) -> None:
+    run = LongOutage(tmp_path, 1.0, SYNTHETIC)
+    assert len(set(run.digests)) == 3
+    assert len(set(run.versions)) == 1
+    assert "local version" in run.waiting[2]
+    assert len(run.fleet.ledger.acknowledged) > 200
+    assert run.lost() == []
+
+
+@pytest.mark.slow
 def test_a_cell_learns_on_without_its_cloud_and_each_of_its_updates_is_counted_once(
     tmp_path: Path,
 ) -> None:
@@ -89,6 +117,7 @@ def test_a_cell_learns_on_without_its_cloud_and_each_of_its_updates_is_counted_o
         assert run.result.evaluations[-1].metrics["accuracy"] > 0.5
 
 
+@pytest.mark.slow
 def test_a_full_inbox_holds_back_the_cell_and_loses_nothing(tmp_path: Path) -> None:
     limit = 120_000  # One update of each vehicle, which an empty inbox takes at once.
     run = LongOutage(tmp_path, None, inbox_bytes_max=limit)
@@ -111,13 +140,14 @@ def test_a_cell_that_starts_anew_without_its_cloud_is_served_the_version_it_had(
                 for vehicle in self.fleet.vehicles:
                     vehicle.crash()
 
-    run = Late(tmp_path, None)
+    run = Late(tmp_path, None, SYNTHETIC)
     held = [vehicle.driver.worker for vehicle in run.fleet.vehicles]
     assert run.versions[1] == run.versions[2] > 0
     assert all(worker.num_steps > 100 for worker in held)
     assert run.lost() == []
 
 
+@pytest.mark.slow
 def test_a_paused_jobs_gateway_rests_though_nobody_takes_its_backlog(tmp_path: Path) -> None:
     plain = CELL | {"seconds": 40.0, "learning": {"parameters": 50}}
     fleet = SimulatedFleet(parse_scenario(plain), 1, tmp_path)
@@ -144,8 +174,10 @@ def test_a_paused_jobs_gateway_rests_though_nobody_takes_its_backlog(tmp_path: P
     assert said[1][1] == back.waiting_for
 
 
-@pytest.mark.parametrize("seed", range(2))
-@pytest.mark.parametrize("forward", list(Form))
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "forward", [f if f is Form.EXACT else pytest.param(f, marks=pytest.mark.slow) for f in Form]
+)
 def test_a_day_of_many_partials_is_counted_once_through_crashes(
     forward: Form, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

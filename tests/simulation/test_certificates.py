@@ -157,6 +157,7 @@ def years(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Years]:
     made.plane.database.close()
 
 
+@pytest.mark.slow
 def test_nothing_expires_unannounced_in_400_days(years: Years) -> None:
     daily, parked = Car(years, "daily"), Car(years, "parked")
     broker, cell = Broker(years, "broker"), Broker(years, "cell")

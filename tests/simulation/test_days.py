@@ -39,6 +39,7 @@ def directory():
         yield made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "plan",
     [
@@ -111,6 +112,7 @@ def test_each_start_has_the_same_seed_and_another_order():
     assert len({trainer.step() for trainer in trainers}) == 3
 
 
+@pytest.mark.slow
 def test_quality_is_measured_each_midnight_and_shown_in_days():
     result = simulate(
         scenario(days=2, learning={"task": DRIVING, "arrives": True}), 1, is_checked=False
@@ -129,6 +131,7 @@ def test_a_task_whose_data_cannot_arrive_is_refused():
         Lesson(Learning(task=f"{__name__}:Fixed", arrives=True), 5, 1)
 
 
+@pytest.mark.slow
 def test_the_city_holds_the_same_windows_as_the_pilot():
     city, pilot = (
         torch.cat([task.all_examples(node)[1] for node in Learning().nodes(count, 1)]).sort()[0]
@@ -153,6 +156,7 @@ def test_the_benchmark_refuses_a_wrong_table_before_it_runs(tmp_path):
         month.run(Bench(directory=tmp_path, table=tmp_path / "t.csv"))
 
 
+@pytest.mark.slow
 def test_the_benchmark_reports_its_figures_and_keeps_each_run(tmp_path, monkeypatch):
     rows = (f"{i % 4},{i},ICE,{i % 7}{',1' * len(INPUTS)}\n" for i in range(40))
     table = tmp_path / "t.csv"

@@ -80,6 +80,7 @@ def assert_true_figure(fleet, version, cars=(0, 1, 2)):
     assert fleet.history.measured(version) == {"mse": pytest.approx(truth, rel=1e-9)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gateways", [0, 2])
 @pytest.mark.parametrize("policy", ["sap", "fedavg", "fedbuff", "fedasync", "ssgd"])
 def test_a_figure_is_of_the_kept_file_on_all_nodes_under_every_policy(make, policy, gateways):
@@ -115,7 +116,7 @@ def answered(fleet, version):
     return [int(result.node[-1]) for result in fleet.history.results(version)]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2, 3))])
 def test_figures_stay_true_through_crashes_outages_and_roaming(make, seed):
     troubles = {"crash_seconds": 40, "restart_seconds": (1, 5)}
     fleet = make(
@@ -141,6 +142,7 @@ def test_the_last_version_of_a_short_job_is_evaluated(make):
     assert best(fleet.folder) == driver.machine.checkpoint.version == last > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["sap", "fedavg", "fedbuff"])
 def test_history_names_new_parameters_only_once_nodes_train_with_them(make, policy):
     fleet = make(policy=policy)
@@ -153,6 +155,7 @@ def test_history_names_new_parameters_only_once_nodes_train_with_them(make, poli
     assert {car.driver.worker._parameters for car in fleet.vehicles} == {'{"rate": 5}'}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gateways", [0, 1])
 def test_a_job_recovers_from_parameters_that_broke_every_trainer(make, gateways):
     fleet = make(policy="fedbuff", gateways={"count": gateways})
@@ -183,6 +186,7 @@ def test_a_job_recovers_from_parameters_that_broke_every_trainer(make, gateways)
     assert not any(row["parameters"] for row in fleet.history.after(0))
 
 
+@pytest.mark.slow
 def test_an_older_agents_reports_count_and_are_marked_as_approximate(make):
     fleet = make({"evaluation_nodes": 4})
     run(fleet, 1, *fleet.processes)

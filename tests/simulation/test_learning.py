@@ -146,8 +146,12 @@ class Fleet:
         return self.task.evaluate(self.model.float(), None)["accuracy"]
 
 
-@pytest.mark.parametrize("speeds", [(200.0, 200.0), (1.0, 6.0, 35.0, 200.0)])
-@pytest.mark.parametrize("task", [Momentum, AdamW, HalfPrecision])
+@pytest.mark.parametrize(
+    "speeds", [pytest.param((200.0, 200.0), marks=pytest.mark.slow), (1.0, 6.0, 35.0, 200.0)]
+)
+@pytest.mark.parametrize(
+    "task", [Momentum, *(pytest.param(t, marks=pytest.mark.slow) for t in (AdamW, HalfPrecision))]
+)
 def test_no_honest_work_is_refused_or_lost_and_the_model_learns(
     task: type[Task], speeds: tuple[float, ...]
 ) -> None:

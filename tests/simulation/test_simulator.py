@@ -48,6 +48,7 @@ def digests(result: Result) -> tuple[str, str]:
     return result.model_digest, result.event_digest
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_bytes_again_and_in_another_process() -> None:
     scenario = parse_scenario(FLEET)
     first = simulate(scenario, 1)
@@ -65,13 +66,14 @@ def test_a_seed_gives_the_same_bytes_again_and_in_another_process() -> None:
     assert digests(simulate(scenario, 2)) != digests(first)
 
 
-@pytest.mark.parametrize("first", range(0, 20, 10))
-def test_random_fleets_break_no_promise(first: int) -> None:
-    for seed in range(first, first + 10):
+@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 20), marks=pytest.mark.slow)])
+def test_random_fleets_break_no_promise(seeds: range) -> None:
+    for seed in seeds:
         failure = fuzz_one(seed)
         assert failure is None, f"{failure.message}\nreplay: {failure.replay}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", sorted(SYNC_PRESETS))
 def test_every_policy_makes_versions_and_keeps_every_promise(policy: str) -> None:
     result = simulate(parse_scenario(FLEET | {"policy": policy}), 3)
@@ -104,6 +106,7 @@ def test_an_update_counted_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> No
         [simulate(scenario, seed) for seed in range(20)]
 
 
+@pytest.mark.slow
 def test_progress_that_comes_back_after_a_crash_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     load = SavedProgress.load
 
@@ -142,6 +145,7 @@ def test_an_acknowledgement_before_the_journal_is_found(monkeypatch: pytest.Monk
         [simulate(scenario, seed) for seed in range(10)]
 
 
+@pytest.mark.slow
 def test_a_failure_is_made_smaller_and_replays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Seen, "add", forgetful)
     found = next(f for f in map(fuzz_one, range(100, 140)) if f is not None)
@@ -153,6 +157,7 @@ def test_a_failure_is_made_smaller_and_replays(monkeypatch: pytest.MonkeyPatch) 
     assert again.message == small.message
 
 
+@pytest.mark.slow
 def test_real_gradients_learn_in_virtual_time() -> None:
     task = "hetertrain_lab.digits:SmallDigitsTask"
     learning = {"task": task, "labels": {"alpha": "1000"}, "learning_rate": 0.3, "target": 0.6}
@@ -206,6 +211,7 @@ def test_the_command_prints_one_json_object_and_writes_a_page(tmp_path, capsys) 
     assert "staleness of updates" in page.read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_a_failed_search_says_how_to_replay_and_fails(monkeypatch, capsys) -> None:
     monkeypatch.setattr(Seen, "add", forgetful)
     assert main(["simulate", "--fuzz", "40", "--seed", "100"]) == 1

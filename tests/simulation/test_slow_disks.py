@@ -8,6 +8,8 @@ from hetertrain.wire.downlink import Downlink
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import simulate
 
+pytestmark = pytest.mark.slow
+
 FLEET = {
     "name": "slow disks",
     "seconds": 120.0,

@@ -218,6 +218,7 @@ def test_rows_arrive_in_order_and_all_rows_judge(learning, tmp_path) -> None:
         assert lesson.results(lesson.initial)[0].examples == 8
 
 
+@pytest.mark.slow
 def test_a_trial_over_days_takes_its_traffic_from_its_own_run(run) -> None:
     found = run(steps=None, days=2, schedule={"minutes_a_day": 1})
     assert found["days"] == 2
@@ -226,6 +227,7 @@ def test_a_trial_over_days_takes_its_traffic_from_its_own_run(run) -> None:
     assert "stand-in" not in found["megabytes_basis"]
 
 
+@pytest.mark.slow
 def test_more_trips_cost_more_megabytes(run) -> None:
     few, many = (run(schedule={"trips_a_day": n})["megabytes_per_node_month"] for n in (1, 6))
     assert 0 < few < many

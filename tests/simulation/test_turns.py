@@ -47,6 +47,7 @@ def trip(fleet, car, seconds):
     return car.usage().steps - before.steps, car.usage().bytes_down - before.bytes_down
 
 
+@pytest.mark.slow
 def test_a_trip_is_one_turn_and_downloads_only_what_has_changed(make):
     fleet = make()
     for car in fleet.vehicles:
@@ -84,6 +85,7 @@ def test_a_car_without_a_link_takes_one_turn_which_keeps_its_base_version(make, 
     assert (made[0], made[2]) == (car.name, base)
 
 
+@pytest.mark.slow
 def test_cars_that_never_meet_learn_together():
     schedule = {"minutes_a_day": 10, "trips_a_day": 16, "never_together": True}
     learning = {"task": "hetertrain_lab.driving:DrivingTask", "averages": True}

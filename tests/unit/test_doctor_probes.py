@@ -88,6 +88,7 @@ def test_a_key_in_a_system_folder_is_refused(tmp_path: Path) -> None:
     assert "which tasks may read" in found.found
 
 
+@pytest.mark.slow
 @needs_sandbox
 def test_a_device_takes_a_real_step_in_the_sandbox(tmp_path: Path) -> None:
     assert finding("gpu", tmp_path, trainer_device="cpu:0").found == "cpu:0 trains in the sandbox"

@@ -51,6 +51,7 @@ def test_a_car_with_four_rows_trains_on_all_of_them(tmp_path: Path, trips: tuple
     assert task.evaluate(model, node) == {"examples": 0}
 
 
+@pytest.mark.slow
 def test_the_onnx_file_has_the_reported_error_in_real_units(tmp_path: Path) -> None:
     task, node = ENERGY["Energy"](), car(tmp_path, "fuel", (4, 5))
     model = task.model(node).eval()

@@ -17,6 +17,8 @@ from torch.utils._pytree import tree_leaves
 from hetertrain.errors import TaskError
 from hetertrain.export import GRAPH, WEIGHTS, export_model
 
+pytestmark = pytest.mark.slow
+
 TIME = {1: "time"}
 
 

@@ -41,6 +41,7 @@ def test_each_image_is_dealt_once_and_nobody_gets_much_more_than_a_share() -> No
     assert len({len(share) for share in shares}) > 1
 
 
+@pytest.mark.slow
 def test_a_step_of_the_rounds_task_is_a_whole_round(tmp_path: Path) -> None:
     write_files(tmp_path)
     task = FashionRoundsTask()

@@ -11,6 +11,7 @@ import pytest
 
 from hetertrain_cloud.control.jobs import JobSpecification
 from hetertrain_vehicle.settings import VehicleSettings
+from tests.conftest import SLOW_FILE
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [*ROOT.glob("*.md"), *sorted((ROOT / "docs").rglob("*.md"))]
@@ -119,8 +120,8 @@ def test_every_promise_has_a_test_that_is_not_slow() -> None:
     slow: set[str] = set()
     for path in ROOT.glob("tests/*/test_*.py"):
         source = path.read_text(encoding="utf-8")
-        is_slow = re.search(r"^pytestmark = .*mark\.slow", source, re.MULTILINE)
-        mark = r"" if is_slow else r"^@pytest\.mark\.slow\n(?:@.*\n)*"
+        is_slow = SLOW_FILE.search(source)
+        mark = r"" if is_slow else r"^@pytest\.mark\.slow\n(?:.+\n)*?"
         slow |= set(re.findall(mark + r"^def (test_\w+)", source, re.MULTILINE))
     text = (ROOT / "docs" / "reliability.md").read_text(encoding="utf-8")
     rows = [set(re.findall(r"`(test_\w+)`", row)) for row in text.splitlines() if row[:1] == "|"]

@@ -225,6 +225,7 @@ def test_fingerprints_forgive_rounding_and_notice_order_and_fine_tuning():
     assert alike == [True, False, False]
 
 
+@pytest.mark.slow
 def test_personal_layers_are_not_released_untrained(tmp_path, monkeypatch, request):
     monkeypatch.setenv("PYTHONPATH", str(request.config.rootpath))
     file = saved(tmp_path, Plain().model(None)[:4].state_dict())

@@ -34,6 +34,7 @@ def test_installed_code_is_packed_without_other_libraries(
     assert packed("single:Line") == {"single.py"}
 
 
+@pytest.mark.slow
 def test_a_file_is_packed_with_exactly_what_it_imports(tmp_path: Path) -> None:
     needed = {
         "task.py": "import helper, secrets\nif __name__ == '__main__':\n    import credentials",

@@ -73,6 +73,7 @@ def trip(folder):
         process.join()
 
 
+@pytest.mark.slow
 def test_a_trainer_follows_its_data_and_keeps_its_personal_layer_through_a_kill(tmp_path):
     (tmp_path / "data").mkdir()
     file = tmp_path / "data" / "slopes"
