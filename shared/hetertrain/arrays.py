@@ -90,7 +90,7 @@ def _check_numbers(name: str, array: Array, *, is_integer: bool) -> None:
 def save_initial(
     arrays: Arrays, path: Path | str, *, buffers: Sequence[str] = (), local: Sequence[str] = ()
 ) -> None:
-    """Write the model that a job begins with whose nodes train in loops of their own.
+    """Write the initial model for a job whose nodes run their own training loops.
 
     ``buffers`` and ``local`` are the patterns that every node gives to ``join`` too.
 

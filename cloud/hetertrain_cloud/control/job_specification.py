@@ -28,14 +28,14 @@ class JobSpecification(JobOptions):
         | None
     ) = Field(
         None,
-        description="the task to train, as module:Class; unset: nodes train in loops of their own",
+        description="the task to train, as module:Class; unset: nodes run their own training loops",
         examples=["hetertrain_lab.driving:DrivingTask"],
     )
     package: FileName | None = Field(
-        None, description="the package that has the task's code; unset: nodes have it installed"
+        None, description="SHA-256 of the uploaded task package; unset: nodes have it installed"
     )
     initial_model: FileName | None = Field(
-        None, description="the model that the job begins with; unset: the task builds it"
+        None, description="SHA-256 of the uploaded initial model; unset: the task builds it"
     )
     eligible_labels: dict[str, str] = Field(
         {},
@@ -47,7 +47,7 @@ class JobSpecification(JobOptions):
         0,
         ge=-100,
         le=100,
-        description="vehicles that may work on several jobs work on the one with the highest",
+        description="a vehicle that is eligible for several jobs takes the highest priority",
     )
     needs: Rules = Field(
         (),

@@ -48,22 +48,22 @@ NOTICE_SECONDS = 30.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoint:
-    """Where to train on from."""
+    """The model and instructions for one iteration of a training loop."""
 
     arrays: dict[str, Array]
-    """The whole model, in the dtypes that ``join`` was given; the caller's own to change. It is the
-    fleet's newest version with what this node learnt beyond it.
+    """The whole model, in the dtypes that ``join`` was given; the caller may modify it. It is the
+    fleet's newest version plus this node's local progress.
     """
     version: int
-    """The fleet's version that ``arrays`` are of; one to evaluate may be older."""
+    """The fleet's version that ``arrays`` are based on; one to evaluate may be older."""
     is_new_version: bool
-    """Whether ``arrays`` are of another one than last time."""
+    """Whether ``arrays`` are based on another version than the previous checkpoint's."""
     steps: int
-    """How many steps the agent would take before the next ``publish``: about a quarter second's."""
+    """The suggested number of steps before the next ``publish``: about 0.25 s of training."""
     is_fresh: bool
-    """A synchronisation has ended: the optimiser's momentum is to be forgotten."""
+    """A synchronisation has ended: reset the optimiser's state."""
     parameters: dict[str, Any]
-    """What the job sets; it changes with ``is_fresh`` only."""
+    """The job's parameters; they change only when ``is_fresh`` is set."""
     wants_metrics: bool
     """``arrays`` are exactly a model that the job wants evaluated on the node's held-out data.
     Only the metrics are taken from the ``publish`` that answers it, so a loop need not train."""
@@ -88,17 +88,18 @@ def join(
 ) -> Session:
     """Return a session of a job, to be used in ``with``.
 
-    ``initial_arrays`` say what the model's arrays are; of their values only those that ``local``
-    names count, for version 0 is the cloud's. ``buffers`` and ``local`` are patterns of names
-    (``"*.running_mean"``), the same on all nodes. ``label`` says in a word what is particular to
+    ``initial_arrays`` define the model's names, shapes and dtypes. Only the values of ``local``
+    arrays are used, because the cloud provides version 0.
+    ``buffers`` and ``local`` are patterns of names
+    (``"*.running_mean"``), the same on all nodes. ``label`` is a short description of
     the node's data. An iteration that waits longer than ``timeout_seconds`` fails; None: it waits
     as long as the job has nothing to do. The agent logs to the end of the file ``agent_log``.
 
-    ``settings`` are the agent's, as ``node="car-1"`` or ``broker_port=1884``; they come before the
-    environment's and those of the file ``config`` (``hetertrain config show vehicle`` lists them).
+    ``settings`` are the agent's, as ``node="car-1"`` or ``broker_port=1884``; they override the
+    environment and the file ``config`` (``hetertrain config show vehicle`` lists them).
 
     Raises:
-        LayoutError: the arrays are not a model's.
+        LayoutError: the arrays do not form a valid model.
     """
     return Session(
         initial_arrays,
@@ -111,7 +112,7 @@ def join(
 
 
 class Session:
-    """A node at work on a job: an iterator of checkpoints without end."""
+    """A node's participation in a job: a context manager, and an endless checkpoint iterator."""
 
     def __init__(
         self,
@@ -193,7 +194,7 @@ class Session:
         return self
 
     def __next__(self) -> Checkpoint:
-        """Wait for what to train on.
+        """Wait for the next checkpoint.
 
         Raises:
             AgentError: the agent has ended, or ``timeout_seconds`` have passed.
@@ -262,12 +263,12 @@ class Session:
         evaluated_examples: int | None = None,
         loss: float | None = None,
     ) -> None:
-        """Hand over what the loop made of the checkpoint, once, after any number of ``steps``.
+        """Submit the trained arrays, once per checkpoint, after any number of ``steps``.
 
         ``examples`` says how many training examples the node holds: that is its weight. ``metrics``
         are those of the checkpoint's arrays, where it ``wants_metrics``, and rest on
         ``evaluated_examples``; a metric may be NaN. Wrong arrays are refused before anything of
-        them is sent, and may be published right. ``loss`` is the mean training loss of the steps,
+        them is sent, and the call may be repeated. ``loss`` is the mean training loss of the steps,
         by which a loop that ``takes_turns`` notices a plateau.
 
         Raises:

@@ -49,20 +49,21 @@ class _Place(Settings):
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """A model that is at work. Its files stay as they are while the next release is in use; after
+    """An active released model. Its files stay as they are while the next release is in use; after
     that they may be deleted, so ask for the newest at each start.
     """
 
     path: Path
     """The folder with ``model.onnx`` and ``model.safetensors``, or what the task exports."""
     version: int
-    """The job's version that it is made of."""
+    """The job's version that was released."""
     digest: str
     """SHA-256 of its manifest."""
     manifest: dict[str, Any]
+    """The content of the release's manifest."""
 
     def report(self, **metrics: float) -> None:
-        """Tell the vehicle's agent what was measured with this model, whenever there is something.
+        """Report metrics that were measured with this model to the vehicle's agent, at any time.
         The means decide whether the vehicle keeps it, and go to the cloud. NaN or infinity in
         the watched metric fails a release that is on trial.
 
@@ -82,10 +83,10 @@ class Released:
 def release(
     job: str, *, config: Path | str | None = None, folder: Path | str | None = None
 ) -> Released | None:
-    """Return the model of a job that is at work in this vehicle; None: there is none yet.
+    """Return this vehicle's active released model of a job; None: there is none yet.
 
     ``config`` is the vehicle's settings file; else it is found as the agent finds it. ``folder`` is
-    that of all releases, for who cannot read the settings.
+    the folder of all releases, for programs that cannot read the settings.
 
     Raises:
         SettingsError: it does not say where the vehicle keeps its state.

@@ -28,9 +28,13 @@ class Node:
     """The node that trains: its stable id, its labels, and where its own data lies."""
 
     id: str
+    """Its name in the fleet."""
     labels: Mapping[str, str] = field(default_factory=dict)
+    """Its labels, such as a region."""
     data_directory: Path | None = None
+    """The folder of its local data."""
     seed: int = 0
+    """A random seed that stays the same across restarts."""
     device: str = "cpu"
     """Where it trains, as torch names it."""
     parameters: Any = None
@@ -50,7 +54,7 @@ class Node:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """Where training stands, for schedules."""
+    """Training progress, for learning rate schedules."""
 
     number: int
     """Local steps since the trainer started; synchronisations do not reset it."""
@@ -100,7 +104,7 @@ class Task(ABC):
                 raise TaskError(f"give each parameter a default: {names} has none") from error
 
     def label(self, node: Node) -> str:
-        """Say in a word what is particular to the node's data; for people."""
+        """Return a short description of the node's data, for display."""
         return node.id
 
     @abstractmethod
@@ -161,7 +165,7 @@ class Task(ABC):
         return loss
 
     def inputs(self) -> Any:
-        """Return a batch of what the model takes, so that it can be released as ONNX: a tensor, or
+        """Return an example input of the model, so that it can be released as ONNX: a tensor, or
         a tuple or dict of them, with the batch first. None: it is released as safetensors only.
         """
         return None
