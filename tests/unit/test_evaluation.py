@@ -66,7 +66,7 @@ def test_any_results_give_finite_figures_in_any_order(pairs):
     [
         *(
             (name, 1.0, "min", True)
-            for name in ("mae", "val_loss", "RMSE", "error (kWh)", "valMse")
+            for name in ("mae", "val_loss", "RMSE", "error (kWh)", "valMse", "mae10", "l1", "huber")
         ),
         ("loss", -1.0, "max", True),
         *((name, 0.5, "max", False) for name in ("r2", "neg_mae", "error_recall", "terrain")),

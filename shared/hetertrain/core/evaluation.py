@@ -19,8 +19,8 @@ Direction = Literal["min", "max"]
 NAMED_MAX = 20
 """A summary counts all nodes that lack a value, and names this many."""
 _ERROR_WORD = re.compile(
-    r".*loss|errors?|err|n?r?msl?e|n?mae|[sw]?mape|medae|nll|b?ce|(cross)?entropy|perplexity|ppl"
-    r"|[wc]er|(min)?[af]de|brier"
+    r"(.*loss|errors?|err|n?r?msl?e|n?mae|[sw]?mape|medae|nll|b?ce|(cross)?entropy|perplexity|ppl"
+    r"|[wc]er|(min)?[af]de|brier|huber|crps)\d*|l[12]"
 )
 _INVERTING_WORDS = frozenset({"neg", "negative", "negated", "minus", "inv", "inverse"})
 _SCORE_WORDS = frozenset({"accuracy", "acc", "auc", "f1", "precision", "recall", "r2"})
