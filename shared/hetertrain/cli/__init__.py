@@ -14,7 +14,8 @@ from collections.abc import Mapping, Sequence
 from hetertrain import config
 from hetertrain.cli.command import PARAMETERS, Command, KeyValues
 from hetertrain.cli.enrol import enrol_command
-from hetertrain.cli.parser import BUILT_IN, build_parser, members
+from hetertrain.cli.overview import BUILT_IN, explain, members
+from hetertrain.cli.parser import build_parser
 from hetertrain.cli.parts import installed_commands
 from hetertrain.errors import HetertrainError
 
@@ -30,8 +31,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     namespace = argparse.Namespace(log_level="info")
     try:
         if not _is_runnable(words, commands):
-            from hetertrain.cli.overview import explain
-
             sys.stdout.write(explain(words, commands))
             return 0
         namespace = _parse(_join(words, commands), commands)

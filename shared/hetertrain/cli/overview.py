@@ -6,12 +6,16 @@ import textwrap
 from collections.abc import Mapping
 
 from hetertrain.cli.command import Command
-from hetertrain.cli.parser import BUILT_IN, listed, members
 from hetertrain.cli.parts import parts
 from hetertrain.errors import SettingsError, install_advice
 from hetertrain.text import printable, suggestion
 
 COLUMNS = 80
+BUILT_IN = {
+    "config": "show the settings and where each comes from",
+    "completion": "print a script for the shell's completion",
+}
+"""The commands that belong to no part."""
 SECTIONS = {
     "Develop a model": {
         "new": "write a working task with sample data",
@@ -106,3 +110,15 @@ def _check_installed(words: list[str], *, is_group_here: bool) -> None:
             f"{command} needs the extra {extra} (missing: {', '.join(missing)}): "
             f"{install_advice(extra)}"
         )
+
+
+def members(group: str, commands: Mapping[str, Command]) -> dict[str, str]:
+    """Return the help of a group's commands, by their second word."""
+    prefix = f"{group} "
+    return {n.removeprefix(prefix): c.help for n, c in commands.items() if n.startswith(prefix)}
+
+
+def listed(helps: Mapping[str, str]) -> str:
+    """Return a line for each command."""
+    width = max(map(len, helps))
+    return "".join(f"  {name:<{width}}  {text}\n" for name, text in helps.items())

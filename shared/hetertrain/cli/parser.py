@@ -10,20 +10,13 @@ from typing import Any
 
 from hetertrain import __version__, config
 from hetertrain.cli.command import Command
-
-BUILT_IN = {
-    "config": "show the settings and where each comes from",
-    "completion": "print a script for the shell's completion",
-}
-"""The commands that belong to no part."""
+from hetertrain.cli.overview import BUILT_IN, listed, members, top_help
 
 
 class _TopParser(argparse.ArgumentParser):
     commands: Mapping[str, Command]
 
     def format_help(self) -> str:
-        from hetertrain.cli.overview import top_help
-
         return top_help(self.commands)
 
 
@@ -50,18 +43,6 @@ def build_parser(
     if used in (None, "completion"):
         _add_completion(subparsers)
     return parser
-
-
-def members(group: str, commands: Mapping[str, Command]) -> dict[str, str]:
-    """Return the help of a group's commands, by their second word."""
-    prefix = f"{group} "
-    return {n.removeprefix(prefix): c.help for n, c in commands.items() if n.startswith(prefix)}
-
-
-def listed(helps: Mapping[str, str]) -> str:
-    """Return a line for each command."""
-    width = max(map(len, helps))
-    return "".join(f"  {name:<{width}}  {text}\n" for name, text in helps.items())
 
 
 def _add_command(subparsers: Any, command: Command, commands: Mapping[str, Command]) -> None:
