@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -125,7 +126,8 @@ def control_plane(directory: Path, url: str | None = None) -> Iterator[Bench]:
     clock = Clock()
     database = Database(url or f"sqlite:///{directory / 'control.db'}")
     database.migrate()
-    live = LiveFleet()
+    began = time.monotonic()
+    live = LiveFleet(lambda: began)  # Else nodes would go offline while a busy machine runs a test.
     live.broker_error = ""
     plane = ControlPlane(
         database=database,
