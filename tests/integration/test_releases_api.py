@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import shutil
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,7 @@ from hetertrain.core.messages import ReleaseState
 from hetertrain.errors import TaskError
 from hetertrain.ota.packages import sign_release
 from hetertrain.task import build_model, layout_of, load_task, read_tensors
-from hetertrain_cloud.control.ota import releases
+from hetertrain_cloud.control.ota import release_files, releases
 from hetertrain_cloud.control.ota.release_files import export_next
 from hetertrain_cloud.control.ota.rollouts import Rollouts
 from hetertrain_cloud.control.tables import Job, Release
@@ -55,6 +56,18 @@ def client(bench: Bench) -> TestClient:
     return made
 
 
+@pytest.fixture
+def weights_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Export no ONNX file, which takes seconds, where a test is not about the files."""
+
+    def export(_code, scratch: Path, _task, _parameters, weights: Path, **_: bool) -> Path:
+        (scratch / "exported").mkdir(parents=True)
+        shutil.copyfile(weights, scratch / "exported" / "model.safetensors")
+        return scratch / "exported"
+
+    monkeypatch.setattr(release_files, "export_task", export)
+
+
 def create(client: TestClient, **wanted: Any) -> dict[str, Any]:
     made = client.post(PATH, json={"job": "fleet"} | wanted)
     assert made.status_code == 201, made.text
@@ -86,6 +99,7 @@ def judge(bench: Bench, release: dict[str, Any], good: int, worse: int = 0) -> d
     return shown
 
 
+@pytest.mark.slow
 def test_a_release_is_the_best_version_and_tells_its_whole_story(
     bench: Bench, client: TestClient
 ) -> None:
@@ -113,6 +127,7 @@ def test_a_release_is_the_best_version_and_tells_its_whole_story(
     ]
 
 
+@pytest.mark.usefixtures("weights_only")
 def test_a_vehicle_is_in_all_stages_after_its_first_and_others_keep_the_release_before(
     bench: Bench, client: TestClient
 ) -> None:
@@ -132,6 +147,7 @@ def test_a_vehicle_is_in_all_stages_after_its_first_and_others_keep_the_release_
     assert sorted(frames.index(found[0]) for found in wanted) == [0] * 3 + [1] * 7
 
 
+@pytest.mark.usefixtures("weights_only")
 def test_too_many_vehicles_that_find_it_worse_take_it_back_everywhere(
     bench: Bench, client: TestClient
 ) -> None:
@@ -146,6 +162,7 @@ def test_too_many_vehicles_that_find_it_worse_take_it_back_everywhere(
     assert ("release_taken_back", "fleet-1") in {(each["code"], each["name"]) for each in found}
 
 
+@pytest.mark.usefixtures("weights_only")
 def test_where_two_must_agree_nobody_releases_alone(bench: Bench, client: TestClient) -> None:
     bench.plane.needs_second_approval = True
     create(client)
@@ -157,6 +174,7 @@ def test_where_two_must_agree_nobody_releases_alone(bench: Bench, client: TestCl
     assert (shown["state"], shown["approved_by"]) == ("rolling_out", "a-releaser")
 
 
+@pytest.mark.usefixtures("weights_only")
 def test_a_forged_signature_and_a_model_without_a_file_are_refused(
     bench: Bench, client: TestClient
 ) -> None:
@@ -245,6 +263,7 @@ def test_a_version_that_is_bad_in_one_region_is_not_released(
     create(client, worst="r2 >= 0.1 by region")
 
 
+@pytest.mark.slow
 def test_a_released_model_gives_the_same_results_as_a_file_of_two_kinds(
     bench: Bench, client: TestClient, tmp_path: Path
 ) -> None:

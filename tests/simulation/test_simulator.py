@@ -80,6 +80,7 @@ def test_every_policy_makes_versions_and_keeps_every_promise(policy: str) -> Non
     assert result.versions > 0
 
 
+@pytest.mark.slow
 def test_laggards_are_pulled_by_the_aggregator_of_their_own_cell(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
