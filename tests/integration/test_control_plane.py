@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable
 from pathlib import Path
 from threading import Event
@@ -232,6 +233,7 @@ def test_readiness_names_what_is_wrong(bench: Bench) -> None:
 
 
 def test_live_events_carry_the_newest_state_of_what_changed(bench: Bench) -> None:
+    bench.plane.live.clock = time.monotonic  # The stream ends by it.
     state = {"node": "car-1", "job": "fleet", "cell": "cloud", "tier": "t2", "role": "vehicle"}
     bench.plane.live.see(NodeState(**state, is_online=True, doing="training"))
     text = bench.client().get("/api/v1/events?seconds=0.1").text
@@ -243,6 +245,7 @@ def test_live_events_carry_the_newest_state_of_what_changed(bench: Bench) -> Non
 def test_live_events_end_with_the_credential_that_they_were_asked_for_with(
     bench: Bench, end: str
 ) -> None:
+    bench.plane.live.clock = time.monotonic
     admin, viewer = bench.client("admin"), bench.client("viewer")
     if end == "logged out":
         viewer = bench.log_in("viewer")
