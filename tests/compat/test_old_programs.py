@@ -162,6 +162,7 @@ def test_a_csrf_token_is_good_for_its_own_session_only(bench: Bench) -> None:
     assert client.post("/api/v1/jobs", json=JOB, headers={"X-CSRF-Token": own}).is_success
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ends_by", ["time", "new password"])
 def test_locked_until_says_when_a_user_can_log_in_again(bench: Bench, ends_by: str) -> None:
     admin, user = bench.client(), bench.client("viewer")

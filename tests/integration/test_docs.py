@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import signal
 import socket
 import subprocess
@@ -13,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from hetertrain import cli
 from hetertrain_cloud.store.history import JobHistory
 from tests.integration.ports import reserve_port
 from tests.integration.waiting import WAIT_SECONDS, wait_until
@@ -183,11 +185,23 @@ class Shell:
         return found[0]
 
 
+def production_lines() -> list[str]:
+    section = "".join(re.findall(r"```console\n(.*?)```", PRODUCTION, re.DOTALL))
+    return section.replace("\\\n", " ").removeprefix("$ ").strip().split("\n$ ")
+
+
+def test_each_command_of_production_by_hand_exists_with_its_flags() -> None:
+    commands = cli.installed_commands()
+    lines = (shlex.split(line.partition(" > ")[0]) for line in production_lines())
+    ours = [words[1:] for words in lines if words[0] == "hetertrain"]
+    parsed = {cli._parse(cli._join(words, commands), commands).command for words in ours}
+    assert parsed >= {"broker files", "cloud", "login", "job create", "vehicle enroll", "vehicle"}
+
+
+@pytest.mark.slow
 @pytest.mark.broker
 def test_production_by_hand_works_as_documented(tmp_path: Path) -> None:
-    section = "".join(re.findall(r"```console\n(.*?)```", PRODUCTION, re.DOTALL))
-    lines = section.replace("\\\n", " ").removeprefix("$ ").strip().split("\n$ ")
-    shell = Shell(tmp_path)
+    lines, shell = production_lines(), Shell(tmp_path)
     try:
         for line in lines:
             shell.run(line)

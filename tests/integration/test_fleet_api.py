@@ -110,6 +110,7 @@ def test_nodes_are_sorted_by_what_they_said_and_who_said_nothing_is_last(
     assert found == IN_ORDER
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "query",
     [
