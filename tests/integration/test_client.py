@@ -24,6 +24,7 @@ from hetertrain.core.messages import NodeState
 from hetertrain.errors import AgentError, LayoutError, TrainError
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain_lab.demo.monitor import Monitor
+from tests.integration.ports import reserve_port
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = pytest.mark.broker
@@ -286,7 +287,12 @@ def test_a_loop_that_waits_too_long_fails(tmp_path: Path) -> None:
     with (
         pytest.raises(AgentError, match="nothing to do"),
         hetertrain.join(
-            "nobody", INITIAL, timeout_seconds=3.0, node="n", state_directory=tmp_path
+            "nobody",
+            INITIAL,
+            timeout_seconds=3.0,
+            node="n",
+            state_directory=tmp_path,
+            broker_port=reserve_port(),
         ) as session,
     ):
         next(session)

@@ -21,7 +21,7 @@ from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.demo.fleet import Fleet, FleetPlan
 from hetertrain_lab.demo.monitor import Monitor
-from tests.integration.waiting import wait_until
+from tests.integration.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = pytest.mark.broker
 
@@ -176,7 +176,7 @@ def test_garbage_and_replays_on_every_topic_are_counted_and_change_nothing(
         connection.stop()
     assert watched.fleet.dead() == []
     assert {"frame_foreign", "frame_length", "frame_digest", "frame_identity"} <= refused.keys()
-    watched.fleet.stop()
+    watched.fleet.stop(WAIT_SECONDS)
     arguments = ["--job", plan.job, "--task", plan.task, "--state-directory", str(plan.directory)]
     assert main(["replay", *arguments, "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["is_clean"]
@@ -186,7 +186,7 @@ def test_garbage_and_replays_on_every_topic_are_counted_and_change_nothing(
 def test_a_stopped_fleet_leaves_no_process_and_a_final_model(watched: Watched) -> None:
     wait_until(lambda: watched.version() >= 2, "the first versions")
     processes = [*watched.fleet.processes.values()]
-    watched.fleet.stop()
+    watched.fleet.stop(WAIT_SECONDS)
     assert not any(process.is_alive() for process in processes)
     model = load_file(watched.fleet.plan.aggregator().final_model)
     assert sum(tensor.size for tensor in model.values()) == 5889

@@ -134,7 +134,7 @@ def test_whatever_is_killed_each_acknowledged_update_is_in_the_model_once(job: J
     at = len(job.versions())
     wait_until(lambda: len(job.versions()) >= at + 5, "versions after the last kill")
     assert job.fleet.dead() == []
-    job.fleet.stop()
+    job.fleet.stop(WAIT_SECONDS)
 
     task = load_task(TASK)
     found = replay(job.plan.aggregator().directory, layout_of(task, task.model(None)))

@@ -10,17 +10,15 @@ from safetensors.torch import load_file
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.demo.fleet import Fleet, FleetPlan
-from tests.integration.waiting import wait_until
+from tests.integration.waiting import WAIT_SECONDS, wait_until
 from tests.models import plain_model
 
 pytestmark = pytest.mark.slow
 
 NODES = {"vehicle-01", "vehicle-02"}
-END_SECONDS = 60.0
 
 
 @pytest.mark.broker
-@pytest.mark.timeout(300)  # Three processes load torch.
 def test_a_fleet_trains_a_model_of_every_odd_kind_and_its_file_loads(tmp_path: Path) -> None:
     with EmbeddedBroker(tmp_path / "broker") as broker:
         plan = FleetPlan(
@@ -46,7 +44,7 @@ def test_a_fleet_trains_a_model_of_every_odd_kind_and_its_file_loads(tmp_path: P
             wait_until(lambda: contributors() == NODES, "both nodes' work")
             cloud = fleet.processes["cloud"]
             cloud.terminate()
-            cloud.join(END_SECONDS)
+            cloud.join(WAIT_SECONDS)
         finally:
             fleet.stop()
 

@@ -22,6 +22,7 @@ from hetertrain_lab.demo.monitor import Monitor
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer_process import TrainerProcess
 from tests.integration.mosquitto import Mosquitto
+from tests.integration.ports import reserve_port
 from tests.integration.troubled_task import HANGS, MISSING
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 
@@ -204,6 +205,7 @@ def test_a_trainer_does_not_know_its_agents_secrets(tmp_path: Path) -> None:
         "HETERTRAIN_TOKEN": "hunter2",
     }
     flags = ["--job", "j", "--node", "n", "--task", TASK, "--state-directory", str(tmp_path)]
+    flags += ["--broker-port", str(reserve_port())]
     agent = subprocess.Popen(
         [sys.executable, "-m", "hetertrain", "vehicle", *flags],
         env=os.environ | secrets | {"HETERTRAIN_COLOUR": "green"},
