@@ -169,6 +169,7 @@ def assert_whole(settings):
     assert driver.machine.checkpoint.digest() == newest["digest"]
 
 
+@pytest.mark.slow
 def test_a_job_that_prunes_all_it_had_at_each_step_of_a_backup_comes_back_whole(
     site, source, monkeypatch
 ):
@@ -251,6 +252,7 @@ def test_a_job_that_first_ran_after_the_backup_begins_again(site, source):
     assert driver.machine.gate.run_id > lost
 
 
+@pytest.mark.slow
 @on_both
 def test_what_was_revoked_later_stays_out_even_with_a_certificate_renewed_later(site, source):
     with opened(source) as bench:

@@ -58,6 +58,7 @@ def test_who_guesses_passwords_learns_no_name_and_shuts_nobody_out(bench: Bench)
     assert guess(user, "a-viewer", PASSWORD) == "in"
 
 
+@pytest.mark.slow
 def test_who_mistyped_a_password_and_keeps_trying_gets_in(bench: Bench) -> None:
     bench.client("viewer")
     bench.limit_calls()
@@ -112,14 +113,15 @@ def test_a_page_of_another_site_changes_nothing_by_whoever_is_logged_in(
     assert set(refused) == {not is_let_in}
 
 
+_WRITES: list[tuple[str, str]] = []
+
+
 def writes(bench: Bench) -> list[tuple[str, str]]:
     """Return the method and path of each call of the API that may change something."""
-    return [
-        (method, path)
-        for path, operations in bench.app.openapi()["paths"].items()
-        for method in operations
-        if method not in ("get", "head")
-    ]
+    if not _WRITES:  # The description takes a second to make, and is the same for every bench.
+        paths = bench.app.openapi()["paths"]
+        _WRITES.extend((m, path) for path in paths for m in paths[path] if m not in ("get", "head"))
+    return _WRITES
 
 
 def test_a_link_from_elsewhere_finds_who_is_logged_in(bench: Bench) -> None:
@@ -264,6 +266,7 @@ def test_no_token_is_made_with_what_ended_while_its_request_was_under_way(
             users.create_token(late, caller, users.NewToken(label="x", scopes=["nodes:read"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["login", "token"])
 def test_changes_of_accounts_wait_for_each_other_before_they_lock_anything_of_a_users(
     tmp_path: Path, postgres: Postgres, change: str

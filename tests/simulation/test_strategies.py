@@ -13,6 +13,7 @@ from hetertrain_lab.sim.simulator import simulate
 FLEET = {"name": "strategies", "seconds": 15, "vehicles": [{"count": 3}], "gateways": {"count": 1}}
 
 
+@pytest.mark.slow
 def test_a_server_optimiser_is_exact_through_gateways_and_crashes() -> None:
     cloud = {"crash_seconds": 8, "restart_seconds": (0.5, 1)}
     result = simulate(
@@ -22,6 +23,7 @@ def test_a_server_optimiser_is_exact_through_gateways_and_crashes() -> None:
     assert result.versions > 10
 
 
+@pytest.mark.slow
 def test_each_choice_takes_effect_behind_a_gateway() -> None:
     choices: list[dict[str, Any]] = [
         {},

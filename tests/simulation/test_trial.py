@@ -141,6 +141,7 @@ def test_the_fleet_and_the_pooled_model_have_personal_layers(run) -> None:
     assert max(found["fleet"], found["pooled"]) < 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "reason"),
     [("nan", "mse is nan"), ("raises", "evaluate raised ValueError"), ("frozen", "frozen tensors")],

@@ -186,6 +186,7 @@ def test_several_updates_of_an_honest_node_in_one_cut_all_count() -> None:
     assert outcomes == {Outcome.MERGED}
 
 
+@pytest.mark.slow
 def test_a_cell_without_its_cloud_takes_a_days_work_and_no_flood() -> None:
     usual = {0: Statistics(400, 0.3)}
     cell = Gateway(
