@@ -16,11 +16,11 @@ from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.authority import DYNSEC_FILE, OWN_LIFETIME, write_broker_files
-from hetertrain_cloud.control.broker.access import CONTROL, node_rights
+from hetertrain_cloud.control.broker.access import CONTROL, Rights, node_rights
 from hetertrain_cloud.control.broker.dynamic_security import RESPONSE_TOPIC, DynamicSecurity
 from tests.control import TASK, Bench, code, enrol
 from tests.integration.production import shipped_mosquitto
-from tests.integration.waiting import WAIT_SECONDS
+from tests.integration.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = pytest.mark.broker
 
@@ -175,3 +175,25 @@ def test_a_revocation_says_that_the_embedded_broker_enforces_nothing(bench: Benc
     client = bench.client()
     bench.enrol(client, "car-1")
     assert "can still use it" in client.post("/api/v1/nodes/car-1/revoke").json()["warning"]
+
+
+def test_a_subscription_that_was_refused_is_made_once_its_right_is_granted(rig: Rig) -> None:
+    """After an upgrade, an aggregator may connect before the control plane has widened its role."""
+    rig.access.apply(
+        "early", lambda: Rights(publish=frozenset({"late"}), subscribe=frozenset({"first"}))
+    )
+    connection, events = rig.connect("early", "first", "late")
+    connection.publish((Outgoing("late", b"kept", retain=True, token=1),))
+    seen: list[mqtt.Event] = []
+
+    def saw(event: mqtt.Event) -> bool:
+        seen.extend(events.get() for _ in range(events.qsize()))
+        return event in seen
+
+    wait_until(lambda: saw(mqtt.Delivered(1)), "a connection without one of its topics")
+    rig.access.apply(
+        "early", lambda: Rights(publish=frozenset({"late"}), subscribe=frozenset({"first", "late"}))
+    )
+
+    wait_until(lambda: saw(mqtt.Received("late", b"kept", is_retained=True)), "the other topic")
+    assert [each.what for each in seen if isinstance(each, mqtt.Denied)] == ["late"]

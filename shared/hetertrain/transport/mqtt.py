@@ -7,7 +7,8 @@ enqueue. Callbacks of paho never do work.
 
 MQTT 5, QoS 1, persistent session with an explicit expiry. The broker's PUBACK is reported as
 ``Delivered`` and means no more than that the broker has the frame; a PUBACK that refuses is
-reported as ``Denied``.
+reported as ``Denied``. So is a refused subscription, which is retried with backoff: rights may be
+granted after the connection was made.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from math import inf
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -29,6 +31,7 @@ from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
+from hetertrain.core.retry import RetryDelay
 from hetertrain.errors import LinkError
 from hetertrain.transport.backoff import Backoff
 from hetertrain.transport.endpoint import Endpoint as Endpoint
@@ -146,6 +149,9 @@ class Connection(threading.Thread):
         self._added: tuple[str, ...] = ()
         self._asked: dict[int, tuple[str, ...]] = {}
         """Topics by the id of the request that subscribes to them."""
+        self._refused: set[str] = set()
+        """Topics that the broker has refused on this connection."""
+        self._refused_delay, self._retry_at = RetryDelay(), inf
         self._on_event = on_event
         self._queue = FrameQueue()
         self._lock = threading.Lock()
@@ -315,6 +321,9 @@ class Connection(threading.Thread):
             with self._lock:
                 added, self._added = self._added, ()
             self._subscribe(added)
+        if self._is_ready and time.monotonic() >= self._retry_at:
+            self._retry_at = inf
+            self._subscribe(tuple(each for each in self._subscriptions if each in self._refused))
         while self._is_ready and len(self._unacknowledged) < self._window:
             item = self._queue.take()
             if item is None:
@@ -362,6 +371,8 @@ class Connection(threading.Thread):
         with self._lock:
             wanted, self._added = self._subscriptions, ()
         self._asked.clear()
+        self._refused.clear()
+        self._refused_delay, self._retry_at = RetryDelay(), inf
         self._subscribe(wanted)
         if not wanted:
             self._become_ready()
@@ -381,8 +392,13 @@ class Connection(threading.Thread):
         self, _client: Any, _data: Any, mid: int, codes: list[ReasonCode], _properties: Any
     ) -> None:
         for topic, code in zip(self._asked.pop(mid, ()), codes, strict=False):
-            if code.is_failure:
+            if not code.is_failure:
+                self._refused.discard(topic)
+            elif topic not in self._refused:
+                self._refused.add(topic)
                 self._on_event(Denied(topic, str(code)))
+        if self._refused and self._retry_at == inf:
+            self._retry_at = time.monotonic() + self._refused_delay.failed()
         if self._is_ready:
             return
         if codes and all(code.is_failure for code in codes):
