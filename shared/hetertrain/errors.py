@@ -173,7 +173,10 @@ class CredentialError(HetertrainError):
 
 
 class ControlError(HetertrainError):
-    """The control plane refused a request, or cannot be reached; ``problem`` is its own code."""
+    """The control plane refused a request, or cannot be reached. ``problem`` is the API's code, or
+    the client's: ``control_unreachable``, ``answer_invalid``, ``http_STATUS``, or after a timeout
+    ``approval_pending`` or ``job_not_ended``.
+    """
 
     code = "control_refused"
     exit_code = 11

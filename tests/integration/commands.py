@@ -1,7 +1,7 @@
 """Runs ``hetertrain`` commands in processes that are forked from one that has done the imports.
 
 Most of a short command's time goes to imports, and a test may run hundreds. The tests of the
-documentation start each command anew.
+documentation start a new process for each command.
 """
 
 from __future__ import annotations

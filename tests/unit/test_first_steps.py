@@ -116,6 +116,7 @@ def job(state: str, **rule: object) -> dict[str, object]:
             "released",
         ),
         ([job("running", stop_when="r")], 0, ControlError, "nothing was released"),
+        ([job("running", stop_when="r") | {"warnings": ["no mae"]}], 0, ControlError, "no mae"),
         ([job("running")], 1e6, SettingsError, "neither stop_when nor max_versions"),
         ([], float("nan"), SettingsError, "0 or more"),
     ],

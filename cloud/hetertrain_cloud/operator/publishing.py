@@ -277,7 +277,8 @@ def _wait_for_end(client: Any, name: str, seconds: float) -> None:
                 "--wait-seconds to release its best version so far"
             )
         figures = latest_figures(job) or "not evaluated yet"
-        news = printable(f"{name} is {job['state']}, {job['nodes_online']} online: {figures}")
+        status = f"{name} is {job['state']}, {job['nodes_online']} online: {figures}"
+        news = printable("; warning: ".join((status, *job.get("warnings", ()))))
         if time.monotonic() >= give_up_at:
             text = f"after {seconds:g} s, {news}; nothing was released. See hetertrain job status"
             raise ControlError("job_not_ended", f"{text} {name}")

@@ -255,7 +255,7 @@ class Turns:
             self._plateau_at = now
 
     def _review(self, now: float) -> None:
-        """Decide anew for everybody, first for those who have waited longest."""
+        """Reschedule all nodes, starting with those that have waited longest."""
         self._review_after = now + REVIEW_SECONDS * (1 + len(self._guests) / REVIEW_NODES)
         self._prune(now)
         self._judge(now)

@@ -345,7 +345,7 @@ class Connection(threading.Thread):
     def _back_off(self, certificate: int | None) -> None:
         """Wait before the next try, unless the ``certificate`` of the last one is replaced."""
         self._is_ready = False
-        # Senders count deliveries anew on each connection.
+        # Senders reset their count of deliveries on each connection.
         self._queue.put_back([replace(each, token=None) for each in self._unacknowledged.values()])
         self._unacknowledged.clear()
         until = time.monotonic() + self._backoff.broke(self.return_seconds)

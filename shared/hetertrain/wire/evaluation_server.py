@@ -127,7 +127,7 @@ class EvaluationServer:
             self._asking[request.node] = request
 
     def forget_signed(self) -> None:
-        """Sign each plan anew when it is next sent."""
+        """Sign each plan again when it is next sent."""
         self._variants.clear()
 
     def forget(self, node: str) -> None:
