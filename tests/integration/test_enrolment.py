@@ -182,7 +182,7 @@ def test_the_list_of_revocations_is_made_once_for_each_change(bench: Bench) -> N
 
     assert first == again
     assert [len(x509.load_pem_x509_crl(each)) for each in (first, changed)] == [1, 2]
-    assert read() != changed, "it is made anew each day"
+    assert read() != changed, "it is regenerated each day"
 
 
 def test_certificates_that_expired_are_forgotten(bench: Bench) -> None:

@@ -180,7 +180,7 @@ class MlflowTracker:
 
 
 class TensorBoardTracker:
-    """Curves in a folder for TensorBoard; it is written anew at each start."""
+    """Curves in a folder for TensorBoard; it is rewritten at each start."""
 
     def __init__(self, job: str, created_at: str, address: str) -> None:
         """Begin again: what an earlier start has written is replaced."""
