@@ -90,9 +90,10 @@ class Years:
 
     def pass_days(self, days: int) -> None:
         self.clock.move(days=days)
-        self.service._renew(self._context)
-        self.service._announce()
-        self.service._assign()
+        self.service._upkeep.renew(self._context)
+        self.service._upkeep._forget_missed()
+        self.service._upkeep.orders.announce()
+        self.service._upkeep.orders.assign()
         self.plane.forget_expired()
 
     def alerts(self) -> dict[str, str]:
@@ -294,7 +295,7 @@ def test_a_gateway_that_returns_gets_its_cells_orders_and_an_old_one_is_named(ye
     for number in range(2):
         years.retained.clear()
         members = (Member(node="car", tier="t1"),)
-        years.service._hear_members(
+        years.service._listener._hear_members(
             CellMembers(job="fleet", cell="edge-1", number=number, part=0, parts=1, members=members)
         )
         assert "needs an upgrade" in years.alerts()["certificate_unchecked"]

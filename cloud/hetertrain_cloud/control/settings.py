@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import AfterValidator, Field, SecretStr, model_validator
 
@@ -51,6 +51,12 @@ class CloudSettings(ConnectionSettings):
 
     section: ClassVar[str] = "cloud"
 
+    role: Literal["all", "control", "aggregators"] = Field(
+        "all",
+        description="what this process runs; control: the control plane alone, as one of any "
+        "number of replicas; aggregators: the jobs' aggregators alone; both need PostgreSQL and an "
+        "external broker",
+    )
     listen_host: str = Field("127.0.0.1", description="address that the API listens on")
     listen_port: int = Field(
         8443, ge=0, le=65535, description="port that the API listens on; 0: any free port"
@@ -143,6 +149,33 @@ class CloudSettings(ConnectionSettings):
             "advertised_host": next(iter(split_hosts(hosts)), None),
         }
         return defaults | given
+
+    @model_validator(mode="after")
+    def _check_role(self) -> Self:
+        if self.role == "all":
+            return self
+        url = "" if self.database_url is None else self.database_url.get_secret_value()
+        if not url.startswith("postgres"):
+            raise ValueError(
+                f"role {self.role} shares its database with other processes, which SQLite cannot "
+                "do across machines: set database_url to postgresql://USER@HOST/NAME"
+            )
+        if self.broker in ("embedded", "managed"):
+            raise ValueError(
+                f"role {self.role} shares its broker with other processes, but each would start "
+                f"its own {self.broker} broker: set broker to mosquitto, and broker_host"
+            )
+        return self
+
+    @property
+    def runs_control(self) -> bool:
+        """Whether this process runs a control plane."""
+        return self.role != "aggregators"
+
+    @property
+    def runs_aggregators(self) -> bool:
+        """Whether this process runs aggregators, and the server of files."""
+        return self.role != "control"
 
     @property
     def directory(self) -> Path:

@@ -1,5 +1,5 @@
 """``hetertrain cloud``: starts the control plane and an aggregator for each job that is to run, and
-restarts what fails.
+restarts what fails. The setting ``role`` limits it to one of the two.
 
 The control plane writes what operators want into the database; the supervisor carries it out and
 writes what it sees. Neither needs the other to run. All children end with the supervisor, however
@@ -119,7 +119,10 @@ class Supervisor:
 
     def _look(self, moment: float) -> None:
         """Start and end processes, so that what is wanted runs."""
-        self._keep(CONTROL_PLANE, moment, run_control, self._settings)
+        if self._settings.runs_control:
+            self._keep(CONTROL_PLANE, moment, run_control, self._settings)
+        if not self._settings.runs_aggregators:
+            return
         try:
             with self._database.read() as transaction:
                 jobs = list(transaction.scalars(select(Job)))

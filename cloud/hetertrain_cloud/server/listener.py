@@ -1,0 +1,112 @@
+"""Takes what the control plane hears from the broker: heartbeats, statuses, reports and logs."""
+
+from __future__ import annotations
+
+import time
+
+from sqlalchemy.exc import SQLAlchemyError
+
+from hetertrain.core.frames import unpack
+from hetertrain.core.messages import NodeState
+from hetertrain.errors import FrameError, TransportError
+from hetertrain.logging import get_logger
+from hetertrain.service import Mailbox, Stop
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.reports import AggregatorStatus, CellMembers, LogLines
+from hetertrain_cloud.control.broker.own_role import complete_role
+from hetertrain_cloud.control.fleet import members_known
+from hetertrain_cloud.control.node_logs import FRAME_BYTES_MAX, NodeLogs
+from hetertrain_cloud.control.plane import ControlPlane
+
+IDLE_SECONDS = 30.0
+
+
+class Listener:
+    """Keeps the live fleet current. One thread calls ``run``; any may call the rest."""
+
+    def __init__(self, plane: ControlPlane, connection: mqtt.Connection, logs: NodeLogs) -> None:
+        self._plane, self._live, self._database = plane, plane.live, plane.database
+        self._connection, self._logs = connection, logs
+        self._log = get_logger(part="control")
+        self._mailbox: Mailbox[mqtt.Event] = Mailbox()
+        self._returned: set[str] = set()
+        self.num_connections = 0
+        """How often the broker was reached; each time, it may have lost what it retained."""
+
+    def put(self, event: mqtt.Event) -> None:
+        """Queue an event of the connection."""
+        self._mailbox.put(event)
+
+    def stop(self) -> None:
+        """End ``run``."""
+        self._mailbox.close()
+        self._mailbox.stop()
+
+    def take_returned(self) -> set[str]:
+        """Return the gateways that are back since the last call, and may have missed orders."""
+        return {self._returned.pop() for _ in range(len(self._returned))}
+
+    def run(self) -> None:
+        """Take events until ``stop``.
+
+        Raises:
+            TransportError: the broker has refused us for good.
+        """
+        while True:
+            match event := self._mailbox.take(time.monotonic() + IDLE_SECONDS):
+                case Stop():
+                    return
+                case mqtt.Received(topic, frame):
+                    self._take(topic, frame)
+                case mqtt.Connected():
+                    self._live.broker_error, self._plane.broker_lost_at = "", None
+                    self.num_connections += 1
+                    self._plane.access_changed.set()
+                    self._log.info("broker_connected")
+                case mqtt.Disconnected(reason, is_final):
+                    self._live.broker_error = reason
+                    self._plane.broker_lost_at = self._plane.broker_lost_at or self._plane.now()
+                    self._log.warning("broker_disconnected", **event.logged())
+                    if is_final:
+                        raise TransportError(reason)
+                case mqtt.Denied(what, reason):
+                    self._log.error("access_denied", what=what, reason=reason)
+                    self._connection.publish(complete_role(what) if self._plane.access else ())
+                case _:
+                    pass  # Deliveries, and the passing of time.
+
+    def _take(self, topic: str, frame: bytes) -> None:
+        try:
+            message = unpack(frame)
+        except FrameError as error:
+            report = self._log.warning if frame else self._log.debug  # A probe is empty.
+            report("frame_refused", topic=topic[:128], reason=error.reason, detail=str(error))
+            return
+        match message:
+            case NodeState() if topic == topics.state(message.node, message.job, message.cell):
+                self._live.see(message)
+            case AggregatorStatus() if topic == topics.status(message.job, message.cell):
+                self._live.hear(message)
+            case CellMembers() if topic == topics.members(message.job, message.cell):
+                self._hear_members(message)
+            case LogLines() if topic == topics.log(message.node):
+                if len(frame) > FRAME_BYTES_MAX or not self._logs.take(message):
+                    self._log.warning("frame_refused", topic=topic[:128], reason="unasked")
+            case _:
+                self._log.warning("frame_refused", topic=topic[:128], reason="misplaced")
+
+    def _hear_members(self, report: CellMembers) -> None:
+        """Take a gateway's report on its cell, as far as its nodes are enrolled."""
+        if not self._live.expects(report):
+            return
+        names = [member.node for member in report.members if topics.is_name(member.node)]
+        try:
+            with self._database.read() as transaction:
+                known = members_known(transaction, report.cell, names)
+        except SQLAlchemyError as error:  # The next report may find the database again.
+            self._log.warning("members_not_taken", cell=report.cell, error=str(error))
+            return
+        if not self._live.has_own_broker(report.cell):
+            self._returned.add(report.cell)
+        self._live.hear_members(report, known)

@@ -1,0 +1,114 @@
+"""What the control plane tells nodes: each job's order, and each vehicle's assignment.
+
+Both are signed and numbered, and the broker retains them. Only what has changed is sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from sqlalchemy import select
+
+from hetertrain.core.frames import pack
+from hetertrain.core.messages import Assignment, JobOrder, WantedJob
+from hetertrain.identity.security import Signer
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.events import Outgoing
+from hetertrain.wire.signing import signed
+from hetertrain_cloud.control.jobs import order_to_nodes, wanted_jobs
+from hetertrain_cloud.control.ota.rollouts import Rollouts
+from hetertrain_cloud.control.plane import BATCH, ControlPlane
+from hetertrain_cloud.control.tables import Job, Node, number_messages
+
+
+class Orders:
+    """Sends orders and assignments, and remembers what it has sent; the upkeep thread owns it."""
+
+    def __init__(
+        self, plane: ControlPlane, connection: mqtt.Connection, signer: Signer, rollouts: Rollouts
+    ) -> None:
+        self._plane, self._live, self._database = plane, plane.live, plane.database
+        self._connection, self._sign, self._rollouts = connection, signer.sign, rollouts
+        self._announced: dict[str, JobOrder] = {}
+        self._assigned: dict[str, tuple[tuple[WantedJob, ...], tuple[bytes, ...], str]] = {}
+        """What each vehicle was told last: its jobs, its releases, and through which gateway."""
+        self._numbers: tuple[dict[str, int], dict[str, str]] | None = None
+        """Of jobs and releases when that was, and nodes' gateways; None: not all have been told."""
+
+    def forget(self) -> None:
+        """Have everything sent again."""
+        self._announced, self._assigned, self._numbers = {}, {}, None
+
+    def forget_cells(self, gateways: Collection[str]) -> None:
+        """Have the assignments sent again that go through these gateways."""
+        if not gateways:
+            return
+        for node, gateway in self._live.members().items():
+            if gateway in gateways:
+                self._assigned.pop(node, None)
+        self._numbers = None
+
+    def announce(self) -> None:
+        """Tell the nodes of each job whether they are to train, if that has changed."""
+        if self._live.broker_error:
+            return
+        with self._database.read() as transaction:
+            jobs = list(transaction.scalars(select(Job)))
+        for job in jobs:
+            order = order_to_nodes(job)
+            before = self._announced.get(job.name)
+            if before is not None and _is_same(before, order):
+                continue
+            order = signed(order, job.name, topics.CLOUD_CELL, self._sign)
+            frame = pack(order)
+            self._connection.publish((Outgoing(topics.order(job.name), frame, retain=True),))
+            self._announced[job.name] = order
+
+    def assign(self) -> None:
+        """Tell each vehicle for which jobs it is wanted, and which models it is to use, if that has
+        changed. It needs its rights at the broker before.
+        """
+        self._rollouts.hear()
+        assigned, is_relabelled = self._assigned, self._plane.take_relabelled()
+        gateways = self._live.members()
+        vehicles = select(Node.name, Node.labels).where(Node.state == "active")
+        with self._database.read() as transaction:
+            jobs = list(transaction.scalars(select(Job)))
+            numbers = {job.name: job.order_number for job in jobs}
+            numbers["all releases"] = self._rollouts.revision
+            is_same = self._numbers == (numbers, gateways) and not is_relabelled
+            if is_same or self._live.broker_error:
+                return
+            found = transaction.execute(vehicles.where(Node.role == "vehicle")).all()
+        self._numbers = None  # If this fails, it is done again.
+        newest = [job.name for job in sorted(jobs, key=lambda job: job.created_at, reverse=True)]
+        wanted = {
+            name: (
+                wanted_jobs(labels, jobs),
+                self._rollouts.frames(name, labels, newest),
+                gateways.get(name, ""),
+            )
+            for name, labels in found
+        }
+        changed = [name for name, each in wanted.items() if assigned.get(name) != each]
+        for start in range(0, len(changed), BATCH):
+            names = changed[start : start + BATCH]
+            with self._database.begin() as transaction:
+                numbered = number_messages(transaction, names, self._plane.now())
+            for name, number in numbered:
+                jobs_of, releases_of, gateway = wanted[name]
+                order = Assignment(node=name, number=number, jobs=jobs_of, releases=releases_of)
+                frame = pack(signed(order, "", "", self._sign))
+                sent = [Outgoing(topics.jobs(name), frame, retain=True)]
+                if gateway:  # The node may hear no other broker than its cell's.
+                    sent.append(Outgoing(topics.inbox(gateway), frame))
+                self._connection.publish(tuple(sent))
+                assigned[name] = wanted[name]
+        self._numbers = numbers, gateways
+
+
+def _is_same(before: JobOrder, order: JobOrder) -> bool:
+    """Tell whether an order says nothing new."""
+    return replace(before, number=order.number, signature=b"", certificate=b"") == order
