@@ -1,13 +1,21 @@
-"""How many updates a second does one aggregator process take, sparse and dense ones?
+"""What does an update cost one aggregator process: a sparse or a dense one of a large model, and a
+signed one of a small model?
 
 Meanwhile it cuts a version a second, broadcasts it and writes checkpoints, as it always does.
 """
 
 from __future__ import annotations
 
-from hetertrain_lab.bench.codec import RESNET18_PARAMETERS
+import time
+from statistics import median
+
+import numpy as np
+
+from hetertrain.core.aggregator import UPDATES_PER_SECOND
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.load import Nodes, bear
+from hetertrain_lab.bench.sizes import RESNET18_PARAMETERS
+from hetertrain_lab.bench.small_updates import measure_small
 
 NUM_NODES = 128
 """Of each of the load's processes."""
@@ -15,17 +23,41 @@ UPDATES = {
     "1pct": Nodes(num_nodes=NUM_NODES),
     "dense": Nodes(num_nodes=NUM_NODES, is_dense=True, in_flight=2),
 }
+SMALL_UPDATES = {"small": (None, 8000, 2000), "small_paced": (UPDATES_PER_SECOND, 500, 300)}
+"""Updates a second at most, and after how many the measurement begins: in a whole and a quick run.
+At a low rate, each update has a transaction and a sync of its own."""
+COPIES = 15
 
 
 def run(bench: Bench) -> Results:
     """Measure each kind of update with an aggregator of its own."""
     results: Results = {"model_mib": round(4 * RESNET18_PARAMETERS / (1 << 20), 1)}
     measures: list[Results] = []
-    for name, nodes in UPDATES.items():
-        measure = bear(bench, nodes)
-        measures.append({"updates": name, **measure})
-        bench.on_progress(len(measures) / len(UPDATES))
+    small: list[Results] = []
+
+    def note(name: str, measure: Results, table: list[Results]) -> None:
+        table.append({"updates": name, **measure})
+        bench.on_progress((len(measures) + len(small)) / (len(UPDATES) + len(SMALL_UPDATES)))
         for figure in ("updates_per_second", "milliseconds_per_update"):
             results[f"{figure}_{name}"] = measure[figure]
+
+    copy = results["milliseconds_per_memcpy"] = memcpy_milliseconds()
+    for name, nodes in UPDATES.items():
+        note(name, bear(bench, nodes), measures)
+    results["x_memcpy_per_update_1pct"] = round(results["milliseconds_per_update_1pct"] / copy, 2)
     results["peak_memory_mib"] = max(each["peak_memory_mib"] for each in measures)
-    return results | {"measures": measures}
+    for name, (per_second, whole, quick) in SMALL_UPDATES.items():
+        note(name, measure_small(bench, bench.choose(whole, quick), per_second), small)
+    return results | {"measures": measures, "small": small}
+
+
+def memcpy_milliseconds() -> float:
+    """Return the CPU time of copying the large model's float32 vector: the median."""
+    source = np.ones(RESNET18_PARAMETERS, np.float32)
+    target = source.copy()
+    seconds = []
+    for _ in range(COPIES):
+        began = time.thread_time()
+        np.copyto(target, source)
+        seconds.append(time.thread_time() - began)
+    return round(1e3 * median(seconds), 3)

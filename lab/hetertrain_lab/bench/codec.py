@@ -1,10 +1,10 @@
 """How fast is the codec, and how much does it lose? Against the time that copying the vector takes
 in the same run, and against the least that any code must lose of Gaussian values.
 
-Times are medians of pairs: each measured call stands beside a copy of the dense vector, so that a
-busy machine slows both. *Encode* is from a delta to bytes; *feedback* is error feedback whole: the
-residual is added to the delta, the sum encoded, and what was sent subtracted again. *Merge* decodes
-a payload into fixed-point sums.
+Times are CPU times, medians of pairs: each measured call stands beside a copy of the dense vector,
+so that a busy machine slows both. *Encode* is from a delta to bytes; *feedback* is error feedback
+whole: the residual is added to the delta, the sum encoded, and what was sent subtracted again.
+*Merge* decodes a payload into fixed-point sums.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from hetertrain.codec.indices import plan_gaps
 from hetertrain.core.layout import Vector
 from hetertrain.task import Node, load_task
 from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.sizes import BYTES_PER_KEPT, DENSITY
+from hetertrain_lab.bench.sizes import RESNET18_PARAMETERS as RESNET18_PARAMETERS
 from hetertrain_vehicle.training.trainer import Trainer
 
-RESNET18_PARAMETERS = 11_689_512
-DENSITY = 0.01
 BITS = (0.1, 0.3, 1.0, 2.0, 4.0, 6.0)
 """Budgets, in bits a value."""
 REPEATS, QUICK_REPEATS = 15, 5
@@ -34,8 +34,6 @@ TASKS = ("hetertrain_lab.digits:DigitsTask", "hetertrain_lab.driving:DrivingTask
 LOCAL_STEPS, LARGE_STEPS = 40, 8
 SEED = 1
 BUDGET_SEARCHES = 30
-BYTES_PER_KEPT = 1.2
-"""About what a value and its place take at 1 % density."""
 
 HEADLINE = {
     "encode_1pct_x_memcpy": ("1 % kept", "encode_x_memcpy"),
@@ -180,6 +178,6 @@ def _times(call: Callable[[], object], copying: Callable[[], None], repeats: int
 
 
 def _seconds(call: Callable[[], object]) -> float:
-    began = time.perf_counter()
+    began = time.thread_time()
     call()
-    return time.perf_counter() - began
+    return time.thread_time() - began

@@ -12,9 +12,11 @@ from __future__ import annotations
 import multiprocessing
 import queue
 import time
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from multiprocessing.sharedctypes import Synchronized
+from pathlib import Path
 
 import numpy as np
 
@@ -22,19 +24,21 @@ import hetertrain
 from hetertrain import codec
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Missing, NodeState, Update, Verdict
+from hetertrain.core.messages import Begin, Missing, NodeState, Update, Verdict
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import HetertrainError
+from hetertrain.identity.security import Signer
 from hetertrain.logging import configure
 from hetertrain.service import end_with_parent
 from hetertrain.transport import mqtt
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
+from hetertrain.wire.signing import signed
 from hetertrain.wire.transfer import Sender
 from hetertrain.wire.uplink import HEARTBEAT_SECONDS, Uplink, UplinkReady
-from hetertrain_lab.bench.codec import BYTES_PER_KEPT, DENSITY, RESNET18_PARAMETERS
 from hetertrain_lab.bench.harness import Bench, running
+from hetertrain_lab.bench.sizes import BYTES_PER_KEPT, DENSITY, RESNET18_PARAMETERS
 from hetertrain_lab.demo.machine import cpu_seconds, memory_mib
 from hetertrain_lab.demo.monitor import await_condition
 
@@ -45,6 +49,7 @@ CUT_SECONDS = 1.0
 WARM_UP_SECONDS, MEASURED_SECONDS, QUICK_SECONDS = 6.0, 30.0, 10.0
 START_SECONDS_MAX = 120.0
 DELTA_SCALE = 1e-3
+POLL_SECONDS = 0.02
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,6 +63,16 @@ class Nodes:
     in_flight: int = 8
     """Transfers under way at a time."""
     cell: str = topics.CLOUD_CELL
+    budget_bytes: int | None = None
+    """The size of an update, in place of 1 % of the values."""
+    interval_seconds: float = 0.0
+    """The least time between two updates of one process."""
+    credentials: Path | None = None
+    """Has each node's ``NAME.key`` and ``NAME.crt``; None: updates are not signed."""
+
+    def names(self, index: int) -> list[str]:
+        """Name the nodes of the process with this index."""
+        return [f"load-{index}-{number}" for number in range(self.num_nodes)]
 
     def payload(self) -> bytes:
         """Encode the update that all of them send."""
@@ -65,7 +80,8 @@ class Nodes:
         delta *= np.float32(DELTA_SCALE)
         if self.is_dense:
             return codec.encode(delta, None).payload
-        return codec.encode(delta, int(DENSITY * self.num_parameters * BYTES_PER_KEPT)).payload
+        budget = self.budget_bytes or int(DENSITY * self.num_parameters * BYTES_PER_KEPT)
+        return codec.encode(delta, budget).payload
 
 
 def bear(bench: Bench, nodes: Nodes) -> dict[str, float]:
@@ -75,8 +91,6 @@ def bear(bench: Bench, nodes: Nodes) -> dict[str, float]:
         HetertrainError: no update was acknowledged in time, or a process ended.
     """
     directory = bench.new_directory()
-    context = multiprocessing.get_context("forkserver")
-    counter = context.Value("q", 0)
     with ExitStack() as ends:
         broker = ends.enter_context(EmbeddedBroker(directory / "broker"))
         settings = {"job": JOB, "broker_port": broker.port}
@@ -88,22 +102,12 @@ def bear(bench: Bench, nodes: Nodes) -> dict[str, float]:
         )
         if nodes.cell != topics.CLOUD_CELL:
             part = ends.enter_context(running(directory, "edge", node=nodes.cell, **settings))
-        loads = [
-            context.Process(target=run_load, args=(broker.port, nodes, i, counter), daemon=True)
-            for i in range(NUM_PROCESSES)
-        ]
-        for load in loads:
-            load.start()
-            ends.callback(load.join)
-            ends.callback(load.kill)
-        await_condition(lambda: counter.value, START_SECONDS_MAX, "an acknowledged update")
+        counter = ends.enter_context(loading(broker.port, nodes))
         time.sleep(WARM_UP_SECONDS)
         before = counter.value, cpu_seconds(part), time.monotonic()
         time.sleep(bench.choose(MEASURED_SECONDS, QUICK_SECONDS))
         after = counter.value, cpu_seconds(part), time.monotonic()
         peak_memory_mib = memory_mib(part, "VmHWM")
-        if not all(load.is_alive() for load in loads):
-            raise HetertrainError("a process of the load ended while it was measured")
     updates, busy, seconds = (late - early for early, late in zip(before, after, strict=True))
     return {
         "num_parameters": nodes.num_parameters,
@@ -111,6 +115,31 @@ def bear(bench: Bench, nodes: Nodes) -> dict[str, float]:
         "milliseconds_per_update": round(1e3 * busy / max(updates, 1), 3),
         "peak_memory_mib": round(peak_memory_mib, 1),
     }
+
+
+@contextmanager
+def loading(port: int, nodes: Nodes) -> Iterator[Synchronized[int]]:
+    """Send updates for the time of a ``with`` block, which begins once the first is acknowledged;
+    yield the count of acknowledged ones.
+
+    Raises:
+        HetertrainError: no update was acknowledged in time, or a process ended.
+    """
+    context = multiprocessing.get_context("forkserver")
+    counter = context.Value("q", 0)
+    loads = [
+        context.Process(target=run_load, args=(port, nodes, index, counter), daemon=True)
+        for index in range(NUM_PROCESSES)
+    ]
+    with ExitStack() as ends:
+        for load in loads:
+            load.start()
+            ends.callback(load.join)
+            ends.callback(load.kill)
+        await_condition(lambda: counter.value, START_SECONDS_MAX, "an acknowledged update")
+        yield counter
+        if not all(load.is_alive() for load in loads):
+            raise HetertrainError("a process of the load ended while it was measured")
 
 
 def run_load(port: int, nodes: Nodes, index: int, counter: Synchronized[int]) -> None:
@@ -126,7 +155,7 @@ class Load:
     """
 
     def __init__(self, port: int, nodes: Nodes, index: int, counter: Synchronized[int]) -> None:
-        first, *self._others = (f"load-{index}-{number}" for number in range(nodes.num_nodes))
+        first, *self._others = nodes.names(index)
         state = NodeState(
             node=first, job=JOB, cell=nodes.cell, tier=TIER.name, role="vehicle", is_online=True
         )
@@ -138,7 +167,13 @@ class Load:
         self._idle = list(self._others)
         self._senders: dict[str, Sender] = {}
         self._seq = time.time_ns()
-        self._heartbeat_at = 0.0
+        self._heartbeat_at = self._send_at = 0.0
+        folder = nodes.credentials
+        self._signers = {
+            name: Signer(folder / f"{name}.key", folder / f"{name}.crt").sign
+            for name in self._others
+            if folder is not None
+        }
         self._events: queue.SimpleQueue[mqtt.Event] = queue.SimpleQueue()
         self._tokens: dict[int, str] = {}
         self._connection = mqtt.Connection(
@@ -151,8 +186,9 @@ class Load:
         """Send updates until killed."""
         self._connection.start()
         while True:
+            pause = self._send_at - time.monotonic()
             with suppress(queue.Empty):
-                self._take(self._events.get(timeout=0.02))
+                self._take(self._events.get(timeout=pause if pause > 0 else POLL_SECONDS))
             now = time.monotonic()
             self._apply(self._uplink.tick(now))
             if now >= self._heartbeat_at and self._uplink.is_connected:
@@ -206,12 +242,16 @@ class Load:
         )
 
     def _send(self, now: float) -> None:
-        while self._model is not None and len(self._senders) < self._nodes.in_flight:
+        nodes = self._nodes
+        while self._model and len(self._senders) < nodes.in_flight and now >= self._send_at:
+            self._send_at = now + nodes.interval_seconds
             node = self._idle.pop(0)
             self._senders[node] = self._sender(node, self._model)
         for node, sender in self._senders.items():
-            topic = topics.up(JOB, self._nodes.cell, TIER.name, node)
-            for message in sender.due(now):
+            topic = topics.up(JOB, nodes.cell, TIER.name, node)
+            sign = self._signers.get(node)
+            for due in sender.due(now):
+                message = signed(due, JOB, nodes.cell, sign) if isinstance(due, Begin) else due
                 frame = Outgoing(topic, pack(message), token=sender.seq)
                 self._connection.publish((frame,))
 
