@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import random
+from math import inf
 
 FAILED_SECONDS_MIN = 0.2
 FAILED_SECONDS_MAX = 30.0
+SETTLED_SECONDS = 5.0
+"""A connection that ends sooner counts as a failure, so that the waits keep growing."""
 REFUSED_SECONDS_MIN = 5.0
 REFUSED_SECONDS_MAX = 7200.0
 """Whoever is refused for good reason, as with a revoked credential, asks ever less often: with the
@@ -20,7 +23,9 @@ class Backoff:
         """Begin without any."""
         self._num_failed = 0
         self._num_refused = 0
-        self._was_accepted = False
+        self._num_short = 0
+        """Connections in a row that stood, and ended before they had settled."""
+        self._was_accepted = self._stood = False
 
     def accepted(self) -> None:
         """The broker has taken our credential."""
@@ -32,12 +37,18 @@ class Backoff:
 
     def stands(self) -> None:
         """All that we need of the broker is there."""
-        self._num_failed = self._num_refused = 0
+        self._num_refused, self._stood = 0, True
 
-    def broke(self, return_seconds: float = 0.0) -> float:
+    def broke(self, return_seconds: float = 0.0, stood_seconds: float = inf) -> float:
         """Note that there is no connection; return how many seconds to wait. One that there was may
         have broken for a whole fleet, which comes back within ``return_seconds``, at random.
+        ``stood_seconds`` is the time since ``stands``.
         """
+        if self._stood:
+            is_short = stood_seconds < SETTLED_SECONDS
+            self._num_failed = self._num_short if is_short else 0
+            self._num_short = self._num_short + 1 if is_short else 0
+            self._stood = False
         was_accepted, self._was_accepted = self._was_accepted, False
         self._num_failed += 1
         ceiling = seconds_max(self._num_failed, self._num_refused)

@@ -34,6 +34,11 @@ class FrameQueue:
             while self._num_bytes > QUEUE_BYTES_MAX:
                 self._num_bytes -= len(self._frames.popleft().frame)
 
+    def first(self) -> Outgoing | None:
+        """Return the first frame, and leave it there; None: there is none."""
+        with self._lock:
+            return self._frames[0] if self._frames else None
+
     def take(self) -> Outgoing | None:
         """Take the first frame; None: there is none."""
         with self._lock:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 import ssl
+from collections.abc import Collection
 
 from hetertrain.errors import LinkError
 from hetertrain.transport.endpoint import Endpoint
@@ -62,6 +63,15 @@ def unanswered(endpoint: Endpoint) -> LinkError:
         return LinkError("tls", reason, advice)
     needs_tls = "" if endpoint.ca_file else "; does it insist on TLS (tls_ca_file)?"
     return LinkError("mqtt", reason, f"look at the broker's log{needs_tls}")
+
+
+def closed_at(verb: str, topics: Collection[str], code: str) -> LinkError:
+    """Return what it means that the broker ends connections when we ``verb`` these topics."""
+    first, *others = sorted(topics)
+    where = f"{first} or {len(others)} other topics" if others else first
+    reason = f"the broker closed the connection ({code}) when we tried to {verb} {where}"
+    advice = "some brokers do so where a right is missing: look at the broker's log and rights"
+    return LinkError("acl", reason, advice)
 
 
 def _verify_advice(code: int, endpoint: Endpoint) -> str:

@@ -8,7 +8,8 @@ enqueue. Callbacks of paho never do work.
 MQTT 5, QoS 1, persistent session with an explicit expiry. The broker's PUBACK is reported as
 ``Delivered`` and means no more than that the broker has the frame; a PUBACK that refuses is
 reported as ``Denied``. So is a refused subscription, which is retried with backoff: rights may be
-granted after the connection was made.
+granted after the connection was made. Where a broker closes the connection instead, ``suspects``
+finds the topic. ``dialect`` spells topics for the broker.
 """
 
 from __future__ import annotations
@@ -34,15 +35,18 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 from hetertrain.core.retry import RetryDelay
 from hetertrain.errors import LinkError
 from hetertrain.transport.backoff import Backoff
+from hetertrain.transport.dialect import STANDARD, dialect_of
 from hetertrain.transport.endpoint import Endpoint as Endpoint
 from hetertrain.transport.endpoint import tls_context, trust_of
 from hetertrain.transport.frame_queue import FrameQueue
 from hetertrain.transport.link_error import (
     CREDENTIAL_ADVICE,
     RIGHTS_ADVICE,
+    closed_at,
     link_error,
     unanswered,
 )
+from hetertrain.transport.suspects import Suspects
 from hetertrain.wire.events import Outgoing
 
 KEEPALIVE_SECONDS = 30
@@ -58,6 +62,12 @@ FRAME_OVERHEAD_BYTES = 60
 PACKET_HEAD_BYTES = 16
 """What MQTT adds to a frame and its topic at most."""
 SESSION_TAKEN_OVER = 0x8E
+BLAMELESS = frozenset({0x00, 0x8B, 0x8D, SESSION_TAKEN_OVER, 0x98})
+"""Ends that no topic caused: our own, a shutdown, a silent link, a takeover, an administrator."""
+BROKER_FAULTS = frozenset({0x80, 0x83, 0x97})
+"""PUBACK reason codes that are not about rights: unspecified, implementation specific, quota."""
+CLOSING_SECONDS = 2.0
+"""A connection that ends so soon after a refused subscription was closed because of it."""
 RENEWED_POLL_SECONDS = 1.0
 
 
@@ -110,6 +120,13 @@ class Denied:
     reason: str
     token: int | None = None
     """Of the frame that was refused, where it has one."""
+    is_fault: bool = False
+    """No right is missing: the broker failed to pass this frame to some subscriber."""
+
+    @property
+    def log_event(self) -> str:
+        """What a log calls it."""
+        return "publish_failed" if self.is_fault else "access_denied"
 
 
 Event = Connected | Disconnected | Received | Delivered | Denied
@@ -144,6 +161,8 @@ class Connection(threading.Thread):
         self._claim = claim
         self.packet_bytes_max: int | None = None
         """The largest packet that the broker takes; None: it does not say, or was not reached."""
+        self.dialect = STANDARD
+        """Of the broker that answered last."""
         self._subscriptions = subscriptions
         self._given_up = set(other_subscriptions)
         self._added: tuple[str, ...] = ()
@@ -152,6 +171,11 @@ class Connection(threading.Thread):
         self._refused: set[str] = set()
         """Topics that the broker has refused on this connection."""
         self._refused_delay, self._retry_at = RetryDelay(), inf
+        self._last_refused: tuple[float, list[str]] = (-inf, [])
+        """When a SUBACK last refused topics, and which."""
+        self._hears_any = False
+        self._fatal_filters, self._fatal_topics = Suspects(), Suspects()
+        """Subscriptions and publishes for which the broker may have closed connections."""
         self._on_event = on_event
         self._queue = FrameQueue()
         self._lock = threading.Lock()
@@ -164,8 +188,9 @@ class Connection(threading.Thread):
         self._window = INFLIGHT_MAX
         self._is_ready = self._is_answered = False
         self._has_session = endpoint.keeps_session
-        self._is_taken_over = False
+        self._is_taken_over = self._is_aborted = self._respells_will = False
         self._backoff = Backoff()
+        self._ready_at = 0.0
         self._will = will
         self._client = self._build_client(trust_of(endpoint))
 
@@ -195,6 +220,12 @@ class Connection(threading.Thread):
         self._wake()
         self.join(max(0.1, deadline - time.monotonic()))
 
+    def abort(self) -> None:
+        """End the thread without a goodbye, as a power cut does: the broker publishes the will."""
+        self._is_aborted = True
+        self._stopping.set()
+        self._wake()
+
     def run(self) -> None:
         """Own the client until stopped."""
         try:
@@ -205,6 +236,10 @@ class Connection(threading.Thread):
                     if self._is_ready:  # Its certificate was not why it ended.
                         certificate = self._certificate_stamp()
                 self._back_off(certificate)
+            if self._is_aborted:
+                if (raw := self._client.socket()) is not None:
+                    raw.close()
+                return
             ending = None if self._endpoint.keeps_session else _expiry(PacketTypes.DISCONNECT, 0)
             self._client.disconnect(properties=ending)
             self._client.loop_write()
@@ -233,7 +268,7 @@ class Connection(threading.Thread):
             client.tls_set_context(tls)
         client.max_inflight_messages_set(INFLIGHT_MAX)
         if will is not None:
-            client.will_set(will.topic, will.frame, qos=1, retain=will.retain)
+            client.will_set(self.dialect.to_broker(will.topic), will.frame, 1, will.retain)
         client.on_connect = self._connected
         client.on_subscribe = self._subscribed
         client.on_disconnect = self._disconnected
@@ -259,7 +294,7 @@ class Connection(threading.Thread):
         except (LinkError, OSError, ValueError) as error:
             self._fail(link_error(error, self._endpoint))
             return False
-        self._is_answered = False
+        self._is_answered = self._respells_will = False
         raw = self._client.socket()
         if raw is not None:
             # Else a chunk's last piece waits for the acknowledgement of the one before: 40 ms each.
@@ -322,18 +357,44 @@ class Connection(threading.Thread):
                 added, self._added = self._added, ()
             self._subscribe(added)
         if self._is_ready and time.monotonic() >= self._retry_at:
-            self._retry_at = inf
-            self._subscribe(tuple(each for each in self._subscriptions if each in self._refused))
-        while self._is_ready and len(self._unacknowledged) < self._window:
+            self._retry_refused()
+        while self._may_send():
             item = self._queue.take()
             if item is None:
                 return
             if not self._fits(item):
                 self._on_event(Denied(item.topic, "larger than the broker's packets", item.token))
                 continue
-            info = self._client.publish(item.topic, item.frame, qos=1, retain=item.retain)
+            if self._is_suspended(item.topic):
+                self._discard(item)
+                continue
+            topic = self.dialect.to_broker(item.topic)
+            info = self._client.publish(topic, item.frame, qos=1, retain=item.retain)
             self._unacknowledged[info.mid] = item
             self.bytes_up += len(item.frame) + len(item.topic) + FRAME_OVERHEAD_BYTES
+
+    def _may_send(self) -> bool:
+        """Tell whether there is a frame, and nothing in flight that it has to wait for."""
+        item = self._queue.first()
+        if item is None or not self._is_ready or len(self._unacknowledged) >= self._window:
+            return False
+        in_flight = (each.topic for each in self._unacknowledged.values())
+        must_wait = self._fatal_topics.must_wait(item.topic, in_flight)
+        return not must_wait or self._is_suspended(item.topic)
+
+    def _is_suspended(self, topic: str) -> bool:
+        return time.monotonic() < self._fatal_topics.suspended_until(topic)
+
+    def _discard(self, item: Outgoing) -> None:
+        reason = "discarded: the broker closes the connection for this topic"
+        self._on_event(Denied(f"publish on {item.topic}", reason, item.token))
+
+    def _retry_refused(self) -> None:
+        """Ask again for refused subscriptions, except for those that are still suspended."""
+        now, until = time.monotonic(), self._fatal_filters.suspended_until
+        refused = [each for each in self._subscriptions if each in self._refused]
+        self._retry_at = min((until(each) for each in refused if until(each) > now), default=inf)
+        self._subscribe(tuple(each for each in refused if until(each) <= now))
 
     def _fits(self, item: Outgoing) -> bool:
         """Tell whether the broker takes the packet; a larger one would end the session, and
@@ -348,7 +409,8 @@ class Connection(threading.Thread):
         # Senders reset their count of deliveries on each connection.
         self._queue.put_back([replace(each, token=None) for each in self._unacknowledged.values()])
         self._unacknowledged.clear()
-        until = time.monotonic() + self._backoff.broke(self.return_seconds)
+        now = time.monotonic()
+        until = now + self._backoff.broke(self.return_seconds, now - self._ready_at)
         while (left := until - time.monotonic()) > 0 and certificate == self._certificate_stamp():
             if self._stopping.wait(min(left, RENEWED_POLL_SECONDS)):
                 return
@@ -365,15 +427,22 @@ class Connection(threading.Thread):
             reason = f"the broker refused us: {code}"
             self._fail(LinkError("mqtt", reason, advice, is_refusal=is_refusal))
             return
+        before, self.dialect, will = self.dialect, dialect_of(properties), self._will
+        if will is not None and before.to_broker(will.topic) != self.dialect.to_broker(will.topic):
+            self._respells_will = True  # It went out before the broker was known: connect again.
+            self._client.disconnect()
+            return
         self._backoff.accepted()
         self.packet_bytes_max = getattr(properties, "MaximumPacketSize", None)
         self._window = min(INFLIGHT_MAX, getattr(properties, "ReceiveMaximum", INFLIGHT_MAX))
         with self._lock:
             wanted, self._added = self._subscriptions, ()
         self._asked.clear()
-        self._refused.clear()
-        self._refused_delay, self._retry_at = RetryDelay(), inf
-        self._subscribe(wanted)
+        # What closed an earlier connection is tried later, unless there is nothing else.
+        harmless = tuple(each for each in wanted if each not in self._fatal_filters) or wanted
+        self._refused, self._hears_any = set(wanted) - set(harmless), False
+        self._refused_delay, self._retry_at = RetryDelay(), 0.0 if self._refused else inf
+        self._subscribe(harmless)
         if not wanted:
             self._become_ready()
 
@@ -381,27 +450,36 @@ class Connection(threading.Thread):
         with self._lock:
             given_up, self._given_up = sorted(self._given_up), set()
         if given_up:
-            self._client.unsubscribe(given_up)
+            self._client.unsubscribe([self.dialect.to_broker(topic) for topic in given_up])
         if wanted:
             options = SubscribeOptions(qos=1)
-            _, mid = self._client.subscribe([(topic, options) for topic in wanted])
+            _, mid = self._client.subscribe([(self.dialect.to_broker(t), options) for t in wanted])
             if mid is not None:
                 self._asked[mid] = wanted
 
     def _subscribed(
         self, _client: Any, _data: Any, mid: int, codes: list[ReasonCode], _properties: Any
     ) -> None:
-        for topic, code in zip(self._asked.pop(mid, ()), codes, strict=False):
+        asked, refused = self._asked.pop(mid, ()), []
+        for index, (topic, code) in enumerate(zip(asked, codes, strict=False)):
             if not code.is_failure:
+                self._hears_any = True
                 self._refused.discard(topic)
-            elif topic not in self._refused:
+                self._fatal_filters.answered(topic)
+                continue
+            refused.append(topic)
+            self._last_refused = time.monotonic(), refused
+            if topic not in self._refused:
                 self._refused.add(topic)
                 self._on_event(Denied(topic, str(code)))
-        if self._refused and self._retry_at == inf:
-            self._retry_at = time.monotonic() + self._refused_delay.failed()
-        if self._is_ready:
+            if self.dialect.stops_at_refusal:
+                self._subscribe(asked[index + 1 :])
+                break
+        if refused:
+            self._retry_at = min(self._retry_at, time.monotonic() + self._refused_delay.failed())
+        if self._is_ready or self._asked or self._client.socket() is None:
             return
-        if codes and all(code.is_failure for code in codes):
+        if refused and not self._hears_any:
             reason = "the broker lets us listen to none of our topics"
             self._fail(LinkError("acl", reason, RIGHTS_ADVICE, is_refusal=True))
             self._client.disconnect()
@@ -410,6 +488,7 @@ class Connection(threading.Thread):
 
     def _become_ready(self) -> None:
         self._is_ready = self._has_session = True
+        self._ready_at = time.monotonic()
         self._backoff.stands()
         self._on_event(Connected(self.packet_bytes_max))
 
@@ -420,24 +499,47 @@ class Connection(threading.Thread):
         reason = str(code)
         if self._is_taken_over:
             reason += f": another process connects as {self._endpoint.client_id}; end one of them"
-        if self._stopping.is_set():
+        if self._stopping.is_set() or self._respells_will:
             return
         error = None if self._is_answered else unanswered(self._endpoint)
+        if error is None and code.value not in BLAMELESS and (error := self._blame(reason)):
+            reason = error.reason
         self._on_event(Disconnected(reason, self._is_taken_over, error))
+
+    def _blame(self, code: str) -> LinkError | None:
+        """Note what the connection was used for when it ended; return the cause if one shows."""
+        now, (refused_at, refused) = time.monotonic(), self._last_refused
+        self._last_refused = -inf, []
+        if now < refused_at + CLOSING_SECONDS:
+            self._fatal_filters.refused(refused, now)
+            if all(each in self._fatal_filters for each in self._subscriptions):
+                self._backoff.refused()
+            return closed_at("subscribe to", refused, code)
+        in_flight = {each.topic for each in self._unacknowledged.values()}
+        repeated = [topic for topic in in_flight if topic in self._fatal_topics]
+        self._fatal_topics.closed(in_flight, now)
+        for mid, item in list(self._unacknowledged.items()):
+            if self._is_suspended(item.topic):
+                self._discard(self._unacknowledged.pop(mid))
+        return closed_at("publish on", repeated, code) if repeated else None
 
     def _received(self, _client: Any, _data: Any, message: paho.MQTTMessage) -> None:
         self.bytes_down += len(message.payload) + len(message.topic) + FRAME_OVERHEAD_BYTES
-        self._on_event(Received(message.topic, bytes(message.payload), message.retain))
+        topic = self.dialect.from_broker(message.topic)
+        self._on_event(Received(topic, bytes(message.payload), message.retain))
 
     def _published(
         self, _client: Any, _data: Any, mid: int, code: ReasonCode, _properties: Any
     ) -> None:
         sent = self._unacknowledged.pop(mid, None)
-        token = None if sent is None else sent.token
+        if sent is None:
+            return
+        self._fatal_topics.answered(sent.topic)
         if code.is_failure:
-            self._on_event(Denied(f"publish {mid}", str(code), token))
-        elif token is not None:
-            self._on_event(Delivered(token))
+            is_fault = code.value in BROKER_FAULTS
+            self._on_event(Denied(f"publish on {sent.topic}", str(code), sent.token, is_fault))
+        elif sent.token is not None:
+            self._on_event(Delivered(sent.token))
 
     def _wake(self) -> None:
         try:

@@ -67,7 +67,7 @@ class LimitedConnection(mqtt.Connection):
             timeout = min(timeout, self._down.free_at - now)
         elif getattr(raw, "pending", lambda: 0)():
             timeout = 0.0
-        if self._queue and self._is_ready and len(self._unacknowledged) < self._window:
+        if self._may_send():
             timeout = min(timeout, max(self._up.free_at - now, 0.0))
         events = selectors.EVENT_READ * may_read | selectors.EVENT_WRITE * self._client.want_write()
         if events:

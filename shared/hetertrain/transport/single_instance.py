@@ -74,6 +74,7 @@ class SingleInstance:
     ) -> bool:
         began = time.monotonic()
         ends_at, is_connected = began + CONNECT_SECONDS, False
+        probes = (Outgoing(self.probe, b""),) if self.probe else ()
         while not stopping.is_set() and (left := ends_at - time.monotonic()) > 0:
             try:
                 event = events.get(timeout=min(POLL_SECONDS, left))
@@ -82,15 +83,18 @@ class SingleInstance:
             match event:
                 case mqtt.Connected():
                     is_connected, began = True, time.monotonic()
-                    is_short = self.is_online is not None
+                    # Where nothing retained will come, silence says nothing: ask, and wait.
+                    is_blind = not listener.dialect.retains_under_wildcards
+                    is_short = self.is_online is not None and not is_blind
                     seconds = min(SETTLE_SECONDS, self.seconds) if is_short else self.seconds
                     ends_at = began + seconds
+                    listener.publish(probes if is_blind else ())
                 case mqtt.Received(frame=frame, is_retained=is_retained) if self._is_sign(frame):
                     if not is_retained:
                         return True
                     ends_at = began + self.seconds
-                    listener.publish((Outgoing(self.probe, b""),) if self.probe else ())
-                case mqtt.Denied(what, reason):
+                    listener.publish(probes)
+                case mqtt.Denied(what, reason, is_fault=False):
                     reason = f"we must read {what} to see whether another process lives: {reason}"
                     advice = f"{RIGHTS_ADVICE} Upgrade the cloud if it is older than this node."
                     raise LinkError("acl", reason, advice, is_refusal=True)
