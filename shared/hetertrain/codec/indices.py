@@ -26,7 +26,9 @@ SIZE_MAX = (1 << 31) - 1
 """Vectors are at most this long: a gap fits 31 bits, and sums of gaps cannot wrap in int64."""
 
 GROUP_GAPS = 1024
+PLANE_BYTES = GROUP_GAPS // 8
 PARAMETER_MAX = 30
+_PLANE_SHIFTS = np.arange(8, dtype=np.uint64)[:, np.newaxis]
 _HALF_LIFE = 0.6931
 """ln 2: gaps at random have their best parameter near log2(ln 2 · mean)."""
 
@@ -109,52 +111,74 @@ def decode_gaps(code: NDArray[np.uint8], count: int, size: int) -> NDArray[np.in
     """
     num_groups = -(-count // GROUP_GAPS)
     parameters = code[:num_groups]
-    if parameters.size < num_groups or parameters.max(initial=0) > PARAMETER_MAX:
+    listed = parameters.tolist()
+    if len(listed) < num_groups or max(listed, default=0) > PARAMETER_MAX:
         raise PayloadError(f"expected {num_groups} parameters of at most {PARAMETER_MAX}")
-    sizes = _plane_bytes(count) * parameters
-    unary_start = num_groups + int(sizes.sum())
+    unused_bytes = -count % GROUP_GAPS // 8
+    unary_start = num_groups + PLANE_BYTES * sum(listed) - unused_bytes * sum(listed[-1:])
     if unary_start > code.size:
         raise PayloadError(f"the low bits of {count} gaps are cut off")
-    quotients = _read_unary(code[unary_start:], count)
-    gaps = np.zeros((num_groups, GROUP_GAPS), np.int64)
-    gaps.reshape(-1)[:count] = quotients
-    # Each gap alone, so that neither a shift nor their sum can wrap round to a valid index.
-    if np.any(gaps.max(axis=1, initial=0) > size >> parameters.astype(np.int64)):
+    ends = _read_unary(code[unary_start:], count)
+    if not count:
+        return ends
+    # This bounds the sum of the quotients, so neither a shift nor a sum can wrap to a valid index.
+    if ends[-1] >= size:
         raise PayloadError(f"a gap reaches outside the vector of {size}")
+    gaps = np.zeros((num_groups, GROUP_GAPS), np.int64)
+    steps = gaps.reshape(-1)[:count]
+    np.subtract(ends[1:], ends[:-1], out=steps[1:])
+    steps -= 1
+    steps[0] = ends[0]
     gaps <<= parameters.astype(np.int64)[:, np.newaxis]
-    starts = num_groups + np.cumsum(sizes) - sizes
-    for groups, parameter, num_gaps in _alike(parameters, count):
-        width = -(-num_gaps // 8)
-        places = starts[groups, np.newaxis] + np.arange(parameter * width)
-        packed = code[places].reshape(len(groups), parameter, width)
-        planes = np.unpackbits(packed, axis=2, count=num_gaps, bitorder="little")
-        low = np.zeros((len(groups), num_gaps), np.int64)
-        for first in range(0, parameter, 8):
-            octets = planes[:, first].copy()
-            for place in range(first + 1, min(first + 8, parameter)):
-                octets |= planes[:, place] << np.uint8(place - first)
-            low |= octets.astype(np.int64) << first
-        gaps[groups, :num_gaps] |= low
-    gaps += 1
-    indices = np.cumsum(gaps.reshape(-1)[:count])
-    indices -= 1
-    if count and indices[-1] >= size:
+    planes = _read_planes(code[num_groups:unary_start], parameters, PLANE_BYTES - unused_bytes)
+    for first in range(0, planes.shape[1], 8):
+        octets = _join_planes(planes[:, first : first + 8])
+        gaps |= octets.astype(np.int64) << first if first else octets
+    steps[1:] += 1
+    indices = steps.cumsum(out=steps)
+    if indices[-1] >= size:
         raise PayloadError(f"index {indices[-1]} is outside the vector of {size}")
     return indices
 
 
 def _read_unary(code: NDArray[np.uint8], count: int) -> NDArray[np.int64]:
-    """Return how many zeros stand before each of ``count`` ones."""
-    ends = np.flatnonzero(np.unpackbits(code, bitorder="little"))
+    """Return the places of the ``count`` ones, each of which ends a quotient."""
+    # As booleans, numpy finds them several times as fast.
+    (ends,) = np.unpackbits(code, bitorder="little").view(np.bool_).nonzero()
     if ends.size != count or (ends[-1] // 8 + 1 if count else 0) != code.size:
         raise PayloadError(f"expected {count} whole gaps, found {ends.size} in {code.size} bytes")
-    return np.diff(ends, prepend=-1) - 1
+    return ends
+
+
+def _read_planes(
+    code: NDArray[np.uint8], parameters: NDArray[np.uint8], last_bytes: int
+) -> NDArray[np.uint8]:
+    """Return the planes, filled up with zeros to shape (groups, largest parameter, PLANE_BYTES).
+    Those of the last group have ``last_bytes`` each.
+    """
+    num_planes, num_last = max(parameters.tolist()), int(parameters[-1])
+    planes = np.zeros((parameters.size, num_planes, PLANE_BYTES), np.uint8)
+    border = code.size - num_last * last_bytes
+    planes[-1, :num_last, :last_bytes] = code[border:].reshape(num_last, last_bytes)
+    if border:
+        is_there = np.arange(num_planes) < parameters[:-1, np.newaxis]
+        planes[:-1][is_there] = code[:border].reshape(-1, PLANE_BYTES)
+    return planes
+
+
+def _join_planes(planes: NDArray[np.uint8]) -> NDArray[np.uint8]:
+    """Return the bytes, shape (groups, GROUP_GAPS), whose bits up to eight planes hold."""
+    # Eight gaps to a word: a bit that moves by less than eight places stays in its byte.
+    words = np.unpackbits(planes, axis=2, bitorder="little").view(np.uint64)
+    words <<= _PLANE_SHIFTS[: planes.shape[1]]
+    octets: NDArray[np.uint8] = np.bitwise_or.reduce(words, axis=1).view(np.uint8)
+    return octets
 
 
 def _plane_bytes(count: int) -> NDArray[np.int64]:
     """Return the bytes of one plane of each group."""
     num_groups = -(-count // GROUP_GAPS)
-    widths = np.full(num_groups, GROUP_GAPS // 8, np.int64)
+    widths = np.full(num_groups, PLANE_BYTES, np.int64)
     widths[-1:] = -(-(count - (num_groups - 1) * GROUP_GAPS) // 8)
     return widths
 

@@ -207,13 +207,15 @@ class Reader:
             raise PayloadError(f"a level of {width} bits is unknown")
         base = self._base(width, size) if width else None
         places = self._places(size)
-        is_negative = self._bits(places.size) > 0
+        if base is not None and not places.size:
+            return Block(size, None, base)
+        signs = 1 - 2 * self._bits(places.size).view(np.int8)
         magnitudes = self._magnitudes(places.size) + BASE_MAX[width]
         largest = int(magnitudes.max(initial=0))
         if largest > LEVEL_MAX:
             raise PayloadError(f"a level is over {LEVEL_MAX}")
         kind = kind_for(largest)
-        levels = np.where(is_negative, -magnitudes, magnitudes).astype(kind)
+        levels = magnitudes.astype(kind) * signs
         if base is None:
             return Block(size, places.astype(np.int32), levels)
         base = base.astype(kind, copy=False)

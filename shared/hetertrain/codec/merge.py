@@ -39,7 +39,10 @@ def add_into(sums: NDArray[np.int64], decoded: Decoded, weight: float) -> None:
     table = None if decoded.floats is not None else _terms(decoded.table(), factor)
     for run, places, found in decoded.parts(table):
         terms = _terms(found, factor) if table is None else found
-        sums[run][... if places is None else places] += terms
+        if places is None:
+            sums[run] += terms
+        else:
+            np.add.at(sums[run], places, terms)  # One pass; indexing would gather, then scatter.
 
 
 def _terms(values: NDArray[np.float32], factor: float) -> NDArray[np.int64]:

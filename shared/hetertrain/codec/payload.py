@@ -87,6 +87,7 @@ class Decoded:
     step: float = 0.0
     shift: float = 0.0
     _norm: float | None = field(default=None, compare=False)
+    _table: NDArray[np.float32] | None = field(default=None, init=False, compare=False, repr=False)
 
     @property
     def num_kept(self) -> int:
@@ -116,10 +117,14 @@ class Decoded:
         return values
 
     def table(self) -> NDArray[np.float32]:
-        """Return the value of each level from -L to L, at its place from 0 on; L is the largest."""
-        largest = max((_peak(block.levels) for block in self.blocks), default=0)
-        values = self.values_of(np.arange(largest + 1))
-        return np.concatenate((-values[:0:-1], values))
+        """Return the value of each level from -L to L, at its place from 0 on; L is the largest.
+        The caller does not write to it.
+        """
+        if self._table is None:
+            largest = max((_peak(block.levels) for block in self.blocks), default=0)
+            values = self.values_of(np.arange(largest + 1))
+            self._table = np.concatenate((-values[:0:-1], values))
+        return self._table
 
     def norm(self) -> float:
         """Return the Euclidean length, rounded to float32: updates are weighed by it, and machines
@@ -166,7 +171,7 @@ class Decoded:
             return
         known = self.table() if table is None else table
         for run, block in zip(runs(self.size), self.blocks, strict=False):
-            yield run, block.places, np.take(known, block.levels + np.intp(known.size // 2))
+            yield run, block.places, known.take(block.levels + np.intp(known.size // 2))
 
     def reaches_beyond(self, start: int, end: int) -> bool:
         """Tell whether there is something before ``start``, or from ``end`` on."""
