@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import datetime
 import hashlib
+from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from cryptography import x509
@@ -23,7 +25,9 @@ from hetertrain.errors import CredentialError, FrameError, StoreError
 from hetertrain.storage.files import reserved_temporary, write_whole
 
 REQUEST_CHARACTERS_MAX = 8192
-CERTIFICATES_MAX = 64
+CERTIFICATES_MAX = 4096
+"""A verifier remembers this many. Checking one costs more than checking a signature."""
+_ECDSA = ec.ECDSA(hashes.SHA256())
 
 
 def utc_now() -> datetime.datetime:
@@ -203,8 +207,19 @@ class Signer:
             if changed_at != self._read_at:
                 self._certificate = read_certificate(self._certificate_file)
                 self._read_at = changed_at
-        signature = self._key.sign(data, ec.ECDSA(hashes.SHA256()))
+        signature = self._key.sign(data, _ECDSA)
         return signature, self._certificate.public_bytes(serialization.Encoding.DER)
+
+
+@dataclass(frozen=True, slots=True)
+class _Certified:
+    """What a certificate of the authority says."""
+
+    name: str
+    role: str | None
+    key: ec.EllipticCurvePublicKey
+    begins: datetime.datetime
+    ends: datetime.datetime
 
 
 class Verifier:
@@ -220,8 +235,8 @@ class Verifier:
         """
         self._authority = read_certificate(authority_file)
         self._now = now
-        self._known: dict[bytes, x509.Certificate] = {}
-        """Certificates that were checked, by their bytes; few, since few sign."""
+        self._known: OrderedDict[bytes, _Certified] = OrderedDict()
+        """What the checked certificates say, by their bytes; the least recently used first."""
 
     def check(
         self, signer: str, role: str | None, data: bytes, signature: bytes, certificate: bytes
@@ -232,37 +247,37 @@ class Verifier:
         Raises:
             FrameError: they have, but by our clock the certificate is not valid.
         """
-        found = self._known.get(certificate) or self._issued(certificate)
+        found = self._known.pop(certificate, None) or self._issued(certificate)
         if found is None:
             return False
-        names = found.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-        is_in_role = role is None or certified_role(found) == role
-        key = found.public_key()
-        if not is_in_role or [name.value for name in names] != [signer]:
-            return False
-        if not isinstance(key, ec.EllipticCurvePublicKey):
+        self._known[certificate] = found
+        if len(self._known) > CERTIFICATES_MAX:
+            self._known.popitem(last=False)
+        if found.name != signer or role not in (None, found.role):
             return False
         try:
-            key.verify(signature, data, ec.ECDSA(hashes.SHA256()))
+            found.key.verify(signature, data, _ECDSA)
         except InvalidSignature:
             return False
-        _check_dates(found, signer, self._now())
+        _check_dates(found.begins, found.ends, signer, self._now())
         return True
 
-    def _issued(self, certificate: bytes) -> x509.Certificate | None:
+    def _issued(self, certificate: bytes) -> _Certified | None:
         try:
             found = x509.load_der_x509_certificate(certificate)
             found.verify_directly_issued_by(self._authority)
         except Exception:  # a stranger's DER: the parser's errors are of many kinds
             return None
-        if len(self._known) >= CERTIFICATES_MAX:
-            self._known.clear()
-        self._known[certificate] = found
-        return found
+        names, key = found.subject.get_attributes_for_oid(NameOID.COMMON_NAME), found.public_key()
+        if len(names) != 1 or not isinstance(key, ec.EllipticCurvePublicKey):
+            return None
+        dates = found.not_valid_before_utc, found.not_valid_after_utc
+        return _Certified(str(names[0].value), certified_role(found), key, *dates)
 
 
-def _check_dates(certificate: x509.Certificate, signer: str, now: datetime.datetime) -> None:
-    begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+def _check_dates(
+    begins: datetime.datetime, ends: datetime.datetime, signer: str, now: datetime.datetime
+) -> None:
     if begins <= now <= ends:
         return
     what = f"begins {begins:%Y-%m-%d %H:%M}" if now < begins else f"ended {ends:%Y-%m-%d %H:%M}"
