@@ -172,6 +172,8 @@ def test_the_page_has_the_topics_and_tiers() -> None:
         topics.sync("JOB", "CELL"),
         topics.order("JOB"),
         topics.jobs("NODE"),
+        topics.CELLS,
+        topics.presence("JOB", "CELL"),
         topics.probe("NODE", "CELL"),
     ]
     assert rows(PROTOCOL, "Tiers") == [
@@ -211,7 +213,8 @@ def test_both_refuse_a_bad_frame(vector: dict) -> None:
 @pytest.mark.parametrize("name", [kind.__name__ for kind in typing.get_args(signing.Signable)])
 def test_both_verify_a_signature(name: str, tmp_path: Path) -> None:
     frame, data = unhex(FRAMES[name]["frame"]), unhex(FRAMES[name]["signed"])
-    (tmp_path / "authority.crt").write_text(VECTORS["authority"])
+    pem = FRAMES[name].get("authority", VECTORS["authority"])
+    (tmp_path / "authority.crt").write_text(pem)
     verifier, message = Verifier(tmp_path / "authority.crt", lambda: VALID_AT), frames.unpack(frame)
     signing.check_signature(message, "fleet", "cloud", verifier.check)
     assert signing.signed(message, "fleet", "cloud", lambda data: (data, b"")).signature == data
@@ -220,7 +223,7 @@ def test_both_verify_a_signature(name: str, tmp_path: Path) -> None:
     _, who, place = next(row for row in rows(PROTOCOL, "Signatures") if name in row[0])
     place = place.replace("JOB", "fleet").replace("CELL", "cloud").replace("NODE", "car-1")
     signer = "car-1" if who == "the vehicle's name" else who.partition("`")[0]
-    authority = x509.load_pem_x509_certificate(VECTORS["authority"].encode())
+    authority = x509.load_pem_x509_certificate(pem.encode())
     assert independent.signed_bytes(name, place, header) == data
     independent.verify(header, data, signer, authority, VALID_AT)
     with pytest.raises(ValueError, match="signature"):

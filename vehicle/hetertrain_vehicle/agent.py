@@ -37,6 +37,7 @@ from hetertrain.wire.log_share import LogShare
 from hetertrain.wire.uplink import Uplink
 from hetertrain_vehicle.driver import VehicleDriver
 from hetertrain_vehicle.link import Linked, VehicleLink
+from hetertrain_vehicle.listed_cells import ListedCells
 from hetertrain_vehicle.ota.assignment import Choice
 from hetertrain_vehicle.ota.releases import Releases
 from hetertrain_vehicle.rules.allowance import Transfers
@@ -103,6 +104,10 @@ class Agent:
         )
         self._downloads = Downloads(settings.directory / "files", self._log)
         self._releases = Releases(settings, self._downloads, self._run_on_disk, self._log)
+        self._listed: ListedCells | None = None
+        if settings.follows_cell_list:
+            self._listed = ListedCells(settings, self._run_on_disk, self._log)
+            self._state = replace(self._state, cell=self._listed.roaming.cell)
         self._table = table
         self._job_rules: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
         self._source: SignalSource | None = None
@@ -183,12 +188,15 @@ class Agent:
     ) -> mqtt.Connection:
         """Make a connection to the broker of the cell that the vehicle is in."""
         endpoint = self._settings.endpoint_in(uplink.state.cell)
+        if self._listed is not None and (address := self._listed.address_of(uplink.state.cell)):
+            endpoint = replace(endpoint, host=address.host, port=address.port)
+        whole = (*uplink.subscriptions, *self._link.more_subscriptions)
         connect: Callable[..., mqtt.Connection] = mqtt.Connection
         if self._settings.limit_link:
             connect = partial(LimitedConnection, TIERS[self._settings.tier].rate_bits_per_second)
         return connect(
             endpoint,
-            uplink.quiet_subscriptions if listens else uplink.subscriptions,
+            uplink.quiet_subscriptions if listens else whole,
             put,
             None if listens else uplink.will,  # The farewell stands, which says why it is closed.
             uplink.other_subscriptions,
@@ -240,7 +248,9 @@ class Agent:
         if self._settings.fleet_key is not None:
             self._releases.take(order)
 
-    def _run_on_disk(self, do: Callable[[], None], then: Callable[[float], None]) -> None:
+    def _run_on_disk(
+        self, do: Callable[[], None], then: Callable[[float], None] | None = None
+    ) -> None:
         self._driver.store.write_file(do, time.monotonic(), then)
 
     def _fetch(self, now: float) -> None:
@@ -270,6 +280,9 @@ class Agent:
             return
         if isinstance(event, mqtt.Received) and self._downloads.take(event.frame, now):
             return
+        if self._listed is not None and self._listed.take(event, self._driver.uplink, now):
+            self._check_at = now
+            return
         match event:
             case mqtt.Connected():
                 self._lost_at = None
@@ -277,7 +290,8 @@ class Agent:
             case mqtt.Disconnected():
                 self._lost_at = now if self._lost_at is None else self._lost_at
         self._driver.take(event, now)
-        self._link.return_within(self._driver.uplink.return_seconds)
+        uplink, listed = self._driver.uplink, self._listed
+        self._link.return_within(listed.return_seconds(uplink) if listed else uplink.return_seconds)
         if self._settings.follow_job_rules and self._driver.job_rules != self._job_rules:
             self._job_rules = self._driver.job_rules
             try:
@@ -333,12 +347,17 @@ class Agent:
         self._seconds_counted = seconds
 
     def _wanted_cell(self, now: float) -> str:
-        """Return the cell that signals name, or the next where there has been no link for long;
-        else the present one.
+        """Return the cell that signals name, the one that follows from the control plane's list,
+        or the next where there has been no link for long; else the present one.
         """
         named, known = self._permissions.cell(now), self._settings.cells
         if named and (named in known if known else topics.is_name(named)):
+            self._follow_list(None, named)
             return named
+        if self._listed is not None:
+            cell = self._listed.wanted(self._driver.uplink, now, is_open=self._link.is_open)
+            self._follow_list(self._listed, cell)
+            return cell
         if self._choice is not None and self._is_alone(now):
             return topics.CLOUD_CELL
         present, cells = self._driver.uplink.state.cell, list(known)
@@ -346,6 +365,15 @@ class Agent:
             return present
         place = cells.index(present) + 1 if present in cells else 0
         return cells[place % len(cells)] if cells else present
+
+    def _follow_list(self, listed: ListedCells | None, cell: str) -> None:
+        """Listen to what the list of cells needs; None: the owner's signal decides from now on."""
+        self._listed, uplink = listed, self._driver.uplink
+        wanted = () if listed is None else listed.roaming.subscriptions
+        if wanted != self._link.more_subscriptions:
+            self._link.more_subscriptions = wanted
+            if cell == uplink.state.cell:
+                self._link.resubscribe(uplink.subscriptions)
 
     def _is_alone(self, now: float) -> bool:
         """Tell whether nobody in the present cell has a model of the job, which the control plane
@@ -360,13 +388,16 @@ class Agent:
     def _use_link(self, permission: Permission, cell: str, now: float) -> None:
         """Be connected in this cell, or not at all where there is a reason against it."""
         uplink, refusal = self._driver.uplink, permission.send
-        moves = cell != uplink.state.cell
+        has_moved = self._listed is not None and self._listed.take_move()
+        moves = cell != uplink.state.cell or has_moved  # A cell may have another address.
         if self._link.is_open and (refusal or moves):
             reason = refusal or f"goes over to cell {cell}"
             self._log.info("link_closed", reason=reason)
             self._link.close(uplink.farewell("link_closed", reason))
             self._driver.take(mqtt.Disconnected(reason), now)
             self._lost_at = None  # It was not lost.
+            if self._listed is not None:
+                self._listed.roaming.disconnected()
         if moves:
             self._driver.move(cell, now)
         if refusal:

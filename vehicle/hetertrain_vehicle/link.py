@@ -63,6 +63,8 @@ class VehicleLink:
         self._open_at: float | None = -math.inf
         """When the link opens that may be used again; None: it may not."""
         self._rests_since = 0.0
+        self.more_subscriptions: tuple[str, ...] = ()
+        """What the agent listens to besides its driver; in force from the next ``resubscribe``."""
 
     @property
     def is_open(self) -> bool:
@@ -153,4 +155,4 @@ class VehicleLink:
     def resubscribe(self, subscriptions: tuple[str, ...]) -> None:
         """Subscribe to these topics and no others; the next connection does so anyway."""
         if self._connection is not None and not self.listens:
-            self._connection.resubscribe(subscriptions)
+            self._connection.resubscribe((*subscriptions, *self.more_subscriptions))

@@ -51,7 +51,11 @@ class VehicleSettings(BrokerSettings):
         "files and network, but not signals and abstract sockets",
     )
     node: str = Field(description="this node's stable id")
-    cell: str = Field(topics.CLOUD_CELL, description="the gateway to connect to first, or 'cloud'")
+    cell: str = Field(
+        topics.CLOUD_CELL,
+        description="the gateway to connect to first, or 'cloud'; if neither this nor cells is "
+        "set, the control plane's list of cells applies",
+    )
     cells: dict[str, str] = Field(
         {},
         description="brokers of the cells that the vehicle passes, as cell=HOST:PORT; it connects "
@@ -179,6 +183,15 @@ class VehicleSettings(BrokerSettings):
     def directory(self) -> Path:
         """The folder of this node's state."""
         return self.state_directory / self.node
+
+    @property
+    def follows_cell_list(self) -> bool:
+        """Whether the control plane's list decides on the cell: not against the owner's settings,
+        not without verifying it, and not over WebSocket, which cells do not offer.
+        """
+        is_owners = "cell" in self.model_fields_set or bool(self.cells)
+        is_secured = None not in (self.authority_file, self.tls_certificate_file)
+        return is_secured and not is_owners and self.broker_websocket_path is None
 
     @property
     def job_directory(self) -> Path:

@@ -20,6 +20,7 @@ from hetertrain.core.frames import header_bytes, normal
 from hetertrain.core.messages import GATEWAY_ROLE, Assignment, Begin, JobOrder, ModelContent, Sync
 from hetertrain.errors import FrameError
 from hetertrain.wire import topics
+from hetertrain.wire.cells import CellList
 from hetertrain.wire.evaluation import EvaluationPlan, EvaluationReport
 from hetertrain.wire.reports import LogRequest
 
@@ -39,6 +40,7 @@ Signable = (
     | JobOrder
     | Assignment
     | LogRequest
+    | CellList
     | Begin
     | EvaluationPlan
     | EvaluationReport
@@ -66,7 +68,7 @@ def check_signature(message: Signable, job: str, cell: str, check: Check | None)
         return
     role = None
     match message:
-        case JobOrder() | Assignment() | LogRequest():
+        case JobOrder() | Assignment() | LogRequest() | CellList():
             signer = CONTROL_SIGNER
         case Begin() | EvaluationReport():
             signer, role = message.node, GATEWAY_ROLE if message.relays else None
@@ -87,6 +89,8 @@ def _covered(message: Signable, job: str, cell: str) -> bytes:
             place = job
         case Assignment() | LogRequest():  # For one node, wherever it is.
             place = message.node
+        case CellList():
+            place = "all"
         case _:
             place = f"{job} {cell}"
     return f"hetertrain {type(message).__name__} {place}\n".encode() + header_bytes(bare)

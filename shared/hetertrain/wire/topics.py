@@ -17,6 +17,8 @@ NO_JOB = "none"
 """Stands for the job of a node that has none."""
 ANY = "+"
 """Stands for every name in what is listened to."""
+CELLS = f"{ROOT}/cells"
+"""The signed list of a data centre's cells, retained."""
 _NAME = re.compile(NAME_PATTERN)
 
 
@@ -80,6 +82,11 @@ def status(job: str, cell: str) -> str:
 def members(job: str, cell: str) -> str:
     """Who is in a cell with a broker of its own, told by its gateway."""
     return f"{ROOT}/{job}/{cell}/members"
+
+
+def presence(job: str, cell: str) -> str:
+    """Whether the gateway of a data centre's cell serves, retained; its last will says no."""
+    return f"{ROOT}/{job}/{cell}/presence"
 
 
 def inbox(node: str) -> str:

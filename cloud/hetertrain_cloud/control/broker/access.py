@@ -24,7 +24,7 @@ WATCHED = (
     topics.members(_ANY, _ANY),
 )
 """What the control plane listens to."""
-ORDERS = (topics.order(_ANY), topics.jobs(_ANY), topics.inbox(_ANY))
+ORDERS = (topics.order(_ANY), topics.jobs(_ANY), topics.inbox(_ANY), topics.CELLS)
 """Where the control plane sends orders, and requests for logs."""
 
 
@@ -46,12 +46,15 @@ def node_rights(node: str, role: str, jobs: list[str]) -> Rights:
 
 def broadcasts(role: str, jobs: Iterable[str]) -> frozenset[str]:
     """Return the topics that every node of a role hears of these jobs."""
-    cell = topics.CLOUD_CELL if role == GATEWAY_ROLE else _ANY
-    return frozenset(
+    cell, jobs = topics.CLOUD_CELL if role == GATEWAY_ROLE else _ANY, tuple(jobs)
+    heard = frozenset(
         topic
         for job in jobs
         for topic in (topics.down(job, cell, _ANY), topics.sync(job, cell), topics.order(job))
     )
+    if role == GATEWAY_ROLE:
+        return heard
+    return heard | {topics.CELLS, *(topics.presence(job, _ANY) for job in (topics.NO_JOB, *jobs))}
 
 
 def own_rights(node: str, role: str, jobs: Iterable[str]) -> Rights:
@@ -74,7 +77,7 @@ def own_rights(node: str, role: str, jobs: Iterable[str]) -> Rights:
             }
             subscribe |= {topics.up(job, node, _ANY, _ANY), topics.state(_ANY, job, node)}
     if role == GATEWAY_ROLE:
-        publish.add(topics.inbox(_ANY))
+        publish |= {topics.inbox(_ANY), topics.members(topics.NO_JOB, node)}
         subscribe.add(topics.files(_ANY, node))
     return Rights(frozenset(publish), frozenset(subscribe))
 

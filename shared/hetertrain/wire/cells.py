@@ -1,0 +1,78 @@
+"""The cells of a data centre as vehicles know them: the control plane's signed list, each
+gateway's presence, and which cell a vehicle prefers.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Annotated
+
+from pydantic import Field
+
+from hetertrain.core.frames import Message, message
+from hetertrain.core.messages import Certificate, Count, Name, Signature
+from hetertrain.wire import topics
+
+CELLS_MAX = 512
+SPREAD_SECONDS_MAX = 600
+HOST_PATTERN = r"[A-Za-z0-9:][A-Za-z0-9.:-]{0,252}"
+_NAME_CHARACTERS_MAX = 64
+Spread = Annotated[float, Field(ge=0, le=SPREAD_SECONDS_MAX)]
+
+
+@message(44)
+class CellAddress(Message):
+    """Where a cell's broker is."""
+
+    name: Name
+    host: Annotated[str, Field(pattern=f"^{HOST_PATTERN}$", max_length=253)]
+    port: Annotated[int, Field(ge=1, le=65535)]
+    epoch: Count = 0
+    """Changes whenever the cell begins to serve: vehicles that gave it up try it again."""
+    is_draining: bool = False
+
+
+@message(45)
+class CellList(Message):
+    """The cells that vehicles choose from (retained); the control plane signs it."""
+
+    number: Count
+    """A later list has a greater one."""
+    cells: Annotated[tuple[CellAddress, ...], Field(max_length=CELLS_MAX)] = ()
+    spread_seconds: Spread = 0.0
+    """Vehicles that are connected act on this list within this time."""
+    signature: Signature = b""
+    certificate: Certificate = b""
+
+
+@message(46)
+class CellPresence(Message):
+    """Whether a cell's gateway serves its job (retained, and as its last will)."""
+
+    is_serving: bool = False
+    is_draining: bool = False
+    list_number: Count = 0
+    """Of the ``CellList`` that this broker retains."""
+    spread_seconds: Spread = 0.0
+    """Vehicles leave a draining cell, or fetch a newer list, within this time."""
+
+
+def gateway_name(cell: str, job: str) -> str:
+    """Return the node that is a cell's gateway for a job; without a job, the cell itself.
+
+    Each job needs a node of its own, since what arrives in a node's inbox names no job.
+    """
+    if job == topics.NO_JOB:
+        return cell
+    name = f"{cell}_{job}"
+    if len(name) <= _NAME_CHARACTERS_MAX:
+        return name
+    return f"{name[:47]}_{hashlib.sha256(name.encode()).hexdigest()[:16]}"
+
+
+def ranked(cells: CellList, node: str) -> list[CellAddress]:
+    """Return the cells that serve, a node's favourite first (rendezvous hashing): a cell that
+    comes or goes changes the favourite of its own share of the nodes only.
+    """
+    serving = (cell for cell in cells.cells if not cell.is_draining)
+    return sorted(serving, key=lambda cell: hashlib.sha256(f"{cell.name} {node}".encode()).digest())
