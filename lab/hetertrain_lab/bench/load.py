@@ -166,7 +166,8 @@ class Load:
         self._model: Model | None = None
         self._idle = list(self._others)
         self._senders: dict[str, Sender] = {}
-        self._seq = time.time_ns()
+        self._seqs = {name: number << 32 for number, name in enumerate(self._others)}
+        """Each node counts without gaps, as agents do; far apart, since a number is a token too."""
         self._heartbeat_at = self._send_at = 0.0
         folder = nodes.credentials
         self._signers = {
@@ -256,11 +257,11 @@ class Load:
                 self._connection.publish((frame,))
 
     def _sender(self, node: str, model: Model) -> Sender:
-        self._seq += 1
-        self._tokens[self._seq] = node
+        seq = self._seqs[node] = self._seqs[node] + 1
+        self._tokens[seq] = node
         update = Update(
             node=node,
-            seq=self._seq,
+            seq=seq,
             base_version=model.version,
             examples=100,
             steps=1,
@@ -271,7 +272,7 @@ class Load:
         content = pack(update)
         return Sender(
             node=node,
-            seq=self._seq,
+            seq=seq,
             content=content,
             chunk_bytes=TIER.chunk_bytes,
             window=TIER.window_chunks,

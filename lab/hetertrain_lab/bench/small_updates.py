@@ -36,7 +36,7 @@ from hetertrain_lab.bench.load import CUT_SECONDS, JOB, NUM_PROCESSES, Nodes, lo
 from hetertrain_lab.demo.machine import memory_mib
 from hetertrain_lab.demo.monitor import await_condition
 
-SMALL = Nodes(num_nodes=128, num_parameters=10_000, budget_bytes=FLOOR_BYTES)
+SMALL = Nodes(num_nodes=128, num_parameters=10_000, budget_bytes=FLOOR_BYTES, in_flight=32)
 """Updates have the size that the default tolerance gives those of such a model."""
 TIMES = 5
 """Memory is read after some updates, and after this many times as many."""
