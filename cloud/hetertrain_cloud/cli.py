@@ -87,6 +87,56 @@ def run_broker_files(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def run_authority_create(arguments: argparse.Namespace) -> int:
+    """Create the fleet's authority and a token for the first admin, where they are missing."""
+    import sys
+
+    from hetertrain.identity.security import utc_now, write_private
+    from hetertrain_cloud.backup.resume import check_complete
+    from hetertrain_cloud.control.authority import Authority
+    from hetertrain_cloud.server.bootstrap import BOOTSTRAP_FILE, new_token
+
+    settings = arguments.settings
+    check_complete(settings)
+    folder = settings.authority
+    before = set(folder.glob("*"))
+    authority = Authority(folder, utc_now(), settings.authority_passphrase_file)
+    if not (folder / BOOTSTRAP_FILE).exists():
+        write_private(folder / BOOTSTRAP_FILE, new_token())
+    written = ", ".join(sorted(path.name for path in set(folder.glob("*")) - before))
+    sys.stderr.write(f"{folder}: wrote {written or 'nothing: all is there'}\n")
+    sys.stderr.write(f"fingerprint {authority.fingerprint()}\n")
+    return 0
+
+
+def run_authority_adopt(arguments: argparse.Namespace) -> int:
+    """Make a PostgreSQL database accept another authority."""
+    import sys
+    from contextlib import closing
+
+    from hetertrain.errors import SettingsError
+    from hetertrain.identity.security import read_certificate, utc_now
+    from hetertrain_cloud.control.authority import CERTIFICATE_FILE
+    from hetertrain_cloud.control.shared_authority import bind, open_authority
+
+    settings = arguments.settings
+    read_certificate(settings.authority / CERTIFICATE_FILE)  # A wrong folder gets no new authority.
+    authority = open_authority(settings, utc_now())
+    with closing(settings.open_database()) as database:
+        if not database.is_shared:
+            raise SettingsError(
+                "only a PostgreSQL database records its authority: set database_url"
+            )
+        database.migrate()
+        with database.begin() as transaction:
+            bind(transaction, authority, may_replace=True)
+    sys.stderr.write(
+        f"the database now belongs to the authority {authority.fingerprint()}; nodes of another "
+        "one must enrol again\n"
+    )
+    return 0
+
+
 def run_authority_extend(arguments: argparse.Namespace) -> int:
     """Give the fleet's authority another ten years, with the same key."""
     import sys
@@ -135,6 +185,18 @@ COMMANDS = (
         settings=_cloud_settings,
     ),
     BROKER_RENEW,
+    Command(
+        name="authority create",
+        help="create the fleet's authority and a token for the first admin, for replicas to share",
+        run=run_authority_create,
+        settings=_cloud_settings,
+    ),
+    Command(
+        name="authority adopt",
+        help="make a PostgreSQL database accept another authority, while no control plane runs",
+        run=run_authority_adopt,
+        settings=_cloud_settings,
+    ),
     Command(
         name="authority extend",
         help="give the fleet's authority another ten years, with the same key",

@@ -227,7 +227,7 @@ def test_readiness_names_what_is_wrong(bench: Bench) -> None:
     client = bench.client(None)
     assert client.get("/readyz").json()["is_ready"] is True
     bench.plane.live.broker_error = "connection refused"
-    assert client.get("/readyz").status_code == 503
+    assert client.get("/readyz").status_code == 200, "no other replica would do better"
     assert client.get("/readyz").json()["broker"] == "connection refused"
     assert client.get("/healthz").status_code == 200
 

@@ -75,6 +75,12 @@ KNOWN: dict[str, tuple[str, Severity, str]] = {
         "Until this is fixed, a revoked node may still have its rights. Fix what the reason "
         "says; the broker's log may say more. The control plane tries again every 30 seconds.",
     ),
+    "no_leader": (
+        "server",
+        "critical",
+        "Training continues, but orders, releases and rights at the broker do not change. See the "
+        "replicas' logs for election_failed and leader_resigned, and restart those that hang.",
+    ),
     "job_failed": (
         "job",
         "critical",
@@ -313,6 +319,8 @@ def _broker(plane: ControlPlane) -> Iterator[Alert]:
     if plane.live.broker_error:
         text = f"The broker cannot be reached: {plane.live.broker_error}."
         yield _alert("broker_unreachable", text, since=plane.broker_lost_at)
+    if (since := plane.leadership.vacant_since) is not None:
+        yield _alert("no_leader", "None of the control planes leads.", since=since)
     if plane.access_error:
         text = f"The broker's access rules may be outdated: {plane.access_error}."
         yield _alert("access_outdated", text, since=plane.access_failed_at)

@@ -6,7 +6,8 @@ writers wait for each other instead of failing; PostgreSQL locks the rows that a
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
@@ -15,7 +16,18 @@ from alembic import command
 from alembic.config import Config
 from alembic.migration import MigrationContext
 from alembic.script import ScriptDirectory
-from sqlalchemy import Connection, Engine, create_engine, event, inspect
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    Engine,
+    Integer,
+    create_engine,
+    event,
+    func,
+    inspect,
+    literal,
+    select,
+)
 from sqlalchemy.engine import URL, make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError
 from sqlalchemy.orm import Session as Transaction
@@ -28,6 +40,18 @@ from hetertrain_cloud.control.tables import AuditHead, Table
 LOCK_SECONDS = 10
 POOL_CONNECTIONS = 8
 READ_ONLY = "is_read_only"
+MIGRATION_SECONDS = 300.0
+"""How long a process waits for another one's migration."""
+MIGRATION_IDLE_SECONDS = 60.0
+MIGRATION_LOCK, LEADER_LOCK = 0x48540001, 0x48540002
+"""The first half of the keys of PostgreSQL's advisory locks."""
+_KEEPALIVES = {
+    "keepalives_idle": 10,
+    "keepalives_interval": 5,
+    "keepalives_count": 4,
+    "tcp_user_timeout": 30_000,
+}
+"""A server whose machine has died is given up after 30 s, not after hours."""
 Row = TypeVar("Row", bound=Table)
 
 
@@ -51,11 +75,38 @@ class Database:
                 "sqlite:///FILE or postgresql://USER@HOST/NAME"
             ) from None
         self._transactions = sessionmaker(self.engine, expire_on_commit=False)
+        self._local = threading.local()
+        self.idle_seconds_max: float | None = None
+        """PostgreSQL ends a transaction of ``begin`` that is idle for this long, so that a paused
+        process does not keep rows locked; None: no limit.
+        """
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether processes on other machines may use it too."""
+        return self.url.get_backend_name() == "postgresql"
+
+    def private(self) -> Database:
+        """Return the same database with connections of its own, which no other work can use up."""
+        return Database(self.url.render_as_string(hide_password=False))
+
+    @contextmanager
+    def guarded(self, guard: Callable[[Transaction], None]) -> Iterator[None]:
+        """Call ``guard`` first in each transaction that this thread begins meanwhile."""
+        before, self._local.guard = getattr(self._local, "guard", None), guard
+        try:
+            yield
+        finally:
+            self._local.guard = before
 
     @contextmanager
     def begin(self) -> Iterator[Transaction]:
         """Work in one transaction: committed at the end, rolled back where an error leaves it."""
         with self._transactions.begin() as transaction:
+            if self.is_shared and self.idle_seconds_max is not None:
+                set_timeouts(transaction.connection(), idle_seconds=self.idle_seconds_max)
+            if (guard := getattr(self._local, "guard", None)) is not None:
+                guard(transaction)
             yield transaction
 
     @contextmanager
@@ -68,7 +119,8 @@ class Database:
     def migrate(self) -> None:
         """Create the schema in a new database, and bring that of an older release up to date.
 
-        All of it is one transaction: a kill leaves the database as it was.
+        All of it is one transaction: a kill leaves the database as it was. Processes that start
+        together take turns, and all but the first find nothing to do.
 
         Raises:
             FormatError: its schema is unknown or newer; it is untouched.
@@ -78,6 +130,11 @@ class Database:
         configuration.set_main_option("script_location", str(Path(__file__).parent / "migrations"))
         try:
             with self.engine.begin() as connection:
+                if self.is_shared:  # SQLite has taken its write lock.
+                    idle, wait = MIGRATION_IDLE_SECONDS, MIGRATION_SECONDS
+                    set_timeouts(connection, idle_seconds=idle, lock_seconds=wait)
+                    lock = func.pg_advisory_xact_lock(*advisory_key(MIGRATION_LOCK))
+                    connection.execute(select(lock))
                 configuration.attributes["connection"] = connection
                 if self._has_schema(connection, ScriptDirectory.from_config(configuration)):
                     command.upgrade(configuration, "head")
@@ -121,6 +178,20 @@ def find(transaction: Transaction, table: type[Row], key: str, *, is_locked: boo
     return row
 
 
+def advisory_key(lock: int) -> tuple[ColumnElement[int], ColumnElement[int]]:
+    """Return the key of an advisory lock; installations in other schemas have other keys."""
+    return literal(lock, Integer), func.coalesce(func.hashtext(func.current_schema()), 0)
+
+
+def set_timeouts(
+    connection: Connection, *, idle_seconds: float, lock_seconds: float | None = None
+) -> None:
+    """Limit how long the current transaction on PostgreSQL may be idle, and wait for a lock."""
+    limits = {"idle_in_transaction_session_timeout": idle_seconds, "lock_timeout": lock_seconds}
+    calls = (func.set_config(k, f"{round(1000 * s)}ms", True) for k, s in limits.items() if s)
+    connection.execute(select(*calls))
+
+
 def _parse(text: str, password: str | None) -> URL:
     url = make_url(text)
     if url.drivername in ("postgres", "postgresql"):
@@ -133,6 +204,7 @@ def _parse(text: str, password: str | None) -> URL:
 def _server(url: URL) -> Engine:
     # A server that was set up without an encoding would send bytes.
     arguments = {"client_encoding": "utf8", "connect_timeout": LOCK_SECONDS}
+    arguments |= {name: value for name, value in _KEEPALIVES.items() if name not in url.query}
     return create_engine(
         url,
         pool_size=POOL_CONNECTIONS,

@@ -15,7 +15,7 @@ from sqlalchemy.exc import OperationalError
 from hetertrain.errors import TransportError
 from hetertrain.identity.certificate_watch import CertificateWatch, Presented
 from hetertrain.storage.stored_files import DAMAGED
-from hetertrain_cloud.control import enrolment, events
+from hetertrain_cloud.control import enrolment, events, leader_requests
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.authority import Authority, expires_at
 from hetertrain_cloud.control.broker.access import (
@@ -28,6 +28,7 @@ from hetertrain_cloud.control.broker.audiences import fleet_rights
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.fleet import Fleet
 from hetertrain_cloud.control.jobs import FILE_OPTIONS, unknown_folders
+from hetertrain_cloud.control.leadership import Leadership
 from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.node_logs import NodeLogs
 from hetertrain_cloud.control.ota.releases import files_in_use
@@ -91,6 +92,8 @@ class ControlPlane:
     """Whether packaged tasks run on a kernel that does not confine their signals."""
     logs: NodeLogs | None = None
     """Asks nodes for their logs; None: there is no broker to ask over."""
+    leadership: Leadership = field(default_factory=Leadership)
+    """Whether this control plane does the upkeep, and which others there are."""
     fleet: Fleet = field(init=False)
     _follower: events.JobFollower = field(init=False)
     _is_relabelled: bool = True
@@ -151,7 +154,10 @@ class ControlPlane:
     def update_access(self, node: Node) -> ProblemError | None:
         """Tell the broker what a node may do now, before anybody is told that it is done. Return
         why that failed; then upkeep tells the broker of everything as soon as it is reached.
+        A follower has the leader do it.
         """
+        if self.leadership.term is None:
+            return self._ask_leader(node)
         self._is_relabelled = True
         if self.access is None:
             return None
@@ -173,6 +179,27 @@ class ControlPlane:
             "shows an alert until it succeeds"
         )
         return ProblemError(503, "broker_unreachable", text, 5)
+
+    def _ask_leader(self, node: Node) -> ProblemError | None:
+        try:
+            answer = leader_requests.ask_for_access(self.database, node.name)
+        except OperationalError:
+            self.access_changed.set()
+            raise
+        if answer == "":
+            return None
+        self.access_changed.set()
+        text = (
+            "saved, but not in force at the broker: no leading control plane answered in "
+            f"{leader_requests.ANSWER_SECONDS:g} s. The next leader carries it out"
+        )
+        return ProblemError(503, "broker_unreachable", answer or text, 5)
+
+    def begin_term(self) -> None:
+        """Begin to lead: jobs' histories are read from here on, and all rights are compared."""
+        self._follower = events.JobFollower(self.live.events)
+        self.access_error, self.access_failed_at = "", None
+        self.access_changed.set()
 
     def unenforced(self, node: Node) -> str:
         """Say where an expelled node keeps its access after ``update_access``; empty: nowhere."""

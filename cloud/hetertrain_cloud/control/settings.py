@@ -57,6 +57,18 @@ class CloudSettings(ConnectionSettings):
         "number of replicas; aggregators: the jobs' aggregators alone; both need PostgreSQL and an "
         "external broker",
     )
+    leader_lease_seconds: float = Field(
+        10.0,
+        ge=2,
+        le=300,
+        description="with PostgreSQL, another replica takes over from a leader that has been "
+        "silent for this long",
+    )
+    bootstrap_token_file: Path | None = Field(
+        None,
+        description="file with the one-time token for the first admin, 16 to 128 characters; "
+        "unset: one is generated, which role control refuses",
+    )
     listen_host: str = Field("127.0.0.1", description="address that the API listens on")
     listen_port: int = Field(
         8443, ge=0, le=65535, description="port that the API listens on; 0: any free port"

@@ -17,6 +17,7 @@ from sqlalchemy import (
     Connection,
     DateTime,
     Dialect,
+    Double,
     ForeignKey,
     Index,
     Integer,
@@ -341,6 +342,60 @@ class ReleaseVerdict(Table):
     metrics: Mapped[dict[str, float]] = mapped_column(JSON)
     heard_at: Mapped[datetime] = mapped_column(UtcTime)
     progress_at: Mapped[datetime] = mapped_column(UtcTime)
+
+
+class Installation(Table):
+    """What all processes of a PostgreSQL database must agree on; one row."""
+
+    __tablename__ = "installation"
+
+    id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+    authority_key: Mapped[str] = mapped_column(_DIGEST)
+    """SHA-256 of the DER form of the authority's public key."""
+    term: Mapped[int] = mapped_column(BigInteger)
+    """Counts the leaders."""
+
+
+class Replica(Table):
+    """A control plane that runs on a PostgreSQL database."""
+
+    __tablename__ = "control_replica"
+
+    name: Mapped[str] = mapped_column(_NAME, primary_key=True)
+    version: Mapped[str] = mapped_column(_NAME)
+    started_at: Mapped[datetime] = mapped_column(UtcTime)
+    expires_at: Mapped[datetime] = mapped_column(UtcTime)
+    """By the database's clock; after that it counts as gone."""
+    term: Mapped[int | None] = mapped_column(BigInteger)
+    """Set while it leads."""
+    hears_broker: Mapped[bool] = mapped_column()
+    access_error: Mapped[str] = mapped_column(Text)
+
+
+class LeaderRequest(Table):
+    """Something that a follower asks of the leader (``leader_requests``)."""
+
+    __tablename__ = "leader_request"
+
+    key: Mapped[str] = mapped_column(String(96), primary_key=True)
+    kind: Mapped[str] = mapped_column(String(16))
+    node: Mapped[str] = mapped_column(_NAME)
+    text: Mapped[str] = mapped_column(Text)
+    at: Mapped[datetime] = mapped_column(UtcTime)
+    answer: Mapped[str | None] = mapped_column(Text)
+
+
+class RateLimit(Table):
+    """How much of a limit one caller has used, at all replicas together."""
+
+    __tablename__ = "rate_limit"
+
+    kind: Mapped[str] = mapped_column(String(96), primary_key=True)
+    caller: Mapped[str] = mapped_column(Text, primary_key=True)
+    empty_at: Mapped[float] = mapped_column(Double, index=True)
+    """When all calls so far are forgotten, in seconds since 1970."""
+    step_seconds: Mapped[float] = mapped_column(Double)
+    """What one call adds to that."""
 
 
 class AuditEntry(Table):

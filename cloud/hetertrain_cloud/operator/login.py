@@ -115,7 +115,7 @@ def _files(arguments: argparse.Namespace) -> tuple[Path | None, Path | None]:
 
 
 def run_health(arguments: argparse.Namespace) -> int:
-    """Say whether a control plane is ready; exit code 0: yes."""
+    """Say whether a control plane, its broker and the broker's rules are well; exit code 0: yes."""
     from hetertrain.identity.control import ControlClient
 
     pem = None
@@ -124,7 +124,7 @@ def run_health(arguments: argparse.Namespace) -> int:
     with ControlClient(arguments.url, authority_pem=pem) as client:
         ready = client.ready()
     sys.stdout.write(json.dumps(ready, indent=2) + "\n")
-    return 0 if ready["is_ready"] else NOT_READY
+    return 0 if ready["is_ready"] and not (ready["broker"] or ready["access"]) else NOT_READY
 
 
 def add_health_arguments(parser: argparse.ArgumentParser) -> None:

@@ -92,7 +92,9 @@ class Listener:
                 self._hear_members(message)
             case LogLines() if topic == topics.log(message.node):
                 if len(frame) > FRAME_BYTES_MAX or not self._logs.take(message):
-                    self._log.warning("frame_refused", topic=topic[:128], reason="unasked")
+                    is_alone = len(self._plane.leadership.members()) <= 1  # Else another asked.
+                    report = self._log.warning if is_alone else self._log.debug
+                    report("frame_refused", topic=topic[:128], reason="unasked")
             case _:
                 self._log.warning("frame_refused", topic=topic[:128], reason="misplaced")
 

@@ -13,7 +13,6 @@ from sqlalchemy import select
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Assignment, JobOrder, WantedJob
 from hetertrain.identity.security import Signer
-from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.signing import signed
@@ -21,13 +20,14 @@ from hetertrain_cloud.control.jobs import order_to_nodes, wanted_jobs
 from hetertrain_cloud.control.ota.rollouts import Rollouts
 from hetertrain_cloud.control.plane import BATCH, ControlPlane
 from hetertrain_cloud.control.tables import Job, Node, number_messages
+from hetertrain_cloud.server.leader_link import LeaderLink
 
 
 class Orders:
     """Sends orders and assignments, and remembers what it has sent; the upkeep thread owns it."""
 
     def __init__(
-        self, plane: ControlPlane, connection: mqtt.Connection, signer: Signer, rollouts: Rollouts
+        self, plane: ControlPlane, connection: LeaderLink, signer: Signer, rollouts: Rollouts
     ) -> None:
         self._plane, self._live, self._database = plane, plane.live, plane.database
         self._connection, self._sign, self._rollouts = connection, signer.sign, rollouts

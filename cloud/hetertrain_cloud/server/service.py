@@ -1,14 +1,19 @@
 """The control plane as a process: the API's server, the connection to the broker, and upkeep.
 
 The main thread serves the API. One thread takes what comes from the broker (``listener``). Two
-others keep things up to date (``upkeep``), which includes the ``orders`` to nodes.
+others keep things up to date (``upkeep``), which includes the ``orders`` to nodes. Of several
+replicas, only the one that wins the ``election`` does that.
 """
 
 from __future__ import annotations
 
 import datetime
 import secrets
+import signal
+import socket
 import threading
+import time
+from collections.abc import Callable
 from pathlib import Path
 
 import uvicorn
@@ -16,7 +21,7 @@ from fastapi import FastAPI
 
 from hetertrain.core.frames import pack
 from hetertrain.errors import HetertrainError, TransportError
-from hetertrain.identity.security import Signer, write_private
+from hetertrain.identity.security import Signer
 from hetertrain.logging import get_logger
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
@@ -25,7 +30,8 @@ from hetertrain.wire.reports import LogRequest
 from hetertrain.wire.signing import signed
 from hetertrain_cloud.console import mount_console
 from hetertrain_cloud.control.api.app import build_app
-from hetertrain_cloud.control.authority import Authority, write_server
+from hetertrain_cloud.control.api.shared_limits import SharedLimiter
+from hetertrain_cloud.control.authority import write_server
 from hetertrain_cloud.control.broker.access import CONTROL, WATCHED
 from hetertrain_cloud.control.broker.dynamic_security import RESPONSE_TOPIC, DynamicSecurity
 from hetertrain_cloud.control.live import LiveFleet
@@ -36,19 +42,36 @@ from hetertrain_cloud.control.own_certificates import (
 )
 from hetertrain_cloud.control.plane import Advertised, ControlPlane
 from hetertrain_cloud.control.settings import CloudSettings, split_hosts
-from hetertrain_cloud.control.tables import User
+from hetertrain_cloud.control.shared_authority import open_authority
+from hetertrain_cloud.server import bootstrap
+from hetertrain_cloud.server.election import Election
+from hetertrain_cloud.server.leader_link import LeaderLink
 from hetertrain_cloud.server.listener import Listener
 from hetertrain_cloud.server.upkeep import Upkeep
 
 SHUTDOWN_SECONDS = 3
 SOCKET_BYTES_MAX = 1 << 20
 """Of one message from a browser."""
-BOOTSTRAP_FILE = "bootstrap-token"
+BOOTSTRAP_FILE = bootstrap.BOOTSTRAP_FILE
+WRITE_IDLE_SECONDS = 15.0
+"""A replica that is paused in the middle of a change blocks the others for this long."""
 
 
 def now() -> datetime.datetime:
     """Return the time."""
     return datetime.datetime.now(datetime.UTC)
+
+
+class _Server(uvicorn.Server):
+    """Hands the leadership over before it waits for open requests, which the next leader serves."""
+
+    def __init__(self, configuration: uvicorn.Config, on_shutdown: Callable[[], None]) -> None:
+        super().__init__(configuration)
+        self._on_shutdown = on_shutdown
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        self._on_shutdown()
+        await super().shutdown(sockets)
 
 
 class ControlService:
@@ -60,7 +83,8 @@ class ControlService:
         self._exit_code = 0
         self._live = LiveFleet()
         self._database = settings.open_database()
-        self._authority = Authority(settings.authority, now(), settings.authority_passphrase_file)
+        self._database.idle_seconds_max = WRITE_IDLE_SECONDS
+        self._authority = open_authority(settings, now())
         is_mosquitto = settings.broker != "embedded"
         # New each time, so that no earlier session or process of this name is in the way.
         own = settings.model_copy(update=settings.credential(CONTROL))
@@ -69,7 +93,8 @@ class ControlService:
         self._signer = Signer(credentials / f"{CONTROL}.key", credentials / f"{CONTROL}.crt")
         answers = (RESPONSE_TOPIC,) if is_mosquitto else ()
         self._connection = mqtt.Connection(endpoint, (*WATCHED, *answers), self._hear)
-        self._access = DynamicSecurity(self._connection.publish) if is_mosquitto else None
+        link = LeaderLink(self._connection, self._check_leading)
+        self._access = DynamicSecurity(link.publish) if is_mosquitto else None
         self._logs = NodeLogs(self._ask_for_log)
         self.plane = ControlPlane(
             database=self._database,
@@ -95,20 +120,28 @@ class ControlService:
             allow_older_landlock=settings.allow_older_landlock,
             logs=self._logs,
         )
+        if self._database.is_shared:
+            self.plane.leadership = Election(self.plane, settings.leader_lease_seconds)
         self._listener = Listener(self.plane, self._connection, self._logs)
-        self._upkeep = Upkeep(settings, self.plane, self._connection, self._signer, self._listener)
+        self._upkeep = Upkeep(settings, self.plane, link, self._signer, self._listener)
 
     def run(self) -> int:
         """Serve until stopped; return the exit code."""
         self._database.migrate()
-        self._offer_bootstrap()
+        if bootstrap.offer(self._settings, self._database):
+            self._log.warning("no_admin_yet", bootstrap_file=str(self.plane.bootstrap_file))
         server = self._server()
+        # Once it has ended, uvicorn raises the signal again, which must not kill us yet.
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, server.handle_exit)
+        self.plane.leadership.start()
         threads = [
             threading.Thread(target=self._watch, args=(server,), name="watch", daemon=True),
             threading.Thread(
                 target=self._upkeep.run, args=(server.config.ssl,), name="upkeep", daemon=True
             ),
             threading.Thread(target=self._upkeep.export, name="export", daemon=True),
+            threading.Thread(target=self._upkeep.desk.run, name="requests", daemon=True),
         ]
         self._connection.start()
         for thread in (*threads, *self.plane.broker_watches.values()):
@@ -121,8 +154,10 @@ class ControlService:
             self._connection.stop()
             for watch in self.plane.broker_watches.values():
                 watch.stop()
+            deadline = time.monotonic() + SHUTDOWN_SECONDS
             for thread in threads:
-                thread.join(SHUTDOWN_SECONDS)
+                thread.join(max(0.0, deadline - time.monotonic()))
+            self.plane.leadership.stop()
             self._database.close()
         return self._exit_code
 
@@ -134,19 +169,13 @@ class ControlService:
         else:
             write_server(self._authority, directory, name, settings.host_names, now())
         app = build_app(self.plane)
+        if self._database.is_shared:
+            app.state.limiter = SharedLimiter(self._database, time.time)
         mount_console(app)
-        return uvicorn.Server(configure_server(app, settings, directory / name))
+        return _Server(configure_server(app, settings, directory / name), self._upkeep.stop)
 
-    def _offer_bootstrap(self) -> None:
-        """Write the one-time token for the first admin, if there is no user yet."""
-        with self._database.read() as transaction:
-            has_user = transaction.query(User.name).first() is not None
-        if has_user:
-            return
-        path = self.plane.bootstrap_file
-        if not path.exists():
-            write_private(path, secrets.token_urlsafe(32).encode())
-        self._log.warning("no_admin_yet", bootstrap_file=str(path))
+    def _check_leading(self) -> None:
+        self.plane.leadership.check()
 
     def _hear(self, event: mqtt.Event) -> None:
         """Pass an event on; the answer to a revocation does not queue behind heartbeats."""

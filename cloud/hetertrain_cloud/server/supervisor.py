@@ -40,14 +40,18 @@ from hetertrain_cloud.control.models import order_rollback
 from hetertrain_cloud.control.parameters import is_installed
 from hetertrain_cloud.control.parked import parked_nodes
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.control.shared_authority import bind, open_authority
 from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.server import bootstrap
 from hetertrain_cloud.server.children import run_aggregator, run_child, run_control, run_files
 from hetertrain_cloud.server.mosquitto import ManagedMosquitto
+from hetertrain_cloud.server.probes import ProbeServer
 from hetertrain_cloud.store.checkpoints import metadata_of
 
 LOOK_SECONDS = 0.5
 STOP_SECONDS = 15.0
+RENEWAL_SECONDS = 30.0
 CONTROL_PLANE, FILES = "control-plane", "files"
 
 
@@ -84,6 +88,9 @@ class Supervisor:
         self._children: dict[str, Child] = {}
         self._retry_at: dict[str, float] = {}
         self._delays: defaultdict[str, RetryDelay] = defaultdict(RetryDelay)
+        self._probes: ProbeServer | None = None
+        self._renewing: Authority | None = None
+        self._renews_at = 0.0
 
     def run(self) -> int:
         """Supervise until stopped; return the exit code."""
@@ -91,10 +98,15 @@ class Supervisor:
         self._database.migrate()
         prepare_histories(self._settings.jobs_directory)
         take_up(self._settings, self._database, utc_now())
-        authority = Authority(
-            self._settings.authority, utc_now(), self._settings.authority_passphrase_file
-        )
+        authority = open_authority(self._settings, utc_now())
+        if self._database.is_shared:
+            with self._database.begin() as transaction:
+                bind(transaction, authority, may_replace=self._settings.role == "all")
         write_own(authority, self._settings.directory / "credentials", utc_now())
+        if self._settings.runs_control:  # So that a wrong token file ends us, not just a child.
+            bootstrap.offer(self._settings, self._database)
+        else:
+            self._stand_in(authority)
         if self._settings.broker == "embedded":
             directory = self._settings.state_directory / "broker"
             with EmbeddedBroker(directory, self._settings.broker_port):
@@ -106,15 +118,36 @@ class Supervisor:
             self._supervise()
         return 0
 
+    def _stand_in(self, authority: Authority) -> None:
+        """Take over what a control plane beside us would do: probes and our certificates."""
+        settings = self._settings
+        self._probes = ProbeServer(settings.listen_host, settings.listen_port, self._database)
+        self._probes.start()
+        self._renewing = authority
+
+    def _renew(self, moment: float) -> None:
+        if self._renewing is None or moment < self._renews_at:
+            return
+        self._renews_at = moment + RENEWAL_SECONDS
+        try:
+            write_own(self._renewing, self._settings.directory / "credentials", utc_now())
+        except HetertrainError as error:
+            self._log.error("certificate_not_renewed", error=str(error))
+
     def _supervise(self, broker: ManagedMosquitto | None = None) -> None:
         try:
             while not isinstance(self._mailbox.take(time.monotonic() + LOOK_SECONDS), Stop):
                 if broker is not None:
                     broker.look(time.monotonic())
+                if self._probes is not None:
+                    self._probes.note_progress()
+                self._renew(time.monotonic())
                 self._look(time.monotonic())
         finally:
             for name in list(self._children):
                 self._end(name)
+            if self._probes is not None:
+                self._probes.stop()
             self._database.close()
 
     def _look(self, moment: float) -> None:

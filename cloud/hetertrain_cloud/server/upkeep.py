@@ -1,5 +1,8 @@
 """The control plane's periodic work: orders, rollouts, rights at the broker, events, samples,
 retention, exports of releases, and its own certificates.
+
+Every replica renews its own certificates. The rest is the leader's, which begins each term with
+no memory of an earlier one.
 """
 
 from __future__ import annotations
@@ -13,14 +16,17 @@ from sqlalchemy.exc import SQLAlchemyError
 from hetertrain.errors import TransportError
 from hetertrain.identity.security import Signer
 from hetertrain.logging import get_logger
-from hetertrain.transport import mqtt
 from hetertrain_cloud.control import history
+from hetertrain_cloud.control.leadership import NotLeaderError
 from hetertrain_cloud.control.ota.release_files import export_next
 from hetertrain_cloud.control.ota.rollouts import Rollouts
 from hetertrain_cloud.control.own_certificates import OwnCertificates
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.retention import Retention
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.server import bootstrap
+from hetertrain_cloud.server.follower import Follower, RequestDesk
+from hetertrain_cloud.server.leader_link import LeaderLink
 from hetertrain_cloud.server.listener import Listener
 from hetertrain_cloud.server.orders import Orders
 
@@ -33,13 +39,13 @@ EVENTS_SECONDS = 5.0
 
 
 class Upkeep:
-    """One thread calls ``run``, and another ``export``."""
+    """One thread calls ``run``, another ``export``, and a third ``desk.run``."""
 
     def __init__(
         self,
         settings: CloudSettings,
         plane: ControlPlane,
-        connection: mqtt.Connection,
+        connection: LeaderLink,
         signer: Signer,
         listener: Listener,
     ) -> None:
@@ -48,9 +54,15 @@ class Upkeep:
         self._log = get_logger(part="control")
         self._stopping = threading.Event()
         self._certificates = OwnCertificates(settings, plane)
+        self._connection, self._signer = connection, signer
+        self._follower = Follower(plane)
+        self.desk = RequestDesk(plane, self._stopping)
+        self._term: int | None = None
+        self._due_at = self._events_due_at = self._renewal_due_at = 0.0
+        self._retention = Retention(plane, settings)
         self._rollouts = Rollouts(plane)
         self.orders = Orders(plane, connection, signer, self._rollouts)
-        self._num_connections = 0
+        self._num_losses = 0
 
     def stop(self) -> None:
         """End ``run`` and ``export``."""
@@ -59,55 +71,99 @@ class Upkeep:
 
     def run(self, context: ssl.SSLContext | None) -> None:
         """Work until ``stop``; whatever fails is tried again. ``context`` is the API's."""
-        retention = Retention(self._plane, self._settings)
-        due_at = events_due_at = renewal_due_at = 0.0
-        while not self._stopping.is_set():
-            is_changed = self._plane.wait_for_change(LOOK_SECONDS)
-            try:
-                if time.monotonic() >= renewal_due_at:  # First: no other failure may hold it up.
-                    renewal_due_at = time.monotonic() + UPKEEP_SECONDS
-                    self.renew(context)
-                if time.monotonic() >= events_due_at:
-                    events_due_at = time.monotonic() + EVENTS_SECONDS
-                    self._plane.save_events()
-                    self._rollouts.advance()
-                self._forget_missed()
-                self.orders.announce()
-                if is_changed or time.monotonic() >= due_at:
-                    due_at = time.monotonic() + UPKEEP_SECONDS
-                    self._reconcile()
-                    self._plane.save_seen()
-                    self._plane.forget_expired()
-                    self._plane.forget_files()
-                    history.record(self._plane)
-                self.orders.assign()
-                retention.tick()
-            except Exception as error:  # the thread must outlive a database that comes and goes
-                self._log.error("upkeep_failed", error=repr(error))
+        leadership = self._plane.leadership
         try:
-            self._plane.save_events(is_last=True)
-            self._rollouts.hear()
-        except (SQLAlchemyError, OSError) as error:
+            while not self._stopping.is_set():
+                leadership.note_progress()
+                is_changed = self._plane.wait_for_change(LOOK_SECONDS)
+                if self._stopping.is_set():
+                    break
+                try:
+                    self.tick(context, is_changed=is_changed)
+                except NotLeaderError as error:
+                    self._log.warning("upkeep_interrupted", reason=str(error))
+                except Exception as error:  # the thread must outlive a database that comes and goes
+                    self._log.error("upkeep_failed", error=repr(error))
+            self._finish()
+        finally:
+            leadership.stop()
+
+    def tick(self, context: ssl.SSLContext | None, *, is_changed: bool) -> None:
+        """Do what is due; ``is_changed``: rights at the broker may be outdated."""
+        plane, term = self._plane, self._plane.leadership.term
+        if term != self._term:
+            self._change_term(term)
+        if time.monotonic() >= self._renewal_due_at:  # First: no other failure may hold it up.
+            self._renewal_due_at = time.monotonic() + UPKEEP_SECONDS
+            self.renew(context)
+        if term is None:
+            self._follower.tick(is_changed=is_changed)
+        else:
+            with plane.leadership.fenced(term):
+                self._lead(is_changed=is_changed)
+        bootstrap.withdraw(plane.bootstrap_file, plane.database)
+
+    def _change_term(self, term: int | None) -> None:
+        if self._term is not None:
+            self._follower.note_deposed()
+        self._term = term
+        if term is not None:
+            self._plane.begin_term()
+            self._rollouts = Rollouts(self._plane)
+            self.orders = Orders(self._plane, self._connection, self._signer, self._rollouts)
+            self._due_at = self._events_due_at = self._renewal_due_at = 0.0
+
+    def _lead(self, *, is_changed: bool) -> None:
+        if time.monotonic() >= self._events_due_at:
+            self._events_due_at = time.monotonic() + EVENTS_SECONDS
+            self._plane.save_events()
+            self._rollouts.advance()
+        self._forget_missed()
+        self.orders.announce()
+        if is_changed or time.monotonic() >= self._due_at:
+            self._due_at = time.monotonic() + UPKEEP_SECONDS
+            self._reconcile()
+            self._plane.save_seen()
+            self._plane.forget_expired()
+            self._plane.forget_files()
+            history.record(self._plane)
+        self.orders.assign()
+        self._retention.tick()
+
+    def _finish(self) -> None:
+        """Save what the next leader cannot know. It compares all rights once we have left."""
+        try:
+            if self._term is None:
+                self._follower.tick(is_changed=False, is_last=True)
+                return
+            with self._plane.leadership.fenced(self._term):
+                self._plane.save_events(is_last=True)
+                self._rollouts.hear()
+        except (SQLAlchemyError, OSError, NotLeaderError) as error:
             self._log.error("events_not_saved", error=str(error))
 
     def export(self) -> None:
         """Export releases, which takes too long for upkeep."""
         while not self._stopping.wait(LOOK_SECONDS):
+            if (term := self._plane.leadership.term) is None:
+                continue
             try:
-                export_next(self._plane)
+                with self._plane.leadership.fenced(term):
+                    export_next(self._plane)
             except Exception as error:  # the thread must outlive a database that comes and goes
                 self._log.error("export_failed", error=repr(error))
 
     def renew(self, context: ssl.SSLContext | None) -> None:
         """Renew our certificates, and have orders sent again that would expire where they are."""
         self._certificates.renew(context)
-        if self._certificates.outdate_orders():
+        if self._plane.leadership.term is not None and self._certificates.outdate_orders():
             self.orders.forget()
 
     def _forget_missed(self) -> None:
-        """Have sent again what a broker or a gateway may have lost while it was away."""
-        if (num_connections := self._listener.num_connections) != self._num_connections:
-            self._num_connections = num_connections
+        """Have sent again what a broker or a gateway may have lost, or a former leader spoilt."""
+        num_losses = self._listener.num_connections + self.desk.num_resends
+        if num_losses != self._num_losses:
+            self._num_losses = num_losses
             self.orders.forget()
         self.orders.forget_cells(self._listener.take_returned())
 
@@ -116,6 +172,8 @@ class Upkeep:
             return
         try:
             changed = self._plane.access.reconcile(self._plane.rights)
+        except NotLeaderError:
+            raise
         except TransportError as error:
             self._plane.access_error = str(error)
             self._plane.access_failed_at = self._plane.access_failed_at or self._plane.now()

@@ -56,6 +56,16 @@ def matching(settings: Sequence[Setting], text: str) -> list[Setting]:
     return [s for s, has in zip(settings, texts, strict=True) if all(w in has for w in wanted)]
 
 
+def replica_facts(found: Mapping[str, Any]) -> dict[str, str]:
+    """Name the leader and the followers, and mark the one that serves this page."""
+    names: dict[bool, list[str]] = {True: [], False: []}
+    for each in found["replicas"]:
+        is_marked = each["name"] == found["replica"] and len(found["replicas"]) > 1
+        names[each["is_leader"]].append(each["name"] + " (this one)" * is_marked)
+    followers = {"Followers": ", ".join(names[False])} if names[False] else {}
+    return {"Leader": ", ".join(names[True]) or "none"} | followers
+
+
 def show_machine(found: Mapping[str, Any]) -> None:
     """Show what the control plane runs on."""
     free, size = found["disk_free_share"], words.size(found["disk_free_bytes"])
@@ -66,6 +76,7 @@ def show_machine(found: Mapping[str, Any]) -> None:
             "Machine": found["machine"],
             "Database": DATABASES.get(found["database"], found["database"]),
             "Disk": free is not None and f"{size} free, {free:.0%}",
+            **replica_facts(found),
         }
     )
     if free is not None and free < SHARE_LOW:

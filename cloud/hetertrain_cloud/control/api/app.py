@@ -8,6 +8,7 @@ from fastapi import FastAPI, Request, Response
 from fastapi.exceptions import RequestValidationError
 from fastapi.openapi.utils import get_openapi
 from sqlalchemy.exc import IntegrityError, OperationalError
+from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.exceptions import HTTPException
 from starlette.routing import Match, Route
@@ -39,6 +40,7 @@ from hetertrain_cloud.control.api.limits import Limiter
 from hetertrain_cloud.control.fields import expected
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError
+from hetertrain_cloud.control.readiness import DatabaseProbe
 
 PARTS = (users, claims, brokers, nodes, fleet, jobs, files, versions, releases, system)
 BODY_BYTES_MAX = 64 << 10
@@ -68,6 +70,7 @@ def build_app(plane: ControlPlane) -> FastAPI:
     )
     app.state.plane = plane
     app.state.limiter = Limiter()
+    app.state.probe = DatabaseProbe(plane.database)
     for part in PARTS:
         app.include_router(part.router)
     app.add_middleware(_Guard)
@@ -75,6 +78,7 @@ def build_app(plane: ControlPlane) -> FastAPI:
     app.add_exception_handler(RequestValidationError, _malformed)
     app.add_exception_handler(HTTPException, _unknown)
     app.add_exception_handler(OperationalError, _unavailable)
+    app.add_exception_handler(PoolTimeoutError, _unavailable)
     app.add_exception_handler(StoreError, _unavailable)
     app.add_exception_handler(IntegrityError, _raced)
     _describe(app)

@@ -12,11 +12,11 @@ from dataclasses import asdict
 from datetime import datetime
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Query, Response
+from fastapi import APIRouter, Query, Request, Response
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 from pydantic import Field
-from sqlalchemy import select, text
+from sqlalchemy import select
 from starlette.concurrency import run_in_threadpool
 
 from hetertrain import __version__
@@ -29,9 +29,11 @@ from hetertrain_cloud.control.api.convention import (
     Plane,
     listed,
     needs,
+    plane_of,
 )
 from hetertrain_cloud.control.fields import Body, Name, Time, like
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.readiness import ANSWER_SECONDS, DatabaseProbe
 from hetertrain_cloud.control.tables import AuditEntry, Job
 
 ALERTS_MAX = 200
@@ -132,6 +134,15 @@ class ConnectedBroker(Body):
     access_error: str = Field(description="empty: its rules are up to date")
 
 
+class ReplicaShown(Body):
+    """One control plane that runs."""
+
+    name: str = Field(description="its host's name and a random suffix", examples=["cloud-3f09a1"])
+    version: str = Field(description="of the software", examples=["0.1.0"])
+    started_at: datetime
+    is_leader: bool = Field(description="whether it sends orders and does the other upkeep")
+
+
 class SettingsShown(Body):
     """The control plane itself; nothing in it is secret."""
 
@@ -147,6 +158,8 @@ class SettingsShown(Body):
     certificates: list[CertificateShown]
     broker: ConnectedBroker
     settings: list[SettingShown]
+    replica: str = Field(description="the one that answers", examples=["cloud-3f09a1"])
+    replicas: list[ReplicaShown] = Field(description="all control planes of this database")
 
 
 class Health(Body):
@@ -158,7 +171,7 @@ class Health(Body):
 class Readiness(Body):
     """Whether the service can do its work, and if not, why."""
 
-    is_ready: bool
+    is_ready: bool = Field(description="whether the database answers; the broker does not count")
     database: str = Field(description="empty: well")
     broker: str = Field(description="empty: well")
     access: str = Field(description="empty: the broker's rules are up to date")
@@ -266,26 +279,26 @@ def show_settings(plane: Plane) -> SettingsShown:
             access_error=plane.access_error,
         ),
         settings=[SettingShown.of(each) for each in plane.settings],
+        replica=plane.leadership.name,
+        replicas=[ReplicaShown.of(each) for each in plane.leadership.members()],
     )
 
 
+# Both probes run on the event loop and have no dependencies, which would wait for a thread.
 @router.get("/healthz")
-def show_health() -> Health:
+async def show_health() -> Health:
     """Say that the process lives."""
     return Health(status="ok")
 
 
 @router.get("/readyz", responses={503: {"model": Readiness, "description": "not ready"}})
-def show_readiness(plane: Plane, response: Response) -> Readiness:
-    """Say whether database and broker can be used."""
-    database = ""
-    try:
-        with plane.database.read() as transaction:
-            transaction.execute(text("SELECT 1"))
-    except Exception as error:  # whatever a database's driver raises, the answer is no
-        database = type(error).__name__
-    broker, access = plane.live.broker_error, plane.access_error
-    is_ready = not (database or broker or access)
+async def show_readiness(request: Request, response: Response) -> Readiness:
+    """Say whether the database can be used, which alone decides, and how the broker is."""
+    plane = plane_of(request)
+    probe: DatabaseProbe = request.app.state.probe
+    await asyncio.wait([asyncio.wrap_future(probe.check())], timeout=ANSWER_SECONDS)
+    database, broker, access = probe.verdict(), plane.live.broker_error, plane.access_error
+    is_ready = not database
     if not is_ready:
         response.status_code = 503
     return Readiness(is_ready=is_ready, database=database, broker=broker, access=access)
@@ -316,6 +329,9 @@ def _gauge_fleet(registry: CollectorRegistry, plane: ControlPlane) -> None:
     gauge("nodes_online", "Active nodes that are online").set(counts.online)
     is_connected = not plane.live.broker_error
     gauge("broker_connected", "1 if the broker is connected, else 0").set(is_connected)
+    leadership = plane.leadership
+    gauge("leader", "1 if this control plane leads, else 0").set(leadership.term is not None)
+    gauge("replicas", "Control planes that run").set(len(leadership.members()))
     lost = "Node events dropped because the queue was full, since the control plane started"
     gauge("node_events_lost", lost).set(plane.live.events.num_lost)
     needing = gauge("alerts", "Active alerts", "code", "severity")

@@ -1,0 +1,56 @@
+"""Whether the database answers, found out without waiting behind the API's requests."""
+
+from __future__ import annotations
+
+import threading
+import time
+from concurrent.futures import Future
+
+from sqlalchemy import text
+
+from hetertrain_cloud.control.database import Database
+
+ANSWER_SECONDS = 0.5
+"""A probe waits this long for a check, and then goes by ``DatabaseProbe.verdict``."""
+SILENCE_SECONDS = 10.0
+"""A database that is merely slow is not given up before this."""
+
+
+class DatabaseProbe:
+    """Checks on a thread and a connection of its own, one at a time; any thread may use it."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database.private()
+        self._lock = threading.Lock()
+        self._running: Future[None] | None = None
+        self._began_at = 0.0
+        self._error = "not checked yet"
+
+    def check(self) -> Future[None]:
+        """Begin a check unless one runs; return what is done when it has ended."""
+        with self._lock:
+            if self._running is None or self._running.done():
+                self._running, self._began_at = Future(), time.monotonic()
+                self._running.set_running_or_notify_cancel()  # No waiter can cancel it now.
+                arguments = (self._running,)
+                threading.Thread(
+                    target=self._check, args=arguments, name="probe", daemon=True
+                ).start()
+            return self._running
+
+    def verdict(self) -> str:
+        """Return why the database cannot be used, as of the last check; empty: it can."""
+        with self._lock:
+            is_running = self._running is not None and not self._running.done()
+            if is_running and time.monotonic() - self._began_at > SILENCE_SECONDS:
+                return f"no answer in {SILENCE_SECONDS:g} s"
+            return self._error
+
+    def _check(self, done: Future[None]) -> None:
+        try:
+            with self._database.read() as transaction:
+                transaction.execute(text("SELECT 1"))
+            self._error = ""
+        except Exception as error:  # whatever a database's driver raises, the answer is no
+            self._error = type(error).__name__
+        done.set_result(None)

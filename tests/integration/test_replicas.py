@@ -1,0 +1,254 @@
+"""Two control planes as real processes, which share PostgreSQL, Mosquitto and an authority."""
+
+from __future__ import annotations
+
+import json
+import os
+import queue
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import httpx2
+import pytest
+from sqlalchemy import select, text
+
+from hetertrain.core.frames import pack, unpack
+from hetertrain.core.messages import Assignment, NodeState
+from hetertrain.errors import ControlError
+from hetertrain.identity.control import ControlClient
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.events import Outgoing
+from hetertrain_cloud.control.database import Database
+from hetertrain_cloud.control.tables import Installation, NodeEvent
+from tests.control import JOB, PASSWORD
+from tests.integration.ports import reserve_port
+from tests.integration.postgres import Postgres, num_waiting
+from tests.integration.production import Production, shipped_mosquitto
+from tests.integration.waiting import WAIT_SECONDS, wait_until
+
+pytestmark = [pytest.mark.broker, pytest.mark.slow]
+
+
+class Replicas(Production):
+    """Processes with a state directory each."""
+
+    def prepare(self) -> None:
+        self.secret, self.ports = self.directory / "secret", dict[str, int]()
+        self.environment = os.environ | {
+            "HETERTRAIN_CLOUD_STATE_DIRECTORY": str(self.directory / "unused"),
+            "HETERTRAIN_CLOUD_AUTHORITY_DIRECTORY": str(self.secret),
+            "HETERTRAIN_CLOUD_BOOTSTRAP_TOKEN_FILE": str(self.secret / "bootstrap-token"),
+            "HETERTRAIN_CLOUD_DATABASE_URL": str(self.database_url),
+            "HETERTRAIN_CLOUD_BROKER": "mosquitto",
+            "HETERTRAIN_CLOUD_BROKER_HOST": "localhost",
+            "XDG_CONFIG_HOME": str(self.directory / "operator"),
+        }
+        self.run("authority", "create")
+        broker = self.directory / "broker"
+        self.run("broker", "files", "--to", str(broker), "--broker-hosts", "localhost")
+        self.mosquitto = shipped_mosquitto(broker)
+        self.mosquitto.start()
+        self.environment["HETERTRAIN_CLOUD_BROKER_PORT"] = str(self.mosquitto.port)
+        self.token: str | None = None
+
+    def add(self, name: str, role: str = "control") -> None:
+        self.ports[name] = reserve_port()
+        own = ("--state-directory", str(self.directory / name), "--role", role)
+        self.spawn(name, "cloud", "--log-json", "--listen-port", str(self.ports[name]), *own)
+
+    def through(self, name: str) -> None:
+        """Send the commands that follow to one replica."""
+        self.url = f"https://localhost:{self.ports[name]}"
+
+    def api(self, name: str) -> ControlClient:
+        pem = (self.secret / "authority.crt").read_text()
+        url = f"https://localhost:{self.ports[name]}"
+        return ControlClient(url, token=self.token, authority_pem=pem)
+
+    def get(self, name: str, path: str) -> Any:
+        with self.api(name) as api:
+            return api.get(path)
+
+    def post(self, name: str, path: str, body: Any = None) -> Any:
+        with self.api(name) as api:
+            return api.post(path, body)
+
+    def is_well(self, name: str) -> bool:
+        with suppress(ControlError), self.api(name) as api:
+            ready = api.ready()
+            return ready["is_ready"] and not ready["broker"]
+        return False
+
+    def log_in(self, name: str) -> None:
+        credentials = {"name": "anna", "password": PASSWORD}
+        with self.api(name) as api:
+            first = (self.secret / "bootstrap-token").read_text()
+            api.post("/bootstrap", credentials | {"token": first})
+            api.post("/sessions", credentials)
+            body = {"label": "test", "scopes": api.get("/me")["rights"], "days": 1}
+            self.token = api.post("/tokens", body)["secret"]
+
+    def leads(self, name: str) -> bool:
+        with suppress(ControlError):
+            shown = self.get(name, "/settings")
+            return [r["name"] for r in shown["replicas"] if r["is_leader"]] == [shown["replica"]]
+        return False
+
+    def child(self, name: str) -> int:
+        """Return the process id of a replica's control plane."""
+        lines = [line for line in self.logs(name).splitlines() if "process_started" in line]
+        return int(json.loads(lines[-1])["pid"])
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Postgres]:
+    server = Postgres()
+    yield server
+    server.stop()
+
+
+@pytest.fixture
+def cloud(server: Postgres, tmp_path: Path) -> Iterator[Replicas]:
+    made = Replicas(tmp_path, server.database(tmp_path.name))
+    try:
+        made.prepare()
+        yield made
+    finally:
+        codes = made.stop()
+    assert set(codes.values()) <= {0}, {name: made.logs(name)[-2000:] for name in codes}
+
+
+def heard(events: queue.Queue[mqtt.Event], *jobs: str, after: int = 0) -> int:
+    """Wait for an assignment to these jobs with a number above ``after``; return its number."""
+    while True:
+        event = events.get(timeout=WAIT_SECONDS)
+        order = unpack(event.frame) if isinstance(event, mqtt.Received) else None
+        is_new = isinstance(order, Assignment) and order.number > after
+        if is_new and {each.job for each in order.jobs} == set(jobs):
+            return order.number
+
+
+def test_the_other_replica_takes_over_from_a_leader_that_is_paused_killed_or_ended(
+    cloud: Replicas,
+) -> None:
+    cloud.add("one")
+    cloud.add("two")
+    wait_until(lambda: cloud.is_well("one") and cloud.is_well("two"), "both replicas")
+    cloud.log_in("two")
+    wait_until(lambda: cloud.leads("one") or cloud.leads("two"), "a leader")
+    first, second = ("one", "two") if cloud.leads("one") else ("two", "one")
+    copy = cloud.directory / "one" / "control" / "bootstrap-token"
+    wait_until(lambda: not copy.exists(), "the end of the other replica's token")
+
+    # Through the follower: an enrolment is in force when it is answered, and a job arrives.
+    cloud.through(second)
+    claim = cloud.post(second, "/claims", {"role": "vehicle"})["secret"]
+    cloud.join("car-1", claim)
+    car, events = cloud.connect("car-1", topics.jobs("car-1"))
+    database = Database(str(cloud.database_url))
+
+    def tiers_changed() -> int:
+        with database.read() as transaction:
+            counts = select(NodeEvent.count).where(NodeEvent.kind == "tier_changed")
+            return sum(transaction.scalars(counts))
+
+    def say(tier: str) -> None:
+        state = NodeState(
+            node="car-1", job="fleet", cell="cloud", tier=tier, role="vehicle", is_online=True
+        )
+        car.publish((Outgoing(topics.state("car-1", "fleet", "cloud"), pack(state)),))
+
+    try:
+        assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Connected)
+        cloud.post(second, "/jobs", JOB)
+        cloud.post(second, "/jobs/fleet/start")
+        number = heard(events, "fleet")
+        say("t1")
+        say("t2")
+        wait_until(tiers_changed, "the event that both have heard")
+
+        paused = cloud.child(first)
+        os.kill(paused, signal.SIGSTOP)
+        try:
+            number = heard(events, "fleet", after=number)  # The new leader sends all again.
+            wait_until(lambda: cloud.leads(second), "the takeover")
+            say("t1")  # It waits in the paused one's socket, too.
+            wait_until(lambda: tiers_changed() > 1, "the new leader's event")
+        finally:
+            os.kill(paused, signal.SIGCONT)
+        number = heard(events, "fleet", after=number)  # The deposed one has asked for that.
+        assert not cloud.leads(first)
+        assert tiers_changed() == 2
+
+        os.kill(cloud.child(second), signal.SIGKILL)
+        heard(events, "fleet", after=number)
+        wait_until(lambda: cloud.leads(first) and cloud.is_well(second), "takeover and restart")
+
+        # A revocation through the follower ends the session.
+        cloud.post(second, "/nodes/car-1/revoke")
+        wait_until(lambda: isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Disconnected), "it")
+
+        cloud.processes[first].terminate()
+        assert cloud.processes[first].wait(WAIT_SECONDS) == 0
+        assert "it is stopping" in cloud.logs(first)
+        wait_until(lambda: cloud.leads(second), "the handover")
+        assert len(cloud.get(second, "/settings")["replicas"]) <= 2
+        assert tiers_changed() == 2
+        with database.read() as transaction:
+            assert transaction.scalar(select(Installation.term)) == 4
+    finally:
+        car.stop()
+        database.close()
+    assert "upkeep_failed" not in cloud.logs("one") + cloud.logs("two")
+
+
+def test_role_aggregators_answers_probes_and_runs_no_control_plane(cloud: Replicas) -> None:
+    cloud.add("workers", "aggregators")
+    url = f"http://127.0.0.1:{cloud.ports['workers']}"
+
+    def is_ready() -> bool:
+        with suppress(httpx2.TransportError):
+            return httpx2.get(f"{url}/readyz", trust_env=False).status_code == 200
+        return False
+
+    wait_until(is_ready, "readiness")
+    assert httpx2.get(f"{url}/healthz", trust_env=False).json() == {"status": "ok"}
+    assert "control-plane" not in cloud.logs("workers")
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_processes_that_start_together_all_get_the_schema(server: Postgres, is_old: bool) -> None:
+    url = server.database(f"migrated_{is_old}".lower())
+    code = (
+        "import sys; from hetertrain_cloud.control.database import Database; "
+        "Database(sys.argv[1]).migrate()"
+    )
+    with closing(Database(url)) as database:
+        if is_old:
+            make_old(database)
+        with database.begin() as transaction:  # Holds each one up at its first new table.
+            transaction.execute(text("LOCK TABLE pg_catalog.pg_depend IN SHARE MODE"))
+            started = [subprocess.Popen([sys.executable, "-c", code, url]) for _ in range(2)]
+            wait_until(lambda: num_waiting(database) == len(started), "both migrations")
+        assert [each.wait(WAIT_SECONDS) for each in started] == [0, 0]
+        with database.read() as transaction:
+            assert transaction.scalar(select(Installation.term)) is None
+
+
+def make_old(database: Database) -> None:
+    """Leave a database of revision 0008: only tables were added since."""
+    database.migrate()
+    kept = """user_account login_session saved_filter api_token claim node node_event fleet_sample
+        certificate job version_groups model_release release_verdict audit_entry audit_head
+        alembic_version"""
+    with database.begin() as transaction:
+        tables = text("SELECT tablename FROM pg_tables WHERE schemaname = 'public'")
+        for table in set(transaction.scalars(tables)) - set(kept.split()):
+            transaction.execute(text(f"DROP TABLE {table} CASCADE"))
+        transaction.execute(text("UPDATE alembic_version SET version_num = '0008'"))
