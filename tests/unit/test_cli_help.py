@@ -87,7 +87,11 @@ def test_a_group_that_is_partly_installed_lists_what_is_there(run, monkeypatch) 
     found = importlib.util.find_spec
     monkeypatch.setattr(importlib.util, "find_spec", lambda m: None if m == "torch" else found(m))
     assert "extras cloud, lab." in run("--help").out
-    assert re.findall(r"^  (\w+)", run("broker --help").out, re.MULTILINE) == ["renew"]
+    assert re.findall(r"^  (\w+)", run("broker --help").out, re.MULTILINE) == [
+        "renew",
+        "definitions",
+        "check",
+    ]
     assert "needs the extra lab" in run("broker --port 0", 2).err
     assert "needs the extra cloud" in run("broker files", 2).err
     assert "needs the extra cloud" in run("authority", 2).err

@@ -67,4 +67,4 @@ class FileService:
                 if is_final:
                     raise TransportError(reason)
             case mqtt.Denied(what, reason):
-                self._log.error("access_denied", what=what, reason=reason)
+                self._log.error(event.log_event, what=what, reason=reason)

@@ -9,6 +9,7 @@ from typing import Any
 from hetertrain.cli import PARAMETERS, Command, KeyValues
 from hetertrain.core.messages import Reason
 from hetertrain.storage.outputs import check_file
+from hetertrain_cloud.operator.broker_definitions import BROKER_DEFINITIONS
 from hetertrain_cloud.operator.calls import (
     Row,
     argument,
@@ -144,6 +145,7 @@ PASSWORDS = (
     argument("--new-password-file", type=Path, help="read the user's new password there"),
 )
 COMMANDS = (
+    BROKER_DEFINITIONS,
     NEW,
     Command(
         name="login",

@@ -11,6 +11,7 @@ import importlib.util
 from collections.abc import Iterator
 from importlib.metadata import entry_points
 
+from hetertrain.cli.broker_check import BROKER_CHECK
 from hetertrain.cli.command import Command
 
 GROUP = "hetertrain.commands"
@@ -18,7 +19,8 @@ GROUP = "hetertrain.commands"
 
 def installed_commands(only: str | None = None) -> dict[str, Command]:
     """Return the commands of the parts, or ``only`` that part, whose needs are installed."""
-    return {c.name: c for _, missing, commands in parts(only) if not missing for c in commands}
+    found = {c.name: c for _, missing, commands in parts(only) if not missing for c in commands}
+    return found if only else found | {BROKER_CHECK.name: BROKER_CHECK}
 
 
 def parts(only: str | None = None) -> Iterator[tuple[str, list[str], tuple[Command, ...]]]:

@@ -112,7 +112,7 @@ def _try(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...]) -> N
                     ends_at = time.monotonic() + ANSWER_SECONDS
                     late = LinkError("acl", "no PUBACK came", "look at the broker's log")
                     connection.publish(tries)
-                case mqtt.Delivered(token):
+                case mqtt.Delivered(token) | mqtt.Denied(token=token, is_fault=True):
                     waiting.discard(token)
                 case mqtt.Denied(what, reason, token):
                     verb = f"hear {what}" if token is None else f"publish on {says[token]}"

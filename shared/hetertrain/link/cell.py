@@ -77,7 +77,7 @@ class Cell:
                 if is_final:
                     raise TransportError(reason)
             case mqtt.Denied(what, reason):
-                self._log.error("access_denied", what=what, reason=reason)
+                self._log.error(event.log_event, what=what, reason=reason)
             case mqtt.Delivered():
                 pass  # Broadcasts and verdicts are repeated on request, not tracked.
 

@@ -73,7 +73,7 @@ class Upstream:
             case mqtt.Delivered(token):
                 self.apply(uplink.delivered(token, now), now)
             case mqtt.Denied(what, reason, token):
-                self._log.error("access_denied", what=what, reason=reason)
+                self._log.error(event.log_event, what=what, reason=reason)
                 self.apply(uplink.denied(token, now), now)
 
     def apply(self, ready: UplinkReady, now: float) -> None:

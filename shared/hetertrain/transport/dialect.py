@@ -28,6 +28,10 @@ class Dialect:
     """A subscription with a wildcard gets the retained messages that match."""
     stops_at_refusal: bool = False
     """After a refused filter of a SUBSCRIBE, it may refuse the remaining ones unexamined."""
+    unsubscribes_first: bool = False
+    """A session must give up its subscriptions before it ends. RabbitMQ stops a session's queue
+    before it stops routing to it, and fails whoever publishes in between with reason code 0x83.
+    """
 
     def to_broker(self, topic: str) -> str:
         """Return a topic or filter as the broker is given it."""
@@ -41,7 +45,9 @@ class Dialect:
 
 
 STANDARD = Dialect()
-RABBITMQ = Dialect(escapes_dots=True, retains_under_wildcards=False, stops_at_refusal=True)
+RABBITMQ = Dialect(
+    escapes_dots=True, retains_under_wildcards=False, stops_at_refusal=True, unsubscribes_first=True
+)
 _RABBITMQ_CONNACK = {
     "MaximumQoS": 1,
     "SharedSubscriptionAvailable": 0,

@@ -174,6 +174,8 @@ class Connection(threading.Thread):
         self._last_refused: tuple[float, list[str]] = (-inf, [])
         """When a SUBACK last refused topics, and which."""
         self._hears_any = False
+        self._num_unsubscribing = 0
+        """Requests of this connection that wait for their UNSUBACK."""
         self._fatal_filters, self._fatal_topics = Suspects(), Suspects()
         """Subscriptions and publishes for which the broker may have closed connections."""
         self._on_event = on_event
@@ -214,7 +216,13 @@ class Connection(threading.Thread):
     def stop(self, timeout_seconds: float = 5.0) -> None:
         """Send what is queued, say goodbye and end the thread, within ``timeout_seconds``."""
         deadline = time.monotonic() + timeout_seconds
-        while self._queue and self._is_ready and time.monotonic() < deadline:
+        ends_session = not (self._endpoint.keeps_session and self._endpoint.session_seconds)
+        unsubscribes = ends_session and self.dialect.unsubscribes_first and self._is_ready
+        if unsubscribes:
+            self.resubscribe(())
+        while self._is_ready and time.monotonic() < deadline and not self._stopping.is_set():
+            if not (self._queue or (unsubscribes and (self._given_up or self._num_unsubscribing))):
+                break
             self._stopping.wait(0.02)
         self._stopping.set()
         self._wake()
@@ -271,6 +279,7 @@ class Connection(threading.Thread):
             client.will_set(self.dialect.to_broker(will.topic), will.frame, 1, will.retain)
         client.on_connect = self._connected
         client.on_subscribe = self._subscribed
+        client.on_unsubscribe = self._unsubscribed
         client.on_disconnect = self._disconnected
         client.on_message = self._received
         client.on_publish = self._published
@@ -438,6 +447,7 @@ class Connection(threading.Thread):
         with self._lock:
             wanted, self._added = self._subscriptions, ()
         self._asked.clear()
+        self._num_unsubscribing = 0
         # What closed an earlier connection is tried later, unless there is nothing else.
         harmless = tuple(each for each in wanted if each not in self._fatal_filters) or wanted
         self._refused, self._hears_any = set(wanted) - set(harmless), False
@@ -448,6 +458,7 @@ class Connection(threading.Thread):
 
     def _subscribe(self, wanted: tuple[str, ...]) -> None:
         with self._lock:
+            self._num_unsubscribing += bool(self._given_up)
             given_up, self._given_up = sorted(self._given_up), set()
         if given_up:
             self._client.unsubscribe([self.dialect.to_broker(topic) for topic in given_up])
@@ -485,6 +496,9 @@ class Connection(threading.Thread):
             self._client.disconnect()
             return
         self._become_ready()
+
+    def _unsubscribed(self, *_: object) -> None:
+        self._num_unsubscribing -= 1
 
     def _become_ready(self) -> None:
         self._is_ready = self._has_session = True

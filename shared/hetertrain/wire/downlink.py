@@ -286,7 +286,9 @@ class Downlink:
 
     def _take(self, topic: str, message: Message, now: float) -> None:
         sender = topics.sender_of(topic)
-        if not sender or getattr(message, "node", sender) != sender:
+        if not sender:
+            raise FrameError("identity", f"the misplaced topic {topic[:128]!r} names no sender")
+        if getattr(message, "node", sender) != sender:
             raise FrameError("identity", f"{sender} sent a message in another node's name")
         is_state = topic == topics.state(sender, self.job, self.cell)
         if isinstance(message, NodeState) is not is_state:

@@ -19,6 +19,8 @@ ANY = "+"
 """Stands for every name in what is listened to."""
 CELLS = f"{ROOT}/cells"
 """The signed list of a data centre's cells, retained."""
+CHECK_PREFIX = "_check-"
+"""Begins the job in the topics of ``hetertrain broker check``; no real job has such a name."""
 _NAME = re.compile(NAME_PATTERN)
 
 
@@ -129,6 +131,16 @@ def first_state(node: str) -> str:
 def is_first_state(topic: str) -> bool:
     """Tell whether a topic is some node's ``first_state``."""
     return topic.startswith(f"{ROOT}/node/") and topic.split("/")[4:] == ["state"]
+
+
+def is_check(topic: str) -> bool:
+    """Tell whether a topic is one of a check of the broker, whose messages are no frames."""
+    return f"/{CHECK_PREFIX}" in topic
+
+
+def is_down(topic: str) -> bool:
+    """Tell whether a topic is some cell's ``down``."""
+    return topic.startswith(f"{ROOT}/") and topic.split("/")[4:-1] == ["down"]
 
 
 def probe(node: str, cell: str) -> str:

@@ -466,8 +466,10 @@ class Uplink:
 
     def _begin(self, topic: str, begin: Begin, now: float) -> None:
         is_given = topic == topics.inbox(self.state.node)
-        if is_given or topic == self._down(self.tier.name):  # Else it has left that tier.
+        if is_given or topic == self._down(self.tier.name):
             self._reassembly.begin(topic, begin, now, is_given=is_given)
+        elif not topics.is_down(topic):  # Else it has left that tier or cell.
+            raise FrameError("identity", f"a version on the misplaced topic {topic[:128]!r}")
 
     def _take_chunk(self, chunk: Chunk, now: float) -> None:
         arrived = self._reassembly.take(chunk, now)

@@ -1,0 +1,73 @@
+"""What the product needs of a broker or benefits from, and what follows where it is lacking."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class Outcome(StrEnum):
+    """What a check found out about a property."""
+
+    PRESENT = "present"
+    LACKING = "lacking"
+    UNTESTED = "untested"
+
+
+@dataclass(frozen=True, slots=True)
+class Property:
+    """One thing that a broker may do."""
+
+    is_needed: bool
+    """False: a fleet trains without it."""
+    if_lacking: str
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The outcome for one property, and the evidence."""
+
+    outcome: Outcome
+    found: str
+
+
+PROPERTIES = {
+    "mqtt5": Property(True, "no part can connect"),
+    "qos1": Property(True, "no message is known to have reached the broker; transfers stall"),
+    "wildcards": Property(True, "aggregators, gateways and the control plane hear no node"),
+    "large_frames": Property(
+        True, "models, updates or orders are lost; raise the limit to 256 KiB, and announce it"
+    ),
+    "dots": Property(
+        True, "a node, job or gateway with a dot in its name is not heard, nor a gateway's NAME.own"
+    ),
+    "retained": Property(True, "a vehicle that was off misses its jobs, orders and releases"),
+    "takeover": Property(
+        True, "a process that was paused and replaced goes on beside its successor"
+    ),
+    "takeover_reason": Property(
+        False, "a replaced node does not exit: it and its successor keep evicting each other"
+    ),
+    "wills": Property(False, "a node that loses power counts as online until it is missed"),
+    "sessions": Property(False, "what is sent during a break has to be requested again"),
+    "retained_wildcards": Property(
+        False, "after a restart, the cloud learns of each node only with its next heartbeat"
+    ),
+    "tls": Property(False, "the network can read credentials, models and updates"),
+    "no_anonymous": Property(False, "anybody who reaches the broker can join it"),
+    "access_rules": Property(False, "a node can publish on the topics of other nodes"),
+    "publish_refusal": Property(
+        False, "a missing right costs reconnects until the client has found and suspended the topic"
+    ),
+    "subscribe_refusal": Property(
+        False, "a missing right costs a reconnect each time that the client asks again"
+    ),
+    "retained_deletion": Property(False, "this check leaves a retained message behind"),
+}
+"""By their names in ``--json``, which are part of the interface."""
+
+
+def missing(results: dict[str, Result]) -> list[str]:
+    """Return the needed properties that are not known to be present."""
+    needed = (name for name, each in PROPERTIES.items() if each.is_needed)
+    return [name for name in needed if results[name].outcome is not Outcome.PRESENT]

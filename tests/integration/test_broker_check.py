@@ -1,0 +1,144 @@
+"""``hetertrain broker check`` at brokers that lack one thing or another."""
+
+from __future__ import annotations
+
+import json
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from hetertrain import cli
+from hetertrain.errors import SettingsError, TransportError
+from hetertrain.transport import mqtt
+from hetertrain.transport.broker_properties import PROPERTIES
+from hetertrain.transport.trial_client import TrialClient
+from tests.integration.mosquitto import Mosquitto
+from tests.integration.ports import reserve_port
+from tests.integration.waiting import WAIT_SECONDS
+
+pytestmark = pytest.mark.broker
+
+CELL_ACL = Path(__file__).resolve().parents[2] / "broker_cfg" / "edge-acl"
+Start = Callable[[str], int]
+Capture = pytest.CaptureFixture[str]
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    with ExitStack() as ends:
+
+        def start(configuration: str) -> int:
+            broker = Mosquitto(tmp_path, f"allow_anonymous true\n{configuration}\n")
+            broker.start()
+            ends.callback(broker.stop)
+            return broker.port
+
+        yield start
+
+
+def check(capsys: Capture, port: int, *flags: str, seconds: float = WAIT_SECONDS) -> dict[str, Any]:
+    """Return the report, with each property's outcome and evidence by its name."""
+    words = ["--broker-port", str(port), "--timeout-seconds", str(seconds), "--json", *flags]
+    code = cli.main(["broker", "check", *words])
+    report = json.loads(capsys.readouterr().out)
+    assert code == (TransportError.exit_code if report["missing"] else 0)
+    assert [row["name"] for row in report["properties"]] == list(PROPERTIES)
+    return {
+        "missing": report["missing"],
+        "outcomes": {row["name"]: row["outcome"] for row in report["properties"]},
+        "found": {row["name"]: row["found"] for row in report["properties"]},
+    }
+
+
+def with_outcome(report: dict[str, Any], outcome: str) -> set[str]:
+    return {name for name, found in report["outcomes"].items() if found == outcome}
+
+
+def test_an_open_mosquitto_has_what_is_needed_and_keeps_nothing(
+    start: Start, capsys: Capture
+) -> None:
+    port = start("")
+
+    report = check(capsys, port)
+
+    assert report["missing"] == []
+    # Whether it names the reason of a takeover depends on its version.
+    lacking = with_outcome(report, "lacking") - {"takeover_reason"}
+    assert lacking == {"tls", "no_anonymous", "access_rules"}
+    assert with_outcome(report, "untested") == {"publish_refusal", "subscribe_refusal"}
+    endpoint = mqtt.Endpoint(host="127.0.0.1", port=port, client_id="later")
+    with TrialClient(endpoint, ("#",), lambda: WAIT_SECONDS) as later:
+        later.send("last", b"last")
+        assert later.hear(b"last")
+        assert len(later.received) == 1
+
+
+@pytest.mark.parametrize(
+    ("setting", "missing"),
+    [
+        ("retain_available false", ["retained"]),
+        ("max_packet_size 2000", ["large_frames"]),
+        ("max_packet_size 20000", []),
+        ("message_size_limit 20000", ["large_frames"]),
+    ],
+)
+def test_it_names_what_a_broker_lacks(
+    start: Start, capsys: Capture, setting: str, missing: list[str]
+) -> None:
+    report = check(capsys, start(setting))
+
+    assert report["missing"] == missing
+    assert set(missing) <= with_outcome(report, "lacking")
+
+
+def test_it_works_with_a_vehicles_rights_in_a_cell_or_says_which_it_needs(
+    start: Start, capsys: Capture
+) -> None:
+    port = start(f"acl_file {CELL_ACL}")
+
+    report = check(capsys, port, "--broker-username", "car.2", "--cell", "edge-1")
+    assert report["missing"] == []
+    assert {"access_rules", "publish_refusal"} <= with_outcome(report, "present")
+
+    report = check(capsys, port, "--broker-username", "car.2")
+    assert "publish on and subscribe to ht/1/node/car.2/state/+/cloud" in report["found"]["qos1"]
+    assert with_outcome(report, "present") == {"mqtt5"}
+    assert "retained" in report["missing"]
+
+
+def test_nothing_counts_as_present_where_no_broker_answers(capsys: Capture) -> None:
+    assert with_outcome(check(capsys, reserve_port()), "untested") == set(PROPERTIES)
+
+
+def test_it_ends_at_a_server_that_stays_silent(capsys: Capture) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        report = check(capsys, silent.getsockname()[1], seconds=3)
+
+    assert with_outcome(report, "untested") == set(PROPERTIES)
+
+
+def test_the_table_says_what_follows_from_a_lack(
+    start: Start, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "400")
+    words = ["--broker-port", str(start("retain_available false")), "--timeout-seconds", "300"]
+
+    assert cli.main(["broker", "check", *words]) == TransportError.exit_code
+
+    printed = capsys.readouterr().out
+    assert PROPERTIES["retained"].if_lacking in printed
+    assert printed.endswith("Needed, and lacking or untested: retained.\n")
+
+
+@pytest.mark.parametrize(
+    "flags", [("--timeout-seconds", "nan"), ("--timeout-seconds", "0"), ("--node", "a/#")]
+)
+def test_bad_flags_are_refused(flags: tuple[str, str], capsys: Capture) -> None:
+    words = ["broker", "check", "--broker-port", str(reserve_port()), *flags]
+
+    assert cli.main(words) == SettingsError.exit_code
+    assert flags[0] in capsys.readouterr().err

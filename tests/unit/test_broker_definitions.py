@@ -1,0 +1,80 @@
+"""The permissions that ``hetertrain broker definitions`` gives RabbitMQ, and misplaced topics."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from hetertrain import cli
+from hetertrain.core.frames import pack
+from hetertrain.core.messages import Begin
+from hetertrain.core.tiers import TIERS
+from hetertrain.errors import SettingsError
+from hetertrain.service import first_state
+from hetertrain.wire import topics
+from hetertrain.wire.downlink import Downlink
+from hetertrain.wire.events import FrameRefused
+from hetertrain.wire.uplink import Uplink
+
+SHIPPED = Path(__file__).resolve().parents[2] / "broker_cfg" / "rabbitmq-definitions.json"
+Capture = pytest.CaptureFixture[str]
+
+
+def printed(capsys: Capture, flags: str) -> Any:
+    assert cli.main(["broker", "definitions", *flags.split()]) == 0
+    return json.loads(capsys.readouterr().out)
+
+
+def test_the_shipped_example_is_what_the_command_prints(capsys: Capture) -> None:
+    flags = "--cloud --vehicles car.2 --gateways edge-1 --jobs fleet"
+
+    assert json.loads(SHIPPED.read_text()) == printed(capsys, flags), f"print it again: {flags}"
+
+
+@pytest.mark.parametrize(
+    ("user", "right", "key", "is_allowed"),
+    [
+        ("car.2", "write", "ht.1.a~b.cloud.up.t1.car~2", True),
+        ("car.2", "write", "ht.1.a~b.cloud.up.t1.car.2", False),
+        ("car.2", "write", "ht.1.a~b.cloud.up.t1.car-2", False),
+        ("car", "write", "ht.1.a~b.cloud.up.t1.car~2", False),
+        ("car", "write", "ht.1.other.cloud.up.t1.car", False),
+        ("car", "read", "ht.1.node.car.state.*.*", True),
+        ("car", "read", "ht.1.node.*.in", False),
+        ("car", "read", "ht.1.a~b.#.sync", False),
+        ("car.state.j", "write", "ht.1.node.car.state.j.log", False),
+    ],
+)
+def test_a_node_has_its_own_topics_only(
+    capsys: Capture, user: str, right: str, key: str, *, is_allowed: bool
+) -> None:
+    (rules,) = printed(capsys, f"--vehicles {user} --jobs a.b")["topic_permissions"]
+
+    assert bool(re.search(rules[right], key)) is is_allowed
+
+
+@pytest.mark.parametrize(
+    "flags",
+    ["", "--cloud --jobs a", "--vehicles control", "--vehicles a --gateways a", "--vehicles a|b"],
+)
+def test_bad_names_are_refused(flags: str) -> None:
+    assert cli.main(["broker", "definitions", *flags.split()]) == SettingsError.exit_code
+
+
+def test_both_ends_report_a_frame_on_a_misplaced_topic() -> None:
+    frame = pack(Begin(node="car.2", seq=1, size_bytes=9, chunk_bytes=256, digest="x"))
+    state = first_state(node="car.2", job="job", cell="cloud", tier="t1", role="vehicle")
+    uplink = Uplink(state, TIERS["t1"])
+
+    for end, topic in (
+        (uplink, "ht/1/node/car/2/in"),
+        (Downlink("job", "cloud"), "ht/1/job/cloud/up/t1/car/2"),
+    ):
+        (event,) = end.received(topic, frame, 0.0).events
+        assert isinstance(event, FrameRefused)
+        assert f"misplaced topic {topic!r}" in event.detail
+    assert not uplink.received(topics.down("job", "cloud", "t2"), frame, 0.0).events
