@@ -105,7 +105,7 @@ def test_it_works_with_a_vehicles_rights_in_a_cell_or_says_which_it_needs(
     assert {"access_rules", "publish_refusal"} <= with_outcome(report, "present")
 
     report = check(capsys, port, "--broker-username", "car.2")
-    assert "publish on and subscribe to ht/1/node/car.2/state/+/cloud" in report["found"]["qos1"]
+    assert "publish on and subscribe to ht/1/node/car.2/state/_probe/+" in report["found"]["qos1"]
     assert with_outcome(report, "present") == {"mqtt5"}
     assert "retained" in report["missing"]
 

@@ -27,7 +27,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
         help="whose topics to use: a node, or aggregator; unset: the name in the credential",
     )
     parser.add_argument(
-        "--cell", default="cloud", help="the gateway's name, at the broker of its cell"
+        "--cell", help="the gateway's name, at a broker that admits only its cell's topics"
     )
     parser.add_argument(
         "--timeout-seconds",
@@ -71,9 +71,8 @@ def _run(arguments: argparse.Namespace) -> int:
             f"--timeout-seconds must be above 0 and at most {TIMEOUT_SECONDS_MAX}, not {seconds:g}"
         )
     user = check_name("--node", _user(settings) if arguments.node is None else arguments.node)
-    check = BrokerCheck(
-        settings.endpoint(user), user, check_name("--cell", arguments.cell), seconds
-    )
+    cell = None if arguments.cell is None else check_name("--cell", arguments.cell)
+    check = BrokerCheck(settings.endpoint(user), user, cell, seconds)
     with Console(stderr=True).status("") as status:
         results = check.run(lambda name: status.update(f"trying {name}"))
     broker = f"{settings.broker_host}:{settings.broker_port}"

@@ -1,7 +1,7 @@
 """Tries each of ``broker_properties`` on a broker, with the client that the parts use.
 
 A fleet's credential suffices and a running fleet is not disturbed: client ids are new, and messages
-go to the credential's own heartbeat or status topic, for a job that cannot exist.
+go to the credential's own probe or status topic, with a cell or job that cannot exist.
 """
 
 from __future__ import annotations
@@ -44,15 +44,18 @@ def _judged(found: str, otherwise: str, *, holds: bool) -> Result:
 class BrokerCheck:
     """One examination of one broker."""
 
-    def __init__(self, endpoint: mqtt.Endpoint, user: str, cell: str, seconds: float) -> None:
-        """Use the topics that ``user``, a node or the aggregator, has in ``cell``.
+    def __init__(
+        self, endpoint: mqtt.Endpoint, user: str, cell: str | None, seconds: float
+    ) -> None:
+        """Use the topics that ``user``, a node or the aggregator, has; with a ``cell``: at a
+        broker whose rules admit that cell's topics only.
 
         ``seconds`` bounds the trials; disconnecting and deleting the retained message come on top.
         """
         self._endpoint = replace(endpoint, session_seconds=0, keeps_session=False)
         self._user, self._cell = user, cell
-        self._job = f"{topics.CHECK_PREFIX}{secrets.token_hex(8)}"
-        self._topic, self._filter = self._topic_of(self._job), self._topic_of(topics.ANY)
+        self._mark = f"{topics.CHECK_PREFIX}{secrets.token_hex(8)}"
+        self._topic, self._filter = self._topic_of(self._mark), self._topic_of(topics.ANY)
         self._wait_seconds, self._ends_at = seconds / NUM_WAITS, time.monotonic() + seconds
         self._has_retained = False
 
@@ -109,10 +112,12 @@ class BrokerCheck:
             return {name: Result(Outcome.UNTESTED, "the time is up: raise --timeout-seconds")}
         return results
 
-    def _topic_of(self, job: str) -> str:
+    def _topic_of(self, level: str) -> str:
         if self._user == CLOUD_SIGNER:
-            return topics.status(job, self._cell)
-        return topics.state(self._user, job, self._cell)
+            return topics.status(level, self._cell or topics.CLOUD_CELL)
+        if self._cell is None:
+            return topics.probe(self._user, level)
+        return topics.state(self._user, level, self._cell)
 
     def _new_endpoint(self) -> mqtt.Endpoint:
         client_id = f"{self._user}-check-{secrets.token_hex(CLIENT_ID_CHARACTERS)}"
@@ -172,7 +177,7 @@ class BrokerCheck:
 
     def _dots(self) -> Results:
         with self._client(self._filter) as client:
-            holds = self._echo(client, self._topic_of(f"{self._job}.2"))
+            holds = self._echo(client, self._topic_of(f"{self._mark}.2"))
             is_escaped = client.connection.dialect.escapes_dots
         found = "sent as ~, since this is RabbitMQ" if is_escaped else "a level keeps its dots"
         return {"dots": _judged(found, "a level with a dot did not arrive as such", holds=holds)}
@@ -243,7 +248,7 @@ class BrokerCheck:
     def _publish_refusal(self) -> Results:
         """Publish as a node that cannot exist. A closing counts once it has been repeated."""
         with self._client() as client:
-            foreign = topics.state(self._job, self._job, self._cell)
+            foreign = topics.probe(self._mark, self._cell or topics.CLOUD_CELL)
             client.connection.publish((Outgoing(foreign, b"", token=1),))
             answer = client.wait(_is_answer)
             client.connection.abort()
@@ -265,7 +270,7 @@ class BrokerCheck:
     def _subscribe_refusal(self) -> Results:
         """Subscribe to the inbox of a node that cannot exist, and see what still works."""
         with self._client(self._topic) as client:
-            client.connection.resubscribe((self._topic, topics.inbox(self._job)))
+            client.connection.resubscribe((self._topic, topics.inbox(self._mark)))
             try:
                 self._drain(client)
             except LinkError as error:

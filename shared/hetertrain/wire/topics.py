@@ -20,7 +20,7 @@ ANY = "+"
 CELLS = f"{ROOT}/cells"
 """The signed list of a data centre's cells, retained."""
 CHECK_PREFIX = "_check-"
-"""Begins the job in the topics of ``hetertrain broker check``; no real job has such a name."""
+"""Begins a level in the topics of ``hetertrain broker check``; no name begins so."""
 _NAME = re.compile(NAME_PATTERN)
 
 
