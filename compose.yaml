@@ -53,13 +53,14 @@ services:
       test: ["CMD", "grep", "-q", ":22B3 ", "/proc/net/tcp", "/proc/net/tcp6"]
       interval: 2s
       retries: 30
-    mem_limit: 512m
+    ulimits: {nofile: 16384}
+    mem_limit: 1g
     depends_on:
       files: {condition: service_completed_successfully}
 
   renewal:
     <<: *part
-    # The broker's container sees the new certificate, and reloads.
+    # The broker's container sees new certificates and access rights, and reloads.
     command: [broker, renew, --url, "https://cloud:8443", --directory, /broker, --every-seconds, "300", --no-reload]
     volumes: ["broker:/broker"]
     mem_limit: 256m
@@ -93,7 +94,7 @@ services:
       <<: *cloud-settings
       HETERTRAIN_CLOUD_LISTEN_HOST: 0.0.0.0
       HETERTRAIN_CLOUD_HOSTS: "cloud,localhost,127.0.0.1"
-      HETERTRAIN_CLOUD_BROKER: mosquitto
+      HETERTRAIN_CLOUD_BROKER: mosquitto-acl
       HETERTRAIN_CLOUD_BROKER_HOST: broker
       HETERTRAIN_CLOUD_BROKER_PORT: "8883"
       HETERTRAIN_CLOUD_DATABASE_URL: postgresql+psycopg://hetertrain@database/hetertrain

@@ -83,7 +83,7 @@ def run_broker_files(arguments: argparse.Namespace) -> int:
     hosts = split_hosts(arguments.broker_hosts)
     written = write_broker_files(authority, arguments.to, hosts, now())
     sys.stderr.write(f"{arguments.to}: wrote {', '.join(written) or 'nothing: all is there'}\n")
-    sys.stderr.write("the certificate expires unless `hetertrain broker renew` runs beside it\n")
+    sys.stderr.write("run `hetertrain broker renew` beside it, for its certificate and rights\n")
     return 0
 
 

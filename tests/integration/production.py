@@ -30,9 +30,10 @@ CONFIGURATION = Path(__file__).resolve().parents[2] / "broker_cfg" / "mosquitto.
 TASK = "hetertrain_lab.driving:DrivingTask"
 
 
-def shipped_mosquitto(directory: Path) -> Mosquitto:
-    """Return a broker with the configuration that we ship, and its files in ``directory``."""
-    text = CONFIGURATION.read_text().replace("/etc/mosquitto/hetertrain", str(directory))
+def shipped_mosquitto(directory: Path, name: str = "mosquitto-dynamic-security.conf") -> Mosquitto:
+    """Return a broker with a configuration that we ship, and its files in ``directory``."""
+    text = CONFIGURATION.with_name(name).read_text()
+    text = text.replace("/etc/mosquitto/hetertrain", str(directory))
     return Mosquitto(directory, text.replace("listener 8883\n", ""))
 
 
@@ -51,6 +52,8 @@ class Production:
     directory: Path
     database_url: str | None = None
     processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
+    broker: str = "mosquitto"
+    """Or ``mosquitto-acl``: with ``broker renew`` as a sidecar that fills an empty folder."""
 
     def start(self, broker_age_days: int = 0) -> None:
         """Start broker and cloud, and make the first admin."""
@@ -58,7 +61,7 @@ class Production:
         self.url = f"https://localhost:{self.port}"
         self.environment = os.environ | {
             "HETERTRAIN_CLOUD_STATE_DIRECTORY": str(self.directory / "cloud"),
-            "HETERTRAIN_CLOUD_BROKER": "mosquitto",
+            "HETERTRAIN_CLOUD_BROKER": self.broker,
             "HETERTRAIN_CLOUD_BROKER_HOST": "localhost",
             "HETERTRAIN_CLOUD_LISTEN_PORT": str(self.port),
             "XDG_CONFIG_HOME": str(self.directory / "operator"),
@@ -69,13 +72,18 @@ class Production:
         self.run("broker", "files", "--to", str(broker), "--broker-hosts", "localhost,127.0.0.1")
         if broker_age_days:
             self.age_broker(broker, broker_age_days)
-        self.mosquitto = shipped_mosquitto(broker)
-        self.mosquitto.start()
+        if self.broker == "mosquitto":
+            self.mosquitto = shipped_mosquitto(broker)
+            self.mosquitto.start()
+        else:
+            self.mosquitto = shipped_mosquitto(self.directory / "sidecar", CONFIGURATION.name)
         self.environment["HETERTRAIN_CLOUD_BROKER_PORT"] = str(self.mosquitto.port)
         self.spawn("cloud", "cloud", "--log-json")
         control = self.directory / "cloud" / "control"
         wait_until((control / "bootstrap-token").exists, "the token for the first admin")
         wait_until(self._answers, "the API")
+        if self.broker != "mosquitto":
+            self._start_with_sidecar(broker)
         password = self.directory / "password"
         password.write_text(PASSWORD)
         self.run(
@@ -83,6 +91,17 @@ class Production:
             *("--bootstrap-file", str(control / "bootstrap-token")),
             *("--authority-file", str(control / "authority" / "authority.crt")),
         )
+
+    def _start_with_sidecar(self, credential: Path) -> None:
+        folder = self.mosquitto.directory
+        self.spawn(
+            *("renewal", "broker", "renew", "--url", self.url, "--directory", str(folder)),
+            *("--credential-directory", str(credential), "--every-seconds", "300", "--no-reload"),
+        )
+        entrypoint = CONFIGURATION.with_name("mosquitto-reloading")
+        self.mosquitto.command[:1] = [str(entrypoint), str(folder / "broker.crt")]
+        self.mosquitto.start()
+        wait_until(lambda: "broker_connected" in self.logs("cloud"), "the cloud at its broker")
 
     @property
     def authority(self) -> Authority:

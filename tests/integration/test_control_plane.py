@@ -179,6 +179,7 @@ PUBLIC = {
         "/api/v1/enrolments",
         "/api/v1/renewals",
         "/api/v1/broker-renewals",
+        "/api/v1/broker-rights",
     ),
 }
 ONES_OWN = {

@@ -8,6 +8,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import time
 from datetime import timedelta
 from pathlib import Path
 
@@ -15,11 +16,11 @@ import pytest
 from pydantic import ValidationError
 
 from hetertrain.errors import SettingsError, TransportError
-from hetertrain.identity.security import utc_now
+from hetertrain.identity.security import read_certificate, utc_now
 from hetertrain_cloud.control.authority import Authority, write_own
 from hetertrain_cloud.control.broker.access import CONTROL
 from hetertrain_cloud.control.settings import CloudSettings
-from hetertrain_cloud.server.mosquitto import OPTIONS, RENEWAL_SECONDS, ManagedMosquitto
+from hetertrain_cloud.server.mosquitto import FOLDER, OPTIONS, RENEWAL_SECONDS, ManagedMosquitto
 from tests.integration.ports import reserve_port
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 
@@ -37,7 +38,9 @@ def settings(tmp_path: Path) -> CloudSettings:
 def managed(settings: CloudSettings, now=utc_now) -> ManagedMosquitto:
     authority = Authority(settings.authority, utc_now() - timedelta(days=100))
     write_own(authority, settings.directory / "credentials", utc_now())
-    return ManagedMosquitto(settings, authority, now)
+    database = settings.open_database()
+    database.migrate()
+    return ManagedMosquitto(settings, authority, database, now)
 
 
 def log_in(settings: CloudSettings, *, has_certificate: bool = True) -> str:
@@ -82,18 +85,24 @@ def test_its_address_follows_the_apis_unless_it_is_set() -> None:
 def test_it_demands_a_certificate_and_is_renewed_and_restarted(settings: CloudSettings) -> None:
     clock = [utc_now() - timedelta(days=80)]
     with managed(settings, lambda: clock[0]) as broker:
-        old = log_in(settings)
-        assert old
-        assert not log_in(settings, has_certificate=False)
+        old = read_certificate(settings.state_directory / FOLDER / "broker.crt").serial_number
+        assert not log_in(settings), "its revocation list has expired"
         clock[0] = utc_now()
-        broker.look(RENEWAL_SECONDS)
-        wait_until(lambda: log_in(settings) not in ("", old), "the renewed certificate")
+        began = time.monotonic()
+        wait_until(
+            lambda: (
+                broker.look(began + RENEWAL_SECONDS)
+                or int(log_in(settings) or "0", 16) not in (0, old)
+            ),
+            "the renewed files",
+        )
+        assert not log_in(settings, has_certificate=False)
         broker._process.kill()
         broker._process.wait(WAIT_SECONDS)
-        broker.look(100.0)
-        broker.look(100.1)
+        broker.look(began + 100.0)
+        broker.look(began + 100.1)
         assert not log_in(settings)
-        broker.look(200.0)
+        broker.look(began + 200.0)
         assert log_in(settings)
     assert not log_in(settings)
 

@@ -70,7 +70,7 @@ def amend(change: Change, revoked: Revocations) -> None:
         out = update(Node).where(Node.name == name)
         out = out.values(state="revoked", certificate=None, expires_at=None)
         if not connection.execute(out.values(revision=Node.revision + 1)).rowcount:
-            text = f"the backup has no node {name!r}; one that enrolled later needs no --revoke"
+            text = f"the backup has no node {name!r}; one that enrolled later is locked out anyway"
             raise BackupError("unknown_node", text)
         certificates = update(Certificate).where(Certificate.node == name)
         connection.execute(certificates.values(revoked_at=now, is_barred=True))

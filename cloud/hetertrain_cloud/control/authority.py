@@ -25,10 +25,17 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from hetertrain.errors import CredentialError, SettingsError
+from hetertrain.identity.acl_folder import (
+    ACL_FILE,
+    REVOCATIONS_FILE,
+    SESSIONS_FILE,
+    write_sessions_file,
+)
 from hetertrain.identity.security import is_issued_by, load_or_make_key, rewrite, write_private
 from hetertrain.storage.files import reserved_temporary, write_whole
 from hetertrain.storage.outputs import set_aside
 from hetertrain_cloud.control.broker.access import AGGREGATOR, CONTROL
+from hetertrain_cloud.control.broker.acl import cloud_acl
 from hetertrain_cloud.control.broker.dynamic_security import initial_configuration
 from hetertrain_cloud.control.problems import time_text
 
@@ -120,6 +127,15 @@ class Authority:
     def has_issued(self, certificate: x509.Certificate) -> bool:
         """Tell whether a certificate is ours, whatever its dates."""
         return is_issued_by(certificate, self._certificate)
+
+    def is_current_list(self, pem: bytes, now: datetime) -> bool:
+        """Tell whether a revocation list is ours, and has not expired."""
+        try:
+            found = x509.load_pem_x509_crl(pem)
+        except ValueError:
+            return False
+        is_valid = found.next_update_utc is not None and now < found.next_update_utc
+        return is_valid and found.is_signature_valid(self._key.public_key())
 
     def is_due(self, certificate: x509.Certificate, now: datetime) -> bool:
         """Tell whether a server or a part of the cloud is better off with a new certificate."""
@@ -345,7 +361,8 @@ def write_broker_files(
     """Write what Mosquitto needs beside its configuration; return what was written.
 
     The plugin owns its dynamic security file, so an existing one is kept. One that a crash damaged
-    is set aside, and the control plane restores all access rights.
+    is set aside, and the control plane restores all access rights. A first ACL file admits only
+    the cloud's parts, until ``hetertrain broker renew`` replaces it.
     """
     written = []
     directory.mkdir(parents=True, exist_ok=True)
@@ -365,6 +382,20 @@ def write_broker_files(
         set_aside(directory, [rules.name])
         write_private(rules, initial_configuration().encode())
         written.append(rules.name)
+    return written + _write_first_acl(authority, directory, now)
+
+
+def _write_first_acl(authority: Authority, directory: Path, now: datetime) -> list[str]:
+    written = [SESSIONS_FILE] * write_sessions_file(directory)
+    revocations = directory / REVOCATIONS_FILE
+    if not (revocations.exists() and authority.is_current_list(revocations.read_bytes(), now)):
+        # With any other list, nobody could connect. The rights beside it are as outdated.
+        set_aside(directory, [REVOCATIONS_FILE, ACL_FILE])
+        rewrite(revocations, authority.revocations([], now))
+        written.append(REVOCATIONS_FILE)
+    if not (directory / ACL_FILE).exists():
+        rewrite(directory / ACL_FILE, cloud_acl(None))
+        written.append(ACL_FILE)
     return written
 
 

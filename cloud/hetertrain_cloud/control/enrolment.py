@@ -17,6 +17,7 @@ from __future__ import annotations
 import hmac
 import re
 import secrets
+from collections.abc import Collection
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import NamedTuple
@@ -35,13 +36,13 @@ from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.authority import Authority
 from hetertrain_cloud.control.fields import Body, Labels, Name, Role
 from hetertrain_cloud.control.problems import ProblemError, conflict, time_text
-from hetertrain_cloud.control.tables import Certificate, Claim, Node
+from hetertrain_cloud.control.tables import AuditEntry, Certificate, Claim, Node
 from hetertrain_cloud.control.users import digest_of
 
 CERTIFICATE_LIFETIME = timedelta(days=30)
 RENEWAL_GAIN_MIN = CERTIFICATE_LIFETIME / 2
 """A new certificate is made only if it is valid this much longer; nodes ask after two thirds."""
-ENROLLED = ("pending", "active")
+ENROLLED, EXPELLED = ("pending", "active"), ("revoked", "decommissioned")
 
 
 class NewClaim(Body):
@@ -215,6 +216,41 @@ def newest_revocation(transaction: Transaction) -> tuple[int, datetime | None]:
     revoked = select(func.count(), func.max(Certificate.revoked_at))
     count, newest = transaction.execute(revoked.where(Certificate.revoked_at.is_not(None))).one()
     return count, newest
+
+
+def locked_out(transaction: Transaction) -> list[str]:
+    """Return the names that a broker must give no rights, whatever certificate they show."""
+    certified = select(Certificate.node)
+    # Also a node that waits for approval again, and still holds a certificate.
+    is_out = Node.state.in_(EXPELLED) | ((Node.state == "pending") & Node.name.in_(certified))
+    strangers = certified.where(Certificate.node.not_in(select(Node.name)))
+    return sorted(transaction.scalars(select(Node.name).where(is_out).union(strangers)))
+
+
+def was_locked_out(transaction: Transaction, name: str) -> bool:
+    """Tell whether an enrolled node's name may have been among the ``locked_out``."""
+    entries = select(AuditEntry.action, AuditEntry.before).where(
+        AuditEntry.kind == Node.noun(), AuditEntry.object == name
+    )
+    return any(
+        action == "node_locked_out" or (action == "node_enrolled" and before is not None)
+        for action, before in transaction.execute(entries)
+    )
+
+
+def lock_out_strangers(change: Change, heard: Collection[str]) -> None:
+    """Lock out those of these names that we do not know, until they enrol. They have a certificate
+    of ours all the same, as after a restore from an older backup; a row stands in for it.
+    """
+    nodes = select(Node.name).where(Node.name.in_(heard))
+    certified = select(Certificate.node).where(Certificate.node.in_(heard))
+    known = set(change.transaction.scalars(nodes.union(certified)))
+    for name in sorted(set(heard) - known - RESERVED_NAMES):
+        serial, until = secrets.token_hex(19).zfill(40), change.now + CERTIFICATE_LIFETIME
+        change.transaction.add(
+            Certificate(serial=serial, node=name, public_key="", expires_at=until)
+        )
+        change.record("node_locked_out", Node.noun(), name)
 
 
 def forget_expired(transaction: Transaction, now: datetime) -> None:

@@ -24,6 +24,8 @@ from hetertrain_cloud.control.broker.access import (
     Rights,
     aggregator_rights,
 )
+from hetertrain_cloud.control.broker.acl_access import AclAccess
+from hetertrain_cloud.control.broker.acl_source import AclSource
 from hetertrain_cloud.control.broker.audiences import fleet_rights
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.fleet import Fleet
@@ -71,6 +73,8 @@ class ControlPlane:
     """Set: rights at the broker must be brought up to date."""
     access: BrokerAccess | None = None
     """How the broker is told its rules; None: it knows none."""
+    broker_kind: str = "embedded"
+    """The setting ``broker``."""
     access_error: str = ""
     """Why the broker's rules may be outdated; empty: they are not."""
     access_failed_at: datetime | None = None
@@ -95,6 +99,7 @@ class ControlPlane:
     leadership: Leadership = field(default_factory=Leadership)
     """Whether this control plane does the upkeep, and which others there are."""
     fleet: Fleet = field(init=False)
+    acl: AclSource = field(init=False)
     _follower: events.JobFollower = field(init=False)
     _is_relabelled: bool = True
     _revocations: tuple[object, str] | None = None
@@ -106,6 +111,7 @@ class ControlPlane:
 
     def __post_init__(self) -> None:
         self.fleet = Fleet(self.database, self.live)
+        self.acl = AclSource(self.database, self.authority, self.now)
         self._follower = events.JobFollower(self.live.events)
 
     @contextmanager
@@ -156,9 +162,10 @@ class ControlPlane:
         why that failed; then upkeep tells the broker of everything as soon as it is reached.
         A follower has the leader do it.
         """
+        if isinstance(self.access, AclAccess) and self.acl.is_newcomer(node):
+            return None
         if self.leadership.term is None:
             return self._ask_leader(node)
-        self._is_relabelled = True
         if self.access is None:
             return None
         error = self.live.broker_error
@@ -205,6 +212,11 @@ class ControlPlane:
         """Say where an expelled node keeps its access after ``update_access``; empty: nowhere."""
         if node.state in enrolment.ENROLLED:
             return ""
+        if self.broker_kind == "external":
+            return (
+                "this is not enforced at the broker, whose rights its operator manages: take the "
+                "node's rights there, and end its session. Until then it can still take part"
+            )
         if self.access is None:
             return "the embedded broker has no access rights, so the node can still use it"
         if self.live.has_cell_brokers:
@@ -215,7 +227,7 @@ class ControlPlane:
         return ""
 
     def take_relabelled(self) -> bool:
-        """Tell whether a node has joined, left or got other labels since the last call."""
+        """Tell whether all assignments are to be compared, since the last call."""
         is_relabelled, self._is_relabelled = self._is_relabelled, False
         return is_relabelled
 
@@ -264,9 +276,14 @@ class ControlPlane:
         """Write down which nodes were seen lately."""
         names = self.live.take_unsaved()
         for start in range(0, len(names), BATCH):
-            seen = update(Node).where(Node.name.in_(names[start : start + BATCH]))
-            with self.database.begin() as transaction:
-                transaction.execute(seen.values(seen_at=self.now()))
+            batch = names[start : start + BATCH]
+            seen = update(Node).where(Node.name.in_(batch)).values(seen_at=self.now())
+            with self.change("control plane") as change:
+                has_strangers = change.transaction.connection().execute(seen).rowcount < len(batch)
+                # An ACL's patterns admit any certificate of ours. An unused database has no job.
+                is_used = has_strangers and change.transaction.scalar(select(AuditHead.number))
+                if is_used and isinstance(self.access, AclAccess):
+                    enrolment.lock_out_strangers(change, batch)
 
     def save_events(self, *, is_last: bool = False) -> None:
         """Write down what happened to nodes and their updates; what cannot be written now is kept

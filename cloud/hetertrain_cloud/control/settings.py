@@ -101,12 +101,13 @@ class CloudSettings(ConnectionSettings):
     authority_passphrase_file: Path | None = Field(
         None, description="file with the passphrase of authority.key; unset: one is generated"
     )
-    broker: Literal["embedded", "mosquitto", "managed"] = Field(
+    broker: Literal["embedded", "managed", "mosquitto-acl", "mosquitto", "external"] = Field(
         "embedded",
-        description="embedded: a built-in broker on loopback; mosquitto: an external Mosquitto "
-        "with dynamic security, to which the cloud authenticates with certificates; managed: the "
-        "cloud runs such a Mosquitto itself, by default on port 8883 of listen_host, and "
-        "advertises the first of hosts",
+        description="embedded: a built-in broker on loopback; managed: the cloud runs a Mosquitto "
+        "with mutual TLS and access rights, by default on port 8883 of listen_host, and advertises "
+        "the first of hosts; mosquitto-acl: such a Mosquitto elsewhere, with `broker renew` beside "
+        "it; mosquitto: one with dynamic security, for small fleets; external: any broker with "
+        "mutual TLS, whose rights you manage",
     )
     advertised_host: str | None = Field(
         None, description="the broker's host as nodes reach it; unset: broker_host"
@@ -175,7 +176,7 @@ class CloudSettings(ConnectionSettings):
         if self.broker in ("embedded", "managed"):
             raise ValueError(
                 f"role {self.role} shares its broker with other processes, but each would start "
-                f"its own {self.broker} broker: set broker to mosquitto, and broker_host"
+                f"its own {self.broker} broker: set broker to mosquitto-acl, and broker_host"
             )
         return self
 

@@ -72,7 +72,8 @@ class Listener:
                         raise TransportError(reason)
                 case mqtt.Denied(what, reason):
                     self._log.error("access_denied", what=what, reason=reason)
-                    self._connection.publish(complete_role(what) if self._plane.access else ())
+                    if self._plane.broker_kind == "mosquitto":
+                        self._connection.publish(complete_role(what))
                 case _:
                     pass  # Deliveries, and the passing of time.
 

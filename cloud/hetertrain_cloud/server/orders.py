@@ -5,10 +5,13 @@ Both are signed and numbered, and the broker retains them. Only what has changed
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection
 from dataclasses import replace
+from functools import cache
 
-from sqlalchemy import select
+from sqlalchemy import Text, cast, select
+from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Assignment, JobOrder, WantedJob
@@ -19,7 +22,7 @@ from hetertrain.wire.signing import signed
 from hetertrain_cloud.control.jobs import order_to_nodes, wanted_jobs
 from hetertrain_cloud.control.ota.rollouts import Rollouts
 from hetertrain_cloud.control.plane import BATCH, ControlPlane
-from hetertrain_cloud.control.tables import Job, Node, number_messages
+from hetertrain_cloud.control.tables import AuditEntry, AuditHead, Job, Node, number_messages
 from hetertrain_cloud.server.leader_link import LeaderLink
 
 
@@ -36,10 +39,17 @@ class Orders:
         """What each vehicle was told last: its jobs, its releases, and through which gateway."""
         self._numbers: tuple[dict[str, int], dict[str, str]] | None = None
         """Of jobs and releases when that was, and nodes' gateways; None: not all have been told."""
+        self._change = 0
+        """The newest audit entry by then: an enrolment costs no walk over the fleet."""
 
     def forget(self) -> None:
         """Have everything sent again."""
         self._announced, self._assigned, self._numbers = {}, {}, None
+
+    def forget_jobs(self, jobs: Collection[str]) -> None:
+        """Have these jobs' orders sent again."""
+        for job in jobs:
+            self._announced.pop(job, None)
 
     def forget_cells(self, gateways: Collection[str]) -> None:
         """Have the assignments sent again that go through these gateways."""
@@ -71,23 +81,27 @@ class Orders:
         changed. It needs its rights at the broker before.
         """
         self._rollouts.hear()
-        assigned, is_relabelled = self._assigned, self._plane.take_relabelled()
-        gateways = self._live.members()
-        vehicles = select(Node.name, Node.labels).where(Node.state == "active")
+        if self._live.broker_error:
+            return
+        assigned, gateways = self._assigned, self._live.members()
         with self._database.read() as transaction:
+            change = transaction.scalars(select(AuditHead.number)).one()
             jobs = list(transaction.scalars(select(Job)))
             numbers = {job.name: job.order_number for job in jobs}
             numbers["all releases"] = self._rollouts.revision
-            is_same = self._numbers == (numbers, gateways) and not is_relabelled
-            if is_same or self._live.broker_error:
-                return
-            found = transaction.execute(vehicles.where(Node.role == "vehicle")).all()
-        self._numbers = None  # If this fails, it is done again.
+            before, self._numbers = self._numbers, None  # If this fails, all is done again.
+            concerned = None
+            if not self._plane.take_relabelled() and before is not None and before[0] == numbers:
+                moved = {name for name, _ in gateways.items() ^ before[1].items()}
+                concerned = moved | _changed_nodes(transaction, self._change, change)
+            found = _vehicles(transaction, concerned)
         newest = [job.name for job in sorted(jobs, key=lambda job: job.created_at, reverse=True)]
+        labels_of = cache(json.loads)  # Many vehicles have the same.
+        wanted_for = cache(lambda labels: wanted_jobs(labels_of(labels), jobs))
         wanted = {
             name: (
-                wanted_jobs(labels, jobs),
-                self._rollouts.frames(name, labels, newest),
+                wanted_for(labels),
+                self._rollouts.frames(name, labels_of(labels), newest),
                 gateways.get(name, ""),
             )
             for name, labels in found
@@ -106,7 +120,25 @@ class Orders:
                     sent.append(Outgoing(topics.inbox(gateway), frame))
                 self._connection.publish(tuple(sent))
                 assigned[name] = wanted[name]
-        self._numbers = numbers, gateways
+        self._numbers, self._change = (numbers, gateways), change
+
+
+def _changed_nodes(transaction: Transaction, after: int, last: int) -> set[str]:
+    """Name the nodes that these entries of the audit trail are about, whichever replica's."""
+    if after == last:
+        return set()
+    entries = select(AuditEntry.kind, AuditEntry.object).where(AuditEntry.number > after)
+    return {name for kind, name in transaction.execute(entries) if kind == Node.noun()}
+
+
+def _vehicles(transaction: Transaction, names: Collection[str] | None) -> list[tuple[str, str]]:
+    """Return those of these nodes that are active vehicles, with labels as JSON; None: all."""
+    query = select(Node.name, cast(Node.labels, Text))
+    query = query.where(Node.state == "active", Node.role == "vehicle")
+    ordered = sorted(names or ())
+    batches = [ordered[start : start + BATCH] for start in range(0, len(ordered), BATCH)]
+    queries = [query] if names is None else [query.where(Node.name.in_(b)) for b in batches]
+    return [(name, labels) for each in queries for name, labels in transaction.execute(each)]
 
 
 def _is_same(before: JobOrder, order: JobOrder) -> bool:

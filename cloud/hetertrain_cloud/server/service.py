@@ -33,6 +33,7 @@ from hetertrain_cloud.control.api.app import build_app
 from hetertrain_cloud.control.api.shared_limits import SharedLimiter
 from hetertrain_cloud.control.authority import write_server
 from hetertrain_cloud.control.broker.access import CONTROL, WATCHED
+from hetertrain_cloud.control.broker.acl_access import AclAccess
 from hetertrain_cloud.control.broker.dynamic_security import RESPONSE_TOPIC, DynamicSecurity
 from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.node_logs import NodeLogs
@@ -85,7 +86,7 @@ class ControlService:
         self._database = settings.open_database()
         self._database.idle_seconds_max = WRITE_IDLE_SECONDS
         self._authority = open_authority(settings, now())
-        is_mosquitto = settings.broker != "embedded"
+        is_mosquitto = settings.broker not in ("embedded", "external")
         # New each time, so that no earlier session or process of this name is in the way.
         own = settings.model_copy(update=settings.credential(CONTROL))
         endpoint = own.endpoint(f"{CONTROL}-{secrets.token_hex(4)}")
@@ -94,7 +95,6 @@ class ControlService:
         answers = (RESPONSE_TOPIC,) if is_mosquitto else ()
         self._connection = mqtt.Connection(endpoint, (*WATCHED, *answers), self._hear)
         link = LeaderLink(self._connection, self._check_leading)
-        self._access = DynamicSecurity(link.publish) if is_mosquitto else None
         self._logs = NodeLogs(self._ask_for_log)
         self.plane = ControlPlane(
             database=self._database,
@@ -103,14 +103,14 @@ class ControlService:
             advertised=Advertised(
                 host=settings.advertised_host or settings.broker_host,
                 port=settings.advertised_port or settings.broker_port,
-                is_tls=is_mosquitto,
+                is_tls=settings.broker != "embedded",
                 websocket_path=settings.advertised_websocket_path,
             ),
             jobs_directory=settings.jobs_directory,
             files_directory=settings.files_directory,
             bootstrap_file=settings.directory / BOOTSTRAP_FILE,
             now=now,
-            access=self._access,
+            broker_kind=settings.broker,
             broker_lost_at=now(),
             certificates=certificate_files(settings),
             broker_watches=broker_watches(settings, endpoint),
@@ -122,6 +122,12 @@ class ControlService:
         )
         if self._database.is_shared:
             self.plane.leadership = Election(self.plane, settings.leader_lease_seconds)
+        self._access: AclAccess | DynamicSecurity | None = None
+        if settings.broker == "mosquitto":
+            self._access = DynamicSecurity(link.publish)
+        elif is_mosquitto:
+            self._access = AclAccess(self.plane.acl, link.publish)
+        self.plane.access = self._access
         self._listener = Listener(self.plane, self._connection, self._logs)
         self._upkeep = Upkeep(settings, self.plane, link, self._signer, self._listener)
 

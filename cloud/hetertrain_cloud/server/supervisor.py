@@ -112,7 +112,7 @@ class Supervisor:
             with EmbeddedBroker(directory, self._settings.broker_port):
                 self._supervise()
         elif self._settings.broker == "managed":
-            with ManagedMosquitto(self._settings, authority, utc_now) as broker:
+            with ManagedMosquitto(self._settings, authority, self._database, utc_now) as broker:
                 self._supervise(broker)
         else:
             self._supervise()

@@ -17,6 +17,7 @@ from hetertrain.errors import TransportError
 from hetertrain.identity.security import Signer
 from hetertrain.logging import get_logger
 from hetertrain_cloud.control import history
+from hetertrain_cloud.control.broker.acl_access import AclAccess
 from hetertrain_cloud.control.leadership import NotLeaderError
 from hetertrain_cloud.control.ota.release_files import export_next
 from hetertrain_cloud.control.ota.rollouts import Rollouts
@@ -119,6 +120,7 @@ class Upkeep:
             self._plane.save_events()
             self._rollouts.advance()
         self._forget_missed()
+        self._follow_acl()
         self.orders.announce()
         if is_changed or time.monotonic() >= self._due_at:
             self._due_at = time.monotonic() + UPKEEP_SECONDS
@@ -167,6 +169,12 @@ class Upkeep:
             self.orders.forget()
         self.orders.forget_cells(self._listener.take_returned())
 
+    def _follow_acl(self) -> None:
+        """Notice that the broker has loaded new rights, which it does in its own time."""
+        if isinstance(access := self._plane.access, AclAccess):
+            self._reconcile()
+            self.orders.forget_jobs(access.take_widened())
+
     def _reconcile(self) -> None:
         if self._plane.access is None or self._live.broker_error:
             return
@@ -175,9 +183,10 @@ class Upkeep:
         except NotLeaderError:
             raise
         except TransportError as error:
+            if str(error) != self._plane.access_error:
+                self._log.error("access_not_reconciled", error=str(error))
             self._plane.access_error = str(error)
             self._plane.access_failed_at = self._plane.access_failed_at or self._plane.now()
-            self._log.error("access_not_reconciled", error=str(error))
             return
         self._plane.access_error, self._plane.access_failed_at = "", None
         if changed:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import argparse
 import shlex
-import time
+import signal
+import sys
+import threading
 from functools import partial
 from pathlib import Path
 
 from hetertrain.cli.command import Command
-from hetertrain.errors import HetertrainError, SettingsError
+from hetertrain.errors import SettingsError
 
-RETRY_SECONDS = 30.0
 EVERY_SECONDS_MAX = 86_400
 
 
@@ -20,7 +21,24 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--directory", type=Path, required=True, help="the folder that `broker files` wrote"
     )
-    parser.add_argument("--every-seconds", type=float, help="repeat until stopped; unset: once")
+    parser.add_argument(
+        "--credential-directory",
+        type=Path,
+        help="copy key and certificates from this folder of `broker files`, which may be "
+        "read-only; --directory may then be empty",
+    )
+    parser.add_argument(
+        "--gateway",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="the broker is this gateway's cell's; repeat it for several; unset: the cloud's",
+    )
+    parser.add_argument(
+        "--every-seconds",
+        type=float,
+        help="renew so often until stopped, and follow changes of rights at once; unset: once",
+    )
     reload = parser.add_mutually_exclusive_group()
     reload.add_argument(
         "--reload-command",
@@ -34,30 +52,26 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _run(arguments: argparse.Namespace) -> int:
     from hetertrain.identity.broker_renewal import BrokerRenewer
-    from hetertrain.logging import get_logger
-    from hetertrain.service import Mailbox
 
     seconds = arguments.every_seconds
     if seconds is not None and not 1 <= seconds <= EVERY_SECONDS_MAX:
         raise SettingsError(f"--every-seconds must be 1 to {EVERY_SECONDS_MAX}, not {seconds:g}")
     if arguments.reload_command == []:
         raise SettingsError("--reload-command is empty: name a command, or give --no-reload")
-    renewer = BrokerRenewer(arguments.directory, arguments.url, partial(_reload, arguments))
+    renewer = BrokerRenewer(
+        arguments.directory,
+        arguments.url,
+        partial(_reload, arguments),
+        gateways=arguments.gateway,
+        credential=arguments.credential_directory,
+    )
     if seconds is None:
         renewer.renew()
         return 0
-    stops: Mailbox[None] = Mailbox()
-    stops.stop_on_signals()
-    pause = 0.0
-    while stops.take(time.monotonic() + pause) is None:
-        try:
-            renewer.renew()
-            pause = seconds
-        except SettingsError:
-            raise
-        except HetertrainError as error:
-            get_logger().warning("broker_not_renewed", error=str(error))
-            pause = min(seconds, RETRY_SECONDS)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        # At once, in the middle of a long poll too; each file is replaced whole or not at all.
+        signal.signal(number, lambda *_: sys.exit(0))
+    renewer.keep(seconds, threading.Event())
     return 0
 
 
@@ -72,7 +86,7 @@ def _reload(arguments: argparse.Namespace) -> None:
 
 BROKER_RENEW = Command(
     name="broker renew",
-    help="renew a Mosquitto's certificate and a cell's revocations",
+    help="keep a Mosquitto's certificate and access rights current",
     run=_run,
     add_arguments=_add_arguments,
 )

@@ -1,9 +1,8 @@
 """Keeps the files of a Mosquitto current from the broker's own machine, and has it reload them.
 
 The credential is the broker's key with its certificate, even an expired one, so any folder that
-``hetertrain broker files`` wrote will do. A cell's broker also gets the expelled nodes as rules in
-its ACL file. Unlike a revocation list, these apply to open sessions, and do not expire while the
-cell is cut off.
+``hetertrain broker files`` wrote will do. Access rights come by long poll, as an ACL file and a
+revocation list. A folder with a static ``edge-acl`` gets only the expelled nodes, as rules in it.
 """
 
 from __future__ import annotations
@@ -13,24 +12,37 @@ import os
 import re
 import signal
 import subprocess
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import fields
 from itertools import pairwise
 from pathlib import Path
 
 from cryptography import x509
 
-from hetertrain.errors import ControlError, HetertrainError, StoreError, TransportError
-from hetertrain.identity.control import ControlClient
+from hetertrain.errors import (
+    ControlError,
+    CredentialError,
+    HetertrainError,
+    SettingsError,
+    StoreError,
+    TransportError,
+)
+from hetertrain.identity.acl_folder import ACL_FILE, REVOCATIONS_FILE, AclFiles, AclFolder
+from hetertrain.identity.control import TIMEOUT_SECONDS, ControlClient
 from hetertrain.identity.enrolment import AUTHORITY_FILE, install_renewal
 from hetertrain.identity.security import make_request, read_certificate, read_key, rewrite
 from hetertrain.logging import get_logger
 from hetertrain.wire import topics
 
 CERTIFICATE_FILE, KEY_FILE = "broker.crt", "broker.key"
-ACL_FILE, REVOCATIONS_FILE = "edge-acl", "revocations.pem"
-"""These are kept current only where they exist."""
+STATIC_ACL_FILE = "edge-acl"
 RELOAD_SECONDS = 60.0
+POLL_SECONDS = 50.0
+"""How long a request waits for a change of rights; proxies commonly allow 60 s."""
+RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 1.0, 30.0
 _BEGIN = "# Expelled nodes: `hetertrain broker renew` rewrites this block.\n"
 _END = "# End of expelled nodes.\n"
 _BLOCK = re.compile(f"{re.escape(_BEGIN)}(.*?){re.escape(_END)}", re.DOTALL)
@@ -39,18 +51,41 @@ _BLOCK = re.compile(f"{re.escape(_BEGIN)}(.*?){re.escape(_END)}", re.DOTALL)
 class BrokerRenewer:
     """Looks after one broker's folder."""
 
-    def __init__(self, directory: Path, url: str, reload: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        url: str,
+        reload: Callable[[], None],
+        *,
+        gateways: Sequence[str] = (),
+        credential: Path | None = None,
+    ) -> None:
         """Read the credential.
+
+        Args:
+            directory: where the broker reads its files.
+            url: the control plane.
+            reload: makes the broker read them again; may raise ``TransportError``.
+            gateways: those whose cells the broker carries; empty: it is the cloud's.
+            credential: a folder from ``broker files``, which may be read-only, to copy key and
+                certificates from; ``directory`` may then be empty.
 
         Raises:
             CredentialError: the folder is not a broker's.
+            SettingsError: a gateway's name is invalid.
+            StoreError: the credential cannot be copied.
         """
-        self._url, self._reload = url, reload
-        names = (CERTIFICATE_FILE, AUTHORITY_FILE, ACL_FILE, REVOCATIONS_FILE)
+        self._directory, self._url, self._reload = directory, url, reload
+        self._gateways = [topics.check_name("gateway", name) for name in gateways]
+        if credential is not None:
+            _copy_credential(credential, directory)
+        names = (CERTIFICATE_FILE, AUTHORITY_FILE, STATIC_ACL_FILE, REVOCATIONS_FILE, ACL_FILE)
         self._files = [directory / name for name in names]
         for path in self._files[:2]:
             read_certificate(path)
         self._request = make_request(read_key(directory / KEY_FILE), "broker")
+        has_acl = (directory / ACL_FILE).exists() and not (directory / STATIC_ACL_FILE).exists()
+        self._acl = AclFolder(directory) if has_acl or gateways or credential else None
         self._loaded: list[bytes] | None = None
         """The files at the last reload. An earlier process may have ended just before one."""
 
@@ -62,40 +97,111 @@ class BrokerRenewer:
             StoreError: a file cannot be read or written.
             TransportError: the broker was not reloaded; the next call tries again.
         """
+        with self._fetching():
+            with self._client(TIMEOUT_SECONDS) as client:
+                self._fetch_certificate(client)
+                if self._acl is not None:
+                    self._fetch_rights(client, self._acl, 0.0)
+            self._reload_changed()
+
+    def keep(self, every_seconds: float, stopping: threading.Event) -> None:
+        """``renew`` so often, and install changes of rights as they happen; failures are logged and
+        retried. It returns within ``POLL_SECONDS`` of ``stopping``: give it a daemon thread.
+
+        Raises:
+            SettingsError: the control plane's address is invalid.
+        """
+        pause = RETRY_SECONDS_MIN
+        while not stopping.is_set():
+            due_at = time.monotonic() + every_seconds
+            try:
+                self.renew()
+                pause = RETRY_SECONDS_MIN
+                if self._acl is not None:
+                    self._follow(self._acl, due_at, stopping)
+            except SettingsError:
+                raise
+            except HetertrainError as error:
+                get_logger().warning("broker_not_renewed", error=str(error))
+                due_at = min(due_at, time.monotonic() + pause)
+                # Soon enough for a revocation that waits for us when the control plane is back.
+                most = RETRY_SECONDS_MAX if self._acl is None or self._gateways else 5.0
+                pause = min(2 * pause, most)
+            stopping.wait(max(0.0, due_at - time.monotonic()))
+
+    def _follow(self, acl: AclFolder, until: float, stopping: threading.Event) -> None:
+        with self._fetching(), self._client(POLL_SECONDS + TIMEOUT_SECONDS) as client:
+            while not stopping.wait(max(0.0, acl.urgent_at - time.monotonic())):
+                now = time.monotonic()
+                if now >= until:
+                    return
+                # While other changes must wait, ask for urgent ones.
+                ends_at = min(until, acl.due_at) if now < acl.due_at else until
+                self._fetch_rights(client, acl, min(ends_at - now, POLL_SECONDS))
+                self._reload_changed()
+
+    @contextmanager
+    def _fetching(self) -> Iterator[None]:
         try:
             try:
-                self._fetch()
-            except HetertrainError:
+                yield
+            except (ControlError, CredentialError, StoreError):
                 with suppress(TransportError):  # The first error is the one to report.
                     self._reload_changed()
                 raise
-            self._reload_changed()
         except (OSError, UnicodeError) as error:
             raise StoreError(f"cannot use the broker's files: {error}") from error
         except (ValueError, KeyError, TypeError) as error:
             raise ControlError("answer_invalid", f"{self._url}: {error!r}") from error
 
-    def _fetch(self) -> None:
-        certificate, authority, acl, revocations = self._files
-        body = {"request": self._request, "certificate": certificate.read_text("ascii")}
-        if acl.exists():
-            body["expelled_digest"] = names_digest(_expelled_in(acl.read_text("utf-8")))
-        with ControlClient(self._url, authority_pem=authority.read_text("ascii")) as client:
-            answer = client.post("/broker-renewals", body)
-            if install_renewal(answer, certificate, authority):
-                get_logger().info("certificate_renewed", file=str(certificate))
-            if answer["expelled"] is not None:
-                rewrite(acl, _with_expelled(acl.read_text("utf-8"), answer["expelled"]))
-            if revocations.exists():
-                pem = client.ask("GET", "/authority/revocations").text
-                x509.load_pem_x509_crl(pem.encode())  # A malformed one would lock everybody out.
-                rewrite(revocations, pem)
+    def _client(self, timeout_seconds: float) -> ControlClient:
+        pem = (self._directory / AUTHORITY_FILE).read_text("ascii")
+        return ControlClient(self._url, authority_pem=pem, timeout_seconds=timeout_seconds)
+
+    def _credential(self) -> dict[str, object]:
+        certificate = (self._directory / CERTIFICATE_FILE).read_text("ascii")
+        return {"request": self._request, "certificate": certificate}
+
+    def _fetch_certificate(self, client: ControlClient) -> None:
+        certificate, authority, static, revocations, _ = self._files
+        body = self._credential()
+        if static.exists():
+            body["expelled_digest"] = names_digest(_expelled_in(static.read_text("utf-8")))
+        answer = client.post("/broker-renewals", body)
+        if install_renewal(answer, certificate, authority):
+            get_logger().info("certificate_renewed", file=str(certificate))
+        if answer["expelled"] is not None:
+            rewrite(static, _with_expelled(static.read_text("utf-8"), answer["expelled"]))
+        if self._acl is None and revocations.exists():
+            pem = client.ask("GET", "/authority/revocations").text
+            x509.load_pem_x509_crl(pem.encode())  # A malformed one would lock everybody out.
+            rewrite(revocations, pem)
+
+    def _fetch_rights(self, client: ControlClient, acl: AclFolder, seconds: float) -> None:
+        asked = {"gateways": self._gateways, "known": acl.known(time.monotonic())}
+        body = self._credential() | asked | {"wait_seconds": seconds}
+        if (files := client.post("/broker-rights", body)["files"]) is not None:
+            known = {each.name: files[each.name] for each in fields(AclFiles)}
+            acl.install(AclFiles(**known), time.monotonic())
+            get_logger().info("rights_installed", digest=files["digest"])
 
     def _reload_changed(self) -> None:
         files = [path.read_bytes() for path in self._files if path.exists()]
         if files != self._loaded:
             self._reload()
             self._loaded = files
+
+
+def _copy_credential(source: Path, directory: Path) -> None:
+    """Copy key and certificates, unless the folder has that key: its certificate may be newer."""
+    read_key(source / KEY_FILE)
+    try:
+        key = directory / KEY_FILE
+        if not key.exists() or key.read_bytes() != (source / KEY_FILE).read_bytes():
+            for name in (AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE):
+                rewrite(directory / name, (source / name).read_text("ascii"))
+    except (OSError, UnicodeError) as error:
+        raise StoreError(f"cannot copy the broker's credential from {source}: {error}") from error
 
 
 def names_digest(names: Iterable[str]) -> str:

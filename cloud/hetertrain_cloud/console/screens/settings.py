@@ -24,7 +24,11 @@ from hetertrain_cloud.console.view import Screen, View
 Setting = Mapping[str, Any]
 SECONDS = 15.0
 DATABASES = {"sqlite": "SQLite", "postgresql": "PostgreSQL"}
-BROKERS = {"mosquitto": "Mosquitto", "embedded": "embedded, without access control"}
+BROKERS = {
+    "mosquitto": "Mosquitto",
+    "external": "external, with access rights that its operator manages",
+    "embedded": "embedded, without access control",
+}
 SHARE_LOW = 0.1
 CERTIFICATES = {
     "the API": "HTTPS",

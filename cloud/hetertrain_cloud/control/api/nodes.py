@@ -344,26 +344,37 @@ def _order(plane: ControlPlane, actor: str, wanted: NodeActions) -> NodeShown:
 def act_on_nodes(body: NodeActions, caller: Caller, plane: Plane) -> ActionResults:
     """Approve, revoke, decommission or label many nodes, each by itself."""
     names = list(dict.fromkeys(body.nodes))
-    results: list[ActionResult] = []
-    unconfirmed: ProblemError | None = None
+    results: dict[str, ActionResult] = {}
+    changed: list[Node] = []
     try:
         for name in names:
             # In a transaction of its own: two that lock several nodes can deadlock.
             try:
                 with plane.change(caller.name) as change:
                     node = _act(change, plane, body, name)
-                if body.action != "label":
-                    # After one failure upkeep tells the broker: 500 timeouts would take hours.
-                    unconfirmed = unconfirmed or plane.update_access(node)
-                results.append(_result(name, unconfirmed, plane.unenforced(node)))
+                changed.append(node)
             except ProblemError as error:
-                results.append(_result(name, error))
+                results[name] = _result(name, error)
     except OperationalError as error:  # What is done is told all the same.
-        problem = store_unavailable(error)
-        results += [_result(name, problem) for name in names[len(results) :]]
+        left = names[len(results) + len(changed) :]
+        results |= {name: _result(name, store_unavailable(error)) for name in left}
+    # After all changes, so that a broker with an ACL file reloads for them together.
+    unconfirmed: ProblemError | None = None
+    for node in changed:
+        if body.action != "label":
+            # After one failure upkeep tells the broker: 500 timeouts would take hours.
+            unconfirmed = unconfirmed or _confirm(plane, node)
+        results[node.name] = _result(node.name, unconfirmed, plane.unenforced(node))
     if body.action == "label" or unconfirmed is not None:
         plane.access_changed.set()
-    return ActionResults(results=results)
+    return ActionResults(results=[results[name] for name in names])
+
+
+def _confirm(plane: ControlPlane, node: Node) -> ProblemError | None:
+    try:
+        return plane.update_access(node)
+    except OperationalError as error:
+        return store_unavailable(error)
 
 
 def _act(change: Change, plane: ControlPlane, wanted: NodeActions, name: str) -> Node:

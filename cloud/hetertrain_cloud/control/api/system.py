@@ -123,7 +123,8 @@ class ConnectedBroker(Body):
     """The broker as nodes reach it."""
 
     kind: str = Field(
-        description="mosquitto: it enforces access rights; embedded: one of our own, without them",
+        description="mosquitto: it enforces our access rights; external: its operator manages "
+        "them; embedded: one of our own, without them",
         examples=["mosquitto"],
     )
     host: str
@@ -274,7 +275,7 @@ def show_settings(plane: Plane) -> SettingsShown:
         certificates=[CertificateShown(name=n, expires_at=at) for n, at in certificates if at],
         broker=ConnectedBroker.of(
             plane.advertised,
-            kind="embedded" if plane.access is None else "mosquitto",
+            kind=plane.broker_kind if plane.access is None else "mosquitto",
             error=plane.live.broker_error,
             access_error=plane.access_error,
         ),

@@ -59,7 +59,8 @@ def broadcasts(role: str, jobs: Iterable[str]) -> frozenset[str]:
 
 def own_rights(node: str, role: str, jobs: Iterable[str]) -> Rights:
     """Return what a node may do besides hearing its jobs' ``broadcasts``."""
-    publish = {topics.state(node), topics.log(node), topics.files(node, _ANY)}
+    publish = {topics.log(node), topics.files(node, _ANY), topics.probe(node, _ANY)}
+    publish.add(topics.state(node, topics.NO_JOB))
     # Its own state too, to notice another process in its name.
     subscribe = {topics.inbox(node), topics.jobs(node), topics.state(node)}
     # A node of 9092b99 must be heard, so that it can be told to upgrade.
@@ -67,7 +68,8 @@ def own_rights(node: str, role: str, jobs: Iterable[str]) -> Rights:
     subscribe.add(topics.first_state(node))
     for job in jobs:
         cell = topics.CLOUD_CELL if role == GATEWAY_ROLE else _ANY
-        publish.add(topics.up(job, cell, _ANY, node))
+        # Its heartbeat too: an aggregator sends its model to whoever it hears.
+        publish |= {topics.up(job, cell, _ANY, node), topics.state(node, job)}
         if role == GATEWAY_ROLE:
             publish |= {
                 topics.down(job, node, _ANY),

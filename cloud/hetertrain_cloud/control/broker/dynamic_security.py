@@ -18,7 +18,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import IntEnum
 from itertools import count
 from typing import Any
@@ -195,6 +195,17 @@ class DynamicSecurity:
                 self._ask(_delete(user), may_be_missing=True)
             else:
                 self._grant(user, rights)
+
+    def disconnect(self, user: str) -> None:
+        """End a user's sessions at a broker whose rights are not the plugin's.
+
+        Raises:
+            TransportError: the broker cannot be reached or refuses.
+        """
+        with self._turns.take(_Priority.REVOCATION):
+            with suppress(_RefusedError):  # A crash, or another replica, may have left it there.
+                self._ask({"command": "createClient", "username": user})
+            self._ask(_delete(user), may_be_missing=True)
 
     def _grant(self, user: str, rights: Rights) -> None:
         roles = self._own_roles(user, rights)

@@ -1,0 +1,83 @@
+"""Installs a Mosquitto's access rights in its folder, and paces its reloads.
+
+Mosquitto serves nobody while it reloads, for a time that grows with the square of the users in its
+ACL file. So changes are coalesced: reloads take a bounded share of the time, and a larger one if
+something urgent, such as a revocation, is waiting.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from math import inf
+from pathlib import Path
+
+from cryptography import x509
+
+from hetertrain.identity.security import rewrite
+
+ACL_FILE, REVOCATIONS_FILE, SESSIONS_FILE = "acl", "revocations.pem", "sessions.json"
+RELOAD_SHARE, URGENT_SHARE = 0.1, 0.5
+PAUSE_SECONDS_MIN = 1.0
+_NO_USERS = {
+    "defaultACLAccess": dict.fromkeys(
+        ("publishClientSend", "publishClientReceive", "subscribe", "unsubscribe"), False
+    ),
+    "clients": [],
+    "roles": [],
+}
+"""For the dynamic security plugin, which only ends sessions: it leaves each decision to the ACL."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AclFiles:
+    """A broker's access rights at one moment."""
+
+    acl: str
+    """Mosquitto's ``acl_file``."""
+    revocations: str
+    """Its ``crlfile``, PEM."""
+    digest: str
+    """Differs whenever the files mean something else."""
+    urgent_digest: str
+    """Differs if the change should not wait."""
+    reload_seconds: float
+    """An estimate of how long Mosquitto takes to load them."""
+
+
+class AclFolder:
+    """One broker's folder. Times are monotonic seconds."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._digest = self._urgent_digest = ""
+        self.urgent_at = self.due_at = -inf
+        """From when urgent changes may be installed, and all others."""
+
+    def known(self, now: float) -> str:
+        """Return the digest to ask with: files that have it are not wanted now."""
+        return self._digest if now >= self.due_at else self._urgent_digest
+
+    def install(self, files: AclFiles, now: float) -> None:
+        """Write the files, each whole or not at all; the caller reloads the broker.
+
+        Raises:
+            ValueError: the revocation list is malformed, and would lock everybody out.
+            StoreError: a file cannot be written.
+        """
+        x509.load_pem_x509_crl(files.revocations.encode())
+        write_sessions_file(self._directory)
+        rewrite(self._directory / REVOCATIONS_FILE, files.revocations)
+        # Last: a broker that has loaded this file has loaded the others too.
+        rewrite(self._directory / ACL_FILE, files.acl)
+        self._digest, self._urgent_digest = files.digest, files.urgent_digest
+        self.urgent_at = now + files.reload_seconds / URGENT_SHARE
+        self.due_at = now + max(PAUSE_SECONDS_MIN, files.reload_seconds / RELOAD_SHARE)
+
+
+def write_sessions_file(directory: Path) -> bool:
+    """Write the plugin's file if it is missing, and return whether. The plugin rewrites it, and
+    works all the same if a crash leaves it empty.
+    """
+    path = directory / SESSIONS_FILE
+    return not path.exists() and rewrite(path, json.dumps(_NO_USERS))
