@@ -289,6 +289,16 @@ def test_reloads_take_a_bounded_share_of_the_time_and_revocations_come_first(
     assert (folder.urgent_at, folder.known(119.0), folder.known(120.0)) == (104.0, "urgent", "all")
 
 
+def test_the_revocation_list_is_signed_again_each_day(bench: Bench) -> None:
+    before = bench.plane.acl.files()
+    assert bench.plane.acl.files(before.digest) is None
+    bench.clock.move(days=40)
+    bench.plane.acl.rights(is_exact=True)
+    after = bench.plane.acl.files(before.urgent_digest)
+    is_current = bench.plane.authority.is_current_list
+    assert [is_current(f.revocations.encode(), bench.clock.at) for f in (before, after)] == [0, 1]
+
+
 def test_a_revocation_says_that_an_external_broker_does_not_enforce_it(bench: Bench) -> None:
     bench.plane.broker_kind, client = "external", bench.client()
     assert bench.enrol(client, "car-1")["certificate"]

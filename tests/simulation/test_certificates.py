@@ -141,6 +141,8 @@ class Broker:
     def __init__(self, years: Years, host: str) -> None:
         self.folder, self.num_reloads, self.is_deaf = years.directory / host, 0, False
         write_broker_files(years.plane.authority, self.folder, (host,), years.clock.at)
+        for name in ("acl", "revocations.pem"):  # As with dynamic security: these change daily.
+            (self.folder / name).unlink()
         self.presented = read_certificate(self.folder / "broker.crt")
         self.renew = BrokerRenewer(self.folder, URL, self._reload).renew
 
