@@ -73,6 +73,8 @@ VERSIONS_AHEAD_MAX = 32
 """How many versions are skipped after a power cut; fewer go out before they are durable."""
 STALLED_SECONDS = 15.0
 """New parameters that no version has carried for so long go out with a synchronisation."""
+LAG_COUNTED_MAX = 1024
+"""The status counts larger lags as this one: what a gateway has delayed can have any."""
 WAITING_BYTES_MAX = 64 << 20
 """Once this much waits for the disk, nodes keep their updates."""
 
@@ -524,7 +526,8 @@ class JobDriver:
 
     def _count(self, new_version: NewVersion) -> None:
         version, items = new_version.model.version, new_version.contributions
-        self.updates_by_lag.update(version - 1 - item.base_version for item in items)
+        lags = (version - 1 - item.base_version for item in items)
+        self.updates_by_lag.update(min(lag, LAG_COUNTED_MAX) for lag in lags)
         # One whose norm was refused is named, and changes nothing.
         num_merged = sum(weight > 0 for weight in new_version.weights)
         self._log.info(
