@@ -19,8 +19,11 @@ from hetertrain_lab.bench.small_updates import measure_small
 
 NUM_NODES = 128
 """Of each of the load's processes."""
+NO_VERSIONS = "1pct_no_versions"
+"""What an update costs by itself. Its share of a version's cost depends on the rate."""
 UPDATES = {
     "1pct": Nodes(num_nodes=NUM_NODES),
+    NO_VERSIONS: Nodes(num_nodes=NUM_NODES),
     "dense": Nodes(num_nodes=NUM_NODES, is_dense=True, in_flight=2),
 }
 SMALL_UPDATES = {"small": (None, 8000, 2000), "small_paced": (UPDATES_PER_SECOND, 500, 300)}
@@ -43,8 +46,10 @@ def run(bench: Bench) -> Results:
 
     copy = results["milliseconds_per_memcpy"] = memcpy_milliseconds()
     for name, nodes in UPDATES.items():
-        note(name, bear(bench, nodes), measures)
-    results["x_memcpy_per_update_1pct"] = round(results["milliseconds_per_update_1pct"] / copy, 2)
+        note(name, bear(bench, nodes, makes_versions=name != NO_VERSIONS), measures)
+    for name in ("1pct", NO_VERSIONS):
+        times = results[f"milliseconds_per_update_{name}"] / copy
+        results[f"x_memcpy_per_update_{name}"] = round(times, 2)
     results["peak_memory_mib"] = max(each["peak_memory_mib"] for each in measures)
     for name, (per_second, whole, quick) in SMALL_UPDATES.items():
         note(name, measure_small(bench, bench.choose(whole, quick), per_second), small)

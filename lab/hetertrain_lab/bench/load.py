@@ -45,7 +45,7 @@ from hetertrain_lab.demo.monitor import await_condition
 JOB = "load"
 TIER = TIERS["t4"]
 NUM_PROCESSES = 2
-CUT_SECONDS = 1.0
+CUT_SECONDS, NEVER_SECONDS = 1.0, 3600.0
 WARM_UP_SECONDS, MEASURED_SECONDS, QUICK_SECONDS = 6.0, 30.0, 10.0
 START_SECONDS_MAX = 120.0
 DELTA_SCALE = 1e-3
@@ -84,8 +84,9 @@ class Nodes:
         return codec.encode(delta, budget).payload
 
 
-def bear(bench: Bench, nodes: Nodes) -> dict[str, float]:
+def bear(bench: Bench, nodes: Nodes, *, makes_versions: bool = True) -> dict[str, float]:
     """Load the part that nodes speak to, their gateway or the aggregator, and measure it.
+    ``makes_versions``: one a second; else none while it is measured.
 
     Raises:
         HetertrainError: no update was acknowledged in time, or a process ended.
@@ -95,6 +96,8 @@ def bear(bench: Bench, nodes: Nodes) -> dict[str, float]:
         broker = ends.enter_context(EmbeddedBroker(directory / "broker"))
         settings = {"job": JOB, "broker_port": broker.port}
         rules = {"cut_fraction": 1.0, "cut_seconds": CUT_SECONDS}
+        if not makes_versions:
+            rules |= {"cut_seconds": NEVER_SECONDS, "sync_seconds": NEVER_SECONDS}
         initial = directory / "initial.safetensors"
         hetertrain.save_initial({"x": np.zeros(nodes.num_parameters, np.float32)}, initial)
         part = ends.enter_context(
