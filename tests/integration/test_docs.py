@@ -100,6 +100,13 @@ def test_documented_parts_train_together(block: str, tmp_path: Path) -> None:
 _PAGE = (ROOT / "docs" / "production.md").read_text(encoding="utf-8")
 PRODUCTION = _PAGE.partition("## By hand")[2].partition("\n## ")[0]
 
+NEVER_ENDING = (
+    "mosquitto",
+    "hetertrain broker renew",
+    "hetertrain cloud",
+    "hetertrain vehicle --config",
+)
+
 
 class Shell:
     """Runs the production section's commands, with this machine in place of its hosts and paths."""
@@ -134,7 +141,7 @@ class Shell:
         if line.startswith("export "):
             pairs = (word.partition("=") for word in line.removeprefix("export ").split())
             self.environment |= {name: value for name, _, value in pairs}
-        elif line.startswith(("mosquitto", "hetertrain cloud", "hetertrain vehicle --config")):
+        elif line.startswith(NEVER_ENDING):
             self.prepare()
             self.background.append(
                 subprocess.Popen(
