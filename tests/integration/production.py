@@ -72,17 +72,12 @@ class Production:
         self.run("broker", "files", "--to", str(broker), "--broker-hosts", "localhost,127.0.0.1")
         if broker_age_days:
             self.age_broker(broker, broker_age_days)
-        if self.broker == "mosquitto":
-            self.mosquitto = shipped_mosquitto(broker)
-            self.mosquitto.start()
-        else:
-            self.mosquitto = shipped_mosquitto(self.directory / "sidecar", CONFIGURATION.name)
-        self.environment["HETERTRAIN_CLOUD_BROKER_PORT"] = str(self.mosquitto.port)
+        self.environment["HETERTRAIN_CLOUD_BROKER_PORT"] = str(self.prepare_broker(broker))
         self.spawn("cloud", "cloud", "--log-json")
         control = self.directory / "cloud" / "control"
         wait_until((control / "bootstrap-token").exists, "the token for the first admin")
         wait_until(self._answers, "the API")
-        if self.broker != "mosquitto":
+        if self.broker == "mosquitto-acl":
             self._start_with_sidecar(broker)
         password = self.directory / "password"
         password.write_text(PASSWORD)
@@ -91,6 +86,15 @@ class Production:
             *("--bootstrap-file", str(control / "bootstrap-token")),
             *("--authority-file", str(control / "authority" / "authority.crt")),
         )
+
+    def prepare_broker(self, folder: Path) -> int:
+        """Make the broker, and start it unless it needs the cloud; return its port."""
+        if self.broker == "mosquitto":
+            self.mosquitto = shipped_mosquitto(folder)
+            self.mosquitto.start()
+        else:
+            self.mosquitto = shipped_mosquitto(self.directory / "sidecar", CONFIGURATION.name)
+        return self.mosquitto.port
 
     def _start_with_sidecar(self, credential: Path) -> None:
         folder = self.mosquitto.directory

@@ -71,7 +71,7 @@ class Listener:
                     if is_final:
                         raise TransportError(reason)
                 case mqtt.Denied(what, reason):
-                    self._log.error("access_denied", what=what, reason=reason)
+                    self._log.error(event.log_event, what=what, reason=reason)
                     if self._plane.broker_kind == "mosquitto":
                         self._connection.publish(complete_role(what))
                 case _:
@@ -81,7 +81,8 @@ class Listener:
         try:
             message = unpack(frame)
         except FrameError as error:
-            report = self._log.warning if frame else self._log.debug  # A probe is empty.
+            is_expected = not frame or topics.is_check(topic)  # A probe is empty.
+            report = self._log.debug if is_expected else self._log.warning
             report("frame_refused", topic=topic[:128], reason=error.reason, detail=str(error))
             return
         match message:
