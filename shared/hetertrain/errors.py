@@ -200,3 +200,26 @@ class AgentError(HetertrainError):
         super().__init__(message)
         self.agent_exit_code = agent_exit_code
         self.last_words = last_words
+
+
+class PrivacyError(HetertrainError):
+    """A privacy plan, report, batch or answer is refused; ``problem`` is a stable code."""
+
+    code = "privacy_refused"
+    exit_code = 13
+
+    def __init__(self, problem: str, message: str) -> None:
+        super().__init__(f"{problem}: {message}")
+        self.problem, self.detail = problem, message
+
+
+class KeyHolderError(PrivacyError):
+    """A key holder is unreachable, busy, or not the expected one. The request can be repeated."""
+
+    code = "key_holder_unavailable"
+
+
+class LedgerError(StoreError):
+    """A privacy ledger is damaged, missing or rolled back. It is never repaired."""
+
+    code = "ledger_damaged"
