@@ -55,6 +55,7 @@ def run_cloud(arguments: argparse.Namespace) -> int:
     """Be the cloud side until stopped."""
     from hetertrain_cloud.server.supervisor import Supervisor
 
+    arguments.settings.key_holders.check()
     return Supervisor(arguments.settings).run()
 
 

@@ -18,7 +18,8 @@ TYPO_SIMILARITY_MIN = 0.8
 _CONNECTION = """state_directory broker_host broker_port broker_username broker_password
     broker_websocket_path tls_ca_file tls_certificate_file tls_key_file"""
 _JOB = f"{_CONNECTION} job control_url authority_file task"
-_RULES = """train_when send_when install_when accept_jobs accept_publishers megabytes_per_month
+_RULES = """key_holder_fingerprint max_epsilon privacy_delta privacy_directory
+    train_when send_when install_when accept_jobs accept_publishers megabytes_per_month
     processor_seconds_per_day disk_mib trainer_cpu_share trainer_memory_mib signals_seconds_max
     reserve_share"""
 _KEYS = {
@@ -29,6 +30,7 @@ _KEYS = {
         parked_nodes""",
     "broker": "port",
     "cloud": f"""{_CONNECTION} listen_host listen_port hosts tls_directory trusted_proxies
+        key_holders_file
         audit_retention_days credential_retention_days
         database_url database_password_file authority_directory authority_passphrase_file broker
         advertised_host advertised_port advertised_websocket_path require_second_approval
@@ -36,6 +38,8 @@ _KEYS = {
     "edge": f"""{_JOB} node tier follow_link south_host south_port south_embedded south_bind
         forward forward_seconds forward_mib inbox_mib_max local_versions local_after_seconds
         share_log latitude longitude own_work_config""",
+    "key_holder": """state_directory listen_host listen_port max_epsilon privacy_delta batch_min
+        cloud_token_file witness_file""",
     "vehicle": f"""{_JOB} {_RULES} fleet_key allow_weak_sandbox allow_older_landlock node cell cells
         cell_patience_seconds tier follow_link limit_link labels seed step_seconds_min trainer_nice
         trainer_device trainer_threads trainer_load_seconds trainer_patience_seconds signals

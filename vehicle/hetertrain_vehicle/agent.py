@@ -80,6 +80,13 @@ class Agent:
         self, settings: VehicleSettings, trainers: TrainerSource, choice: Choice | None = None
     ) -> None:
         """``choice``: of the jobs that the control plane names; None: the settings name one."""
+        self._refused_jobs: dict[str, str] = {}
+        if choice is None and settings.job and settings.plain_refusal:
+            # It stays connected without a job, so that its heartbeat can tell the operator why.
+            topics.check_name("job", settings.job)
+            self._refused_jobs = {settings.job: settings.plain_refusal}
+            get_logger().error("job_refused", job=settings.job, reason=settings.plain_refusal)
+            settings = settings.model_copy(update={"job": ""})
         self._state = settings.state()
         self._choice = choice
         self._job = None if choice is None else choice.job
@@ -321,7 +328,7 @@ class Agent:
             rss_mib=resident_mib(),
             position=coarse_position(self._table.known(now, POSITION)) if is_shared else None,
             room_bytes=ledger.room_bytes(now),
-            refused_jobs={} if self._choice is None else self._choice.refused,
+            refused_jobs=self._refused_jobs if self._choice is None else self._choice.refused,
             releases=self._releases.look(permission.install, now),
         )
         self._driver.permit(permission.train, now)

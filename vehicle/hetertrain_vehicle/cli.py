@@ -44,6 +44,8 @@ def run_vehicle(arguments: argparse.Namespace) -> int:
     settings = arguments.settings
     forget_secrets(type(settings))
     if arguments.trainer_fd is not None:
+        if settings.plain_refusal:  # The loop would wait for ever.
+            raise SettingsError(f"the vehicle refuses {settings.job}: {settings.plain_refusal}")
         useless = sorted(name for name in settings.model_fields_set if name.startswith("trainer_"))
         if useless:
             raise SettingsError(
@@ -122,6 +124,9 @@ def add_inspect_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_inspect(arguments: argparse.Namespace) -> int:
     """Show what would leave the vehicle; send nothing."""
+    privacy = arguments.settings.privacy_budget(is_read_only=True).describe()
+    if arguments.settings.plain_refusal:
+        return _inspect_pinned(arguments, privacy)
     from hetertrain_vehicle import inspection
     from hetertrain_vehicle.ota.assignment import chosen_settings
 
@@ -134,12 +139,43 @@ def run_inspect(arguments: argparse.Namespace) -> int:
     )
     if arguments.content is not None:
         arguments.content.write_bytes(leaving.content)
-    report = inspection.describe(leaving, num_values=arguments.values)
+    report = inspection.describe(leaving, num_values=arguments.values) | {"privacy": privacy}
     if arguments.json:
         sys.stdout.write(json.dumps(report, indent=2) + "\n")
     else:
         _show(report)
+        if privacy["plans"]:
+            _show_privacy(privacy)
     return 0
+
+
+def _inspect_pinned(arguments: argparse.Namespace, privacy: dict[str, Any]) -> int:
+    if arguments.dry_run or arguments.values or arguments.content:
+        raise SettingsError(
+            "no plain update leaves a vehicle with key_holder_fingerprint: leave out --dry-run, "
+            "--values and --content"
+        )
+    if arguments.json:
+        sys.stdout.write(json.dumps({"privacy": privacy}, indent=2) + "\n")
+    else:
+        _show_privacy(privacy)
+        sys.stdout.write("No plain update leaves this vehicle.\n")
+    return 0
+
+
+def _show_privacy(privacy: dict[str, Any]) -> None:
+    from rich.console import Console
+
+    limit = "" if privacy["max_epsilon"] is None else f" of {privacy['max_epsilon']:g}"
+    rows = {
+        "key holder": privacy["key_holder_fingerprint"] or "not pinned",
+        f"ε spent (δ={privacy['delta']:g})": f"{float(privacy['epsilon_spent']):.2f}{limit}",
+    }
+    for row in privacy["plans"]:
+        spent = f"ε {float(row['epsilon']):.2f}, reports: {row['reports']}"
+        name = f"{row['purpose']} {row['subject']} ({row['plan'][:8]})"
+        rows[name] = spent + (", one not yet delivered" if row["is_pending"] else "")
+    _print(Console(), "Privacy", rows)
 
 
 def _show(report: dict[str, Any]) -> None:

@@ -4,21 +4,25 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, ClassVar
+from typing import TYPE_CHECKING, Annotated, ClassVar, Self
 
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, Field, model_validator
 
 from hetertrain.config import warn
 from hetertrain.core.eligibility import check_rules
 from hetertrain.core.messages import Need, NodeState
 from hetertrain.errors import SettingsError
 from hetertrain.ota.sandbox import Sandbox
+from hetertrain.privacy.accounting import DELTA, DELTA_MAX, DELTA_MIN
 from hetertrain.service import BrokerSettings, first_state
 from hetertrain.text import suggestion
 from hetertrain.transport.mqtt import Endpoint
 from hetertrain.wire import topics
 from hetertrain_vehicle.rules.allowance import RESERVE_SHARE
 from hetertrain_vehicle.rules.budgets import LINK_TYPES, Limits
+
+if TYPE_CHECKING:
+    from hetertrain_vehicle.rules.privacy import PrivacyBudget
 
 Rules = Annotated[tuple[str, ...], AfterValidator(check_rules)]
 
@@ -178,6 +182,53 @@ class VehicleSettings(BrokerSettings):
         description="let operators fetch the last lines of this agent's log, which may reveal the "
         "driver's behaviour",
     )
+    key_holder_fingerprint: str | None = Field(
+        None,
+        pattern=r"^[0-9a-fA-F]{64}$",
+        description="send only masked reports for the key holder of this fingerprint, and refuse "
+        "plain jobs",
+    )
+    max_epsilon: float | None = Field(
+        None,
+        gt=0,
+        allow_inf_nan=False,
+        description="privacy budget over all jobs and statistics, for the vehicle's life; needs "
+        "key_holder_fingerprint",
+    )
+    privacy_delta: float = Field(
+        DELTA, ge=DELTA_MIN, le=DELTA_MAX, description="the δ at which ε is limited and shown"
+    )
+    privacy_directory: Path | None = Field(
+        None, description="folder of the privacy ledger; unset: privacy/ in this node's state"
+    )
+
+    @model_validator(mode="after")
+    def _check_pin(self) -> Self:
+        if self.max_epsilon is not None and self.key_holder_fingerprint is None:
+            raise ValueError(
+                "max_epsilon needs key_holder_fingerprint: otherwise the cloud can sign any plan"
+            )
+        return self
+
+    @property
+    def plain_refusal(self) -> str:
+        """Why the vehicle takes no job whose updates leave unmasked; empty: it takes them."""
+        if self.key_holder_fingerprint is None:
+            return ""
+        return "its owner has pinned a key holder, and this job is not private"
+
+    def privacy_budget(self, *, is_read_only: bool = False) -> PrivacyBudget:
+        """Return the owner's privacy budget. An agent loads its code only when it needs it."""
+        from hetertrain.storage.ledger import LedgerFolder
+        from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
+
+        rules = PrivacyRules(
+            fingerprint=self.key_holder_fingerprint and self.key_holder_fingerprint.lower(),
+            max_epsilon=self.max_epsilon,
+            delta=self.privacy_delta,
+        )
+        folder = self.privacy_directory or self.directory / "privacy"
+        return PrivacyBudget(LedgerFolder(folder, is_read_only=is_read_only), self.node, rules)
 
     @property
     def directory(self) -> Path:

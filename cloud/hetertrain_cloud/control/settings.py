@@ -12,6 +12,7 @@ from pydantic import AfterValidator, Field, SecretStr, model_validator
 from hetertrain.config import is_secret, read_text, variable_name
 from hetertrain.service import ConnectionSettings
 from hetertrain_cloud.control.database import Database
+from hetertrain_cloud.key_holders import KeyHolders
 
 CONTROL_DIRECTORY = "control"
 MANAGED_PORT = 8883
@@ -129,6 +130,10 @@ class CloudSettings(ConnectionSettings):
         description="run packaged tasks on Linux 5.13 to 6.11, where the sandbox restricts files "
         "and network, but not signals and abstract sockets",
     )
+    key_holders_file: Path | None = Field(
+        None,
+        description="TOML file that lists key holders by name; unset: only the cloud's own",
+    )
     require_second_approval: bool = Field(
         False, description="a release must be approved by a user other than its creator"
     )
@@ -214,6 +219,14 @@ class CloudSettings(ConnectionSettings):
     def host_names(self) -> tuple[str, ...]:
         """Names and addresses of this machine."""
         return split_hosts(self.hosts)
+
+    @property
+    def key_holders(self) -> KeyHolders:
+        """The key holders that this cloud can reach."""
+        # Processes with separate roles may be on separate machines, and so share no ledger.
+        return KeyHolders(
+            self.key_holders_file, self.state_directory if self.role == "all" else None
+        )
 
     def shown(self) -> tuple[ShownSetting, ...]:
         """Describe the settings in force that are not secret."""

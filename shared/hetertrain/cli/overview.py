@@ -33,7 +33,7 @@ SECTIONS = {
     "Run the cloud": {
         "cloud": "run the control plane and each job's aggregator",
         "backup restore": "save or restore the cloud's state",
-        "authority": "create or extend the fleet's certificate authority",
+        "authority key-holder": "create or extend the fleet's CA; run a key holder",
         "aggregator replay": "aggregate one job alone; replay its journal",
     },
     "Run a node or a broker": {

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import importlib.util
 from collections.abc import Iterator
-from importlib.metadata import entry_points
+from importlib.metadata import EntryPoint, entry_points
 
 from hetertrain.cli.broker_check import BROKER_CHECK
 from hetertrain.cli.command import Command
 
 GROUP = "hetertrain.commands"
+_OWN = EntryPoint("key-holder", "hetertrain.key_holder.cli", GROUP)
+"""The one part that is inside this package."""
 
 
 def installed_commands(only: str | None = None) -> dict[str, Command]:
@@ -25,7 +27,7 @@ def installed_commands(only: str | None = None) -> dict[str, Command]:
 
 def parts(only: str | None = None) -> Iterator[tuple[str, list[str], tuple[Command, ...]]]:
     """Yield each part's name, the modules that it lacks, and its commands."""
-    for entry_point in sorted(entry_points(group=GROUP), key=lambda point: point.name):
+    for entry_point in sorted((*entry_points(group=GROUP), _OWN), key=lambda point: point.name):
         if only in (None, entry_point.name):
             part = entry_point.load()
             missing = [module for module in part.NEEDS if not importlib.util.find_spec(module)]

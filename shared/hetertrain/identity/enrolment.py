@@ -168,6 +168,11 @@ def write_enrolment(
         else:
             common[key] = value
     own = document.setdefault(str(answer["role"]), {})
+    if own.get("node", answer["node"]) != answer["node"]:
+        # The cloud chooses the name, and must not get a fresh privacy budget by changing it.
+        ledger = _data_directory({**common, **own}).with_name("privacy")
+        if ledger.exists() and "privacy_directory" not in common:
+            own.setdefault("privacy_directory", str(ledger))
     own["node"] = str(answer["node"])
     if fleet_key is not None and answer["role"] != GATEWAY_ROLE:
         own["fleet_key"] = fleet_key

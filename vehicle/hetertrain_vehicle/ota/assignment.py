@@ -176,6 +176,8 @@ class Choice:
         settings = self._settings
         if not _accepts(settings.accept_jobs, wanted.job):
             return f"its owner accepts only {', '.join(settings.accept_jobs) or 'none'}"
+        if settings.plain_refusal:
+            return settings.plain_refusal
         unmet = first_unmet(parse_rules(wanted.needs), facts_of(settings))
         if unmet:
             return f"the job needs {unmet}"

@@ -1,0 +1,127 @@
+"""The key holders that the cloud can reach, by name.
+
+They are listed in one TOML file, which control planes and aggregators all read: it needs no
+database, and can be a mounted secret. It is read at each use, so a change needs no restart.
+
+The name ``cloud`` is the cloud's own key holder. Unless the file lists it, it runs inside the
+calling process, on a ledger that all processes of the machine share. That folder is outside what
+``hetertrain backup`` takes, because a restored ledger would let reports be opened twice.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from pydantic import Field, StrictBool, TypeAdapter, ValidationError
+
+from hetertrain.config import read_toml
+from hetertrain.core.messages import Name
+from hetertrain.errors import SettingsError
+from hetertrain.key_holder.exchange import read_token
+from hetertrain.key_holder.settings import DIRECTORY
+from hetertrain.privacy.records import Record, explain
+from hetertrain.storage.ledger import LedgerFolder
+from hetertrain.text import printable, suggestion
+
+if TYPE_CHECKING:
+    from hetertrain.key_holder.interface import KeyHolderPort
+
+OWN = "cloud"
+TRUSTED = "the cloud is trusted"
+
+
+class Address(Record):
+    """One table of the file."""
+
+    url: str
+    token_file: Path
+    """Relative to the file's folder."""
+    fingerprint: Annotated[str, Field(pattern=r"^[0-9a-fA-F]{64}$")] | None = None
+    """None: the service proves itself by the token, which suits one that is deployed with us."""
+    independent: StrictBool = False
+    """Another party runs it, and the cloud's operator has no access to it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NamedKeyHolder:
+    """A key holder, and how to present it."""
+
+    name: str
+    port: KeyHolderPort
+    is_independent: bool
+
+    @property
+    def label(self) -> str:
+        """What to show beside each ε."""
+        return self.name if self.is_independent else f"{self.name} ({TRUSTED})"
+
+
+@dataclass(frozen=True, slots=True)
+class KeyHolders:
+    """Finds key holders by name."""
+
+    file: Path | None
+    state_directory: Path | None
+    """The cloud's; None: this process has no durable disk that all others share."""
+
+    def addresses(self) -> dict[str, Address]:
+        """Return what the file lists.
+
+        Raises:
+            SettingsError: it cannot be read, or an entry is invalid.
+        """
+        if self.file is None:
+            return {}
+        tables = read_toml(self.file, "key_holders_file")
+        try:
+            found = TypeAdapter(dict[Name, Address]).validate_python(tables)
+        except ValidationError as error:
+            raise SettingsError(f"{self.file}: {explain(error)}") from error
+        for name, address in found.items():
+            if address.independent and name == OWN:
+                raise SettingsError(f"{self.file}: [{OWN}] is the cloud's own, not independent")
+            if address.independent and address.fingerprint is None:
+                raise SettingsError(
+                    f"{self.file}: [{name}] is independent, so give its fingerprint"
+                )
+        return found
+
+    def check(self) -> None:
+        """Raise a ``SettingsError`` if an entry or its token is unusable; contact nobody."""
+        for name in self.addresses():
+            self.reach(name)
+
+    def reach(self, name: str | None = None) -> NamedKeyHolder:
+        """Return a key holder without contacting it; None: the cloud's own.
+
+        Raises:
+            SettingsError: there is none of this name, or its entry is unusable.
+            StoreError: the ledger of the cloud's own is damaged, or the disk fails.
+        """
+        name, addresses = name or OWN, self.addresses()
+        if address := addresses.get(name):
+            port = self._client(address)
+            return NamedKeyHolder(name=name, port=port, is_independent=address.independent)
+        if name != OWN:
+            hint = suggestion(name, addresses) or ": list it in the cloud's key_holders_file"
+            raise SettingsError(f"unknown key holder {printable(name)}{hint}")
+        if self.state_directory is None:
+            raise SettingsError(
+                "this cloud has no disk for a key holder's ledger: run hetertrain key-holder, and "
+                f"list it as [{OWN}] in key_holders_file"
+            )
+        from hetertrain.key_holder.holder import KeyHolder, Limits
+
+        store = LedgerFolder(self.state_directory / DIRECTORY, has_secrets=True)
+        # A least batch cannot protect vehicles from the party that holds the key.
+        own = KeyHolder(store, Limits(batch_min=2))
+        return NamedKeyHolder(name=OWN, port=own, is_independent=False)
+
+    def _client(self, address: Address) -> KeyHolderPort:
+        from hetertrain.key_holder.client import KeyHolderClient
+
+        assert self.file is not None, "the address is from it"
+        token = read_token(self.file.parent / address.token_file)
+        return KeyHolderClient(address.url, token=token, fingerprint=address.fingerprint)

@@ -1,0 +1,211 @@
+"""The owner's privacy budget, over all jobs and statistics: the only way to make a report.
+
+The vehicle takes nothing on the cloud's word. It computes a report's cost from the signed plan, at
+the owner's δ. The charge and the report are committed together before the report is returned, and
+nothing is ever refunded. Calls wait for the disk, and may come from any thread.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from numpy.typing import ArrayLike
+
+from hetertrain.errors import LedgerError, PrivacyError, StoreError
+from hetertrain.privacy.accounting import DELTA, compose, epsilon_of, plain_epsilon
+from hetertrain.privacy.masking import make_report
+from hetertrain.privacy.plan import Plan, Scope, read_plan
+from hetertrain.privacy.records import Record
+from hetertrain.privacy.reports import Report
+from hetertrain.storage.ledger import LedgerStore, part_name
+
+PLANS_MAX = 4096
+"""No plan is ever forgotten, so further ones are refused."""
+PENDING_MAX = 8
+"""Plans with an unsent report. The oldest report is dropped, and stays charged."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PrivacyRules:
+    """What the owner has set."""
+
+    fingerprint: str | None = None
+    """Of the only key holder whose plans are accepted; None: any."""
+    max_epsilon: float | None = None
+    delta: float = DELTA
+
+
+class Account(Record):
+    """What was spent on one plan."""
+
+    node: str
+    purpose: str
+    subject: str
+    reports: int
+    mu: float | None
+    """Of all these reports; None: they had no noise."""
+    pending_part: str = ""
+    pending_plan: bytes = b""
+
+    @property
+    def cost(self) -> float:
+        """Its μ."""
+        return float("inf") if self.mu is None else self.mu
+
+    def settled(self) -> Account:
+        """Return it without its pending report."""
+        return self.model_copy(update={"pending_part": "", "pending_plan": b""})
+
+
+class Accounts(Record):
+    """The vehicle's ledger."""
+
+    plans: dict[str, Account]
+    """By digest; the one that was charged last is last."""
+
+
+class PrivacyBudget:
+    """Decides which plans a vehicle joins, and makes and charges its reports.
+
+    Methods raise ``LedgerError`` if the ledger is damaged, and ``StoreError`` if the disk fails;
+    only ``refusal`` returns these as its reason.
+    """
+
+    def __init__(self, store: LedgerStore, node: str, rules: PrivacyRules | None = None) -> None:
+        self._store, self._node, self._rules = store, node, rules or PrivacyRules()
+
+    def refusal(self, plan: Plan, scope: Scope) -> str:
+        """Say why no report may leave under a plan; empty: the pending or the next one may.
+
+        ``scope`` is what the vehicle itself would compute the report from. Ask before reading any
+        data: the answer depends on none.
+        """
+        try:
+            with self._store.locked():
+                return self._refusal(self._read(), plan, scope)
+        except LedgerError:
+            return "its privacy ledger is damaged: see hetertrain vehicle inspect"
+        except StoreError:
+            return "its privacy ledger cannot be read: see hetertrain vehicle inspect"
+
+    def report(self, plan: Plan, scope: Scope, values: ArrayLike) -> Report:
+        """Charge and return the next report, of ``values`` with shape ``(size,)``.
+
+        Until ``settle``, this returns the same report again and ignores ``values``.
+
+        Raises:
+            PrivacyError: ``plan_refused`` with the ``refusal``, or ``size``. Nothing is charged.
+        """
+        with self._store.locked():
+            accounts = self._read()
+            pending = self._pending(accounts, plan)
+            if reason := self._refusal(accounts, plan, scope):
+                raise PrivacyError("plan_refused", reason)
+            if pending is not None:
+                return pending
+            before = accounts.pop(plan.digest, None)
+            number = 1 if before is None else before.reports + 1
+            report = make_report(plan, self._node, number, values)
+            encoded = report.encode()
+            accounts[plan.digest] = Account(
+                node=self._node,
+                purpose=scope.purpose,
+                subject=scope.subject,
+                reports=number,
+                mu=plan.terms.mu(number) if plan.terms.noise_multiplier else None,
+                pending_part=part_name(encoded),
+                pending_plan=plan.encoded,
+            )
+            for digest in [d for d, each in accounts.items() if each.pending_part][:-PENDING_MAX]:
+                accounts[digest] = accounts[digest].settled()
+            self._commit(accounts, encoded)
+            return report
+
+    def pending(self) -> list[tuple[Plan, Report]]:
+        """Return the reports that are not settled and that the owner's rules still let leave."""
+        found = []
+        with self._store.locked():
+            accounts = self._read()
+            for encoded in [each.pending_plan for each in accounts.values() if each.pending_part]:
+                plan = read_plan(encoded)
+                report = self._pending(accounts, plan)
+                if report is not None and not self._refusal(accounts, plan, plan.terms.scope):
+                    found.append((plan, report))
+        return found
+
+    def settle(self, plan: str, number: int) -> None:
+        """Drop a pending report, by its plan's digest and its number. It stays charged, whether
+        the cloud took it or refused it.
+        """
+        with self._store.locked():
+            accounts = self._read()
+            account = accounts.get(plan)
+            if account is not None and account.pending_part and account.reports == number:
+                self._commit(accounts | {plan: account.settled()})
+
+    def describe(self) -> dict[str, Any]:
+        """Return the rules and what was spent, as plain values; each ε is at the owner's δ."""
+        with self._store.locked():
+            accounts = self._read()
+        rules = self._rules
+        spent = epsilon_of(compose(each.cost for each in accounts.values()), rules.delta)
+        return {
+            "key_holder_fingerprint": rules.fingerprint,
+            "max_epsilon": rules.max_epsilon,
+            "delta": rules.delta,
+            "epsilon_spent": plain_epsilon(spent),
+            "plans": [
+                {"plan": digest}
+                | each.model_dump(include={"purpose", "subject", "reports"})
+                | {"epsilon": plain_epsilon(epsilon_of(each.cost, rules.delta))}
+                | {"is_pending": bool(each.pending_part)}
+                for digest, each in accounts.items()
+            ],
+        }
+
+    def _refusal(self, accounts: dict[str, Account], plan: Plan, scope: Scope) -> str:
+        rules, terms, account = self._rules, plan.terms, accounts.get(plan.digest)
+        if rules.fingerprint not in (None, plan.fingerprint):
+            return f"its owner has pinned another key holder than {plan.fingerprint[:16]}"
+        if terms.scope != scope:
+            return "the plan is for another purpose, job, layout or question"
+        if account is None and len(accounts) >= PLANS_MAX:
+            return f"its privacy ledger is full, with {PLANS_MAX} plans"
+        # The key holder keeps the gap between a vehicle's batches by its name.
+        if account is not None and account.node != self._node:
+            return f"it has joined this plan as {account.node}"
+        number = 1 if account is None else account.reports + (not account.pending_part)
+        if number > terms.reports:
+            return f"it has sent all {terms.reports} reports of the plan"
+        if rules.max_epsilon is None:
+            return ""
+        others = [each.cost for digest, each in accounts.items() if digest != plan.digest]
+        epsilon = epsilon_of(compose([*others, terms.mu(number)]), rules.delta)
+        if epsilon <= rules.max_epsilon:
+            return ""
+        limit = f"its owner allows ε = {rules.max_epsilon:g} at δ = {rules.delta:g}"
+        return f"{limit}; this report would bring it to {epsilon:.4g}"
+
+    def _pending(self, accounts: dict[str, Account], plan: Plan) -> Report | None:
+        """Return a plan's pending report. A damaged one is dropped: its charge is intact."""
+        account = accounts.get(plan.digest)
+        if account is None or not account.pending_part:
+            return None
+        try:
+            return Report.decode(self._store.part(account.pending_part))
+        except LedgerError:
+            accounts[plan.digest] = account.settled()
+            self._commit(accounts)
+            return None
+
+    def _read(self) -> dict[str, Account]:
+        content = self._store.read()
+        try:
+            return dict(Accounts.decode(content).plans) if content else {}
+        except PrivacyError as error:
+            raise LedgerError(f"this is not a vehicle's privacy ledger: {error}") from error
+
+    def _commit(self, accounts: dict[str, Account], *parts: bytes) -> None:
+        self._store.commit(Accounts(plans=accounts).encode(), parts)
+        self._store.sweep({each.pending_part for each in accounts.values()})
