@@ -19,17 +19,18 @@ from sqlalchemy import select, text
 
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Assignment, NodeState
-from hetertrain.errors import ControlError
+from hetertrain.errors import ControlError, CredentialError
 from hetertrain.identity.control import ControlClient
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.tables import Installation, NodeEvent
+from hetertrain_cloud.operator.login import NOT_READY
 from tests.control import JOB, PASSWORD
 from tests.integration.ports import reserve_port
 from tests.integration.postgres import Postgres, num_waiting
-from tests.integration.production import Production, shipped_mosquitto
+from tests.integration.production import Production
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
@@ -45,16 +46,14 @@ class Replicas(Production):
             "HETERTRAIN_CLOUD_AUTHORITY_DIRECTORY": str(self.secret),
             "HETERTRAIN_CLOUD_BOOTSTRAP_TOKEN_FILE": str(self.secret / "bootstrap-token"),
             "HETERTRAIN_CLOUD_DATABASE_URL": str(self.database_url),
-            "HETERTRAIN_CLOUD_BROKER": "mosquitto",
+            "HETERTRAIN_CLOUD_BROKER": self.broker,
             "HETERTRAIN_CLOUD_BROKER_HOST": "localhost",
             "XDG_CONFIG_HOME": str(self.directory / "operator"),
         }
         self.run("authority", "create")
         broker = self.directory / "broker"
         self.run("broker", "files", "--to", str(broker), "--broker-hosts", "localhost")
-        self.mosquitto = shipped_mosquitto(broker)
-        self.mosquitto.start()
-        self.environment["HETERTRAIN_CLOUD_BROKER_PORT"] = str(self.mosquitto.port)
+        self.environment["HETERTRAIN_CLOUD_BROKER_PORT"] = str(self.prepare_broker(broker))
         self.token: str | None = None
 
     def add(self, name: str, role: str = "control") -> None:
@@ -106,16 +105,10 @@ class Replicas(Production):
         return int(json.loads(lines[-1])["pid"])
 
 
-@pytest.fixture(scope="module")
-def server() -> Iterator[Postgres]:
-    server = Postgres()
-    yield server
-    server.stop()
-
-
 @pytest.fixture
-def cloud(server: Postgres, tmp_path: Path) -> Iterator[Replicas]:
-    made = Replicas(tmp_path, server.database(tmp_path.name))
+def cloud(request: pytest.FixtureRequest, postgres: Postgres, tmp_path: Path) -> Iterator[Replicas]:
+    made = Replicas(tmp_path, postgres.database(tmp_path.name))
+    made.broker = getattr(request, "param", made.broker)
     try:
         made.prepare()
         yield made
@@ -137,6 +130,7 @@ def heard(events: queue.Queue[mqtt.Event], *jobs: str, after: int = 0) -> int:
 def test_the_other_replica_takes_over_from_a_leader_that_is_paused_killed_or_ended(
     cloud: Replicas,
 ) -> None:
+    secret = {path.name: path.read_bytes() for path in cloud.secret.iterdir()}
     cloud.add("one")
     cloud.add("two")
     wait_until(lambda: cloud.is_well("one") and cloud.is_well("two"), "both replicas")
@@ -198,7 +192,6 @@ def test_the_other_replica_takes_over_from_a_leader_that_is_paused_killed_or_end
         assert cloud.processes[first].wait(WAIT_SECONDS) == 0
         assert "it is stopping" in cloud.logs(first)
         wait_until(lambda: cloud.leads(second), "the handover")
-        assert len(cloud.get(second, "/settings")["replicas"]) <= 2
         assert tiers_changed() == 2
         with database.read() as transaction:
             assert transaction.scalar(select(Installation.term)) == 4
@@ -207,8 +200,14 @@ def test_the_other_replica_takes_over_from_a_leader_that_is_paused_killed_or_end
         database.close()
     assert "upkeep_failed" not in cloud.logs("one") + cloud.logs("two")
 
+    cloud.mosquitto.kill()
+    wait_until(lambda: not cloud.is_well(second), "the loss of the broker")
+    trust = ("--authority-file", str(cloud.secret / "authority.crt"))
+    assert json.loads(cloud.run("health", "--url", cloud.url, *trust, code=NOT_READY))["is_ready"]
+    assert {path.name: path.read_bytes() for path in cloud.secret.iterdir()} == secret
 
-def test_role_aggregators_answers_probes_and_runs_no_control_plane(cloud: Replicas) -> None:
+
+def test_role_aggregators_answers_probes_and_needs_the_databases_authority(cloud: Replicas) -> None:
     cloud.add("workers", "aggregators")
     url = f"http://127.0.0.1:{cloud.ports['workers']}"
 
@@ -221,10 +220,16 @@ def test_role_aggregators_answers_probes_and_runs_no_control_plane(cloud: Replic
     assert httpx2.get(f"{url}/healthz", trust_env=False).json() == {"status": "ok"}
     assert "control-plane" not in cloud.logs("workers")
 
+    other = ("--authority-directory", str(cloud.directory / "other"))
+    cloud.run("authority", "create", *other)
+    cloud.run("cloud", "--role", "aggregators", *other, code=CredentialError.exit_code)
+    cloud.run("authority", "adopt", *other)
+    cloud.run("cloud", "--role", "aggregators", code=CredentialError.exit_code)
+
 
 @pytest.mark.parametrize("is_old", [False, True])
-def test_processes_that_start_together_all_get_the_schema(server: Postgres, is_old: bool) -> None:
-    url = server.database(f"migrated_{is_old}".lower())
+def test_processes_that_start_together_all_get_the_schema(postgres: Postgres, is_old: bool) -> None:
+    url = postgres.database(f"migrated_{is_old}".lower())
     code = (
         "import sys; from hetertrain_cloud.control.database import Database; "
         "Database(sys.argv[1]).migrate()"

@@ -76,6 +76,7 @@ class Database:
             ) from None
         self._transactions = sessionmaker(self.engine, expire_on_commit=False)
         self._local = threading.local()
+        self._private: list[Database] = []
         self.idle_seconds_max: float | None = None
         """PostgreSQL ends a transaction of ``begin`` that is idle for this long, so that a paused
         process does not keep rows locked; None: no limit.
@@ -88,7 +89,8 @@ class Database:
 
     def private(self) -> Database:
         """Return the same database with connections of its own, which no other work can use up."""
-        return Database(self.url.render_as_string(hide_password=False))
+        self._private.append(Database(self.url.render_as_string(hide_password=False)))
+        return self._private[-1]
 
     @contextmanager
     def guarded(self, guard: Callable[[Transaction], None]) -> Iterator[None]:
@@ -162,7 +164,9 @@ class Database:
         return True
 
     def close(self) -> None:
-        """Give all connections back."""
+        """Give all connections back, also the ``private`` ones."""
+        for each in self._private:
+            each.close()
         self.engine.dispose()
 
 

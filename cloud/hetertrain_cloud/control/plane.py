@@ -30,7 +30,7 @@ from hetertrain_cloud.control.broker.audiences import fleet_rights
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.fleet import Fleet
 from hetertrain_cloud.control.jobs import FILE_OPTIONS, unknown_folders
-from hetertrain_cloud.control.leadership import Leadership
+from hetertrain_cloud.control.leadership import Leadership, NotLeaderError
 from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.node_logs import NodeLogs
 from hetertrain_cloud.control.ota.releases import files_in_use
@@ -202,11 +202,9 @@ class ControlPlane:
         )
         return ProblemError(503, "broker_unreachable", answer or text, 5)
 
-    def begin_term(self) -> None:
-        """Begin to lead: jobs' histories are read from here on, and all rights are compared."""
+    def follow_jobs_anew(self) -> None:
+        """Skip what jobs have done until now: another leader has written its events."""
         self._follower = events.JobFollower(self.live.events)
-        self.access_error, self.access_failed_at = "", None
-        self.access_changed.set()
 
     def unenforced(self, node: Node) -> str:
         """Say where an expelled node keeps its access after ``update_access``; empty: nowhere."""
@@ -302,6 +300,6 @@ class ControlPlane:
                 with self.database.begin() as transaction:
                     began = self.now() - timedelta(seconds=self.live.clock())
                     events.write(transaction, due[start : start + BATCH], began)
-        except OperationalError:
+        except (OperationalError, NotLeaderError):
             self.live.events.put_back(due[start:])
             raise

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from concurrent.futures import Future
@@ -11,7 +12,8 @@ from sqlalchemy import text
 from hetertrain_cloud.control.database import Database
 
 ANSWER_SECONDS = 0.5
-"""A probe waits this long for a check, and then goes by ``DatabaseProbe.verdict``."""
+RECENT_SECONDS = 30.0
+"""A probe waits ``ANSWER_SECONDS`` for its check, and then goes by one that is this recent."""
 SILENCE_SECONDS = 10.0
 """A database that is merely slow is not given up before this."""
 
@@ -24,7 +26,14 @@ class DatabaseProbe:
         self._lock = threading.Lock()
         self._running: Future[None] | None = None
         self._began_at = 0.0
+        self._ended_at = -math.inf
         self._error = "not checked yet"
+
+    @property
+    def wait_seconds(self) -> float:
+        """How long to wait for a check before asking for the ``verdict``."""
+        is_recent = time.monotonic() - self._ended_at < RECENT_SECONDS
+        return ANSWER_SECONDS if is_recent else SILENCE_SECONDS
 
     def check(self) -> Future[None]:
         """Begin a check unless one runs; return what is done when it has ended."""
@@ -42,7 +51,7 @@ class DatabaseProbe:
         """Return why the database cannot be used, as of the last check; empty: it can."""
         with self._lock:
             is_running = self._running is not None and not self._running.done()
-            if is_running and time.monotonic() - self._began_at > SILENCE_SECONDS:
+            if is_running and time.monotonic() - self._began_at >= SILENCE_SECONDS:
                 return f"no answer in {SILENCE_SECONDS:g} s"
             return self._error
 
@@ -53,4 +62,5 @@ class DatabaseProbe:
             self._error = ""
         except Exception as error:  # whatever a database's driver raises, the answer is no
             self._error = type(error).__name__
+        self._ended_at = time.monotonic()
         done.set_result(None)

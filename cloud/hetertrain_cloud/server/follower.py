@@ -34,9 +34,17 @@ class Follower:
     def __init__(self, plane: ControlPlane) -> None:
         self._plane = plane
         self._is_changed = False
+        self._last_term = 0
         self._deposed_at: float | None = None
         self._news: dict[str, list[NodeState]] = {}
         self._news_at = time.monotonic()
+
+    def begin_term(self, term: int) -> None:
+        """Begin to lead. What we have noticed so far is kept only if nobody else has led since."""
+        last_term, self._last_term = self._last_term, term
+        if term != last_term + 1:
+            self._plane.follow_jobs_anew()
+            self._drop_noticed()
 
     def note_deposed(self) -> None:
         """Note that our term has ended without our doing."""
@@ -54,16 +62,23 @@ class Follower:
         ):
             requests.tell(plane.database, requests.RESEND)
             self._deposed_at = None
+        leaders = {member.name for member in plane.leadership.members() if member.is_leader}
+        if not leaders - {plane.leadership.name}:  # The database may be away, and we lead next.
+            self._news_at = now
+            return
+        self._drop_noticed()
+        if now - self._news_at >= NEWS_SECONDS:
+            live.release_news.forget(self._news)
+            self._news, self._news_at = live.release_news.peek(), now
+
+    def _drop_noticed(self) -> None:
+        """Forget what another leader has heard as well."""
+        live = self._plane.live
         live.note_silent()
         live.take_unsaved()
         for event in live.events.take(live.clock(), is_last=True):
             if event.kind == requests.RENEWED:  # Of a request to our API, not of a heartbeat.
-                requests.tell(plane.database, requests.RENEWED, event.node, event.text)
-        if not any(member.is_leader for member in plane.leadership.members()):
-            self._news_at = now
-        elif now - self._news_at >= NEWS_SECONDS:
-            live.release_news.forget(self._news)
-            self._news, self._news_at = live.release_news.peek(), now
+                requests.tell(self._plane.database, requests.RENEWED, event.node, event.text)
 
 
 class RequestDesk:

@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from hetertrain.errors import SettingsError
 from hetertrain_cloud.control.database import Database
-from hetertrain_cloud.control.readiness import ANSWER_SECONDS, DatabaseProbe
+from hetertrain_cloud.control.readiness import DatabaseProbe
 
 STALL_SECONDS = 120.0
 """The supervisor counts as hung after this; ending one aggregator may take it 30 s."""
@@ -60,7 +60,7 @@ class ProbeServer(ThreadingHTTPServer):
             is_well = time.monotonic() - self._progress_at < STALL_SECONDS
             return (200, {"status": "ok"}) if is_well else (503, {"status": "stalled"})
         if path == "/readyz":
-            wait([self._probe.check()], ANSWER_SECONDS)
+            wait([self._probe.check()], self._probe.wait_seconds)
             error = self._probe.verdict()
             return 503 if error else 200, {"is_ready": not error, "database": error}
         return 404, {"detail": "only /healthz and /readyz are served by role aggregators"}

@@ -109,10 +109,11 @@ class Upkeep:
             self._follower.note_deposed()
         self._term = term
         if term is not None:
-            self._plane.begin_term()
+            self._plane.access_error, self._plane.access_failed_at = "", None
             self._rollouts = Rollouts(self._plane)
             self.orders = Orders(self._plane, self._connection, self._signer, self._rollouts)
             self._due_at = self._events_due_at = self._renewal_due_at = 0.0
+            self._follower.begin_term(term)
 
     def _lead(self, *, is_changed: bool) -> None:
         if time.monotonic() >= self._events_due_at:
@@ -135,6 +136,8 @@ class Upkeep:
     def _finish(self) -> None:
         """Save what the next leader cannot know. It compares all rights once we have left."""
         try:
+            if self._term != self._plane.leadership.term:
+                self._change_term(None)
             if self._term is None:
                 self._follower.tick(is_changed=False, is_last=True)
                 return

@@ -33,7 +33,7 @@ from hetertrain_cloud.control.api.convention import (
 )
 from hetertrain_cloud.control.fields import Body, Name, Time, like
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.readiness import ANSWER_SECONDS, DatabaseProbe
+from hetertrain_cloud.control.readiness import DatabaseProbe
 from hetertrain_cloud.control.tables import AuditEntry, Job
 
 ALERTS_MAX = 200
@@ -297,7 +297,7 @@ async def show_readiness(request: Request, response: Response) -> Readiness:
     """Say whether the database can be used, which alone decides, and how the broker is."""
     plane = plane_of(request)
     probe: DatabaseProbe = request.app.state.probe
-    await asyncio.wait([asyncio.wrap_future(probe.check())], timeout=ANSWER_SECONDS)
+    await asyncio.wait([asyncio.wrap_future(probe.check())], timeout=probe.wait_seconds)
     database, broker, access = probe.verdict(), plane.live.broker_error, plane.access_error
     is_ready = not database
     if not is_ready:
