@@ -4,6 +4,9 @@ them through their gateway, which keeps it for a broker that starts again.
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from hetertrain.core.frames import carries, unpack_as
@@ -17,40 +20,105 @@ from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.reports import CELL_NODES_MAX
 
+REPLAYED_AT_ONCE, REPLAY_PAUSE_SECONDS = 256, 0.1
+"""Faster than that, a large cell's orders would overflow the connection's queue."""
+Writer = Callable[[Callable[[], None]], object]
+
 
 class CellOrders:
     """The newest order for each vehicle; they are signed, so a gateway only passes them on."""
 
-    def __init__(self, folder: Path, south: Link, log: Logger) -> None:
-        self._folder = folder
-        self._south = south
-        self._log = log
+    def __init__(
+        self,
+        folder: Path,
+        south: Link,
+        log: Logger,
+        *,
+        writer: Writer = lambda do: do(),
+        name: str = "order",
+        orders_max: int | None = None,
+        replays: bool = True,
+    ) -> None:
+        """``writer`` does the work on the disk, in its order. Gateways with different ``name``
+        may share the folder; one of them ``replays`` it.
+        """
+        self._folder, self._south, self._log, self._writer = folder, south, log, writer
+        self._temporary = folder / f".{name}.tmp"
+        self._orders_max, self._replays = orders_max or CELL_NODES_MAX, replays
+        self._lock, self._is_closed = threading.Lock(), threading.Event()
+        self._unwritten: dict[str, bytes] = {}
 
     def take_north(self, event: mqtt.Event) -> bool:
         """Take what comes from the cloud; False: it is about something else."""
         if not (isinstance(event, mqtt.Received) and carries(event.frame, Assignment)):
             return False
         try:
-            node = unpack_as(Assignment, event.frame).node
-            self._make_room(node)
-            write_whole(self._folder / node, (event.frame,))
-        except (FrameError, OSError, StoreError) as error:
+            order = unpack_as(Assignment, event.frame)
+        except FrameError as error:
             self._log.warning("order_not_kept", error=str(error))
             return True
-        self._pass_on(node, event.frame)
+        with self._lock:
+            if order.number < self._number_of(order.node):
+                return True  # It waited in our session while another gateway took a newer one.
+            self._pass_on(order.node, event.frame)
+            is_first = not self._unwritten
+            if order.node in self._unwritten or len(self._unwritten) < self._orders_max:
+                self._unwritten[order.node] = event.frame
+        if is_first:
+            self._writer(self._write)
         return True
 
     def take_south(self, event: mqtt.Event) -> None:
         """Tell a broker that may have started again."""
-        if isinstance(event, mqtt.Connected):
-            for path in self._folder.glob("*"):
-                self._pass_on(path.name, path.read_bytes())
+        if isinstance(event, mqtt.Connected) and self._replays:
+            self._writer(self._replay)
 
-    def _make_room(self, node: str) -> None:
-        """Give up the oldest order, which is most likely that of a vehicle that has left."""
-        others = [path for path in self._folder.glob("*") if path.name != node]
-        if len(others) >= CELL_NODES_MAX:
-            min(others, key=lambda path: path.stat().st_mtime).unlink()
+    def close(self) -> None:
+        """End a replay; what is unwritten is still written."""
+        self._is_closed.set()
+
+    def _newest(self, node: str) -> bytes:
+        return self._unwritten.get(node) or (self._folder / node).read_bytes()
+
+    def _number_of(self, node: str) -> int:
+        try:
+            return unpack_as(Assignment, self._newest(node)).number
+        except (OSError, FrameError):
+            return -1
+
+    def _write(self) -> None:
+        while True:
+            with self._lock:
+                node, frame = next(iter(self._unwritten.items()))
+            try:
+                write_whole(self._folder / node, (frame,), self._temporary)
+            except StoreError as error:
+                self._log.warning("order_not_kept", error=str(error))
+            with self._lock:
+                if self._unwritten[node] is frame:
+                    del self._unwritten[node]
+                if not self._unwritten:
+                    break
+        self._make_room()
+
+    def _nodes(self) -> list[str]:
+        return [path.name for path in self._folder.glob("[!.]*")]
+
+    def _make_room(self) -> None:
+        """Give up the oldest orders, which are most likely those of vehicles that have left."""
+        with suppress(OSError):  # Another gateway is at it too.
+            if (excess := len(nodes := self._nodes()) - self._orders_max) > 0:
+                paths = [self._folder / node for node in nodes]
+                paths.sort(key=lambda path: path.stat().st_mtime)
+                for path in paths[: excess + self._orders_max // 100]:
+                    path.unlink()
+
+    def _replay(self) -> None:
+        for number, node in enumerate({*self._nodes(), *list(self._unwritten)}, 1):
+            with self._lock, suppress(OSError):
+                self._pass_on(node, self._newest(node))
+            if not number % REPLAYED_AT_ONCE and self._is_closed.wait(REPLAY_PAUSE_SECONDS):
+                return
 
     def _pass_on(self, node: str, frame: bytes) -> None:
         self._south.publish((Outgoing(topics.jobs(node), frame, retain=True),))

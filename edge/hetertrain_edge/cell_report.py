@@ -40,6 +40,8 @@ PART_BYTES_MAX = 60 << 10
 HEAD_BYTES = 2048
 """What a part takes at most without its members."""
 LINK_SHARE = 0.05
+MEMBERS_PER_SECOND = 200
+"""What a cell asks of the control plane at most, however fast its link is."""
 DOING_CHARACTERS, WAITING_CHARACTERS = 64, 320
 """So much has room for a rule and what holds it up."""
 Looks = dict[str, tuple[object, ...]]
@@ -63,6 +65,8 @@ class CellReport:
         """Return the report's parts, where one is due."""
         if not uplink.is_connected:
             self._told = None
+            return ()
+        if self._told is not None and now < self._told_at + self._pause_seconds:
             return ()
         looks: Looks = {
             name: (state.tier, state.doing, state.waiting_for, state.active, _stands(state))
@@ -96,7 +100,8 @@ class CellReport:
             for part, members in enumerate(groups)
         ]
         num_bytes = sum(map(len, frames))
-        seconds = uplink.tier.seconds_for(num_bytes) / LINK_SHARE
+        airtime_seconds = uplink.tier.seconds_for(num_bytes)
+        seconds = max(airtime_seconds / LINK_SHARE, len(members) / MEMBERS_PER_SECOND)
         self._pause_seconds = min(REPEAT_SECONDS, max(CHANGED_SECONDS, seconds))
         return tuple(Outgoing(topics.members(job, cell), frame) for frame in frames)
 
@@ -104,7 +109,7 @@ class CellReport:
         silence = now - self._told_at
         if self._told is None or silence >= REPEAT_SECONDS:
             return True
-        return silence >= self._pause_seconds and looks != self._told
+        return looks != self._told
 
     def _members(self, now: float) -> list[Member]:
         nodes = self._downlink.nodes

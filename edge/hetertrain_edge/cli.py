@@ -22,6 +22,19 @@ def run_edge(arguments: argparse.Namespace) -> int:
     return EdgeService(arguments.settings, log_flags).run()
 
 
+def run_cell(arguments: argparse.Namespace) -> int:
+    """Be one cell of a data centre until stopped, and drain."""
+    from hetertrain_edge.cell.service import CellService
+
+    return CellService(arguments.settings, arguments.log_level, logs_json=arguments.log_json).run()
+
+
+def _cell_settings() -> type[Settings]:
+    from hetertrain_edge.cell.settings import CellSettings
+
+    return CellSettings
+
+
 def _settings() -> type[Settings]:
     from hetertrain_edge.service import EdgeSettings
 
@@ -41,6 +54,12 @@ COMMANDS = (
         help="be the gateway of one cell until stopped",
         run=run_edge,
         settings=_settings,
+    ),
+    Command(
+        name="cell",
+        help="be a data centre's cell, a broker and its gateways, until stopped",
+        run=run_cell,
+        settings=_cell_settings,
     ),
     BROKER_RENEW,
     doctor_command("edge", _settings, _checks),

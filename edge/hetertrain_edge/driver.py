@@ -35,6 +35,7 @@ from hetertrain.core.messages import (
     JobOrder,
     ModelContent,
     Outcome,
+    Pull,
     Reason,
     Update,
     Verdict,
@@ -119,6 +120,7 @@ class GatewayDriver:
         """When the link to the cloud broke; None: it stands."""
         self.own_work = ""
         """How the cell's node on this machine is, for people; empty: there is none."""
+        self._is_draining = False
         self._started_at = 0.0
         self._machine_wakes_at = 0.0
         self._updates_by_lag: Counter[int] = Counter()
@@ -214,6 +216,19 @@ class GatewayDriver:
         return self._stores.store
 
     @property
+    def backlog(self) -> tuple[int, int]:
+        """How many updates the cloud has not settled, and their bytes."""
+        return len(self._stores.backlog), self._stores.backlog.num_bytes
+
+    def drain(self, is_draining: bool, now: float) -> None:
+        """Take no more updates, and forward without delay; or work as before. A vehicle that gets
+        no verdict keeps its update for another cell.
+        """
+        if is_draining or self._is_draining:
+            self._is_draining = is_draining
+            self._step(Pull(), now)
+
+    @property
     def wakes_at(self) -> float:
         """When to call ``tick``, if nothing happens before."""
         if self.store.is_due:
@@ -295,7 +310,7 @@ class GatewayDriver:
         elif isinstance(event, Content) and not isinstance(event, Update):
             detail = "a gateway merges updates, not partials"
             self.cell.answer(quarantine(event, Reason.PARTIAL, detail), now)
-        else:
+        elif not (self._is_draining and isinstance(event, Update)):
             self._step(event, now)
 
     def _hear(self, event: Heard, now: float) -> None:
@@ -396,7 +411,7 @@ class GatewayDriver:
     def _limit(self) -> None:
         """Take in no more than there is room for."""
         assert self.machine is not None, "there is a version to work on"
-        is_well = not self._stores.failure
+        is_well = not self._stores.failure and not self._is_draining
         self.cell.limit(self._stores.backlog.room_bytes(self.machine) if is_well else 0)
 
     def _forward(self, batch: Batch, machine: Gateway, now: float) -> None:
@@ -475,6 +490,10 @@ class GatewayDriver:
         """Return what holds the gateway up: its own affairs before its machine's."""
         if failure := self._stores.failure or self.store.silence(now):
             return Waiting("store", failure)
+        if self._is_draining:
+            return Waiting("drain", "its cell's drain: it takes no more updates")
+        if self.uplink.state.job == topics.NO_JOB:
+            return Waiting("members", "vehicles that have no job")
         if self.machine is None:
             return Waiting("model", "the first model")
         since = self._down_since
@@ -494,7 +513,8 @@ class GatewayDriver:
     def _report(self, now: float) -> None:
         backlog, fetched = self._stores.backlog, self.uplink.evaluation
         votes = self.cell.downlink.turns.present
-        doing = "joining" if self.machine is None else "collecting"
+        has_job = self.uplink.state.job != topics.NO_JOB
+        doing = "joining" if self.machine is None and has_job else "collecting"
         if not self._is_wanted:
             # Its backlog may have to wait, too: who would settle it may have ended first.
             doing = "resting"

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import replace
 from datetime import datetime
@@ -236,8 +237,16 @@ Input = tuple[Side, mqtt.Event] | Done
 class EdgeService:
     """One gateway at work."""
 
-    def __init__(self, settings: EdgeSettings, log_flags: Sequence[str] = ()) -> None:
-        """``log_flags``: how this process logs, for the one that trains beside it.
+    def __init__(
+        self,
+        settings: EdgeSettings,
+        log_flags: Sequence[str] = (),
+        *,
+        south_will: Outgoing | None = None,
+        south_subscriptions: tuple[str, ...] = (),
+    ) -> None:
+        """``log_flags``: how this process logs, for the one that trains beside it. The other two
+        add to its connection to the cell's broker.
 
         Raises:
             SettingsError: the settings do not go together.
@@ -279,8 +288,9 @@ class EdgeService:
         outdated = (topics.first_state(topics.ANY),) if settings.has_own_broker else ()
         self._south = mqtt.Connection(
             south,
-            (*downlink.subscriptions, files, *outdated),
+            (*downlink.subscriptions, files, *outdated, *south_subscriptions),
             lambda event: self._mailbox.put(("south", event)),
+            south_will,
         )
         self._files = CellFiles(directory / "files", uplink, self._north, self._south, self._log)
         self._driver = GatewayDriver(
@@ -299,13 +309,18 @@ class EdgeService:
         )
         self._report: CellReport | None = None
         self._orders: CellOrders | None = None
+        self._orders_writer = ThreadPoolExecutor(1, "orders")
         if settings.has_own_broker:
-            self._orders = CellOrders(directory / "orders", self._south, self._log)
+            self._orders = self._open_orders(directory)
             self._report = CellReport(downlink, first_number=first_number())
         self._watch = CertificateWatch(south)
         self._has_secured_broker = settings.has_own_broker and south.ca_file is not None
         self._traffic = MonthTraffic(directory, self._log)
         self._status_at = 0.0
+
+    def _open_orders(self, directory: Path) -> CellOrders:
+        writer = self._orders_writer.submit
+        return CellOrders(directory / "orders", self._south, self._log, writer=writer)
 
     def run(self) -> int:
         """Work until stopped; return the exit code."""
@@ -401,4 +416,7 @@ class EdgeService:
         self._traffic.save(math.inf)
         self._driver.keep(time.monotonic())
         self._driver.close(time.monotonic())
+        if self._orders is not None:
+            self._orders.close()
+        self._orders_writer.shutdown()
         self._log.info("gateway_stopped", partials=self._driver.num_partials)

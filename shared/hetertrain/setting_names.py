@@ -29,6 +29,9 @@ _KEYS = {
         headline_direction strategy strategy_options compression pace_seconds pacing
         parked_nodes""",
     "broker": "port",
+    "cell": """node control_url claim_file state_directory advertised_host advertised_port
+        listen_host listen_port probe_port broker_host broker_port drain_seconds forward
+        inbox_mib_max""",
     "cloud": f"""{_CONNECTION} listen_host listen_port hosts tls_directory trusted_proxies
         key_holders_file
         audit_retention_days credential_retention_days

@@ -271,7 +271,7 @@ def test_the_authoritys_key_is_encrypted_and_survives_a_restart(
 def test_a_vehicle_may_speak_in_its_own_name_and_hear_its_jobs_only() -> None:
     rights = node_rights("car-1", "vehicle", ["fleet"])
     assert rights.publish == {
-        "ht/1/node/car-1/state/+/+",
+        *(f"ht/1/node/car-1/state/{job}/+" for job in ("fleet", "none", "_probe")),
         "ht/1/node/car-1/state",  # Where an agent of 9092b99 is told to upgrade.
         "ht/1/node/car-1/log",
         "ht/1/node/car-1/files/+",
@@ -285,6 +285,9 @@ def test_a_vehicle_may_speak_in_its_own_name_and_hear_its_jobs_only() -> None:
         "ht/1/fleet/+/down/+",
         "ht/1/fleet/+/sync",
         "ht/1/fleet/order",
+        "ht/1/fleet/+/presence",
+        "ht/1/none/+/presence",
+        "ht/1/cells",
     }
 
 

@@ -48,6 +48,8 @@ CLOCK_SKEW = timedelta(minutes=10)
 REVOCATION_DAYS = 32
 """An expired list locks everybody out, so it outlasts the nodes' certificates in an outage."""
 COMMON_NAME_CHARACTERS_MAX = 64
+CELL_UNIT = "cell"
+"""The organizational unit of the broker of a data centre's cell."""
 OWN_LIFETIME, OWN_RENEWAL = timedelta(days=90), timedelta(days=30)
 """How long the cloud's own certificates are valid, and what is left of it when they are renewed."""
 DYNSEC_FILE = "dynamic-security.json"
@@ -193,8 +195,11 @@ class Authority:
         key: ec.EllipticCurvePublicKey,
         now: datetime,
         lifetime: timedelta,
+        *,
+        is_cell: bool = False,
     ) -> Issued:
-        """Sign a server's certificate for host names and addresses.
+        """Sign a server's certificate for host names and addresses. A cell names its own host, so
+        its common name is one that no node or signer can have.
 
         Raises:
             SettingsError: there is no host, or one is not ASCII.
@@ -204,9 +209,10 @@ class Authority:
         usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
         fits = len(hosts[0]) <= COMMON_NAME_CHARACTERS_MAX
         names = x509.SubjectAlternativeName([_general_name(host) for host in hosts])
-        return self._sign(
-            _name(hosts[0] if fits else "Heter-Train server"), key, now, lifetime, [usage, names]
-        )
+        subject = _name(hosts[0] if fits else "Heter-Train server")
+        if is_cell:
+            subject = _name("Heter-Train cell", CELL_UNIT)
+        return self._sign(subject, key, now, lifetime, [usage, names])
 
     def revocations(self, revoked: list[tuple[str, datetime]], now: datetime) -> str:
         """Return the signed list (PEM) of serial numbers (hexadecimal) that are revoked."""

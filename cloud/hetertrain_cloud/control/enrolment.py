@@ -15,26 +15,27 @@ needs no other credential. Nor does a node get more certificates by asking more 
 from __future__ import annotations
 
 import hmac
+import ipaddress
 import re
 import secrets
 from collections.abc import Collection
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from cryptography.hazmat.primitives.asymmetric import ec
-from pydantic import Field
+from pydantic import Field, model_validator
 from sqlalchemy import delete, func, select, update
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.messages import NAME_PATTERN
+from hetertrain.core.messages import GATEWAY_ROLE, NAME_PATTERN
 from hetertrain.errors import CredentialError
 from hetertrain.identity.enrolment import CLAIM_PREFIX
 from hetertrain.identity.security import public_digest, read_request
 from hetertrain.wire.signing import RESERVED_NAMES
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.authority import Authority
-from hetertrain_cloud.control.fields import Body, Labels, Name, Role
+from hetertrain_cloud.control.fields import Body, CellHost, Labels, Name, Role
 from hetertrain_cloud.control.problems import ProblemError, conflict, time_text
 from hetertrain_cloud.control.tables import AuditEntry, Certificate, Claim, Node
 from hetertrain_cloud.control.users import digest_of
@@ -56,6 +57,23 @@ class NewClaim(Body):
     uses: int = Field(1, ge=1, le=100_000, description="how many nodes may enrol with it")
     needs_approval: bool = Field(False, description="each node waits until an operator approves it")
     hours: int = Field(24, ge=1, le=8784, description="how long it is valid")
+    cell_hosts: list[CellHost] | None = Field(
+        None,
+        min_length=1,
+        max_length=64,
+        description="its gateways may be a data centre's cells, and get a certificate for a broker "
+        "at one of these hosts",
+        examples=[["{node}.cells.example.org"]],
+    )
+
+    @model_validator(mode="after")
+    def _check_cell_hosts(self) -> Self:
+        if self.cell_hosts and self.role != GATEWAY_ROLE:
+            raise ValueError(f"cell_hosts is for the role {GATEWAY_ROLE}")
+        for host in self.cell_hosts or ():
+            if "/" in host:
+                ipaddress.ip_network(host)
+        return self
 
 
 class Enrolled(NamedTuple):
@@ -79,6 +97,7 @@ def create_claim(change: Change, wanted: NewClaim, authority: Authority) -> tupl
         role=wanted.role,
         node=wanted.node,
         labels=wanted.labels,
+        cell_hosts=wanted.cell_hosts,
         uses_max=wanted.uses,
         uses=0,
         needs_approval=wanted.needs_approval,
@@ -120,7 +139,7 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
             _certify(change, authority, node)
         return Enrolled(node, is_expired)
     _check_claim(claim, name, change.now)
-    if node is not None and claim.node != name:
+    if node is not None and claim.node != name and not _is_cell_again(change, node, claim):
         text = f"there is already a node {name}: choose another name, or create a claim for it"
         raise conflict("node_exists", text)
     claim.uses += 1
@@ -137,6 +156,35 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
     if not claim.needs_approval:
         _certify(change, authority, node)
     return Enrolled(node, True)
+
+
+def _is_cell_again(change: Change, node: Node, claim: Claim) -> bool:
+    """Tell whether a cell that was removed comes back: a StatefulSet uses its names again."""
+    before = change.transaction.get_one(Claim, node.claim)
+    return node.state == "decommissioned" and bool(before.cell_hosts and claim.cell_hosts)
+
+
+def enrol_gateway(
+    change: Change, authority: Authority, name: str, cell: Node, labels: dict[str, str]
+) -> Node:
+    """Make a node an active gateway with a cell's key and these labels."""
+    node = change.transaction.get(Node, name, with_for_update=True)
+    claim = change.transaction.get_one(Claim, cell.claim)
+    if node is None:
+        node = Node(name=name, enrolled_at=change.now)
+        _begin(node, claim, cell.public_key, cell.request)
+        node.labels = labels
+        change.add(node, "node_enrolled")
+    elif (node.state, node.public_key) == ("active", cell.public_key):
+        relabel(change, node, labels)
+        return node
+    else:
+        with change.to(node, "node_enrolled"):
+            _revoke_certificates(change, node)
+            _begin(node, claim, cell.public_key, cell.request)
+            node.labels = labels
+    _certify(change, authority, node)
+    return node
 
 
 def _begin(node: Node, claim: Claim, public_key: str, request_pem: str) -> None:
@@ -182,8 +230,9 @@ def approve(change: Change, authority: Authority, name: str) -> Node:
     return node
 
 
-def expel(change: Change, name: str, state: str) -> Node:
-    """Take all rights from a node; ``state`` is ``revoked`` or ``decommissioned``.
+def expel(change: Change, name: str, state: str, *, bars_name: bool = True) -> Node:
+    """Take all rights from a node; ``state`` is ``revoked`` or ``decommissioned``. Unless it
+    ``bars_name``, another key may have the name at once.
 
     Raises:
         ProblemError: 404.
@@ -194,7 +243,9 @@ def expel(change: Change, name: str, state: str) -> Node:
             node.state, node.certificate, node.expires_at = state, None, None
             _revoke_certificates(change, node)
             of_node = (Certificate.node == name) & (Certificate.expires_at > change.now)
-            change.transaction.execute(update(Certificate).where(of_node).values(is_barred=True))
+            if bars_name:
+                barred = update(Certificate).where(of_node).values(is_barred=True)
+                change.transaction.execute(barred)
     return node
 
 

@@ -63,6 +63,13 @@ LabelPair = Annotated[str, like(rf"{_KEY}=[^\x00-\x1f\x7f]{{0,128}}", "KEY=VALUE
 Word = Annotated[str, _line(1, 64)]
 Line = Annotated[str, _line(1, 128)]
 LongLine = Annotated[str, _line(1, 512)]
+CellHost = Annotated[
+    str,
+    like(
+        r"(?:(?:[A-Za-z0-9.:-]|\{node\}){1,253}|[0-9A-Fa-f.:]{2,45}/[0-9]{1,3})",
+        "a host name, in which {node} stands for the cell's name; an address; or a network",
+    ),
+]
 Role = Literal["vehicle", "edge"]
 
 

@@ -150,7 +150,7 @@ class Claim(Table):
     """The right to enrol nodes of a role, with labels, for a time and a number of nodes."""
 
     __tablename__ = "claim"
-    AUDITED = ("role", "node", "labels", "uses_max")
+    AUDITED = ("role", "node", "labels", "uses_max", "cell_hosts")
 
     id: Mapped[str] = mapped_column(String(16), primary_key=True)
     digest: Mapped[str] = mapped_column(_DIGEST)
@@ -165,6 +165,8 @@ class Claim(Table):
     created_at: Mapped[datetime] = mapped_column(UtcTime)
     expires_at: Mapped[datetime] = mapped_column(UtcTime)
     revoked_at: Mapped[datetime | None] = mapped_column(UtcTime)
+    cell_hosts: Mapped[list[str] | None] = mapped_column(JSON(none_as_null=True))
+    """Set: its gateways may be a data centre's cells, with brokers at these hosts."""
 
     __table_args__ = (Index("ix_claim_created_at_id", "created_at", "id"),)
 
@@ -194,6 +196,39 @@ class Node(Table):
     revision: Mapped[int] = mapped_column(default=1)
 
     __table_args__ = (Index("ix_node_state_name", "state", "name"),)
+
+
+class Cell(Table):
+    """A data centre's cell, as of its last check-in (``control.cells``)."""
+
+    __tablename__ = "cell"
+    AUDITED = ("host", "port")
+
+    name: Mapped[str] = mapped_column(ForeignKey("node.name"), primary_key=True)
+    host: Mapped[str] = mapped_column(String(253), unique=True)
+    port: Mapped[int] = mapped_column()
+    state: Mapped[str] = mapped_column(String(16))
+    is_to_drain: Mapped[bool] = mapped_column(default=False)
+    """An operator's order."""
+    is_listed: Mapped[bool] = mapped_column(default=False)
+    boot: Mapped[str] = mapped_column(_DIGEST, default="")
+    epoch: Mapped[int] = mapped_column(BigInteger, default=0)
+    jobs: Mapped[list[str]] = mapped_column(JSON, default=list)
+    """Those for which it has a gateway node."""
+    gateways: Mapped[list[Json]] = mapped_column(JSON, default=list)
+    """The figures of those that it runs."""
+    seen_at: Mapped[datetime] = mapped_column(UtcTime)
+
+
+class ListOfCells(Table):
+    """The newest list of cells, which whoever leads signs; one row."""
+
+    __tablename__ = "cell_list"
+
+    id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+    number: Mapped[int] = mapped_column(BigInteger)
+    cells: Mapped[list[Json]] = mapped_column(JSON)
+    spread_seconds: Mapped[float] = mapped_column(Double)
 
 
 class NodeEvent(Table):

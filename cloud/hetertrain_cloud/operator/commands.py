@@ -94,6 +94,10 @@ def _list_alerts(client: Any, a: argparse.Namespace) -> None:
         print_table(found["items"], columns, "all is well")
 
 
+def _remove_cell(client: Any, a: argparse.Namespace) -> None:
+    client.ask("DELETE", f"/cells/{a.name}", query={"force": a.force})
+
+
 def _verify(client: Any, a: argparse.Namespace) -> int:
     found = client.get("/audit/verification")
     show(a, found)
@@ -205,6 +209,29 @@ COMMANDS = (
         "name is_online job doing members has_own_broker version local backlog_updates waiting_for",
     ),
     listing(
+        "cell list",
+        "list a data centre's cells",
+        "/cells",
+        "name host port state is_up is_to_drain sessions backlog_updates seen_at",
+    ),
+    call("cell show", "show a cell and its gateways", "GET /cells/{name}", NAME),
+    call(
+        "cell drain",
+        "have a cell send its vehicles on, and forward its backlog",
+        "POST /cells/{name}/drain",
+        NAME,
+    ),
+    call("cell resume", "let a drained cell serve again", "POST /cells/{name}/resume", NAME),
+    command(
+        "cell remove",
+        "forget a drained cell, and decommission its gateways",
+        _remove_cell,
+        NAME,
+        argument(
+            "--force", action="store_true", help="also if it is not drained: lose its backlog"
+        ),
+    ),
+    listing(
         "claim list",
         "list claims",
         "/claims",
@@ -230,6 +257,14 @@ COMMANDS = (
             help="each node waits for approval",
         ),
         argument("--hours", type=int, default=24, help="how long it is valid (24)"),
+        argument(
+            "--cell-host",
+            dest="cell_hosts",
+            action="append",
+            metavar="HOST",
+            help="for a data centre's cells, once or more: a host that they may have, such as "
+            "{node}.cells.example.org, or a network",
+        ),
         shows="secret",
         adds=add_fleet_key,
     ),

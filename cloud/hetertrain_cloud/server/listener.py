@@ -13,6 +13,7 @@ from hetertrain.logging import get_logger
 from hetertrain.service import Mailbox, Stop
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
+from hetertrain.wire.cells import CellList
 from hetertrain.wire.reports import AggregatorStatus, CellMembers, LogLines
 from hetertrain_cloud.control.broker.own_role import complete_role
 from hetertrain_cloud.control.fleet import members_known
@@ -92,13 +93,20 @@ class Listener:
                 self._live.hear(message)
             case CellMembers() if topic == topics.members(message.job, message.cell):
                 self._hear_members(message)
-            case LogLines() if topic == topics.log(message.node):
+            case CellList():
+                pass  # Our own.
+            case LogLines() if topic in self._log_topics(message.node):
                 if len(frame) > FRAME_BYTES_MAX or not self._logs.take(message):
                     is_alone = len(self._plane.leadership.members()) <= 1  # Else another asked.
                     report = self._log.warning if is_alone else self._log.debug
                     report("frame_refused", topic=topic[:128], reason="unasked")
             case _:
                 self._log.warning("frame_refused", topic=topic[:128], reason="misplaced")
+
+    def _log_topics(self, node: str) -> tuple[str, ...]:
+        """Return where a node's log may come from: itself, or the gateway that hears it."""
+        seen = self._live.node(node)
+        return (topics.log(node), *([topics.log(seen.via)] if seen and seen.via else ()))
 
     def _hear_members(self, report: CellMembers) -> None:
         """Take a gateway's report on its cell, as far as its nodes are enrolled."""

@@ -1,6 +1,7 @@
-"""What the control plane tells nodes: each job's order, and each vehicle's assignment.
+"""What the control plane tells nodes: each job's order, each vehicle's assignment, and the list of
+cells.
 
-Both are signed and numbered, and the broker retains them. Only what has changed is sent.
+All are signed and numbered, and the broker retains them. Only what has changed is sent.
 """
 
 from __future__ import annotations
@@ -17,8 +18,10 @@ from hetertrain.core.frames import pack
 from hetertrain.core.messages import Assignment, JobOrder, WantedJob
 from hetertrain.identity.security import Signer
 from hetertrain.wire import topics
+from hetertrain.wire.cells import CellList
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.signing import signed
+from hetertrain_cloud.control.cell_list import CellWatch
 from hetertrain_cloud.control.jobs import order_to_nodes, wanted_jobs
 from hetertrain_cloud.control.ota.rollouts import Rollouts
 from hetertrain_cloud.control.plane import BATCH, ControlPlane
@@ -35,6 +38,8 @@ class Orders:
         self._plane, self._live, self._database = plane, plane.live, plane.database
         self._connection, self._sign, self._rollouts = connection, signer.sign, rollouts
         self._announced: dict[str, JobOrder] = {}
+        self._cells = CellWatch(plane)
+        self._listed: CellList | None = None
         self._assigned: dict[str, tuple[tuple[WantedJob, ...], tuple[bytes, ...], str]] = {}
         """What each vehicle was told last: its jobs, its releases, and through which gateway."""
         self._numbers: tuple[dict[str, int], dict[str, str]] | None = None
@@ -44,6 +49,7 @@ class Orders:
 
     def forget(self) -> None:
         """Have everything sent again."""
+        self._listed = None
         self._announced, self._assigned, self._numbers = {}, {}, None
 
     def forget_jobs(self, jobs: Collection[str]) -> None:
@@ -61,7 +67,10 @@ class Orders:
         self._numbers = None
 
     def announce(self) -> None:
-        """Tell the nodes of each job whether they are to train, if that has changed."""
+        """Tell the nodes of each job whether they are to train, and vehicles which cells there
+        are, if that has changed.
+        """
+        self._list_cells()
         if self._live.broker_error:
             return
         with self._database.read() as transaction:
@@ -75,6 +84,13 @@ class Orders:
             frame = pack(order)
             self._connection.publish((Outgoing(topics.order(job.name), frame, retain=True),))
             self._announced[job.name] = order
+
+    def _list_cells(self) -> None:
+        cells = self._cells.look()
+        if cells is not None and cells != self._listed and not self._live.broker_error:
+            frame = pack(signed(cells, "", "", self._sign))
+            self._connection.publish((Outgoing(topics.CELLS, frame, retain=True),))
+            self._listed = cells
 
     def assign(self) -> None:
         """Tell each vehicle for which jobs it is wanted, and which models it is to use, if that has

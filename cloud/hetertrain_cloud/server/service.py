@@ -202,7 +202,9 @@ class ControlService:
     def _ask_for_log(self, node: str, number: int) -> None:
         request = LogRequest(node=node, number=number)
         request = signed(request, "", "", self._signer.sign)
-        self._connection.publish((Outgoing(topics.inbox(node), pack(request)),))
+        seen = self._live.node(node)
+        inbox = topics.inbox(seen.via if seen is not None and seen.via else node)
+        self._connection.publish((Outgoing(inbox, pack(request)),))
 
 
 def configure_server(app: FastAPI, settings: CloudSettings, credential: Path) -> uvicorn.Config:

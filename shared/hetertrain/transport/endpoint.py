@@ -29,6 +29,8 @@ class Endpoint:
     """
     websocket_path: str | None = None
     """Set: MQTT over WebSocket at this path, for networks that pass nothing but HTTPS."""
+    checks_host: bool = True
+    """False: any certificate of the CA will do, as for a broker that we run on this machine."""
 
 
 def tls_context(endpoint: Endpoint) -> ssl.SSLContext | None:
@@ -47,4 +49,6 @@ def trust_of(endpoint: Endpoint) -> ssl.SSLContext | None:
     """Return whom a connection trusts, and no certificate of ours; None: it is without TLS."""
     if endpoint.ca_file is None:
         return None
-    return ssl.create_default_context(cafile=endpoint.ca_file)
+    context = ssl.create_default_context(cafile=endpoint.ca_file)
+    context.check_hostname = endpoint.checks_host
+    return context

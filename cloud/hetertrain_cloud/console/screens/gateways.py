@@ -9,6 +9,7 @@ from typing import Any
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.elements import card, link
 from hetertrain_cloud.console.list_screen import Column, List
+from hetertrain_cloud.console.screens.cells import cell_list
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.view import Screen, View, to
 
@@ -93,11 +94,18 @@ async def build(view: View) -> None:
     with view.head():
         if view.may("claims:write"):
             link("Add a gateway", ADD, "button button-primary")
-    with card("", "card-flush"):
+    has_cells = bool((await view.api.get("/cells", limit=1))["items"])
+    lists = [cell_list(view)] if has_cells else []
+    with card("Gateways" if has_cells else "", "card-flush"):
         read = partial(view.api.get, "/gateways")
         nothing = view.offer("claims:write", *NOTHING)
-        gateways = List(view, "Gateways", read, COLUMNS, nothing=nothing)
-    await view.live(gateways.refresh)
+        lists.append(List(view, "Gateways", read, COLUMNS, nothing=nothing))
+
+    async def refresh() -> None:
+        for each in lists:
+            await each.refresh()
+
+    await view.live(refresh)
 
 
 SCREEN = Screen("/gateways", "Gateways", build, "nodes:read", "Fleet", "Gateways")

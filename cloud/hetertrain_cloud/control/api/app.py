@@ -18,6 +18,7 @@ from hetertrain import __version__
 from hetertrain.errors import StoreError
 from hetertrain_cloud.control.api import (
     brokers,
+    cells,
     claims,
     files,
     fleet,
@@ -42,7 +43,7 @@ from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError
 from hetertrain_cloud.control.readiness import DatabaseProbe
 
-PARTS = (users, claims, brokers, nodes, fleet, jobs, files, versions, releases, system)
+PARTS = (users, claims, brokers, cells, nodes, fleet, jobs, files, versions, releases, system)
 BODY_BYTES_MAX = 64 << 10
 SAFE_METHODS = ("GET", "HEAD", "OPTIONS")
 HEADERS = {

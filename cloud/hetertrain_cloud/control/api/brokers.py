@@ -14,12 +14,12 @@ from starlette.concurrency import run_in_threadpool
 
 from hetertrain.errors import CredentialError
 from hetertrain.identity.broker_renewal import names_digest
-from hetertrain.identity.security import REQUEST_CHARACTERS_MAX, read_request
+from hetertrain.identity.security import REQUEST_CHARACTERS_MAX, certified_role, read_request
 from hetertrain.logging import get_logger
 from hetertrain_cloud.control import enrolment
 from hetertrain_cloud.control.api.convention import Plane
 from hetertrain_cloud.control.api.limits import limited
-from hetertrain_cloud.control.authority import OWN_LIFETIME, hosts_of, normal_hosts
+from hetertrain_cloud.control.authority import CELL_UNIT, OWN_LIFETIME, hosts_of, normal_hosts
 from hetertrain_cloud.control.broker.acl_source import LOOK_SECONDS
 from hetertrain_cloud.control.fields import Body, Name
 from hetertrain_cloud.control.plane import ControlPlane
@@ -130,6 +130,10 @@ def _authenticate(
     if not is_own or not (hosts := hosts_of(certificate)):
         text = "this is no broker's certificate of the fleet with its key: see `broker files`"
         raise ProblemError(403, "broker_refused", text)
+    if certified_role(certificate) == CELL_UNIT:  # Else it would outlive its cell's revocation.
+        raise ProblemError(
+            403, "broker_refused", "a cell's broker gets all this with its check-ins"
+        )
     if retired := normal_hosts(hosts) & normal_hosts(plane.retired_broker_hosts):
         raise ProblemError(403, "broker_refused", f"{min(retired)} is in retired_broker_hosts")
     return certificate, key

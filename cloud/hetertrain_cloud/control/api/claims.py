@@ -64,6 +64,7 @@ class ClaimShown(Body):
     created_at: datetime
     expires_at: datetime
     revoked_at: datetime | None
+    cell_hosts: list[str] | None = Field(description="set: it is for a data centre's cells")
 
 
 class ClaimMade(Body):

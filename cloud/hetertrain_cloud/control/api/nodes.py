@@ -10,6 +10,7 @@ from fastapi import APIRouter, Path, Query, Response
 from pydantic import Field, model_validator
 from sqlalchemy import select
 from sqlalchemy.exc import OperationalError
+from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.orm import load_only
 
 from hetertrain_cloud.control import diagnosis, enrolment, events
@@ -25,6 +26,7 @@ from hetertrain_cloud.control.api.convention import (
     store_unavailable,
 )
 from hetertrain_cloud.control.audit import Change
+from hetertrain_cloud.control.cells import is_cell_gateway
 from hetertrain_cloud.control.database import find
 from hetertrain_cloud.control.fields import (
     LABELS_MAX,
@@ -406,7 +408,7 @@ def read_node_log(name: NodeName, caller: Caller, plane: Plane) -> LogTail:
     """Ask a node for the last lines of its log. The audit trail notes that they were asked for."""
     with plane.change(caller.name) as change:
         node = change.find(Node, name)
-        logs = _logs_of(plane, name)
+        logs = _logs_of(plane, change.transaction, name)
         node.message_number = number_after(node.message_number, change.now)
         change.note("node_log_read", node)
     answer = logs.read(name, node.message_number)
@@ -417,14 +419,14 @@ def read_node_log(name: NodeName, caller: Caller, plane: Plane) -> LogTail:
     return LogTail(node=name, at=plane.now(), lines=lines)
 
 
-def _logs_of(plane: ControlPlane, name: str) -> NodeLogs:
+def _logs_of(plane: ControlPlane, transaction: Transaction, name: str) -> NodeLogs:
     """Return who asks for a node's log.
 
     Raises:
         ProblemError: 409 or 503, the node cannot be asked.
     """
     seen = plane.live.node(name)
-    if seen is not None and seen.via:
+    if seen is not None and seen.via and not is_cell_gateway(transaction, seen.via):
         text = f"{name} is behind gateway {seen.via}, whose own broker cannot be reached from here"
         raise conflict("node_behind_gateway", text)
     if plane.logs is None or plane.live.broker_error:

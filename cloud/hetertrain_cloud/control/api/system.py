@@ -21,6 +21,7 @@ from starlette.concurrency import run_in_threadpool
 
 from hetertrain import __version__
 from hetertrain_cloud.control import alerts, audit, users
+from hetertrain_cloud.control.api.cells import gauge_cells
 from hetertrain_cloud.control.api.convention import (
     Caller,
     Limit,
@@ -316,6 +317,7 @@ def show_metrics(plane: Plane) -> Response:
     registry = CollectorRegistry()
     _gauge_fleet(registry, plane)
     _gauge_jobs(registry, plane)
+    gauge_cells(registry, plane)
     return Response(generate_latest(registry), media_type="text/plain; version=0.0.4")
 
 

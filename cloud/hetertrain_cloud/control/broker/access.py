@@ -22,6 +22,7 @@ WATCHED = (
     topics.log(_ANY),
     topics.status(_ANY, _ANY),
     topics.members(_ANY, _ANY),
+    topics.CELLS,  # A broker that refuses this predates the list: see ``own_role``.
 )
 """What the control plane listens to."""
 ORDERS = (topics.order(_ANY), topics.jobs(_ANY), topics.inbox(_ANY), topics.CELLS)
@@ -53,7 +54,7 @@ def broadcasts(role: str, jobs: Iterable[str]) -> frozenset[str]:
         for topic in (topics.down(job, cell, _ANY), topics.sync(job, cell), topics.order(job))
     )
     if role == GATEWAY_ROLE:
-        return heard
+        return heard | {topics.CELLS}
     return heard | {topics.CELLS, *(topics.presence(job, _ANY) for job in (topics.NO_JOB, *jobs))}
 
 

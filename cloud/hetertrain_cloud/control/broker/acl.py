@@ -100,7 +100,9 @@ def cell_acl(fleet: FleetRights, gateways: Collection[str]) -> str:
         # The control plane does not reach this broker: gateways pass its signed orders on.
         more = {topics.CELLS, topics.jobs(_ANY), *map(topics.order, jobs)}
         more |= {topics.presence(job, name) for job in (topics.NO_JOB, *jobs)}
-        users[name] = Rights(own.publish | more, own.subscribe | {topics.first_state(_ANY)})
+        # Also vehicles that have no job, or come for one that has no gateway yet.
+        heard = {topics.first_state(_ANY), topics.state(_ANY), topics.log(_ANY)}
+        users[name] = Rights(own.publish | more, own.subscribe | heard)
     return _render(fleet, users)
 
 

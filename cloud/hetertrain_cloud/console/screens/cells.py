@@ -1,0 +1,83 @@
+"""A data centre's cells, on the screen of gateways: how each is, and draining and removing one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from hetertrain_cloud.console import words
+from hetertrain_cloud.console.elements import card
+from hetertrain_cloud.console.list_screen import Action, Column, List
+from hetertrain_cloud.console.screens.nodes import node_cell
+from hetertrain_cloud.console.view import View
+
+Cell = Mapping[str, Any]
+TONES = {"serving": "good", "draining": "warning", "lost": "bad"}
+
+
+def status(cell: Cell) -> dict[str, str]:
+    """Say how a cell is."""
+    down = [each["job"] for each in cell["gateways"] if not each["is_up"]]
+    notes = (
+        "an operator has drained it" if cell["is_to_drain"] else "",
+        "it has ended" if cell["state"] == "drained" and not cell["is_up"] else "",
+        f"no gateway for {', '.join(down)}" if down and cell["is_up"] else "",
+    )
+    tone = TONES.get(cell["state"], "quiet")
+    return {"text": cell["state"], "tone": tone, "note": "; ".join(filter(None, notes))}
+
+
+def backlog(cell: Cell) -> str:
+    """Say what a cell still has to deliver."""
+    num = cell["backlog_updates"]
+    return f"{words.many(num, 'update')}, {words.size(cell['backlog_bytes'])}" if num else "nothing"
+
+
+COLUMNS = (
+    Column("Cell", lambda cell: node_cell(cell["name"]), "link"),
+    Column("Status", status, "pill"),
+    Column("Address", lambda cell: f"{cell['host']}:{cell['port']}", "code", phone=False),
+    Column("Sessions", "sessions", "number"),
+    Column("To deliver", backlog),
+    Column("Last seen", lambda cell: "now" if cell["is_up"] else cell["seen_at"], "ago"),
+)
+
+
+def cell_list(view: View) -> List:
+    """Show the cells."""
+
+    def ask(question: str, text: str, word: str, method: str, path: str) -> None:
+        async def do() -> None:
+            if await view.attempt(view.api.send(method, path), "The order is saved."):
+                await cells.refresh()
+
+        view.confirm(question, text, word, do)
+
+    def drain(cell: Cell) -> None:
+        text = "Its vehicles move to other cells, and it forwards its backlog to the cloud."
+        ask(f"Drain {cell['name']}?", text, "Drain", "POST", f"/cells/{cell['name']}/drain")
+
+    def resume(cell: Cell) -> None:
+        text = "Its share of the vehicles returns to it."
+        ask(f"Resume {cell['name']}?", text, "Resume", "POST", f"/cells/{cell['name']}/resume")
+
+    def remove(cell: Cell) -> None:
+        text = "Its gateways are decommissioned. If it is started again, it enrols anew."
+        ask(f"Remove {cell['name']}?", text, "Remove", "DELETE", f"/cells/{cell['name']}")
+
+    actions = [
+        Action("Drain", drain, lambda cell: not cell["is_to_drain"] and cell["state"] != "drained"),
+        Action("Resume", resume, lambda cell: cell["is_to_drain"]),
+        Action("Remove", remove, lambda cell: cell["state"] == "drained", rare=True),
+    ]
+    with card("Cells of the data centre", "card-flush"):
+        cells = List(
+            view,
+            "Cells",
+            partial(view.api.get, "/cells"),
+            COLUMNS,
+            actions if view.may("nodes:write") else [],
+            nothing=("No cell any more", "Vehicles use the cloud's broker."),
+        )
+    return cells

@@ -1,0 +1,310 @@
+"""The cells of a data centre: which may join under which address, their gateways, and the list that
+vehicles choose from. All of it is in the database, so any replica takes a check-in.
+
+A cell is a gateway node that enrolled with a claim for cells. For each job that it serves, it gets
+a further gateway node with the same key and the job's labels.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Collection, Sequence
+from dataclasses import asdict, replace
+from datetime import datetime, timedelta
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from pydantic import ValidationError
+from sqlalchemy import func, select
+from sqlalchemy.orm import Session as Transaction
+
+from hetertrain.core.messages import GATEWAY_ROLE
+from hetertrain.identity.check_in import GATEWAYS_MAX, SIGNED_PREFIX, CellJob, CheckIn
+from hetertrain.identity.security import read_request
+from hetertrain.wire import topics
+from hetertrain.wire.cells import (
+    CELLS_MAX,
+    SPREAD_SECONDS_MAX,
+    CellAddress,
+    CellList,
+    gateway_name,
+)
+from hetertrain_cloud.control import enrolment
+from hetertrain_cloud.control.audit import Change
+from hetertrain_cloud.control.authority import (
+    CLOCK_SKEW,
+    OWN_LIFETIME,
+    Authority,
+    hosts_of,
+    normal_hosts,
+)
+from hetertrain_cloud.control.jobs import running_first
+from hetertrain_cloud.control.problems import ProblemError, conflict, many
+from hetertrain_cloud.control.tables import Cell, Claim, Job, ListOfCells, Node, number_after
+
+SILENCE = timedelta(seconds=30)
+"""A cell that has not checked in for so long counts as down, ..."""
+LOST = timedelta(seconds=120)
+"""... and after so long it leaves the list. Its vehicles have moved on long before."""
+MOVING_PER_SECOND, SPREAD_SECONDS_MIN = 100, 5.0
+"""A change of the list is spread over a second for so many vehicles of the fleet."""
+
+
+def authenticate(change: Change, text: str, signature: str) -> tuple[CheckIn, Node]:
+    """Return a check-in and its cell's node, locked.
+
+    Raises:
+        ProblemError: 403, it is not signed by an active cell, or not lately; 422, it is malformed.
+    """
+    try:
+        said, signed = CheckIn.model_validate_json(text), bytes.fromhex(signature)
+    except (ValidationError, ValueError) as error:
+        raise ProblemError(422, "request_invalid", "the check-in is malformed") from error
+    refusal = ProblemError(403, "cell_refused", f"{said.name} is not an active cell with this key")
+    node = change.transaction.get(Node, said.name, with_for_update=True)
+    if node is None:
+        raise refusal
+    try:
+        key = read_request(node.request)[1]
+        key.verify(signed, SIGNED_PREFIX + text.encode(), ec.ECDSA(hashes.SHA256()))
+    except InvalidSignature:
+        raise refusal from None
+    if abs(change.now.timestamp() - said.at) > CLOCK_SKEW.total_seconds():
+        text = f"the clock of {said.name} is more than ten minutes off the control plane's"
+        raise ProblemError(403, "cell_clock_wrong", text)
+    if node.state == "decommissioned":
+        raise ProblemError(403, "cell_removed", f"{said.name} was removed: restart it to enrol")
+    # A cell's gateways have its key and claim, but are no cells: the request has the cell's name.
+    if node.state != "active" or read_request(node.request)[0] != node.name:
+        raise refusal
+    return said, node
+
+
+def check_in(change: Change, said: CheckIn, node: Node, reserved_hosts: Collection[str]) -> Cell:
+    """Note how a cell is.
+
+    Raises:
+        ProblemError: 403, it may not have this host; 409, there are too many cells.
+    """
+    transaction, (host,) = change.transaction, normal_hosts([said.host])
+    cell = transaction.get(Cell, node.name, with_for_update=True)
+    _check_host(change, node, host, reserved_hosts)
+    if cell is None:
+        if (transaction.scalar(select(func.count()).select_from(Cell)) or 0) >= CELLS_MAX:
+            raise conflict("cells_full", f"there are {CELLS_MAX} cells: remove one first")
+        cell = Cell(name=node.name, host=host, port=said.port, state="starting", seen_at=change.now)
+        change.add(cell, "cell_added")
+    if said.state == "serving" and (cell.state, cell.boot) != ("serving", said.boot):
+        cell.epoch = number_after(cell.epoch, change.now)
+    # One that restarts stays listed, so that its vehicles need not move.
+    cell.is_listed = {"serving": True, "drained": False}.get(said.state, cell.is_listed)
+    cell.host, cell.port, cell.boot, cell.state = host, said.port, said.boot, said.state
+    cell.gateways, cell.seen_at = [each.model_dump() for each in said.gateways], change.now
+    return cell
+
+
+def _check_host(change: Change, node: Node, host: str, reserved: Collection[str]) -> None:
+    """Whoever has a certificate for a host can pose as the server there."""
+    allowed = change.transaction.get_one(Claim, node.claim).cell_hosts or []
+    other = change.transaction.scalar(select(Cell.name).where(Cell.host == host))
+    if not any(_allows(pattern, node.name, host) for pattern in allowed):
+        why = f"its claim allows {', '.join(allowed) or 'none'} (see claim create --cell-host)"
+    elif host in normal_hosts(reserved):
+        why = "it is a name of the API, of the cloud's broker, or of a retired one"
+    elif other not in (None, node.name):
+        why = f"it is the host of cell {other}"
+    else:
+        return
+    raise ProblemError(403, "cell_host_refused", f"{node.name} may not have the host {host}: {why}")
+
+
+def _allows(pattern: str, node: str, host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host) in ipaddress.ip_network(pattern)
+    except ValueError:
+        return host == pattern.replace("{node}", node).lower()
+
+
+def broker_certificate(
+    authority: Authority, node: Node, host: str, held: str, now: datetime
+) -> str:
+    """Return the certificate of a cell's broker: the one that it holds, while that will do."""
+    key = read_request(node.request)[1]
+    try:
+        found = x509.load_pem_x509_certificate(held.encode())
+        is_right = found.public_key() == key and normal_hosts(hosts_of(found)) == {host}
+        if is_right and not authority.is_due(found, now):
+            return held
+    except (ValueError, x509.InvalidVersion):
+        pass  # It has none yet.
+    return authority.issue_server((host,), key, now, OWN_LIFETIME, is_cell=True).pem
+
+
+def assign_jobs(
+    change: Change, authority: Authority, cell: Cell, node: Node
+) -> tuple[list[CellJob], list[Node]]:
+    """Give a cell a gateway for each job that runs or that it asks for, and retire those of deleted
+    jobs. Return all jobs, and the nodes whose rights have changed.
+    """
+    change = replace(change, actor=f"cell {cell.name}")
+    jobs = change.transaction.scalars(select(Job).order_by(*running_first())).all()
+    changed = _expel_gateways(change, cell, "decommissioned", but={job.name for job in jobs})
+    asked = {each["job"] for each in cell.gateways}
+    found = [CellJob(name=topics.NO_JOB, is_running=True, certificate=node.certificate)]
+    for place, job in enumerate(jobs):
+        runs, certificate = job.wanted == "running" and job.state != "completed", None
+        if job.name in asked or job.name in cell.jobs or (runs and place < GATEWAYS_MAX):
+            gateway, is_changed = _gateway(change, authority, cell, node, job)
+            certificate = None if gateway is None else gateway.certificate
+            changed += [gateway] if gateway is not None and is_changed else []
+        found.append(CellJob(name=job.name, is_running=runs, certificate=certificate))
+    return found, changed
+
+
+def _gateway(
+    change: Change, authority: Authority, cell: Cell, node: Node, job: Job
+) -> tuple[Node | None, bool]:
+    """Return a cell's gateway for a job, and whether it changed. None: it was revoked, or another
+    node has its name.
+    """
+    name, labels = gateway_name(cell.name, job.name), job.missing({})
+    gateway = change.transaction.get(Node, name)
+    if gateway is not None:
+        is_former = gateway.state == "decommissioned" and gateway.role == GATEWAY_ROLE
+        is_own = job.name in cell.jobs or (is_former and _cell_of(gateway) == cell.name)
+        if not is_own or gateway.state == "revoked":
+            return None, False
+        wanted = ("active", node.public_key, labels)
+        if (gateway.state, gateway.public_key, gateway.labels) == wanted:
+            return gateway, False
+    cell.jobs = sorted({*cell.jobs, job.name})
+    return enrolment.enrol_gateway(change, authority, name, node, labels), True
+
+
+def _cell_of(gateway: Node) -> str:
+    return read_request(gateway.request)[0]
+
+
+def _expel_gateways(
+    change: Change, cell: Cell, state: str, but: Collection[str] = ()
+) -> list[Node]:
+    gone = [job for job in cell.jobs if job not in but]
+    cell.jobs = [job for job in cell.jobs if job in but]
+    return [_expel(change, gateway_name(cell.name, job), state) for job in gone]
+
+
+def _expel(change: Change, name: str, state: str) -> Node:
+    node = change.find(Node, name)
+    if node.state == "revoked":  # A stolen key stays barred.
+        return node
+    return enrolment.expel(change, name, state, bars_name=state == "revoked")
+
+
+def gateway_names(cell: Cell) -> list[str]:
+    """Return the nodes that share a cell's broker."""
+    return [gateway_name(cell.name, job) for job in (topics.NO_JOB, *cell.jobs)]
+
+
+def is_cell_gateway(transaction: Transaction, name: str) -> bool:
+    """Tell whether a node is a gateway of some cell."""
+    return any(name in gateway_names(cell) for cell in transaction.scalars(select(Cell)))
+
+
+def is_up(cell: Cell, now: datetime) -> bool:
+    """Tell whether a cell's process checks in."""
+    return now < cell.seen_at + SILENCE
+
+
+def total(cell: Cell, figure: str) -> int:
+    """Return the sum of a figure over a cell's gateways, by its last check-in."""
+    return sum(each[figure] for each in cell.gateways)
+
+
+def order_drain(change: Change, name: str, *, is_to_drain: bool) -> Cell:
+    """Have a cell drain, or serve again.
+
+    Raises:
+        ProblemError: 404.
+    """
+    cell = change.find(Cell, name)
+    if cell.is_to_drain != is_to_drain:
+        cell.is_to_drain = is_to_drain
+        change.note("cell_drained" if is_to_drain else "cell_resumed", cell)
+    return cell
+
+
+def remove(change: Change, name: str, *, is_forced: bool) -> list[Node]:
+    """Forget a cell, and decommission its nodes; return these. Its name can enrol again.
+
+    Raises:
+        ProblemError: 404; 409, it may hold updates that would be lost.
+    """
+    cell = change.find(Cell, name)
+    backlog = total(cell, "backlog_updates")
+    if not is_forced and (cell.state != "drained" or backlog):
+        holds = f"holds {many(backlog, 'update', 'updates')}" if backlog else "is not drained"
+        text = f"{name} {holds}: drain it first, or use --force and lose what it has not forwarded"
+        raise conflict("cell_not_drained", text)
+    nodes = [_expel(change, name, "decommissioned")]
+    nodes += _expel_gateways(change, cell, "decommissioned")
+    change.note("cell_removed", cell, before=cell.audited())
+    change.transaction.delete(cell)
+    return nodes
+
+
+def due_cells(transaction: Transaction, lost_before: datetime | None) -> Sequence[str]:
+    """Return the cells to ``take_out``: expelled ones, and those silent since before a time."""
+    found = transaction.execute(select(Cell, Node.state).join(Node, Node.name == Cell.name))
+    return [
+        cell.name
+        for cell, state in found
+        if (state != "active" and (cell.is_listed or cell.jobs))
+        or (cell.is_listed and lost_before is not None and cell.seen_at < lost_before)
+    ]
+
+
+def take_out(change: Change, name: str) -> list[Node]:
+    """Take a cell off the list until it checks in. If its node was expelled, so are its gateways,
+    which have the same key; return these.
+    """
+    node, cell = change.find(Node, name), change.find(Cell, name)
+    cell.is_listed, cell.state = False, cell.state if cell.state == "drained" else "lost"
+    if node.state == "active":
+        return []
+    return _expel_gateways(change, cell, "revoked" if node.state == "revoked" else "decommissioned")
+
+
+def addresses(transaction: Transaction) -> tuple[CellAddress, ...]:
+    """Return what the list is to say."""
+    return tuple(
+        CellAddress(
+            name=cell.name,
+            host=cell.host,
+            port=cell.port,
+            epoch=cell.epoch,
+            is_draining=cell.is_to_drain or cell.state == "draining",
+        )
+        for cell in transaction.scalars(select(Cell).where(Cell.is_listed).order_by(Cell.name))
+    )
+
+
+def stored_list(transaction: Transaction) -> CellList | None:
+    """Return the newest list, to be signed; None: there never was a cell."""
+    row = transaction.get(ListOfCells, 1)
+    if row is None:
+        return None
+    cells = tuple(CellAddress(**each) for each in row.cells)
+    return CellList(number=row.number, cells=cells, spread_seconds=row.spread_seconds)
+
+
+def store_list(transaction: Transaction, now: datetime) -> None:
+    """Make the next list of the cells as they are."""
+    row = transaction.get(ListOfCells, 1, with_for_update=True) or ListOfCells(id=1, number=0)
+    fleet = transaction.scalar(select(func.count()).where(Node.state == "active")) or 0
+    seconds = min(max(SPREAD_SECONDS_MIN, fleet / MOVING_PER_SECOND), SPREAD_SECONDS_MAX)
+    row.cells = [asdict(cell) for cell in addresses(transaction)]
+    row.number, row.spread_seconds = number_after(row.number, now), seconds
+    transaction.add(row)
+    transaction.flush()

@@ -1,0 +1,1 @@
+"""A data centre's cell: a Mosquitto and a gateway for each job, run by one process."""

@@ -1,0 +1,193 @@
+"""A cell's side of the control plane: enrols it, checks in, and keeps on its volume all that it
+needs to start again without the control plane.
+"""
+
+from __future__ import annotations
+
+import secrets
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from hetertrain import config
+from hetertrain.errors import ControlError, HetertrainError, SettingsError
+from hetertrain.identity.acl_folder import AclFolder
+from hetertrain.identity.broker_renewal import CERTIFICATE_FILE as BROKER_CERTIFICATE_FILE
+from hetertrain.identity.check_in import (
+    CHECK_IN_SECONDS,
+    SIGNED_PREFIX,
+    CheckIn,
+    GatewayFigures,
+    Instructions,
+    State,
+)
+from hetertrain.identity.control import ControlClient
+from hetertrain.identity.enrolment import AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE, enrol
+from hetertrain.identity.security import Signer, rewrite
+from hetertrain.logging import Logger
+from hetertrain.wire import topics
+from hetertrain.wire.cells import gateway_name
+from hetertrain_edge.cell.settings import CellSettings
+
+FILE = "instructions.json"
+PAUSE_SECONDS_MIN = 0.5
+TIMEOUT_SECONDS = 10.0
+PASSING = frozenset(
+    {
+        *("control_unreachable", "approval_pending", "too_often", "changed_meanwhile"),
+        *("store_unavailable", "broker_unreachable"),
+    }
+)
+"""Problems that go away by themselves, like any answer of a proxy."""
+
+
+@dataclass(frozen=True, slots=True)
+class Instructed:
+    """The control plane has answered, and the files that it sent are written."""
+
+    instructions: Instructions
+    must_reload: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Refused:
+    """The cell cannot enrol or check in until somebody changes something."""
+
+    error: HetertrainError
+
+
+def saved_instructions(settings: CellSettings) -> Instructions | None:
+    """Return the last instructions; None: there are none that can be read."""
+    try:
+        return Instructions.model_validate_json((settings.directory / FILE).read_bytes())
+    except (OSError, ValueError):
+        return None
+
+
+class CheckIns(threading.Thread):
+    """Talks to the control plane, so that the cell never waits for it."""
+
+    def __init__(
+        self, settings: CellSettings, put: Callable[[Instructed | Refused], None], log: Logger
+    ) -> None:
+        super().__init__(name="check-ins", daemon=True)
+        self._settings, self._put, self._log = settings, put, log
+        self._boot = secrets.token_hex(8)
+        self._rights = AclFolder(settings.broker_directory)
+        self._figures: tuple[State, list[GatewayFigures]] = ("starting", [])
+        self._is_due, self._stopping = threading.Event(), threading.Event()
+        self._is_known = False
+        """The control plane has taken a check-in of this process."""
+        self.problem = ""
+        """Why the last check-in failed; empty: it did not."""
+
+    def report(self, state: State, gateways: list[GatewayFigures]) -> None:
+        """Set what the next check-in says; another state or gateway is told at once."""
+        (before, had), self._figures = self._figures, (state, gateways)
+        if before != state or [each.job for each in had] != [each.job for each in gateways]:
+            self._is_due.set()
+
+    def stop(self) -> None:
+        """Check in a last time, for ``TIMEOUT_SECONDS`` at most, and end."""
+        self._stopping.set()
+        self._is_due.set()
+        self.join(TIMEOUT_SECONDS)
+
+    def run(self) -> None:
+        """Check in until stopped."""
+        while True:
+            self._is_due.clear()
+            is_last = self._stopping.is_set()
+            self._attempt()
+            if is_last:
+                return
+            self._stopping.wait(PAUSE_SECONDS_MIN)
+            if not self._stopping.is_set():
+                self._is_due.wait(CHECK_IN_SECONDS - PAUSE_SECONDS_MIN)
+
+    def _attempt(self) -> None:
+        try:
+            self._enrol_and_check_in()
+        except (HetertrainError, OSError, ValueError) as error:
+            if str(error) != self.problem:
+                self._log.warning("check_in_failed", error=str(error))
+            self.problem = str(error)
+            problem = error.problem if isinstance(error, ControlError) else ""
+            is_passing = problem in PASSING or problem.startswith("http_5")
+            if isinstance(error, HetertrainError) and not is_passing:
+                self._put(Refused(error))
+        else:
+            self._is_known, self.problem = True, ""
+
+    def _enrol_and_check_in(self) -> None:
+        if not (self._settings.directory / CERTIFICATE_FILE).exists():
+            self._enrol()
+        try:
+            self._check_in()
+        except ControlError as error:
+            # Whoever starts a removed cell wants it back; one that is removed at work stays out.
+            if error.problem != "cell_removed" or self._is_known:
+                raise
+            self._enrol()
+            self._check_in()
+
+    def _enrol(self) -> None:
+        settings = self._settings
+        if settings.claim_file is None:
+            raise SettingsError(
+                f"{settings.node} is not enrolled: give --claim-file, with a claim from "
+                "`hetertrain claim create --role edge --cell-host HOST`"
+            )
+        enrol(
+            url=settings.control_url,
+            claim=config.read_text(settings.claim_file, "the claim").strip(),
+            node=settings.node,
+            directory=settings.directory,
+            job=None,
+            wait_seconds=0.0,
+            on_waiting=lambda: None,
+        )
+        self._log.info("cell_enrolled")
+
+    def _check_in(self) -> None:
+        settings, (state, gateways) = self._settings, self._figures
+        directory = settings.directory
+        certificate = settings.broker_directory / BROKER_CERTIFICATE_FILE
+        text = CheckIn(
+            name=settings.node,
+            at=int(time.time()),
+            boot=self._boot,
+            host=settings.advertised_host,
+            port=settings.advertised_port or settings.listen_port,
+            state=state,
+            gateways=gateways,
+            broker_certificate=certificate.read_text("ascii") if certificate.exists() else "",
+            rights_digest=self._rights.known(time.monotonic()),
+        ).model_dump_json()
+        signer = Signer(directory / KEY_FILE, directory / CERTIFICATE_FILE)
+        signature, _ = signer.sign(SIGNED_PREFIX + text.encode())
+        pem = (directory / AUTHORITY_FILE).read_text("ascii")
+        with ControlClient(
+            settings.control_url, authority_pem=pem, timeout_seconds=TIMEOUT_SECONDS
+        ) as client:
+            body = {"check_in": text, "signature": signature.hex()}
+            answer = client.ask("POST", "/cell-check-ins", body=body)
+        self._install(Instructions.model_validate_json(answer.content))
+
+    def _install(self, told: Instructions) -> None:
+        settings = self._settings
+        must_reload = rewrite(settings.broker_directory / BROKER_CERTIFICATE_FILE, told.certificate)
+        if told.rights is not None and time.monotonic() >= self._rights.urgent_at:
+            self._rights.install(told.rights, time.monotonic())
+            must_reload = True
+        try:
+            for job in told.jobs:
+                if job.certificate is not None:
+                    name = gateway_name(settings.node, job.name)
+                    rewrite(settings.certificate_of(name), job.certificate)
+            told = told.model_copy(update={"rights": None})
+            rewrite(settings.directory / FILE, told.model_dump_json())  # Last: all else is there.
+        finally:  # On a full disk too, the broker must learn of a revocation.
+            if settings.certificate_of(gateway_name(settings.node, topics.NO_JOB)).exists():
+                self._put(Instructed(told, must_reload))

@@ -1,0 +1,131 @@
+"""Which gateways a cell runs.
+
+One serves the vehicles that have no job, and one each running job. A job that does not run has one
+only while vehicles wait here for its start, or its backlog waits for its aggregator.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from typing import Any
+
+from hetertrain.identity.check_in import GATEWAYS_MAX, CellJob, GatewayFigures, Instructions
+from hetertrain.logging import Logger
+from hetertrain.wire import topics
+from hetertrain.wire.cells import CellPresence, gateway_name
+from hetertrain_edge.cell.gateway import EMPTY_FILE
+from hetertrain_edge.cell.gateway_process import GatewayProcess, Run
+from hetertrain_edge.cell.settings import CellSettings
+
+IDLE_SECONDS = 60.0
+"""A gateway of a job that does not run ends after so long without vehicles and backlog."""
+
+
+class Gateways:
+    """The cell's main thread owns it; ``settings_of`` returns a job's gateway's settings."""
+
+    def __init__(
+        self,
+        settings: CellSettings,
+        settings_of: Callable[[str], dict[str, Any]],
+        run: Run,
+        log: Logger,
+    ) -> None:
+        self._settings, self._settings_of, self._run, self._log = settings, settings_of, run, log
+        self._jobs: dict[str, CellJob] = {}
+        self.processes: dict[str, GatewayProcess] = {}
+        """By job."""
+
+    @property
+    def figures(self) -> list[GatewayFigures]:
+        """How each is."""
+        return [process.figures for process in self.processes.values()]
+
+    @property
+    def dormant(self) -> list[str]:
+        """The jobs that have no gateway until a vehicle asks for one."""
+        return [job for job in self._jobs if job not in self.processes]
+
+    @property
+    def are_up(self) -> bool:
+        """Whether the gateways of all running jobs serve, as far as they have a certificate."""
+        needed = (job for job in self._jobs.values() if job.is_running and job.certificate)
+        found = [self.processes[job.name] for job in needed if job.name in self.processes]
+        return bool(found) and all(process.figures.is_up for process in found)
+
+    @property
+    def have_forwarded(self) -> bool:
+        """Whether all take no more updates, and hold none that an aggregator could take now."""
+        return all(
+            process.is_draining and not (self._runs(job) and process.figures.backlog_updates)
+            for job, process in self.processes.items()
+            if process.has_reported or self._may_have_backlog(job)
+        )
+
+    def kept(self) -> list[str]:
+        """Say what stays on the volume; call it when all have ended."""
+        found = []
+        for job in filter(self._may_have_backlog, self._jobs):
+            process = self.processes.get(job)
+            count = process.figures.backlog_updates if process else 0
+            why = "" if self._runs(job) else ", which does not run"
+            found.append(f"{count or 'an unknown number'} of job {job}{why}")
+        return found
+
+    def take(self, told: Instructions, now: float) -> None:
+        """Follow the control plane's list of jobs."""
+        self._jobs = {job.name: job for job in told.jobs}
+        for job in self._jobs:
+            if self._runs(job) or self._may_have_backlog(job):
+                self.want(job, now)
+
+    def want(self, job: str, now: float) -> None:
+        """Have a gateway for a job, once the control plane has sent its certificate."""
+        if job not in self.processes and len(self.processes) <= GATEWAYS_MAX:
+            self.processes[job] = GatewayProcess(job, self._run, self._log, now)
+
+    def look(self, presence: CellPresence, now: float) -> None:
+        """Start, restart and stop what is due."""
+        for job, process in list(self.processes.items()):
+            known = self._jobs.get(job)
+            is_idle = not self._runs(job) and now > process.busy_at + IDLE_SECONDS
+            if known is None or is_idle:
+                process.stop(now)
+            elif known.certificate is not None:
+                process.start(self._settings_of(job), now)
+            process.look(presence, now)
+            if process.has_ended:
+                del self.processes[job]
+                if known is None and process.figures.backlog_updates:
+                    count = process.figures.backlog_updates
+                    self._log.warning("updates_orphaned", job=job, updates=count)
+        self._delete_unknown()
+
+    def stop(self, presence: CellPresence, now: float) -> bool:
+        """Ask all to end; return whether they have."""
+        for process in self.processes.values():
+            process.stop(now)
+            process.look(presence, now)
+        return all(process.has_ended for process in self.processes.values())
+
+    def _runs(self, job: str) -> bool:
+        return job in self._jobs and self._jobs[job].is_running
+
+    def _may_have_backlog(self, job: str) -> bool:
+        folder = self._settings.gateways_directory / gateway_name(self._settings.node, job)
+        return job != topics.NO_JOB and folder.exists() and not (folder / EMPTY_FILE).exists()
+
+    def _delete_unknown(self) -> None:
+        """Delete the state of gateways whose job was deleted: nobody could take their backlog."""
+        settings = self._settings
+        known = {gateway_name(settings.node, job) for job in (*self._jobs, *self.processes)}
+        for certificate in settings.certificate_of("*").parent.glob("*.crt"):
+            if (name := certificate.stem) not in known and not self._is_new(certificate.stem):
+                shutil.rmtree(settings.gateways_directory / name, ignore_errors=True)
+                certificate.unlink(missing_ok=True)
+                self._log.info("gateway_deleted", gateway=name)
+
+    def _is_new(self, name: str) -> bool:
+        """Tell whether a gateway never ran: its certificate may precede its instructions."""
+        return not (self._settings.gateways_directory / name).exists()

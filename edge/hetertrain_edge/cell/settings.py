@@ -1,0 +1,95 @@
+"""What can be set for a cell, and where its files are."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import ClassVar
+
+from pydantic import Field
+
+from hetertrain.config import Settings
+from hetertrain.core.messages import NAME_PATTERN
+from hetertrain.identity.enrolment import AUTHORITY_FILE, KEY_FILE
+from hetertrain.wire.cells import HOST_PATTERN
+from hetertrain_edge.forwarding import Form
+
+
+class CellSettings(Settings):
+    """Settings of one cell of a data centre."""
+
+    section: ClassVar[str] = "cell"
+
+    node: str = Field(
+        pattern=f"^{NAME_PATTERN}$", description="this cell's stable name, such as its pod's"
+    )
+    control_url: str = Field(description="URL of the control plane, https://HOST:PORT")
+    claim_file: Path | None = Field(
+        None, description="file with a claim for cells; read only when the cell must enrol"
+    )
+    state_directory: Path = Field(
+        Path("state"), description="directory for the cell's key, broker and gateways"
+    )
+    advertised_host: str = Field(
+        pattern=f"^{HOST_PATTERN}$",
+        description="this cell's host as vehicles reach it; the claim must allow it",
+    )
+    advertised_port: int | None = Field(
+        None, ge=1, le=65535, description="its port as vehicles reach it; unset: listen_port"
+    )
+    listen_host: str = Field(
+        "127.0.0.1",
+        pattern=f"^{HOST_PATTERN}$",
+        description="address that the cell's broker and probes listen on; 0.0.0.0: all",
+    )
+    listen_port: int = Field(8883, ge=1, le=65535, description="port of the cell's broker")
+    probe_port: int | None = Field(
+        None, ge=1, le=65535, description="port of /healthz and /readyz, over HTTP; unset: none"
+    )
+    broker_host: str | None = Field(
+        None, description="the cloud's broker as this cell reaches it; unset: as vehicles do"
+    )
+    broker_port: int | None = Field(
+        None, ge=1, le=65535, description="its port; unset: as for vehicles"
+    )
+    drain_seconds: float = Field(
+        90.0,
+        ge=0,
+        allow_inf_nan=False,
+        description="after SIGTERM, how long to wait for vehicles to leave and for the cloud to "
+        "acknowledge the backlog",
+    )
+    forward: Form = Field(
+        Form.EXACT, description="how gateways forward updates to the cloud, as for edge"
+    )
+    inbox_mib_max: int = Field(
+        1024,
+        ge=1,
+        description="each gateway's disk space for updates that the cloud has not settled",
+    )
+
+    @property
+    def directory(self) -> Path:
+        """The folder of this cell's state."""
+        return (self.state_directory / self.node).absolute()
+
+    @property
+    def broker_directory(self) -> Path:
+        """The folder of its Mosquitto."""
+        return self.directory / "broker"
+
+    @property
+    def gateways_directory(self) -> Path:
+        """The folder with a folder for each gateway's state."""
+        return self.directory / "gateways"
+
+    def certificate_of(self, gateway: str) -> Path:
+        """Return where a gateway's certificate is; all are for the cell's one key."""
+        return self.directory / "certificates" / f"{gateway}.crt"
+
+    def credential(self, gateway: str) -> dict[str, str]:
+        """Return the settings by which a gateway logs in at either broker."""
+        return {
+            "tls_ca_file": str(self.directory / AUTHORITY_FILE),
+            "tls_certificate_file": str(self.certificate_of(gateway)),
+            "tls_key_file": str(self.directory / KEY_FILE),
+        }

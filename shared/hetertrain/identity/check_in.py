@@ -1,0 +1,68 @@
+"""What a data centre's cell and the control plane tell each other every few seconds, over HTTPS.
+
+The cell signs each check-in with its enrolled key, and dates it, so any replica can verify it.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import BaseModel, Field
+
+from hetertrain.core.messages import Count, Digest, Name
+from hetertrain.identity.acl_folder import AclFiles
+from hetertrain.wire.cells import HOST_PATTERN
+
+CHECK_IN_SECONDS = 5.0
+GATEWAYS_MAX = 64
+"""Of one cell, besides the one for vehicles without a job."""
+SIGNED_PREFIX = b"hetertrain check-in\n"
+State = Literal["starting", "serving", "draining", "drained"]
+
+
+class GatewayFigures(BaseModel):
+    """One of a cell's gateways."""
+
+    job: Name = Field(description="`none`: it serves the vehicles that have no job")
+    is_up: bool = False
+    sessions: Count = Field(0, description="vehicles that it hears")
+    backlog_updates: Count = Field(0, description="acknowledged here, and not yet by the cloud")
+    backlog_bytes: Count = 0
+
+
+class CheckIn(BaseModel):
+    """How a cell is."""
+
+    name: Name
+    at: Count
+    """Seconds since 1970."""
+    boot: Digest
+    """Differs after each start."""
+    host: Annotated[str, Field(pattern=f"^{HOST_PATTERN}$")]
+    port: Annotated[int, Field(ge=1, le=65535)]
+    state: State
+    gateways: Annotated[list[GatewayFigures], Field(max_length=GATEWAYS_MAX + 1)]
+    """Those that it runs, or wants to."""
+    broker_certificate: Annotated[str, Field(max_length=4096)]
+    """PEM; empty: it has none."""
+    rights_digest: Digest
+
+
+class CellJob(BaseModel):
+    """A job, as a cell needs to know it."""
+
+    name: Name
+    is_running: bool
+    certificate: str | None = Field(description="of the cell's gateway for it; null: it has none")
+
+
+class Instructions(BaseModel):
+    """What a cell is to do."""
+
+    is_to_drain: bool
+    jobs: list[CellJob] = Field(description="all jobs, the running ones first")
+    broker_host: str = Field(description="the cloud's broker")
+    broker_port: int
+    broker_websocket_path: str | None
+    certificate: str = Field(description="PEM, of the cell's broker")
+    rights: AclFiles | None = Field(description="of the cell's broker; null: no change")

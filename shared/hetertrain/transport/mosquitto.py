@@ -1,0 +1,168 @@
+"""A Mosquitto as a child process: started, restarted with backoff, reloaded and stopped."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import resource
+import shutil
+import signal
+import subprocess
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import IO
+
+from hetertrain.core.retry import RetryDelay
+from hetertrain.errors import HetertrainError, SettingsError, TransportError
+from hetertrain.logging import get_logger
+from hetertrain.storage.files import reserved_temporary, write_whole
+
+START_SECONDS, STOP_SECONDS = 60.0, 15.0
+OPEN_FILES_MAX = 1 << 20
+TLS_OPTIONS = """\
+tls_version tlsv1.2
+require_certificate true
+use_identity_as_username true
+allow_anonymous false
+"""
+LIMIT_OPTIONS = """\
+set_tcp_nodelay true
+max_packet_size 262144
+max_queued_messages 1000000
+max_queued_bytes 67108864
+max_inflight_messages 100
+persistent_client_expiration 1d
+persistence false
+"""
+"""Both are those of broker_cfg/mosquitto.conf, which gives the reasons."""
+_LOGGING = "log_timestamp false\nlog_type error\nlog_type warning\nlog_type information\n"
+_SET_PARENT_DEATH_SIGNAL = 1
+_LOOPBACKS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  # binds nothing
+
+
+def local_host(listen_host: str) -> str:
+    """Return where this machine reaches what listens on an address."""
+    return _LOOPBACKS.get(listen_host, listen_host)
+
+
+class Mosquitto:
+    """Use it in the main thread: it ends with the thread that started it, even a killed one."""
+
+    def __init__(
+        self, folder: Path, host: str, port: int, prepare: Callable[[], str], port_flag: str
+    ) -> None:
+        """Find the program. Before each start, ``prepare`` writes its files into ``folder`` and
+        returns its options; ``port_flag`` is named if it does not start.
+
+        Raises:
+            SettingsError: Mosquitto is not installed.
+        """
+        path = os.pathsep.join([*os.get_exec_path(), "/usr/sbin", "/usr/local/sbin"])
+        program = shutil.which("mosquitto", path=path)
+        if program is None:
+            raise SettingsError(
+                "the managed broker needs Mosquitto 2: install it, as with apt install mosquitto"
+            )
+        self._program = os.path.abspath(program)  # noqa: PTH100  # It starts in another folder.
+        self._folder, self._host, self._port = folder, host, port
+        self._prepare, self._port_flag = prepare, port_flag
+        self._log = get_logger(part="broker")
+        self._process: subprocess.Popen[str] | None = None
+        self._delay = RetryDelay()
+        self._started_at = self._retry_at = 0.0
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it ran at the last look."""
+        return self._process is not None
+
+    def look(self, moment: float) -> None:
+        """Restart it with exponential backoff if it has ended."""
+        try:
+            if self._process is None:
+                if moment >= self._retry_at:
+                    self.start(moment)
+            elif (code := self._process.poll()) is not None:
+                self._process = None
+                raise TransportError(f"Mosquitto ended with code {code}")
+        except (HetertrainError, OSError) as error:
+            self._log.error("broker_failed", error=str(error))
+            self._retry_at = moment + self._delay.failed(moment - self._started_at)
+
+    def reload(self) -> None:
+        """Have it read its certificate and access rights again."""
+        if self._process is not None:
+            self._process.send_signal(signal.SIGHUP)
+
+    def start(self, moment: float) -> None:
+        """Start it, and wait until it runs.
+
+        Raises:
+            TransportError: it does not.
+            StoreError: its files cannot be written.
+        """
+        self._started_at, file = moment, self._folder / "mosquitto.conf"
+        # Started by root it would become the user mosquitto, who cannot read its key.
+        user = "user root\n" if os.geteuid() == 0 else ""
+        listener = f"listener {self._port} {self._host}\n"
+        text = f"# Rewritten at each start.\n{user}{listener}{self._prepare()}{_LOGGING}"
+        write_whole(file, (text.encode(),), reserved_temporary(file), mode=0o600)
+        # Each session takes a file, and the usual soft limit is 1,024.
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        files = (max(soft, min(hard, OPEN_FILES_MAX)), hard)
+        prctl = ctypes.CDLL(None).prctl
+
+        def in_child() -> None:
+            prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGTERM, 0, 0, 0)
+            resource.setrlimit(resource.RLIMIT_NOFILE, files)
+
+        process = self._process = subprocess.Popen(  # noqa: S603  # our own file
+            [self._program, "-c", file.name],
+            cwd=self._folder,
+            env={k: v for k, v in os.environ.items() if not k.startswith("HETERTRAIN_")},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            errors="replace",
+            start_new_session=True,  # After Ctrl-C it must outlast its clients.
+            preexec_fn=in_child,  # noqa: PLW1509  # two system calls
+        )
+        said, is_decided = deque[str](maxlen=3), threading.Event()
+        arguments = (process.stdout, said, is_decided)
+        threading.Thread(target=self._relay, args=arguments, name="broker-log", daemon=True).start()
+        is_decided.wait(START_SECONDS)
+        if not any(map(_says_running, tuple(said))):
+            self.stop()
+            raise TransportError(
+                f"Mosquitto did not start on {self._host}:{self._port} (see --listen-host and "
+                f"{self._port_flag}): {' '.join(said) or 'it said nothing'}"
+            )
+        self._log.info("process_started", process="mosquitto", pid=process.pid)
+
+    def _relay(self, output: IO[str], said: deque[str], is_decided: threading.Event) -> None:
+        """Log what it prints; keep the last lines until it runs or has ended."""
+        with output:
+            for line in map(str.strip, output):
+                self._log.info("broker_said", text=line)
+                if not is_decided.is_set():
+                    said.append(line)
+                if _says_running(line):
+                    is_decided.set()
+        is_decided.set()
+
+    def stop(self) -> None:
+        """End it."""
+        process, self._process = self._process, None
+        if process is not None:
+            for end in (process.terminate, process.kill):
+                end()
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(STOP_SECONDS)
+
+
+def _says_running(line: str) -> bool:
+    # An open port proves nothing: it may be another program's.
+    return line.startswith("mosquitto version") and line.endswith(" running")
