@@ -207,6 +207,32 @@ def test_the_other_replica_takes_over_from_a_leader_that_is_paused_killed_or_end
     assert {path.name: path.read_bytes() for path in cloud.secret.iterdir()} == secret
 
 
+@pytest.mark.parametrize("cloud", ["mosquitto-acl"], indirect=True)
+def test_a_follower_revokes_a_node_at_a_broker_with_an_acl_file(cloud: Replicas) -> None:
+    cloud.add("cloud")
+    cloud.add("other")
+    cloud.through("other")
+    cloud.port = cloud.ports["other"]
+    wait_until(cloud._answers, "the API")
+    cloud._start_with_sidecar(cloud.directory / "broker")
+    wait_until(lambda: cloud.is_well("cloud") and cloud.is_well("other"), "both at the broker")
+    cloud.log_in("other")
+    wait_until(lambda: cloud.leads("cloud") or cloud.leads("other"), "a leader")
+    follower = "other" if cloud.leads("cloud") else "cloud"
+    cloud.through(follower)
+    cloud.join("car-1", cloud.post(follower, "/claims", {"role": "vehicle"})["secret"])
+    car, events = cloud.connect("car-1", topics.jobs("car-1"))
+    try:
+        cloud.post(follower, "/jobs", JOB)
+        cloud.post(follower, "/jobs/fleet/start")
+        heard(events, "fleet")
+        cloud.post(follower, "/nodes/car-1/revoke")
+        wait_until(lambda: isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Disconnected), "it")
+    finally:
+        car.stop()
+    assert not cloud.leads(follower)
+
+
 def test_role_aggregators_answers_probes_and_needs_the_databases_authority(cloud: Replicas) -> None:
     cloud.add("workers", "aggregators")
     url = f"http://127.0.0.1:{cloud.ports['workers']}"
