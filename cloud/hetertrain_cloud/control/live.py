@@ -265,6 +265,8 @@ class LiveFleet:
 
     def members(self) -> dict[str, str]:
         """Return the gateway of each node that only its gateway hears."""
+        if not self._cells:
+            return {}  # Asked each second.
         with self._lock:
             return {name: seen.via for name, seen in self._nodes.items() if seen.via}
 

@@ -64,7 +64,7 @@ class Bench:
 
 
 @contextmanager
-def running(directory: Path, command: str, **settings: object) -> Iterator[int]:
+def running(directory: Path, command: str, *switches: str, **settings: object) -> Iterator[int]:
     """Run ``hetertrain COMMAND`` with these settings for the time of a ``with`` block; yield its
     process's number. It keeps state and log in the directory.
     """
@@ -72,7 +72,7 @@ def running(directory: Path, command: str, **settings: object) -> Iterator[int]:
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in settings.items()]
     program = Path(sys.executable).with_name("hetertrain")
     with (directory / f"{command}.log").open("ab") as log:
-        process = subprocess.Popen([program, command, *flags], stdout=log, stderr=log)  # noqa: S603  # ours
+        process = subprocess.Popen([program, command, *switches, *flags], stdout=log, stderr=log)  # noqa: S603  # ours
     try:
         yield process.pid
         if process.poll() is not None:

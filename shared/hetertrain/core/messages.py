@@ -200,7 +200,8 @@ class Invitation(Message):
     fleet: Count = 0
     is_together: bool = False
     is_learning: bool = False
-    """These three are for gateways: how the whole fleet stands."""
+    """These three are for gateways: how the whole fleet stands. To a vehicle that rests, ``fleet``
+    says how many nodes its cell has online."""
 
 
 @message(2)

@@ -206,6 +206,13 @@ class Turns:
         """Tell whether a node is invited for one update only."""
         return node in self._guests and self._guests[node].mode == Mode.TURN
 
+    def awaits_room(self, node: str) -> bool:
+        """Tell whether a node could train, and rests only because the cohort is full."""
+        guest = self._guests.get(node)
+        if guest is None or guest.invitation is None or guest.state.need == Need.NOTHING:
+            return False
+        return guest.invitation.reason == AWAITS_ROOM
+
     def waiting_for(self, now: float) -> Waiting | None:
         """Say why nodes that could train rest; None: they do not, or all are stuck in a turn."""
         able, size = self.present.able, self.fleet_size

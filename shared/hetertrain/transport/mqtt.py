@@ -285,11 +285,14 @@ class Connection(threading.Thread):
         client.on_publish = self._published
         return client
 
+    def _tls_context(self) -> ssl.SSLContext | None:
+        return tls_context(self._endpoint)
+
     def _connect(self) -> bool:
         try:
             # A new client each time: certificates may have been renewed, and an old one would
             # repeat its frames regardless of the limits that the broker has now.
-            self._client = self._build_client(tls_context(self._endpoint))
+            self._client = self._build_client(self._tls_context())
             if self._claim is not None and self._claim.has_owner(self._stopping):
                 self._refuse()
                 return False
@@ -412,14 +415,18 @@ class Connection(threading.Thread):
         size = len(item.frame) + len(item.topic.encode()) + PACKET_HEAD_BYTES
         return self.packet_bytes_max is None or size <= self.packet_bytes_max
 
-    def _back_off(self, certificate: int | None) -> None:
-        """Wait before the next try, unless the ``certificate`` of the last one is replaced."""
+    def _note_break(self) -> float:
+        """Note that there is no connection; return when to try again, in monotonic seconds."""
         self._is_ready = False
         # Senders reset their count of deliveries on each connection.
         self._queue.put_back([replace(each, token=None) for each in self._unacknowledged.values()])
         self._unacknowledged.clear()
         now = time.monotonic()
-        until = now + self._backoff.broke(self.return_seconds, now - self._ready_at)
+        return now + self._backoff.broke(self.return_seconds, now - self._ready_at)
+
+    def _back_off(self, certificate: int | None) -> None:
+        """Wait before the next try, unless the ``certificate`` of the last one is replaced."""
+        until = self._note_break()
         while (left := until - time.monotonic()) > 0 and certificate == self._certificate_stamp():
             if self._stopping.wait(min(left, RENEWED_POLL_SECONDS)):
                 return

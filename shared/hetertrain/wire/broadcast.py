@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from math import inf
 
 from hetertrain import codec
@@ -20,6 +21,7 @@ from hetertrain.core.frames import Message, pack_head
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import (
     GATEWAY_ROLE,
+    STANDBY,
     Begin,
     Missing,
     ModelContent,
@@ -52,6 +54,8 @@ IDLE_SECONDS = 1200.0
 """How long a machine sleeps that waits for nothing."""
 SERVE_SECONDS = 0.1
 """A crowd that needs whole models is served a burst at a time, so often."""
+SERVED_MAX = 32
+"""Nodes in one burst, however small the model: each answers with a heartbeat."""
 
 
 @dataclass(slots=True)
@@ -69,6 +73,7 @@ class Broadcaster:
     traffic: Traffic
     sign: Sign | None = None
     takes_turn: Callable[[str], bool] = lambda _node: False
+    awaits_room: Callable[[str], bool] = lambda _node: False
     model: Model | None = None
     """The newest version."""
     feeds: dict[str, TierFeed] = field(default_factory=dict)
@@ -80,6 +85,9 @@ class Broadcaster:
     """Until then a node has what it was given last under way."""
     _fetching: dict[str, int] = field(default_factory=dict)
     """The number of the content whose chunks each node asked for last."""
+    _queued: dict[str, None] = field(default_factory=dict)
+    """Nodes that wait for room in the cohort, and have no model yet, in their order."""
+    _queued_at: float = 0.0
     _has_gateways: bool = False
     """One has been heard. Only gateways need the statistics of earlier versions."""
 
@@ -105,7 +113,23 @@ class Broadcaster:
     def tick(self, now: float) -> float:
         """Send what is due; return when to come again."""
         wakes = [self._tick_feed(feed, now) for feed in self.feeds.values()]
+        if self._queued:
+            if now >= self._queued_at:
+                self._serve_queued(now)
+            wakes.append(self._queued_at)
         return min(wakes, default=now + IDLE_SECONDS)
+
+    def _serve_queued(self, now: float) -> None:
+        """Give nodes that wait a small model, on which they can take a turn without a link."""
+        self._queued_at = now + SERVE_SECONDS
+        for node in list(islice(self._queued, SERVED_MAX)):
+            state = self.nodes[node]
+            feed = self.feeds.get(state.tier)
+            if feed is not None and feed.held is None:
+                continue  # The tier's first broadcast is about to begin.
+            del self._queued[node]
+            if feed is not None and not state.model and not state.follows:
+                self._give(feed, node, self._snapshot(feed, now), now)
 
     def hear(self, state: NodeState, before: NodeState | None, now: float) -> None:
         """Take a node's heartbeat, and the one before it: is it in its tier, and does it hold what
@@ -130,6 +154,7 @@ class Broadcaster:
             self.feeds[state.tier] = feed
             self._continue(feed, {state.model})
         if not state.follows:
+            self._queue(state, now)
             return
         if state.model == feed.digest:
             feed.behind.pop(state.node, None)
@@ -137,6 +162,12 @@ class Broadcaster:
             self._confirm_model(feed, state, now)
         elif now >= self._served_until.get(state.node, 0.0):
             self._catch_up(feed, state, now)
+
+    def _queue(self, state: NodeState, now: float) -> None:
+        is_small = self.model is not None and self.model.checkpoint.vector.nbytes <= SMALL_BYTES
+        is_idle = state.doing == STANDBY and now >= self._served_until.get(state.node, 0.0)
+        if is_small and is_idle and not state.model and self.awaits_room(state.node):
+            self._queued[state.node] = None
 
     def _confirm_model(self, feed: TierFeed, state: NodeState, now: float) -> None:
         """Send a signed head alone to a node that has the right values, but not their version."""
@@ -156,6 +187,7 @@ class Broadcaster:
         """A node is gone."""
         self._served_until.pop(node, None)
         self._fetching.pop(node, None)
+        self._queued.pop(node, None)
         for feed in self.feeds.values():
             if feed.sending is not None:
                 feed.sending.forget(node)
@@ -218,6 +250,7 @@ class Broadcaster:
         whole = self._snapshot(feed, now)
         window_bytes = feed.tier.window_chunks * whole.begin.chunk_bytes
         at_once = max(1, BURST_BYTES // window_bytes)
+        at_once = max(at_once, min(SERVED_MAX, BURST_BYTES // len(whole.content)))
         for node in behind[:at_once]:
             self._give(feed, node, whole, now)
         feed.behind.update(dict.fromkeys(behind[at_once:]))

@@ -21,6 +21,7 @@ from hetertrain.core.messages import (
     Content,
     Flushed,
     Missing,
+    Mode,
     NodeState,
     PartialSums,
     Pull,
@@ -62,6 +63,8 @@ AWAY_MAX = 64
 when its node does."""
 STALLED_SECONDS = 60.0
 """A transfer of which nothing came for so long takes no room from others."""
+SCANNED_PER_SECOND = 2000
+"""Looking for silent nodes walks over all, so a large cell does it less often."""
 CERTIFICATE_SECONDS = 60.0
 """How often to look whether our certificate has been renewed."""
 
@@ -113,6 +116,7 @@ class Downlink:
     _heard_at: dict[str, float] = field(default_factory=dict)
     _silence_at: float = 0.0
     """When to look next for those who fell silent: not at each frame of a fleet of thousands."""
+    _scan_after: float = 0.0
     _receivers: dict[str, Receiver] = field(default_factory=dict)
     _deferred: set[str] = field(default_factory=set)
     """Nodes whose last transfer found no room."""
@@ -137,6 +141,7 @@ class Downlink:
             self.traffic,
             sign=self.sign,
             takes_turn=self.turns.takes_turn,
+            awaits_room=self.turns.awaits_room,
         )
         self.evaluation = EvaluationServer(
             self.nodes,
@@ -237,7 +242,9 @@ class Downlink:
     def tick(self, now: float) -> DownlinkReady:
         """Broadcast what is due, and notice who fell silent."""
         self._notice_renewal(now)
+        self._silence_at = max(self._silence_at, self._scan_after)
         if now >= self._silence_at:
+            self._scan_after = now + len(self.nodes) / SCANNED_PER_SECOND
             # As long as we were busy ourselves, what nodes say is still to be read.
             busy_seconds = now - self._silence_at
             period = min((s.heartbeat_seconds for s in self.nodes.values()), default=IDLE_SECONDS)
@@ -279,7 +286,10 @@ class Downlink:
         model = self.broadcaster.model
         run_id, version = ("", 0) if model is None else (model.config.run_id, model.version)
         for node, invitation in self.turns.due(now):
-            self._publish(topics.inbox(node), replace(invitation, run_id=run_id, version=version))
+            # Not compared by ``turns``: each change would be a message to every node.
+            fleet = invitation.fleet or len(self.nodes) * (invitation.mode == Mode.REST)
+            told = replace(invitation, run_id=run_id, version=version, fleet=fleet)
+            self._publish(topics.inbox(node), told)
 
     def _publish(self, topic: str, message: Message) -> None:
         self._send.append(Outgoing(topic, pack(message)))

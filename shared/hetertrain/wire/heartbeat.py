@@ -1,5 +1,5 @@
 """When a node sends its heartbeat: at a fixed period while it works, and with exponential backoff
-while it rests and has nothing new to say.
+while it rests and has nothing new to say, or while its aggregator has not answered.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from math import inf
 from hetertrain.core.messages import Need, NodeState
 from hetertrain.core.turns import QUIET_SECONDS
 
+UNANSWERED_SECONDS_MAX = 30.0
 _NO_NUMBERS = str.maketrans("", "", "0123456789.,-")
 
 
@@ -22,6 +23,20 @@ class Heartbeat:
     _sent_at: float = -inf
     _news_at: float = 0.0
     _said: object = None
+    _unanswered_since: float = inf
+
+    def patience(self, now: float, *, is_answered: bool) -> float:
+        """Return the period that a node asks of itself. An aggregator that is behind with a fleet's
+        first heartbeats would never catch up if each node kept repeating its own.
+        """
+        self._unanswered_since = inf if is_answered else min(self._unanswered_since, now)
+        return min(max(0.0, now - self._unanswered_since) / 2, UNANSWERED_SECONDS_MAX)
+
+    def answered(self) -> None:
+        """Return to the usual period: the aggregator has spoken, or the connection is new."""
+        if self._unanswered_since < inf:
+            self._unanswered_since = inf
+            self.due_at = min(self.due_at, self._sent_at + self.least_seconds)
 
     def notice(self, state: NodeState) -> None:
         """Bring a resting node's next heartbeat forward if it has news."""

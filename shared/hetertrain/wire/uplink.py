@@ -27,6 +27,7 @@ from hetertrain.core.messages import (
     Invitation,
     JobOrder,
     Missing,
+    Mode,
     ModelContent,
     NodeState,
     Pull,
@@ -34,6 +35,7 @@ from hetertrain.core.messages import (
     TierConfirmed,
     Verdict,
 )
+from hetertrain.core.policy import RETURN_SECONDS_MAX, RETURNS_PER_SECOND
 from hetertrain.core.tiers import TIERS, BandwidthEstimator, Tier
 from hetertrain.core.turns import QUIET_SECONDS
 from hetertrain.errors import FrameError, LayoutError, PayloadError, ProtocolError
@@ -209,6 +211,7 @@ class Uplink:
     def connected(self, now: float, packet_bytes_max: int | None = None) -> UplinkReady:
         """The connection stands and the subscriptions are made."""
         self.is_connected = True
+        self._heartbeat.answered()
         self.packet_bytes_max = packet_bytes_max
         sender = self._sender
         if sender is not None:
@@ -359,10 +362,16 @@ class Uplink:
         asked = max(
             self.model.config.heartbeat_seconds if self.model else 0.0,
             self.invitation.heartbeat_seconds if self.invitation else 0.0,
+            self._heartbeat.patience(now, is_answered=self._is_answered),
         )
         seconds = self._heartbeat.send(self.state, asked, now)
         self.state = replace(self.state, heartbeat_seconds=seconds)
         self._publish(self._state_topic, self.state, retain=True)
+
+    @property
+    def _is_answered(self) -> bool:
+        has_heard = self.model is not None or self.invitation is not None or self.awaited_bytes > 0
+        return has_heard or self.state.role == GATEWAY_ROLE or not self.state.follows
 
     def _down(self, tier: str) -> str:
         return topics.down(self.state.job, self.state.cell, tier)
@@ -411,6 +420,8 @@ class Uplink:
             case Invitation():
                 if self.invitation is None or message.number > self.invitation.number:
                     self.invitation, self.state = message, replace(self.state, mode=message.mode)
+                    self._heartbeat.answered()
+                    self._note_return()
                     self._events.append(message)
             case Sync() | Assignment() | Pull():
                 if not isinstance(message, Pull):
@@ -418,6 +429,13 @@ class Uplink:
                 self._events.append(message)
             case _:
                 raise FrameError("direction", f"{type(message).__name__} is not for a node")
+
+    def _note_return(self) -> None:
+        """A version counts only the nodes that train. The many that rest come back after them."""
+        invitation, seconds = self.invitation, 0.0
+        if invitation is not None and invitation.mode == Mode.REST:
+            seconds = min(invitation.fleet / RETURNS_PER_SECOND, RETURN_SECONDS_MAX)
+        self.return_seconds = max(seconds, self.model.config.return_seconds if self.model else 0.0)
 
     def _resend(self, asked: Missing) -> None:
         if self._sender is not None:
@@ -517,8 +535,9 @@ class Uplink:
             self._digest = ""
             raise FrameError("model", f"version {head.version} is not what its aggregator holds")
         self._digest, self._is_kept = head.model, False
-        self.return_seconds = head.config.return_seconds
         checkpoint = Checkpoint(head.version, vector, integers)
         self._model = Model(checkpoint, head.config, head.sync, head.local)
+        self._heartbeat.answered()
+        self._note_return()
         self.version_floor = VersionFloor.of(self._model).newer(self.version_floor)
         self._events.append(replace(self._model, difference=difference))

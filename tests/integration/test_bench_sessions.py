@@ -1,0 +1,52 @@
+"""The benchmark of sessions, with a real cloud and a fleet that is larger than a cohort."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from hetertrain_lab.bench import sessions
+from hetertrain_lab.bench.harness import Bench, tables
+
+GOOD = {
+    "connect_seconds": 1,
+    "listener_core_percent": 1,
+    "return_seconds": 1,
+    "fleet_page_seconds": 1,
+    "lost_updates": 0,
+    "updates_merged_twice": 0,
+    "acknowledged_before_kill": 1,
+    "training_resumes": True,
+    "revocation_ends_session": True,
+    "foreign_job_unreadable": True,
+}
+
+
+@pytest.mark.parametrize(
+    ("results", "num_missed"),
+    [
+        ({}, 0),
+        ({"connect_seconds": None}, 1),
+        ({"listener_core_percent": 10.1}, 1),
+        ({"lost_updates": 1}, 1),
+        ({"acknowledged_before_kill": 0}, 2),
+        ({"foreign_job_unreadable": False}, 1),
+    ],
+)
+def test_a_target_without_evidence_is_missed(results: dict, num_missed: int) -> None:
+    targets = sessions.targets(GOOD | results, [], 10)
+    assert sum(each["result"] == "missed" for each in targets) == num_missed
+
+
+@pytest.mark.slow
+@pytest.mark.broker
+def test_a_fleet_joins_outlives_its_broker_and_keeps_to_its_rights(tmp_path: Path) -> None:
+    results = sessions.measure(Bench(directory=tmp_path), sessions.QUICK, sessions.QUICK.large)
+
+    assert results["sessions"] == sessions.QUICK.large
+    assert results["acknowledged_updates"] > results["acknowledged_before_kill"] > 0
+    assert (results["lost_updates"], results["updates_merged_twice"]) == (0, 0)
+    assert results["revocation_ends_session"]
+    assert results["foreign_job_unreadable"]
+    assert len(tables("sessions", results)) > 1
