@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Query, Response
+from fastapi import APIRouter, Depends, Query, Request, Response
 from pydantic import Field, StringConstraints
 from sqlalchemy import and_, not_, select
 
@@ -23,7 +23,7 @@ from hetertrain_cloud.control.api.convention import (
     needs,
     newest_first,
 )
-from hetertrain_cloud.control.api.limits import limited
+from hetertrain_cloud.control.api.limits import caller_network, limited, limiter_of
 from hetertrain_cloud.control.broker.access import node_rights
 from hetertrain_cloud.control.database import find
 from hetertrain_cloud.control.enrolment import NewClaim
@@ -181,19 +181,23 @@ def revoke_claim(identifier: Name, caller: Caller, plane: Plane) -> None:
     responses={202: {"model": Enrolment, "description": "waits for approval"}},
     dependencies=[Depends(limited("enrolment", ENROLMENTS_PER_MINUTE))],
 )
-async def enrol(body: EnrolmentRequest, plane: Plane, response: Response) -> Enrolment:
+async def enrol(
+    body: EnrolmentRequest, plane: Plane, request: Request, response: Response
+) -> Enrolment:
     """Join the fleet, with a claim; to ask again with the same key is harmless."""
     loop = asyncio.get_running_loop()
-    enrolled = await loop.run_in_executor(_enrolling, _enrol, plane, body)
+    enrolled = await loop.run_in_executor(_enrolling, _enrol, plane, body, request)
     if enrolled.state == "pending":
         response.status_code = 202
         response.headers["Retry-After"] = str(RETRY_SECONDS)
     return enrolled
 
 
-def _enrol(plane: ControlPlane, body: EnrolmentRequest) -> Enrolment:
+def _enrol(plane: ControlPlane, body: EnrolmentRequest, request: Request) -> Enrolment:
     with plane.change("enrolment") as change:
         enrolled = enrolment.enrol(change, plane.authority, body.claim, body.request)
+    if enrolled.is_changed:  # The claim limits those, and a factory enrols from one address.
+        limiter_of(request).give_back("enrolment", caller_network(request))
     # A repeated request may follow one whose rights did not reach the broker.
     needs_rights = enrolled.is_changed or enrolled.node.state == "active"
     problem = plane.update_access(enrolled.node) if needs_rights else None
