@@ -34,6 +34,8 @@ _KEYS = {
         inbox_mib_max""",
     "cloud": f"""{_CONNECTION} listen_host listen_port hosts tls_directory trusted_proxies
         key_holders_file
+        store_url store_endpoint store_region store_ca_file store_access_key_file
+        store_secret_key_file store_ambient_credentials store_cache_mib supervisor_name
         audit_retention_days credential_retention_days
         database_url database_password_file authority_directory authority_passphrase_file broker
         advertised_host advertised_port advertised_websocket_path require_second_approval

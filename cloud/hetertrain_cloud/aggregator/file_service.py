@@ -49,6 +49,9 @@ class FileService:
             self._mailbox.close()
             self._connection.stop()
 
+    def _miss(self, file: str, request: mqtt.Received) -> None:
+        self._log.warning("file_unknown", file=file, topic=request.topic[:128])
+
     def _take(self, event: mqtt.Event) -> None:
         match event:
             case mqtt.Received(topic, frame):
@@ -58,7 +61,7 @@ class FileService:
                     self._log.warning("frame_refused", topic=topic[:128], reason=error.reason)
                 else:
                     if missing:
-                        self._log.warning("file_unknown", file=missing, topic=topic[:128])
+                        self._miss(missing, event)
             case mqtt.Delivered(token):
                 self._server.delivered(token)
             case mqtt.Disconnected(reason, is_final):

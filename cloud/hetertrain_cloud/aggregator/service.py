@@ -20,6 +20,7 @@ from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import pack
 from hetertrain.core.turns import Turns
 from hetertrain.errors import SettingsError, StoreError
+from hetertrain.link.upstream import Link
 from hetertrain.logging import get_logger
 from hetertrain.service import BrokerSettings, Mailbox, Stop
 from hetertrain.storage.database import own_directory
@@ -31,6 +32,7 @@ from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.aggregator.driver import JobDriver
+from hetertrain_cloud.aggregator.fence import Fence
 from hetertrain_cloud.aggregator.initial_model import InitialModel, from_file, from_task
 from hetertrain_cloud.aggregator.job_folder import prepare_job
 from hetertrain_cloud.aggregator.run_id import run_id_at
@@ -43,6 +45,8 @@ STATUS_SECONDS = 0.5
 STORE_RETRY_SECONDS = 2.0
 CLAIM_STATUSES = 3
 """A new aggregator listens for as long as another one would take to publish this many statuses."""
+FENCED_SESSION_SECONDS = 30
+"""No later aggregator takes up the session of one with a fence."""
 
 
 class AggregatorSettings(JobOptions, BrokerSettings):
@@ -113,7 +117,10 @@ Input = mqtt.Event | Evaluated | Done
 class AggregatorService:
     """One job's aggregator at work."""
 
-    def __init__(self, settings: AggregatorSettings) -> None:
+    def __init__(
+        self, settings: AggregatorSettings, fence: Callable[[Path], Fence] | None = None
+    ) -> None:
+        """``fence`` takes the lease for the job's folder, where other machines may run the job."""
         topics.check_name("job", settings.job)
         self._owner = own_directory(settings.directory)
         self._settings = settings
@@ -136,23 +143,34 @@ class AggregatorService:
         self._setup = EvaluationSetup(
             settings.model_copy(update=headline), first_model.frozen, in_cloud
         )
-        endpoint = settings.endpoint(f"{settings.job}-aggregator")
-        outdated = topics.first_state(topics.ANY)
-        self._connection = mqtt.Connection(
-            endpoint,
-            (*Downlink(settings.job, topics.CLOUD_CELL).subscriptions, outdated),
-            self._mailbox.put,
-            claim=SingleInstance(
-                endpoint=endpoint,
-                topic=topics.status(settings.job, topics.CLOUD_CELL),
-                seconds=CLAIM_STATUSES * STATUS_SECONDS,
-                is_repeated=True,
-            ),
-        )
+        self._fence = None if fence is None else fence(settings.directory)
+        self._connection = self._connect()
+        self._link: Link = self._connection
+        if self._fence is not None:
+            self._link = self._fence.guard(self._connection)
         self._driver = self._build_driver(first_model.initial)
         self._status_at = 0.0
         self.outcome = ""
         """Why the job is complete; empty: it is not."""
+
+    def _connect(self) -> mqtt.Connection:
+        job, claim = self._settings.job, None
+        if self._fence is None:
+            endpoint = self._settings.endpoint(f"{job}-aggregator")
+            claim = SingleInstance(
+                endpoint=endpoint,
+                topic=topics.status(job, topics.CLOUD_CELL),
+                seconds=CLAIM_STATUSES * STATUS_SECONDS,
+                is_repeated=True,
+            )
+        else:  # The lease decides: an earlier holder must neither keep us out nor end our session.
+            endpoint = self._settings.endpoint(f"{job}-aggregator-{self._fence.epoch}")
+            endpoint = replace(
+                endpoint, keeps_session=False, session_seconds=FENCED_SESSION_SECONDS
+            )
+        outdated = topics.first_state(topics.ANY)
+        subscriptions = (*Downlink(job, topics.CLOUD_CELL).subscriptions, outdated)
+        return mqtt.Connection(endpoint, subscriptions, self._mailbox.put, claim=claim)
 
     def _build_driver(self, initial: Checkpoint) -> JobDriver:
         settings = self._settings
@@ -173,7 +191,7 @@ class AggregatorService:
             keep_journal=settings.keep_journal,
             new_run=settings.new_run,
             package=settings.package,
-            link=self._connection,
+            link=self._link,
             evaluation=self._setup,
             wall_seconds=time.time,
             log=self._log,
@@ -203,7 +221,12 @@ class AggregatorService:
         return 0
 
     def _start_driver(self) -> None:
+        if self._fence is not None:
+            self._fence.attach(self._driver.store, self._newest)
         self._driver.start(time.monotonic(), WriterThreads(self._mailbox.put))
+
+    def _newest(self) -> tuple[str, int]:
+        return self._driver.machine.gate.run_id, self.version
 
     def _serve(self) -> None:
         """Work until stopped. Where something cannot be made durable, take the job up again from
@@ -292,6 +315,8 @@ class AggregatorService:
 
     def _publish_status(self, now: float, store_error: str = "") -> None:
         self._status_at = now + STATUS_SECONDS
+        if self._fence is not None:
+            store_error = self._fence.look() or store_error
         if not self._driver.cell.is_connected:
             return  # It would be an old one when it goes out.
         topic = topics.status(self._settings.job, topics.CLOUD_CELL)
@@ -313,5 +338,7 @@ class AggregatorService:
             self._driver.write_final(self._settings.final_model)
         except StoreError as error:  # The journal and an older checkpoint have the job.
             self._log.error("final_model_not_written", error=str(error))
+        if self._fence is not None:
+            self._fence.close()
         self._connection.stop()
         self._log.info("aggregator_stopped", version=checkpoint.version)

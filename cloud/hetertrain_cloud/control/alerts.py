@@ -20,10 +20,9 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.core.turns import FLEET_SECONDS
-from hetertrain.storage.stored_files import damaged_files
 from hetertrain_cloud.control.events import OFFLINE
 from hetertrain_cloud.control.fleet import EXPIRING, Counts, NodeFilter
-from hetertrain_cloud.control.jobs import why_waiting
+from hetertrain_cloud.control.job_state import job_state
 from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.ota.release_alerts import release_alerts
 from hetertrain_cloud.control.plane import ControlPlane
@@ -95,8 +94,20 @@ KNOWN: dict[str, tuple[str, Severity, str]] = {
     "store_failed": (
         "job",
         "critical",
-        "Free space on the disk of the state directory, or repair it. Then the job continues by "
-        "itself. Meanwhile nodes keep their work.",
+        "Free space on the disk of the state directory, or repair the disk or database that the "
+        "reason names. Then the job continues by itself. Meanwhile nodes keep their work.",
+    ),
+    "supervisor_silent": (
+        "job",
+        "critical",
+        "Start that supervisor again, with its volume. If the volume is lost, use hetertrain job "
+        "move NAME --force, which loses the updates since the newest checkpoint.",
+    ),
+    "store_behind": (
+        "job",
+        "critical",
+        "Fix what the reason says; the supervisor keeps trying. Until then the job's newest models "
+        "are only on its volume, and cannot be downloaded or released.",
     ),
     "job_restarted": (
         "job",
@@ -296,7 +307,10 @@ def alerts(plane: ControlPlane) -> list[Alert]:
             ),
         ]
     for job in jobs:
-        waiting = why_waiting(job, census, plane.live)
+        standing = job_state(plane, job, census)
+        waiting = standing.waiting
+        if standing.problem:
+            found.append(_alert("store_behind", f"{job.name}: {standing.problem}.", name=job.name))
         times = plane.history(job.name).times(TIMES)
         found += job_alerts(job, waiting, times, plane.live, now)
         found += refusal_alerts(job.name, plane.history(job.name), now)
@@ -307,8 +321,8 @@ def alerts(plane: ControlPlane) -> list[Alert]:
         *_certificates(plane, now),
         *disk_alerts(*disk_free(plane.jobs_directory)),
     ]
-    for path in damaged_files(plane.files_directory):
-        found.append(_alert("file_damaged", f"{path} is damaged.", name=path.name))
+    for name, where in plane.files.damaged().items():
+        found.append(_alert("file_damaged", f"{where} is damaged.", name=name))
     if plane.bootstrap_token() is not None:
         text = "There is no admin yet: anyone with the one-time token can become it."
         found.append(_alert("no_admin", text))
@@ -336,6 +350,9 @@ def job_alerts(
     if job.rollback_failure:
         failure = f"{name} could not be rolled back {job.rollback_failure}."
         yield _alert("rollback_failed", failure, name=name)
+    if code == "supervisor_silent":
+        yield _alert("supervisor_silent", f"{name} waits: {text}.", name=name)
+        return
     if job.wanted != "running":
         return
     age = (now - job.state_at).total_seconds()
@@ -346,7 +363,7 @@ def job_alerts(
         failure = f"The aggregator of {name} has failed {num} since the job's start; it runs again."
         yield _alert("job_restarted", failure, name=name, since=job.state_at)
     if code == "store":
-        yield _alert("store_failed", f"{name} cannot write to its disk: {text}.", name=name)
+        yield _alert("store_failed", f"{name} cannot store its work: {text}.", name=name)
     # Without the broker nothing else is known of a running job.
     if not live.broker_error and job.state in ("running", "starting"):
         yield from _progress(job, waiting, times, live, now)

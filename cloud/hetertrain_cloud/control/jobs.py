@@ -29,6 +29,7 @@ from hetertrain_cloud.control.fleet import Census, Counts
 from hetertrain_cloud.control.job_specification import JobSpecification as JobSpecification
 from hetertrain_cloud.control.live import STATUS_SECONDS_MAX, LiveFleet
 from hetertrain_cloud.control.problems import conflict, many
+from hetertrain_cloud.control.shared import placement
 from hetertrain_cloud.control.tables import Job, Node, number_after
 from hetertrain_cloud.options import PRESET_OPTIONS
 
@@ -118,8 +119,9 @@ def order(change: Change, name: str, action: Action) -> Job:
     return job
 
 
-def delete(change: Change, name: str, jobs_directory: Path) -> None:
-    """Delete a job that does not run, with its versions and models.
+def delete(change: Change, name: str, jobs_directory: Path | None) -> None:
+    """Delete a job that does not run, with its versions and models. ``jobs_directory``: where
+    its folder is; None: its supervisor deletes that.
 
     Raises:
         ProblemError: 404; 409, it runs, or has not quite stopped.
@@ -129,10 +131,18 @@ def delete(change: Change, name: str, jobs_directory: Path) -> None:
         raise conflict("job_running", f"{name} is running: stop it first")
     if job.state in ("starting", "running"):
         raise conflict("job_running", f"{name} is still stopping: try again in a few seconds")
+    placement.forget(change.transaction, name)
     change.note("job_deleted", job, before=job.audited())
     change.transaction.delete(job)
     change.transaction.flush()
-    # Out of the way at once, so that a new job of this name never finds the old one's versions.
+    if jobs_directory is not None:
+        delete_folder(jobs_directory, name)
+
+
+def delete_folder(jobs_directory: Path, name: str) -> None:
+    """Set a job's folder aside for ``clean_up``, at once, so that a new job of this name never
+    finds the old one's versions.
+    """
     if (jobs_directory / name).exists():
         deleted = f"{DELETED_PREFIX}{name}-{secrets.token_hex(4)}"
         (jobs_directory / name).rename(jobs_directory / deleted)

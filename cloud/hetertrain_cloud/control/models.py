@@ -1,32 +1,33 @@
 """The models of a job's versions as files: exported from checkpoints on demand, and kept for good
-if they are promoted.
+if they are promoted. A job's ``Models`` are its folder, or its part of a shared store.
 """
 
 from __future__ import annotations
 
 import json
-import secrets
+import shutil
 import threading
 from collections.abc import Iterable
-from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from safetensors import SafetensorError, safe_open
 
 from hetertrain.errors import StoreError
-from hetertrain.storage.files import write_whole
 from hetertrain.upgrade.formats import MODEL_FORMATS
 from hetertrain_cloud.control.problems import ProblemError, not_found
 from hetertrain_cloud.store.checkpoints import (
     BEST,
     EVALUATED,
+    EXPORTS,
     OLDER,
+    PROMOTED,
     ROLLBACK_FILE,
     checkpoint_path,
-    kept_versions,
     metadata_of,
+    versions_in,
 )
+from hetertrain_cloud.store.file_store import FileStore, FolderStore
 
 EXPORTS_KEPT = 8
 EXPORTS_AT_ONCE_MAX = 4
@@ -35,38 +36,53 @@ BLOCK_BYTES = 1 << 20
 _room = threading.BoundedSemaphore(EXPORTS_AT_ONCE_MAX)
 _VERSIONS = ("checkpoints", f"checkpoints/{OLDER}")
 """Have versions as nodes train on from them. What was evaluated is kept beside them."""
+Models = FileStore | Path
 
 
-def kept(directory: Path) -> set[int]:
-    """Return the versions whose models can be exported, of the job in a directory."""
-    names = (*_VERSIONS, BEST, EVALUATED, "exports", "promoted")
-    return {version for name in names for version in kept_versions(directory / name)}
+def kept(models: Models) -> set[int]:
+    """Return the versions of a job whose models can be exported."""
+    folders = (*_VERSIONS, BEST, EVALUATED, EXPORTS, PROMOTED)
+    names = _store(models).names(*folders)
+    return {version for folder in folders for version in versions_in(names, folder)}
 
 
-def best(directory: Path) -> int | None:
-    """Return the best version of the job in a directory; None: nothing was measured."""
-    return max(kept_versions(directory / BEST), default=None)
+def best(models: Models) -> int | None:
+    """Return the best version of a job; None: nothing was measured."""
+    return max(versions_in(_store(models).names(BEST), BEST), default=None)
 
 
-def model_file(directory: Path, version: int, *, is_promoted: bool = False) -> Path:
-    """Return the file of a version's model, as it was evaluated if that is kept.
+def model_file(models: Models, version: int, *, is_promoted: bool = False) -> Path:
+    """Return a local file of a version's model, as it was evaluated if that is kept.
 
     Raises:
         ProblemError: 404, the model is not kept; 429, too many are being exported right now.
+        StoreError: the store cannot be reached, or is full or broken.
     """
-    promoted = checkpoint_path(directory / "promoted", version)
-    exported = checkpoint_path(directory / "exports", version)
-    target = promoted if is_promoted or promoted.exists() else exported
-    source = _find(directory, (BEST, EVALUATED, "promoted", "exports", *_VERSIONS), version)
-    if not _is_same(source, target) and not promoted.exists():
+    store = _store(models)
+    if (promoted := store.fetch(_name(PROMOTED, version))) is not None:
+        return promoted
+    source = _find(store, (BEST, EVALUATED, EXPORTS, *_VERSIONS), version)
+    name = _name(PROMOTED if is_promoted else EXPORTS, version)
+    if store.has(name) and (found := store.fetch(name)) and _is_same(source, found):
+        return found
+    with store.draft(name) as draft:
         try:
-            _export(source, target)
+            _export(source, draft)
         except StoreError as error:
             raise not_found("version", f"{version} whose model can be read") from error
-        others = [v for v in kept_versions(directory / "exports") if v != version]
-        for old in others[:-EXPORTS_KEPT]:
-            checkpoint_path(directory / "exports", old).unlink(missing_ok=True)
-    return target
+        exported = store.put(name, draft)
+    others = [v for v in versions_in(store.names(EXPORTS), EXPORTS) if v != version]
+    for old in others[:-EXPORTS_KEPT]:
+        store.delete(_name(EXPORTS, old))
+    return exported
+
+
+def _store(models: Models) -> FileStore:
+    return FolderStore(models) if isinstance(models, Path) else models
+
+
+def _name(folder: str, version: int) -> str:
+    return checkpoint_path(Path(folder), version).as_posix()
 
 
 def _is_same(source: Path, target: Path) -> bool:
@@ -77,25 +93,29 @@ def _is_same(source: Path, target: Path) -> bool:
         return False
 
 
-def order_rollback(directory: Path, version: int) -> None:
-    """Let a job's aggregator continue from a version when it next starts.
+def order_rollback(directory: Path, version: int, models: FileStore | None = None) -> None:
+    """Let the aggregator of the job in a directory continue from a version when it next starts.
+    ``models``: where to find it, if not there.
 
     Raises:
         ProblemError: 404, the version is not kept.
-        StoreError: the disk is full or broken.
+        StoreError: the store cannot be reached, or the disk is full or broken.
     """
-    source = _find(directory, (*_VERSIONS, "promoted", "exports", BEST, EVALUATED), version)
-    _export(source, directory / ROLLBACK_FILE)
+    own = FolderStore(directory)
+    source = _find(models or own, (*_VERSIONS, PROMOTED, EXPORTS, BEST, EVALUATED), version)
+    with own.draft(ROLLBACK_FILE) as draft:
+        _export(source, draft)
+        own.put(ROLLBACK_FILE, draft)
 
 
-def _find(directory: Path, names: Iterable[str], version: int) -> Path:
+def _find(store: FileStore, folders: Iterable[str], version: int) -> Path:
     """Return the version's file in the first of the folders that has one.
 
     Raises:
         ProblemError: 404, none has.
     """
-    paths = (checkpoint_path(directory / name, version) for name in names)
-    found = next((path for path in paths if path.exists()), None)
+    paths = (store.fetch(_name(folder, version)) for folder in folders)
+    found = next(filter(None, paths), None)
     if found is None:
         raise not_found("version", f"{version} whose model is kept")
     return found
@@ -111,14 +131,14 @@ def _export(source: Path, target: Path) -> None:
     if not _room.acquire(blocking=False):
         text = "other models are being exported right now: try again in a few seconds"
         raise ProblemError(429, "too_often", text, 5)
-    # Another thread may be writing the same target.
-    temporary = target.with_name(f"{target.stem}-{secrets.token_hex(4)}.tmp")
     try:
         with safe_open(source, framework="numpy"), source.open("rb") as file:
-            tensors = iter(lambda: file.read(BLOCK_BYTES), b"")
-            write_whole(target, chain((_head(file),), tensors), temporary)
+            head = _head(file)
+            with target.open("wb") as written:
+                written.write(head)
+                shutil.copyfileobj(file, written, BLOCK_BYTES)
     except (SafetensorError, OSError, KeyError, ValueError) as error:
-        raise StoreError(f"cannot read the checkpoint {source}: {error}") from error
+        raise StoreError(f"cannot export the checkpoint {source}: {error}") from error
     finally:
         _room.release()
 

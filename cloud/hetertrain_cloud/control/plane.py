@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -36,7 +36,10 @@ from hetertrain_cloud.control.node_logs import NodeLogs
 from hetertrain_cloud.control.ota.releases import files_in_use
 from hetertrain_cloud.control.problems import ProblemError
 from hetertrain_cloud.control.settings import ShownSetting
+from hetertrain_cloud.control.shared.history import SharedHistory
+from hetertrain_cloud.control.shared.objects import CONTROL, BucketStore, Objects
 from hetertrain_cloud.control.tables import AuditHead, Job, Node, Release
+from hetertrain_cloud.store.file_store import FileStore, FolderStore
 from hetertrain_cloud.store.history import JobHistory
 
 FILE_SECONDS = 86_400.0
@@ -66,6 +69,8 @@ class ControlPlane:
     """Each job's state is in a folder of its name."""
     files_directory: Path
     """What jobs begin with, by SHA-256."""
+    objects: Objects | None = None
+    """The shared store, which takes the place of both directories; None: there is none."""
     bootstrap_file: Path
     """Holds the one-time token for the first admin, until there is one."""
     now: Callable[[], datetime]
@@ -120,8 +125,23 @@ class ControlPlane:
         with self.database.begin() as transaction:
             yield Change(transaction, actor, self.now())
 
+    @property
+    def files(self) -> FileStore:
+        """Packages, initial models and release files, by SHA-256."""
+        if self.objects is None:
+            return FolderStore(self.files_directory)
+        return BucketStore(self.objects, CONTROL)
+
+    def models(self, job: str) -> FileStore:
+        """Return a job's models."""
+        if self.objects is None:
+            return FolderStore(self.jobs_directory / job)
+        return BucketStore(self.objects, job)
+
     def history(self, job: str) -> JobHistory:
         """Return a job's history."""
+        if self.objects is not None:
+            return SharedHistory(self.database, job)
         with self._lock:
             if job not in self._histories:
                 self._histories[job] = JobHistory(self.jobs_directory / job)
@@ -261,14 +281,15 @@ class ControlPlane:
             is_used = transaction.scalar(select(AuditHead.number))
             found = {job.name: job.specification for job in transaction.scalars(select(Job))}
             released = files_in_use(transaction.scalars(select(Release)))
-        if not is_used or unknown_folders(self.jobs_directory, found):
+        if self.objects is not None:  # Its files are this database's by their rows.
+            self.objects.sweep_soon()
+        elif not is_used or unknown_folders(self.jobs_directory, found):
             return
         named = {each.get(key) for each in found.values() for key in FILE_OPTIONS} | released
-        for path in self.files_directory.glob("*"):
-            with suppress(FileNotFoundError):  # An upload has just ended.
-                is_old = path.stat().st_mtime < self.now().timestamp() - FILE_SECONDS
-                if is_old and path.name.removesuffix(DAMAGED) not in named:
-                    path.unlink()
+        for name, written_at in self.files.names("").items():
+            is_old = written_at < self.now().timestamp() - FILE_SECONDS
+            if is_old and name.removesuffix(DAMAGED) not in named:
+                self.files.delete(name)
 
     def save_seen(self) -> None:
         """Write down which nodes were seen lately."""

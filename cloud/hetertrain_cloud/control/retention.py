@@ -38,7 +38,7 @@ class Retention:
             return
         self._swept_at = now
         jobs.clean_up(plane.jobs_directory)
-        _forget_half_written(plane.jobs_directory, now - ABANDONED)
+        forget_half_written(plane.jobs_directory, now)
         with plane.database.begin() as transaction:
             transaction.execute(delete(Session).where(Session.expires_at < now))
         if (days := self._settings.credential_retention_days) is not None:
@@ -53,8 +53,9 @@ class Retention:
                 _prune_audit(change, midnight - timedelta(days=days))
 
 
-def _forget_half_written(jobs_directory: Path, before: datetime) -> None:
+def forget_half_written(jobs_directory: Path, now: datetime) -> None:
     """Delete the models that a kill interrupted: no later write has the same name."""
+    before = now - ABANDONED
     with suppress(FileNotFoundError):  # A job was deleted meanwhile; the next sweep goes on.
         for path in jobs_directory.rglob("*.tmp"):
             if _HALF_WRITTEN.fullmatch(path.name) and path.stat().st_mtime < before.timestamp():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import socket
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self
@@ -11,8 +12,10 @@ from pydantic import AfterValidator, Field, SecretStr, model_validator
 
 from hetertrain.config import is_secret, read_text, variable_name
 from hetertrain.service import ConnectionSettings
+from hetertrain.wire import topics
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.key_holders import KeyHolders
+from hetertrain_cloud.store.bucket import StoreSettings
 
 CONTROL_DIRECTORY = "control"
 MANAGED_PORT = 8883
@@ -47,7 +50,7 @@ def split_hosts(text: str) -> tuple[str, ...]:
     return tuple(host.strip() for host in text.split(",") if host.strip())
 
 
-class CloudSettings(ConnectionSettings):
+class CloudSettings(StoreSettings, ConnectionSettings):
     """Settings of the cloud side."""
 
     section: ClassVar[str] = "cloud"
@@ -69,6 +72,11 @@ class CloudSettings(ConnectionSettings):
         None,
         description="file with the one-time token for the first admin, 16 to 128 characters; "
         "unset: one is generated, which role control refuses",
+    )
+    supervisor_name: str | None = Field(
+        None,
+        description="with store_url, the name under which jobs are placed on this process and its "
+        "state directory; it must not change; unset: the host name",
     )
     listen_host: str = Field("127.0.0.1", description="address that the API listens on")
     listen_port: int = Field(
@@ -184,6 +192,27 @@ class CloudSettings(ConnectionSettings):
                 f"its own {self.broker} broker: set broker to mosquitto-acl, and broker_host"
             )
         return self
+
+    @model_validator(mode="after")
+    def _check_sharing(self) -> Self:
+        if self.store_url is None:
+            if self.supervisor_name is not None:
+                raise ValueError("supervisor_name has no effect without store_url")
+            return self
+        url = "" if self.database_url is None else self.database_url.get_secret_value()
+        if not url.startswith("postgres"):
+            raise ValueError("store_url needs PostgreSQL: set database_url")
+        if self.runs_aggregators and not topics.is_name(self.supervisor):
+            raise ValueError(
+                f"{self.supervisor!r} cannot name a supervisor: set supervisor_name to 1 to 64 "
+                "letters, digits and . _ -"
+            )
+        return self
+
+    @property
+    def supervisor(self) -> str:
+        """The name under which jobs are placed on this process."""
+        return self.supervisor_name or socket.gethostname()
 
     @property
     def runs_control(self) -> bool:

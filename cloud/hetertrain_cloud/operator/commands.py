@@ -297,6 +297,25 @@ COMMANDS = (
     call("job start", "start or continue a job", "POST /jobs/{name}/start", NAME, prints=show_job),
     call("job pause", "pause a job", "POST /jobs/{name}/pause", NAME, prints=show_job),
     call("job stop", "stop a job", "POST /jobs/{name}/stop", NAME, prints=show_job),
+    call(
+        "job move",
+        "move a job to another supervisor",
+        "POST /jobs/{name}/move",
+        NAME,
+        argument("--to", metavar="SUPERVISOR", help="unset: the least loaded other one"),
+        argument(
+            "--force",
+            action="store_true",
+            help="without its journal: continue from the newest checkpoint, and lose what followed",
+        ),
+        prints=show_job,
+    ),
+    listing(
+        "supervisor list",
+        "list supervisors and their jobs",
+        "/supervisors",
+        "name is_live seen_at jobs",
+    ),
     call("job delete", "delete a stopped job and its models", "DELETE /jobs/{name}", NAME),
     listing(
         "version list",

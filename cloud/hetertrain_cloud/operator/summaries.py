@@ -27,7 +27,7 @@ def _state(job: Row) -> str:
     state, wanted = str(job["state"]), job["wanted"]
     if wanted == "running":
         return "starting" if state in ("stopped", "paused") else state
-    if state in ("running", "starting", "paused") and state != wanted:
+    if state in ("running", "starting", "silent", "paused") and state != wanted:
         return "pausing" if wanted == "paused" else "stopping"
     return state
 
@@ -45,6 +45,7 @@ def _job_lines(job: Row) -> Iterator[Line]:
     yield "Parameters", _pairs(job["specification"]["parameters"])
     yield from _job_figures(job)
     yield "Refused", _pairs((job["live"] or {}).get("refused", {}))
+    yield "Supervisor", job.get("supervisor") or ""
     yield "Restarts", str(job["restarts"] or "")
     for versions, text in figure_text.job_problems(job).items():
         yield "Problems", f"{versions}: {text}"
@@ -70,7 +71,7 @@ def _job_figures(job: Row) -> Iterator[Line]:
 
 def _job_step(job: Row) -> str:
     name, code, state = job["name"], job["waiting_for"]["code"], _state(job)
-    if state == "failed" or code == "broker_unreachable":
+    if state in ("failed", "silent") or code == "broker_unreachable":
         return "alerts"
     # Version 0 is the initial model: while it is the best, there is nothing to release.
     if job["best"] and job["wanted"] != "paused" and state != "starting":

@@ -5,6 +5,7 @@ the web server and the console.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from multiprocessing.connection import Connection
 from typing import TYPE_CHECKING, Any
 
@@ -26,11 +27,19 @@ def run_control(settings: CloudSettings) -> None:
 
 
 def run_aggregator(settings: dict[str, Any]) -> str:
-    """Be a job's aggregator; return why the job is complete, if it is."""
+    """Be a job's aggregator; return why the job is complete, if it is. With a shared store,
+    ``cloud`` among the settings has the supervisor's.
+    """
+    cloud, fence = settings.pop("cloud", None), None
     with large_imports():
         from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
 
-    service = AggregatorService(AggregatorSettings(**settings))
+        if cloud is not None:
+            from hetertrain_cloud.cluster.fence import open_fence
+
+            fence = partial(open_fence, cloud)
+
+    service = AggregatorService(AggregatorSettings(**settings), fence)
     service.run()
     return service.outcome
 
@@ -41,7 +50,12 @@ def run_files(settings: CloudSettings) -> None:
     from hetertrain_cloud.control.broker.access import AGGREGATOR
 
     own = settings.model_copy(update=settings.credential(AGGREGATOR))
-    FileService(own, settings.files_directory).run()
+    if settings.store_url is None:
+        FileService(own, settings.files_directory).run()
+    else:
+        from hetertrain_cloud.cluster.file_service import SharedFileService
+
+        SharedFileService(own).run()
 
 
 def run_child(target: Callable[[Any], str | None], argument: object, report: Connection) -> None:

@@ -43,6 +43,7 @@ from hetertrain_cloud.control.own_certificates import (
 )
 from hetertrain_cloud.control.plane import Advertised, ControlPlane
 from hetertrain_cloud.control.settings import CloudSettings, split_hosts
+from hetertrain_cloud.control.shared.opening import open_objects
 from hetertrain_cloud.control.shared_authority import open_authority
 from hetertrain_cloud.server import bootstrap
 from hetertrain_cloud.server.election import Election
@@ -108,6 +109,7 @@ class ControlService:
             ),
             jobs_directory=settings.jobs_directory,
             files_directory=settings.files_directory,
+            objects=open_objects(settings, self._database),
             bootstrap_file=settings.directory / BOOTSTRAP_FILE,
             now=now,
             broker_kind=settings.broker,

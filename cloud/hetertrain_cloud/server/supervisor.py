@@ -13,8 +13,10 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
+from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
@@ -32,6 +34,8 @@ from hetertrain.storage.database import own_directory
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain_cloud.aggregator.job_folder import prepare_histories
 from hetertrain_cloud.backup.resume import check_complete, take_up
+from hetertrain_cloud.cluster.handover import INITIAL_FILE
+from hetertrain_cloud.cluster.member import Member
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.authority import CERTIFICATE_FILE, Authority, write_own
 from hetertrain_cloud.control.broker.access import AGGREGATOR
@@ -40,6 +44,7 @@ from hetertrain_cloud.control.models import order_rollback
 from hetertrain_cloud.control.parameters import is_installed
 from hetertrain_cloud.control.parked import parked_nodes
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.control.shared.opening import check_store, open_objects
 from hetertrain_cloud.control.shared_authority import bind, open_authority
 from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.options import JobOptions
@@ -52,6 +57,8 @@ from hetertrain_cloud.store.checkpoints import metadata_of
 LOOK_SECONDS = 0.5
 STOP_SECONDS = 15.0
 RENEWAL_SECONDS = 30.0
+IDLE_SECONDS_MAX = 15.0
+"""Of a transaction: a paused supervisor must not keep its jobs from being moved."""
 CONTROL_PLANE, FILES = "control-plane", "files"
 
 
@@ -85,6 +92,11 @@ class Supervisor:
         self._context = multiprocessing.get_context("spawn")
         self._mailbox: Mailbox[None] = Mailbox()
         self._database = settings.open_database()
+        self._member: Member | None = None
+        objects = open_objects(settings, self._database)
+        if objects is not None and settings.runs_aggregators:
+            self._database.idle_seconds_max = IDLE_SECONDS_MAX
+            self._member = Member(objects, settings.supervisor, settings.jobs_directory)
         self._children: dict[str, Child] = {}
         self._retry_at: dict[str, float] = {}
         self._delays: defaultdict[str, RetryDelay] = defaultdict(RetryDelay)
@@ -96,7 +108,9 @@ class Supervisor:
         """Supervise until stopped; return the exit code."""
         self._mailbox.stop_on_signals()
         self._database.migrate()
-        prepare_histories(self._settings.jobs_directory)
+        check_store(self._database, is_shared=self._settings.store_url is not None)
+        if self._settings.store_url is None:
+            prepare_histories(self._settings.jobs_directory)
         take_up(self._settings, self._database, utc_now())
         authority = open_authority(self._settings, utc_now())
         if self._database.is_shared:
@@ -159,12 +173,17 @@ class Supervisor:
         try:
             with self._database.read() as transaction:
                 jobs = list(transaction.scalars(select(Job)))
+            ours = jobs if self._member is None else self._member.look(jobs)
         except SQLAlchemyError as error:
             self._log.error("database_unavailable", error=type(error).__name__)
             return
-        if jobs:  # Without one nobody asks for files, and a new broker has no rights for us yet.
+        for name in self._children.keys() - {CONTROL_PLANE, FILES, *(_child(j.name) for j in ours)}:
+            self._end(name)  # Its job was moved.
+        if self._member is not None and not self._member.serves_files:
+            self._end(FILES)
+        elif jobs:  # Without one nobody asks for files, and a new broker has no rights for us yet.
             self._keep(FILES, moment, run_files, self._settings)
-        for job in jobs:
+        for job in ours:
             try:
                 self._look_at(job, moment)
             except Exception as error:  # one job must not end the others
@@ -172,6 +191,9 @@ class Supervisor:
 
     def _look_at(self, job: Job, moment: float) -> None:
         name = _child(job.name)
+        if self._member is not None and (held := self._member.hold(job, partial(self._end, name))):
+            self._note(job, *held)
+            return
         if job.wanted != "running":
             self._end(name)
             self._note(job, job.wanted, "")
@@ -213,9 +235,14 @@ class Supervisor:
         settings = self._settings
         authority = str(settings.authority / CERTIFICATE_FILE)
         options = specification.model_dump(include=set(JobOptions.model_fields))
-        file = specification.initial_model
-        options["task"] = specification.task if self._runs_task(specification) else None
-        options["initial_model"] = None if file is None else settings.files_directory / file
+        file = None
+        if specification.initial_model is not None:
+            file = settings.files_directory / specification.initial_model
+        if self._member is not None:
+            options["cloud"] = settings
+            file = file and settings.jobs_directory / job.name / INITIAL_FILE
+        options["task"] = specification.task if self._runs_task(specification, file) else None
+        options["initial_model"] = file
         options["package"] = specification.package
         same = ("broker_host", "broker_port", "broker_websocket_path")
         # Nodes that log in with certificates sign what they send.
@@ -228,15 +255,15 @@ class Supervisor:
             | {"job": job.name, "state_directory": settings.jobs_directory}
         )
 
-    def _runs_task(self, specification: JobSpecification) -> bool:
+    def _runs_task(self, specification: JobSpecification, file: Path | None) -> bool:
         """Tell whether the cloud builds the job's task. Plain weights for a task that is installed
         here are a warm start: only the task knows their order and roles.
         """
-        task, file = specification.task, specification.initial_model
+        task = specification.task
         if file is None or task is None or specification.package is not None:
             return file is None
         try:
-            is_plain = LAYOUT_KEY not in metadata_of(self._settings.files_directory / file)
+            is_plain = LAYOUT_KEY not in metadata_of(file)
         except (OSError, SafetensorError):
             return False  # The aggregator says what is wrong with it.
         return is_plain and is_installed(task.partition(":")[0].partition(".")[0])
@@ -308,8 +335,9 @@ class Supervisor:
             return
         with self._database.begin() as transaction:
             row = transaction.get(Job, job.name, with_for_update=True)
+            is_ours = self._member is None or self._member.may_note(transaction, job.name)
             # An operator's order may have come meanwhile; it is looked at next.
-            if row is not None and row.wanted == job.wanted:
+            if is_ours and row is not None and row.wanted == job.wanted:
                 row.state, row.reason = state, reason
                 row.restarts = row.restarts if restarts is None else restarts
                 row.state_at = utc_now()

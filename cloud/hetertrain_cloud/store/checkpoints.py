@@ -8,6 +8,8 @@ metadata, so that a torn or altered file is noticed and the one before it is use
 from __future__ import annotations
 
 import json
+import re
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -38,6 +40,8 @@ BEST = "best"
 """Folder in a job's: the model of its best version."""
 EVALUATED = "evaluated"
 """Folder in a job's: versions as they were evaluated."""
+PROMOTED, EXPORTS = "promoted", "exports"
+"""Folders in a job's: models that the control plane keeps for good, and for downloads."""
 ROLLBACK_FILE = "rollback.safetensors"
 """In a job's folder: the model that its aggregator goes on from when it starts."""
 _UNUSABLE = (StoreError, LayoutError, SafetensorError, OSError, KeyError, ValueError)
@@ -201,6 +205,12 @@ def kept_versions(directory: Path) -> list[int]:
     """Return the versions whose files are in a directory, in order."""
     paths = directory.glob("version-*.safetensors")
     return sorted(int(path.stem.removeprefix("version-")) for path in paths)
+
+
+def versions_in(names: Iterable[str], folder: str) -> list[int]:
+    """Return the versions whose files are directly in a folder, in order, by a store's names."""
+    found = (re.fullmatch(rf"{folder}/version-(\d+)\.safetensors", name) for name in names)
+    return sorted(int(each[1]) for each in found if each)
 
 
 def _read_tensors(path: Path) -> tuple[dict[str, str], dict[str, NDArray[np.generic]]]:

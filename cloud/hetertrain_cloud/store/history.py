@@ -62,11 +62,11 @@ NEWEST_FILE = "newest"
 database says nothing: this file tells that there was more."""
 RESTORED_FILE = "restored"
 """Marks a folder that comes from a backup, until its owner has started."""
-ALL = -1
+ALL = (1 << 63) - 1
 """No limit."""
 _JSON = ("contributions", "metrics", "parameters", "record", "result", "traffic")
 """Columns that SQLite has no type for."""
-_LATEST = (1 << 63) - 1
+_LATEST = ALL
 T = TypeVar("T")
 HEADLINE_NOTE = "headline"
 _RECORD, _RESULT = TypeAdapter(Record), TypeAdapter(Result)
@@ -92,7 +92,12 @@ def select(database: sqlite3.Connection, query: str, *values: object) -> Iterato
     """Read rows of these tables; one that the disk has damaged is left out."""
     cursor = database.cursor()
     cursor.row_factory = sqlite3.Row
-    for row in map(dict, cursor.execute(query, values)):
+    yield from decoded(map(dict, cursor.execute(query, values)))
+
+
+def decoded(rows: Iterable[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Parse the JSON in rows of these tables; a damaged one is left out."""
+    for row in rows:
         with suppress(ValueError):
             yield row | {name: json.loads(row[name] or "null") for name in _JSON if name in row}
 
@@ -171,7 +176,7 @@ class JobHistory:
     """Reads the history of one job, while its aggregator goes on writing; any thread may use it.
 
     If it cannot be read, there is none, and the log says why: the damaged disk of one job must not
-    hide the others.
+    hide the others. Its queries also run on PostgreSQL, in ``control.shared.history``.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -251,11 +256,11 @@ FROM versions AS this WHERE version < ? ORDER BY version DESC LIMIT ?
         self, versions: Iterable[int], source: Source | None = None
     ) -> dict[int, Record]:
         """Return the evaluations of versions; of two, the cloud's, unless a ``source`` is given."""
-        query = """
-SELECT record FROM evaluations
-WHERE source IN (?, ?) AND version IN (SELECT value FROM json_each(?)) ORDER BY source DESC
-"""
-        rows = self._read(query, source or "nodes", source or "cloud", json.dumps(list(versions)))
+        wanted = ", ".join(f"{version:d}" for version in versions) or "NULL"
+        query = f"""
+SELECT record FROM evaluations WHERE source IN (?, ?) AND version IN ({wanted}) ORDER BY source DESC
+"""  # noqa: S608  # integers
+        rows = self._read(query, source or "nodes", source or "cloud")
         return {each.version: each for each in _parsed(_RECORD, rows)}
 
     def newest_evaluations(self, source: Source, limit: int) -> list[Record]:
@@ -328,7 +333,7 @@ SELECT * FROM refusals WHERE {where} AND number > ? AND number < ? ORDER BY numb
         query = f"""
 SELECT reason, sum(count) AS count FROM refusals WHERE {where} GROUP BY reason ORDER BY 2 DESC
 """  # noqa: S608  # our own names
-        return {row["reason"]: row["count"] for row in self._read(query, *values)}
+        return {row["reason"]: int(row["count"]) for row in self._read(query, *values)}
 
     def refusals_since(self) -> float | None:
         """Return the time of the oldest refusal that is kept, in seconds since 1970."""

@@ -31,8 +31,8 @@ SECTIONS = {
         "user token audit": "manage access, and read the audit trail",
     },
     "Run the cloud": {
-        "cloud": "run the control plane and each job's aggregator",
-        "backup restore": "save or restore the cloud's state",
+        "cloud supervisor": "run control plane and aggregators; list where",
+        "backup restore migrate": "save, restore or move the cloud's state",
         "authority key-holder": "create or extend the fleet's CA; run a key holder",
         "aggregator replay": "aggregate one job alone; replay its journal",
     },

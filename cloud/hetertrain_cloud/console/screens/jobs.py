@@ -19,6 +19,7 @@ TONES: dict[str, Tone] = {
     "stopped": "quiet",
     "completed": "good",
     "failed": "bad",
+    "silent": "bad",
 }
 AT_WORK = ("updates", "flush")
 """What a job waits for while it merges, by the API's codes."""

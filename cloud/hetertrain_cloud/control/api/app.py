@@ -25,6 +25,7 @@ from hetertrain_cloud.control.api import (
     jobs,
     nodes,
     releases,
+    supervisors,
     system,
     users,
     versions,
@@ -43,7 +44,20 @@ from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError
 from hetertrain_cloud.control.readiness import DatabaseProbe
 
-PARTS = (users, claims, brokers, cells, nodes, fleet, jobs, files, versions, releases, system)
+PARTS = (
+    users,
+    claims,
+    brokers,
+    cells,
+    nodes,
+    fleet,
+    jobs,
+    supervisors,
+    files,
+    versions,
+    releases,
+    system,
+)
 BODY_BYTES_MAX = 64 << 10
 SAFE_METHODS = ("GET", "HEAD", "OPTIONS")
 HEADERS = {

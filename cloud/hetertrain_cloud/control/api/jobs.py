@@ -33,6 +33,7 @@ from hetertrain_cloud.control.api.evaluations import (
 from hetertrain_cloud.control.database import find
 from hetertrain_cloud.control.fields import Body, Name, like
 from hetertrain_cloud.control.fleet import most, position_of
+from hetertrain_cloud.control.job_state import job_state
 from hetertrain_cloud.control.models import best
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.parameters import check_parameters, schema_of
@@ -146,7 +147,14 @@ class JobShown(Body):
     wanted: Literal["running", "paused", "stopped"] = Field(
         description="what an operator asked for"
     )
-    state: str = Field(description="what the job does", examples=["running"])
+    state: str = Field(
+        description="what the job does; silent: it is to run, but its aggregator or its supervisor "
+        "is not heard",
+        examples=["running"],
+    )
+    supervisor: str | None = Field(
+        None, description="that has its journal; null: none, or no store"
+    )
     state_at: datetime = Field(description="since when")
     reason: str = Field(description="why it failed or completed")
     restarts: int = Field(description="how often its aggregator failed since the start")
@@ -276,17 +284,19 @@ def _check(plane: ControlPlane, wanted: rules.JobSpecification) -> None:
     """Refuse missing files, a broken strategy, and parameters that a task does not take."""
     for name in rules.FILE_OPTIONS:
         file = getattr(wanted, name)
-        if file is not None and not (plane.files_directory / file).exists():
+        if file is not None and not plane.files.has(file):
             raise ProblemError(422, "file_unknown", f"{name}: upload the file {file} first")
     check_strategy(wanted.strategy_config())
-    if wanted.task is not None:
+    if wanted.task is not None and wanted.parameters:
         check_parameters(wanted.task, _package(plane, wanted.package), wanted.parameters)
 
 
 def _package(plane: ControlPlane, name: str | None) -> StoredPackage | None:
     if name is None:
         return None
-    return StoredPackage(plane.files_directory / name, plane.allow_older_landlock)
+    # A file that is absent is reported by whoever unpacks it.
+    file = plane.files.fetch(name) or plane.files_directory / name
+    return StoredPackage(file, plane.allow_older_landlock)
 
 
 @router.get("/jobs/{name}", dependencies=READ)
@@ -324,7 +334,7 @@ def change_job(
 def delete_job(name: JobName, caller: Caller, plane: Plane) -> None:
     """Delete a job that does not run, with all its versions and models."""
     with plane.change(caller.name) as change:
-        rules.delete(change, name, plane.jobs_directory)
+        rules.delete(change, name, None if plane.objects else plane.jobs_directory)
     plane.access_changed.set()
     rules.clean_up(plane.jobs_directory)
 
@@ -393,11 +403,12 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     """Describe a job as it is now."""
     census, history = plane.fleet.census(plane.now()), plane.history(job.name)
     nodes = census.job(job.name)
-    code, text = rules.why_waiting(job, census, plane.live)
+    standing = job_state(plane, job, census)
+    code, text = standing.waiting
     newest = next(iter(measurements(history, history.metrics(1))), None)
     status, top, headline = (
         plane.live.status(job.name),
-        best(plane.jobs_directory / job.name),
+        best(plane.models(job.name)),
         history.headline(),
     )
     versions = (-1 if top is None else top, -1 if newest is None else newest.version)
@@ -406,6 +417,8 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     on_nodes = next((each for each in rounds if each.is_complete), None)
     return JobShown.of(
         job,
+        state=standing.state,
+        supervisor=standing.supervisor,
         version=history.newest(),
         best=top,
         headline=None if headline is None else HeadlineShown.of(headline),
@@ -414,7 +427,11 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         newest_evaluation=evaluation_shown(of_newest),
         node_evaluation=evaluation_shown(on_nodes),
         candidate=evaluation_shown(next((e for e in rounds[:1] if not e.is_complete), None)),
-        warnings=_pending(job, history) + _warnings(job, headline, of_newest),
+        warnings=[
+            *filter(None, (standing.problem, standing.loss)),
+            *_pending(job, history),
+            *_warnings(job, headline, of_newest),
+        ],
         versions_per_hour=_versions_per_hour(job, history, plane.now()),
         waiting_for=WaitingFor(code=code, text=text),
         nodes_eligible=census.num_eligible(job),

@@ -182,16 +182,16 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
     """Create a release. It is exported next, and then waits for a publisher's signature."""
     with plane.database.read() as transaction:
         job = find(transaction, Job, body.job)
-    directory = plane.jobs_directory / body.job
-    version = best(directory) if body.version is None else body.version
+    models = plane.models(body.job)
+    version = best(models) if body.version is None else body.version
     if version is None:
         raise conflict("nothing_measured", f"{body.job} has no best version: name one")
     origin = _origin(plane, body.job, version)
-    digest = metadata_of(model_file(directory, version))["digest"]
+    digest = metadata_of(model_file(models, version))["digest"]
     evidence = evidence_for(plane, job, version, digest, is_waived=body.without_metrics)
     if body.worst is not None:
         check_worst(evidence.groups, body.worst)
-    if metadata_of(model_file(directory, version, is_promoted=True))["digest"] != digest:
+    if metadata_of(model_file(models, version, is_promoted=True))["digest"] != digest:
         raise conflict("version_changed", f"version {version} was evaluated just now: try again")
     shown, headline = evaluation_shown(evidence.record), plane.history(body.job).headline()
     origin |= {

@@ -33,6 +33,7 @@ from hetertrain_cloud.control.api.convention import (
     plane_of,
 )
 from hetertrain_cloud.control.fields import Body, Name, Time, like
+from hetertrain_cloud.control.job_state import job_state
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.readiness import DatabaseProbe
 from hetertrain_cloud.control.tables import AuditEntry, Job
@@ -357,8 +358,9 @@ def _gauge_jobs(registry: CollectorRegistry, plane: ControlPlane) -> None:
     restarts = gauge("restarts", "Aggregator failures since the job was started")
     with plane.database.read() as transaction:
         jobs = list(transaction.scalars(select(Job)))
+    census = plane.fleet.census(plane.now())
     for job in jobs:
-        state.labels(job.name, job.state).set(1)
+        state.labels(job.name, job_state(plane, job, census).state).set(1)
         restarts.labels(job.name).set(job.restarts)
         status = plane.live.status(job.name)
         if status is None:

@@ -40,6 +40,7 @@ from hetertrain_cloud.control.models import best, kept, model_file
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError, not_found
 from hetertrain_cloud.control.tables import Job
+from hetertrain_cloud.store.checkpoints import checkpoint_path
 from hetertrain_cloud.store.evaluation_record import Record
 
 router = APIRouter(prefix="/api/v1", tags=["jobs"])
@@ -133,9 +134,9 @@ def list_versions(
     """List a job's versions, newest first."""
     with plane.database.read() as transaction:
         job = find(transaction, Job, name)
-    directory = plane.jobs_directory / name
-    history, top = plane.history(name), best(directory)
-    having = kept(directory) & ({top} if is_best else kept(directory))
+    models = plane.models(name)
+    history, top = plane.history(name), best(models)
+    having = {version for version in kept(models) if not is_best or version == top}
     if is_kept or is_best:
         wanted = sorted((v for v in having if cursor is None or v < cursor), reverse=True)
         rows = [row for v in wanted[: limit + 1] if (row := history.row(v)) is not None]
@@ -191,9 +192,9 @@ def show_version(name: JobName, version: VersionNumber, plane: Plane) -> Version
     row = plane.history(name).row(version)
     if row is None:
         raise not_found("version", version)
-    directory = plane.jobs_directory / name
+    models = plane.models(name)
     shown = _version(
-        job, row, kept(directory), best(directory), plane.history(name).evaluations([version])
+        job, row, kept(models), best(models), plane.history(name).evaluations([version])
     )
     total = sum(weight for *_, weight in row["contributions"])
     contributions = [
@@ -287,7 +288,8 @@ def ready_model(name: JobName, version: VersionNumber, plane: Plane) -> FileResp
 def download_model(name: JobName, version: VersionNumber, plane: Plane) -> FileResponse:
     """Download a version's model as safetensors."""
     path = _require_model(plane, name, version)
-    return FileResponse(path, media_type="application/octet-stream", filename=f"{name}-{path.name}")
+    filename = f"{name}-{checkpoint_path(FilePath(), version).name}"
+    return FileResponse(path, media_type="application/octet-stream", filename=filename)
 
 
 @router.post("/jobs/{name}/versions/{version}/promote", dependencies=WRITE)
@@ -316,7 +318,7 @@ def _require_model(
     """Return a version's model; writing it takes a while, so no transaction is open meanwhile."""
     with plane.database.read() as transaction:
         find(transaction, Job, name)
-    return model_file(plane.jobs_directory / name, version, is_promoted=is_promoted)
+    return model_file(plane.models(name), version, is_promoted=is_promoted)
 
 
 def _version(

@@ -39,7 +39,7 @@ def evidence_for(
     record = history.evaluations([version]).get(version)
     if record is None:
         # An earlier release kept the evaluated model only of the best version, in the cloud.
-        is_best = version == best(plane.jobs_directory / job.name)
+        is_best = version == best(plane.models(job.name))
         if is_best and not job.specification.get("initial_model"):
             return Evidence(history.measured(version), groups)
         return Evidence(
@@ -75,5 +75,6 @@ def _local_arrays(plane: ControlPlane, job: Job) -> list[str]:
     """Name what the loops of a job without a task keep to themselves."""
     if job.specification["task"] is not None:
         return []
-    _, layout = load_initial(plane.files_directory / job.specification["initial_model"])
+    name = job.specification["initial_model"]
+    _, layout = load_initial(plane.files.fetch(name) or plane.files_directory / name)
     return [place.name for place in layout.places if place.role is Role.LOCAL]

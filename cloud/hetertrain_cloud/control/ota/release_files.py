@@ -3,26 +3,26 @@
 from __future__ import annotations
 
 import hashlib
-import os
 import shutil
 import tempfile
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from sqlalchemy import select
 
-from hetertrain.errors import HetertrainError, TaskError
+from hetertrain.errors import HetertrainError, StoreError, TaskError
 from hetertrain.export import WEIGHTS
 from hetertrain.ota.difference import pack_file
 from hetertrain.ota.release import Basis, Manifest, ReleaseFile
 from hetertrain.ota.task_process import export_task
-from hetertrain.storage.database import store_errors
-from hetertrain.storage.files import sha256_of, sync
+from hetertrain.storage.files import sha256_of
 from hetertrain_cloud.control.models import model_file
 from hetertrain_cloud.control.ota.releases import end_export
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.tables import Job, Release, number_after
+from hetertrain_cloud.store.file_store import FileStore, FolderStore
 
 WORTHWHILE = 0.9
 """A difference is offered where it is no more than this share of the whole file."""
@@ -50,7 +50,7 @@ def export_next(plane: ControlPlane) -> bool:
         known = {} if before is None else Manifest.model_validate_json(before.manifest).files
         with tempfile.TemporaryDirectory(prefix="hetertrain-release-") as folder:
             exported = _export(plane, job, release, Path(folder))
-            files, packed = keep_files(exported, plane.files_directory, known)
+            files, packed = keep_files(exported, plane.files, known)
         serial = Manifest.model_validate_json(last).serial if last else 0
         manifest = Manifest(
             job=release.job,
@@ -84,7 +84,7 @@ def _export(plane: ControlPlane, job: Job, release: Release, folder: Path) -> Pa
     """Let the task write its model; return the folder with its files. Without a task there are the
     weights alone.
     """
-    weights = model_file(plane.jobs_directory / job.name, release.version)
+    weights = model_file(plane.models(job.name), release.version)
     task, package = job.specification["task"], release.origin["package"]
     if task is None:
         (folder / "exported").mkdir()  # ``keep_files`` works beside it.
@@ -93,8 +93,7 @@ def _export(plane: ControlPlane, job: Job, release: Release, folder: Path) -> Pa
     code = None
     if package is not None:
         code = folder / "code"
-        file = plane.files_directory / package
-        if not file.exists():
+        if (file := plane.files.fetch(package)) is None:
             raise TaskError(f"the code that trained version {release.version} is no longer kept")
         StoredPackage(file, plane.allow_older_landlock).unpack(code)
     # The cloud evaluates with ``local`` tensors as the task builds them, and as a release has them.
@@ -108,7 +107,7 @@ def _export(plane: ControlPlane, job: Job, release: Release, folder: Path) -> Pa
 
 
 def keep_files(
-    exported: Path, store: Path, known: Mapping[str, ReleaseFile]
+    exported: Path, store: FileStore | Path, known: Mapping[str, ReleaseFile]
 ) -> tuple[dict[str, ReleaseFile], Packed]:
     """Keep exported files in a store by their SHA-256, as they are and packed for their way: whole,
     and as differences to the files of the release before, which are ``known`` by name.
@@ -119,6 +118,7 @@ def keep_files(
     """
     files, packed = dict[str, ReleaseFile](), Packed()
     work = exported.parent / "packed"
+    store = FolderStore(store) if isinstance(store, Path) else store
     for path in sorted(exported.iterdir()):
         if not path.is_file() or path.is_symlink():
             raise TaskError(f"the task exports {path.name}, which is no plain file")
@@ -127,8 +127,8 @@ def keep_files(
         whole_bytes = pack_file(path, None, work)
         packed.append((plain, None, _store(work, store)))
         before = known.get(path.name)
-        base = None if before is None else store / before.sha256
-        if base is None or base.name == plain or sha256_of(base) != base.name:
+        base = None if before is None or before.sha256 == plain else _intact(store, before.sha256)
+        if base is None:
             continue
         if pack_file(path, base, work) <= WORTHWHILE * whole_bytes:
             packed.append((plain, base.name, _store(work, store)))
@@ -137,7 +137,14 @@ def keep_files(
     return files, packed
 
 
-def _store(path: Path, store: Path) -> str:
+def _intact(store: FileStore, name: str) -> Path | None:
+    with suppress(StoreError):  # Then vehicles fetch the new file whole.
+        if (path := store.fetch(name)) is not None and sha256_of(path) == name:
+            return path
+    return None
+
+
+def _store(path: Path, store: FileStore) -> str:
     """Copy a file to where it has its SHA-256 as name; return that.
 
     Raises:
@@ -145,11 +152,7 @@ def _store(path: Path, store: Path) -> str:
     """
     with path.open("rb") as file:
         name = hashlib.file_digest(file, "sha256").hexdigest()
-    with store_errors("keep an exported file"):
-        store.mkdir(parents=True, exist_ok=True)
-        temporary = store / f"{name}-{os.getpid()}.tmp"
-        shutil.copyfile(path, temporary)
-        sync(temporary)
-        temporary.replace(store / name)
-        sync(store)
+    with store.draft(name) as draft:
+        shutil.copyfile(path, draft)
+        store.put(name, draft)
     return name

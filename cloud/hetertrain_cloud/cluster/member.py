@@ -1,0 +1,254 @@
+"""A supervisor as one of several: it reports that it lives, takes its share of new jobs, and keeps
+their folders in step with the database.
+
+The supervisor's thread calls all of it. What needs the bucket is a *chore*, which runs in a thread
+of its own while the job has no aggregator.
+"""
+
+from __future__ import annotations
+
+import secrets
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import partial
+from math import inf
+from pathlib import Path
+
+from sqlalchemy import delete, select, update
+from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.orm import Session as Transaction
+
+from hetertrain.core.retry import RetryDelay
+from hetertrain.errors import StoreError
+from hetertrain.logging import get_logger
+from hetertrain.storage.database import own_directory, store_errors
+from hetertrain.storage.files import write_whole
+from hetertrain_cloud.cluster import handover
+from hetertrain_cloud.cluster.lease import read_mark
+from hetertrain_cloud.cluster.publisher import reason_of
+from hetertrain_cloud.control import jobs as rules
+from hetertrain_cloud.control.audit import Change
+from hetertrain_cloud.control.models import order_rollback
+from hetertrain_cloud.control.problems import ProblemError
+from hetertrain_cloud.control.retention import forget_half_written
+from hetertrain_cloud.control.shared import placement as placing
+from hetertrain_cloud.control.shared.objects import BucketStore, DamagedObjectError, Objects
+from hetertrain_cloud.control.shared.placement import SILENT, is_to_run
+from hetertrain_cloud.control.shared.tables import Placement, RetiredFolder, Supervisor, upsert
+from hetertrain_cloud.control.tables import Job
+
+VOLUME_FILE = ".volume"
+REPORT_SECONDS = 3.0
+TIDY_SECONDS = 3600.0
+RETRY_SECONDS_MAX = 15.0
+FORGOTTEN = timedelta(days=7)
+"""A supervisor without jobs that has been silent this long leaves the list."""
+
+
+@dataclass(slots=True)
+class _Chore:
+    """The last one of a job."""
+
+    thread: threading.Thread | None = None
+    failure: str = ""
+    retry_at: float = 0.0
+    delay: RetryDelay = field(default_factory=RetryDelay)
+
+
+class Member:
+    """One supervisor's part in the placement of jobs.
+
+    Raises:
+        SQLAlchemyError: from every method; the database cannot be reached.
+    """
+
+    def __init__(self, objects: Objects, name: str, jobs_directory: Path) -> None:
+        """Take a supervisor's name and volume.
+
+        Raises:
+            StoreError: the volume cannot be written.
+        """
+        self._objects, self._database = objects, objects.database
+        self._name, self._directory = name, jobs_directory
+        self._log = get_logger(part="supervisor")
+        with store_errors(f"use {jobs_directory}"):
+            if not (path := jobs_directory / VOLUME_FILE).exists():
+                write_whole(path, (secrets.token_hex(16).encode(),))
+            self._volume = path.read_text(encoding="ascii", errors="replace").strip()[:32]
+        self._chores: defaultdict[str, _Chore] = defaultdict(_Chore)
+        self._placed: dict[str, Placement] = {}
+        self._reported_at = self._tidied_at = -inf
+        self._has_name = False
+        self.serves_files = False
+        """Only the first live supervisor answers nodes, or each would get a file several times."""
+
+    def look(self, jobs: Sequence[Job]) -> list[Job]:
+        """Report, and place new jobs; return the jobs whose state is ours to write."""
+        if time.monotonic() >= self._reported_at + REPORT_SECONDS:
+            self._report()
+        if not self._has_name:
+            self.serves_files = False
+            return []
+        with self._database.read() as transaction:
+            self._placed = {each.job: each for each in transaction.scalars(select(Placement))}
+            live = placing.live_supervisors(transaction, self._objects.now())
+        self.serves_files = live[:1] == [self._name]
+        ours = []
+        for job in jobs:
+            found = self._placed.get(job.name)
+            is_free = found is None or (not found.has_arrived and found.supervisor not in live)
+            if is_free and is_to_run(job):
+                self._adopt(job.name, live)
+            elif is_free or (found is not None and found.supervisor == self._name):
+                ours.append(job)
+        for name in self._chores.keys() - {job.name for job in ours}:
+            if not self._is_busy(name):
+                del self._chores[name]
+        return ours
+
+    def _report(self) -> None:
+        now, moment = self._objects.now(), time.monotonic()
+        with self._database.begin() as transaction:
+            row = {"name": self._name, "volume": self._volume, "seen_at": now}
+            upsert(transaction, Supervisor, [row], replaces=False)
+            is_ours = (Supervisor.volume == self._volume) | (Supervisor.seen_at <= now - SILENT)
+            mine = update(Supervisor).where(Supervisor.name == self._name, is_ours).values(row)
+            self._has_name = bool(transaction.connection().execute(mine).rowcount)
+        self._reported_at = moment
+        if not self._has_name:
+            advice = "another live supervisor has this name: set supervisor_name"
+            self._log.error("supervisor_name_taken", name=self._name, advice=advice)
+            return
+        self._delete_retired()
+        if moment >= self._tidied_at + TIDY_SECONDS:
+            self._tidied_at = moment
+            self._tidy()
+
+    def _adopt(self, job: str, live: Sequence[str]) -> None:
+        """Take a job that nobody has fetched, if we are the least loaded."""
+        with self._database.begin() as transaction:
+            if placing.least_loaded(transaction, live) != self._name:
+                return
+            if transaction.get(Job, job, with_for_update=True) is None:
+                return
+            found = transaction.get(Placement, job, with_for_update=True, populate_existing=True)
+            if found is None:
+                placing.place(transaction, job, self._name)
+            elif not found.has_arrived and found.supervisor not in live:
+                placing.reassign(transaction, found, self._name)
+
+    def _delete_retired(self) -> None:
+        """Delete the folders of deleted jobs, and of moved ones once these have arrived."""
+        with self._database.read() as transaction:
+            moving = select(Placement.job).where(~Placement.has_arrived)
+            due = RetiredFolder.supervisor == self._name, RetiredFolder.job.not_in(moving)
+            retired = transaction.scalars(select(RetiredFolder).where(*due)).all()
+        for each in retired:
+            directory = self._directory / each.job
+            if self._is_busy(each.job):
+                continue
+            with suppress(StoreError):  # Its aggregator has not ended yet.
+                if read_mark(directory)[:1] == [each.folder]:
+                    handover.discard(directory)
+                with self._database.begin() as transaction:
+                    transaction.execute(delete(RetiredFolder).filter_by(folder=each.folder))
+
+    def _tidy(self) -> None:
+        now = self._objects.now()
+        rules.clean_up(self._directory)
+        forget_half_written(self._directory, now)
+        with self._database.begin() as transaction:
+            awaited = select(Placement.move_to).where(Placement.move_to.is_not(None))
+            is_idle = Supervisor.name.not_in(select(Placement.supervisor).union(awaited))
+            is_gone = Supervisor.seen_at < now - FORGOTTEN
+            transaction.execute(delete(Supervisor).where(is_idle, is_gone))
+            is_orphan = RetiredFolder.supervisor.not_in(select(Supervisor.name))
+            transaction.execute(delete(RetiredFolder).where(is_orphan))
+
+    def may_note(self, transaction: Transaction, job: str) -> bool:
+        """Tell whether a job's state is still ours to write: it may have moved since ``look``."""
+        found = transaction.get(Placement, job)
+        return found is None or found.supervisor == self._name or not found.has_arrived
+
+    def hold(self, job: Job, end_aggregator: Callable[[], None]) -> tuple[str, str] | None:
+        """Do the chore that a job needs next. Return the job's state and the reason for it until
+        that is done; None: it needs none, and its aggregator may run.
+        """
+        chore, needs_aggregator = self._chores[job.name], is_to_run(job)
+        if not self._is_busy(job.name):
+            if self._chore_of(job, self._placed.get(job.name)) is None:
+                del self._chores[job.name]
+                return None
+            end_aggregator()  # At its end it publishes, which may be all that was needed.
+            if time.monotonic() >= chore.retry_at and (do := self._next_chore(job.name)):
+                run = partial(self._perform, job.name, chore, do)
+                chore.thread = threading.Thread(target=run, name=job.name, daemon=True)
+                chore.thread.start()
+        if needs_aggregator:
+            return ("failed", chore.failure) if chore.failure else ("starting", "")
+        return (job.state, job.reason) if job.wanted == "running" else (job.wanted, "")
+
+    def _is_busy(self, job: str) -> bool:
+        thread = self._chores[job].thread if job in self._chores else None
+        return thread is not None and thread.is_alive()
+
+    def _next_chore(self, name: str) -> Callable[[], None] | None:
+        with self._database.read() as transaction:  # Afresh: a chore may just have changed both.
+            job, found = transaction.get(Job, name), transaction.get(Placement, name)
+        return None if job is None else self._chore_of(job, found)
+
+    def _chore_of(self, job: Job, found: Placement | None) -> Callable[[], None] | None:
+        if found is None or found.supervisor != self._name:
+            return None
+        name = job.name
+        directory, needs_aggregator = self._directory / name, is_to_run(job)
+        if not found.has_arrived:
+            initial = job.specification.get("initial_model")
+            arrive = partial(handover.arrive, self._objects, found, directory, initial)
+            return arrive if needs_aggregator else None
+        must_settle = found.move_to is not None or not (needs_aggregator or found.is_published)
+        if (needs_aggregator or must_settle) and found.claim not in read_mark(directory):
+            return partial(self._miss, directory)
+        if must_settle:
+            return partial(handover.settle, self._objects, name, directory)
+        if needs_aggregator and job.rollback_to is not None:
+            return partial(self._roll_back, name, job.rollback_to)
+        return None
+
+    def _miss(self, directory: Path) -> None:
+        raise StoreError(
+            f"the supervisor {self._name} does not have the job's newest journal in {directory}: "
+            f"mount its volume, or give that up with hetertrain job move {directory.name} --force"
+        )
+
+    def _roll_back(self, job: str, version: int) -> None:
+        directory, failure = self._directory / job, ""
+        try:
+            with own_directory(directory):
+                order_rollback(directory, version, BucketStore(self._objects, job))
+        except (ProblemError, DamagedObjectError) as error:  # Any other may pass.
+            failure = str(error)
+            self._log.error("rollback_failed", job=job, error=failure)
+        with self._database.begin() as transaction:
+            transaction.get(Job, job, with_for_update=True)
+            if transaction.get_one(Placement, job).claim in read_mark(directory):
+                change = Change(transaction, "supervisor", self._objects.now())
+                rules.end_rollback(change, job, version, failure)
+
+    def _perform(self, job: str, chore: _Chore, do: Callable[[], None]) -> None:
+        try:
+            do()
+        except Exception as error:  # whatever it was, it is shown and tried again
+            chore.failure = reason_of(error)
+            chore.retry_at = time.monotonic() + min(chore.delay.failed(0.0), RETRY_SECONDS_MAX)
+            self._log.error("job_not_prepared", job=job, error=chore.failure)
+        else:
+            chore.failure = ""
+        with suppress(SQLAlchemyError), self._database.begin() as transaction:
+            ours = update(Placement).filter_by(job=job, supervisor=self._name)
+            transaction.execute(ours.values(problem=chore.failure))

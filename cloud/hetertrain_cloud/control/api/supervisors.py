@@ -1,0 +1,70 @@
+"""Supervisors, and the moving of jobs between them; only with a ``store_url``."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from datetime import datetime
+
+from fastapi import APIRouter
+from pydantic import Field
+from sqlalchemy import select
+
+from hetertrain_cloud.control.api.convention import Caller, Limit, NameCursor, Page, Plane, page_of
+from hetertrain_cloud.control.api.jobs import READ, WRITE, JobName, JobShown, job_shown
+from hetertrain_cloud.control.fields import Body, Name
+from hetertrain_cloud.control.problems import conflict
+from hetertrain_cloud.control.shared import placement
+from hetertrain_cloud.control.shared.tables import Placement, Supervisor
+
+router = APIRouter(prefix="/api/v1", tags=["jobs"])
+
+
+class SupervisorShown(Body):
+    """A process that runs aggregators."""
+
+    name: str = Field(examples=["aggregators-0"])
+    is_live: bool
+    seen_at: datetime = Field(description="its last report")
+    jobs: list[str] = Field(description="that are placed on it, also stopped ones")
+
+
+class Move(Body):
+    """Where a job is to go."""
+
+    to: Name | None = Field(None, description="a live supervisor; null: the least loaded other one")
+    force: bool = Field(
+        False,
+        description="do not wait for the journal: continue from the newest checkpoint in the "
+        "store, and lose what came after it",
+    )
+
+
+@router.get("/supervisors", dependencies=READ)
+def list_supervisors(
+    plane: Plane, limit: Limit = 50, cursor: NameCursor = None
+) -> Page[SupervisorShown]:
+    """List supervisors and their jobs. Without a shared store there are none."""
+    query = select(Supervisor).where(Supervisor.name > (cursor or "")).order_by(Supervisor.name)
+    jobs: defaultdict[str, list[str]] = defaultdict(list)
+    with plane.database.read() as transaction:
+        rows = transaction.scalars(query.limit(limit + 1)).all()
+        live = placement.live_supervisors(transaction, plane.now())
+        for each in transaction.scalars(select(Placement).order_by(Placement.job)):
+            jobs[each.supervisor].append(each.job)
+    found, next_cursor = page_of(rows, limit, lambda row: row.name)
+    items = [
+        SupervisorShown.of(row, is_live=row.name in live, jobs=jobs[row.name]) for row in found
+    ]
+    return Page(items=items, next_cursor=next_cursor)
+
+
+@router.post("/jobs/{name}/move", dependencies=WRITE)
+def move_job(name: JobName, body: Move, caller: Caller, plane: Plane) -> JobShown:
+    """Move a job to another supervisor. Unless it is forced, no acknowledged update is lost; else
+    the job's `warnings` say what is.
+    """
+    if plane.objects is None:
+        raise conflict("store_not_shared", "jobs can move only in an installation with a store_url")
+    with plane.change(caller.name) as change:
+        job = placement.move(change, name, body.to, is_forced=body.force)
+    return job_shown(plane, job)
