@@ -8,6 +8,7 @@ from hetertrain.cli import Command
 from hetertrain.cli.broker_command import BROKER_RENEW
 from hetertrain.config import Settings
 from hetertrain_cloud.backup import commands as backup
+from hetertrain_cloud.cluster import commands as cluster
 
 NEEDS = ("torch", "fastapi")
 NOT_CLEAN = 1
@@ -216,6 +217,13 @@ COMMANDS = (
         help="verify a backup, and restore it into an empty installation",
         run=backup.run_restore,
         add_arguments=backup.add_restore_arguments,
+        settings=_cloud_settings,
+    ),
+    Command(
+        name="migrate",
+        help="copy a stopped installation to PostgreSQL and S3, and verify the copy",
+        run=cluster.run_migrate,
+        add_arguments=cluster.add_migrate_arguments,
         settings=_cloud_settings,
     ),
     Command(

@@ -36,7 +36,7 @@ from hetertrain_cloud.backup.archive import (
     Summary,
     is_member_name,
 )
-from hetertrain_cloud.backup.places import control_database, name_of, sqlite_file
+from hetertrain_cloud.backup.places import control_database, name_of, refuse_shared, sqlite_file
 from hetertrain_cloud.backup.resume import check_complete
 from hetertrain_cloud.backup.snapshot import Files, begin_reading, copy_database, files_in, pinned
 from hetertrain_cloud.control.authority import CERTIFICATE_FILE, KEY_FILE
@@ -59,7 +59,7 @@ def back_up(
         StoreError: a disk or the database failed.
     """
     with control_database(settings, "take the backup") as database:
-        _check_source(settings, database)
+        check_source(settings, database)
         if not isinstance(target, Path):
             # Not the system's temporary folder, which in a container is memory.
             with _scratch(settings.state_directory) as scratch:
@@ -77,13 +77,16 @@ def back_up(
             return summary
 
 
-def _check_source(settings: CloudSettings, database: Database) -> None:
+def check_source(settings: CloudSettings, database: Database) -> None:
+    """Raise ``BackupError`` unless the settings name a whole installation on this machine."""
+    refuse_shared(settings)
     check_complete(settings)
     keys = (settings.authority / name for name in (KEY_FILE, CERTIFICATE_FILE))
     for path in (*keys, sqlite_file(database)):
         if path is not None and not path.is_file():
             text = f"there is no {path}: give the same settings as to hetertrain cloud"
             raise BackupError("no_installation", text)
+    refuse_shared(settings, database)
 
 
 def _check_target(settings: CloudSettings, target: Path) -> None:

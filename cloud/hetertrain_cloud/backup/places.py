@@ -7,24 +7,50 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import psycopg
+from sqlalchemy import inspect
 from sqlalchemy.exc import DBAPIError
 
-from hetertrain.errors import StoreError
+from hetertrain.errors import BackupError, StoreError
 from hetertrain.storage.database import store_errors
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.control.shared.tables import SharedStore
 
 
 @contextmanager
-def control_database(settings: CloudSettings, doing: str) -> Iterator[Database]:
-    """Open the database as it is, and turn its errors and the disk's into ``StoreError``."""
+def control_database(settings: CloudSettings, doing: str, *others: Database) -> Iterator[Database]:
+    """Open the database as it is, and turn errors of it, of ``others`` and of the disk into
+    ``StoreError``.
+    """
     with closing(settings.open_database()) as database, store_errors(doing):
         try:
             yield database
         except (DBAPIError, psycopg.Error) as error:
             # Further lines may quote rows.
             reason = str(getattr(error, "orig", error)).partition("\n")[0]
-            raise StoreError(f"cannot {doing}: {name_of(database)}: {reason}") from error
+            names = " or ".join(map(name_of, (database, *others)))
+            raise StoreError(f"cannot {doing}: {names}: {reason}") from error
+
+
+def refuse_shared(settings: CloudSettings, database: Database | None = None) -> None:
+    """Refuse an installation with a shared store, of which one machine sees only a part.
+
+    Raises:
+        BackupError: the settings, or the database, say that it has one.
+    """
+    is_shared = settings.store_url is not None
+    if not is_shared and database is not None and database.is_shared:
+        with database.read() as transaction:
+            if inspect(transaction.connection()).has_table(SharedStore.__tablename__):
+                is_shared = transaction.get(SharedStore, 1) is not None
+    if is_shared:
+        raise BackupError(
+            "shared_store",
+            "this installation keeps its models in S3 and its journals on the supervisors' "
+            "volumes, which an archive does not cover. Back up PostgreSQL and the bucket with "
+            "their own tools. To use an archive, restore it without store_url, and then run "
+            "hetertrain migrate",
+        )
 
 
 def name_of(database: Database) -> str:

@@ -46,7 +46,7 @@ from hetertrain_cloud.backup.archive import (
     ArchiveReader,
     Summary,
 )
-from hetertrain_cloud.backup.places import control_database, name_of, sqlite_file
+from hetertrain_cloud.backup.places import control_database, name_of, refuse_shared, sqlite_file
 from hetertrain_cloud.backup.resume import ACTOR, INCOMPLETE_FILE, Revocations, amend, mark_job
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.authority import (
@@ -113,6 +113,7 @@ def restore(
         BackupError: the archive is unusable, or the target is running, not empty or does not fit.
         StoreError: a disk or the database failed.
     """
+    refuse_shared(settings)
     with control_database(settings, f"restore {archive.name}") as database:
         header, kind = archive.header, database.url.get_backend_name()
         if header.database != kind:
