@@ -22,6 +22,7 @@ from pydantic import (
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain.core.strategies import BUILT_IN, StrategyConfig
 from hetertrain.core.turns import TURN_STEPS
+from hetertrain_cloud.privacy_options import PrivacyOptions
 
 _COMPARISONS = {">=": operator.ge, ">": operator.gt, "<=": operator.le, "<": operator.lt}
 _RULE = re.compile(
@@ -49,6 +50,11 @@ PRESET_OPTIONS = (
     "pace_seconds",
 )
 """Options that replace the value of the same name in a scheme's preset."""
+PLAIN_OPTIONS = (
+    *(name for name in PRESET_OPTIONS if name != "pace_steps"),
+    *("policy", "pacing", "strategy", "strategy_options", "evaluate_on_nodes"),
+)
+"""Options that have no effect in a private job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +187,11 @@ class JobOptions(BaseModel):
         description="end the job when a rule holds: METRIC >= VALUE for TIMES",
         examples=["accuracy >= 0.9 for 3"],
     )
+    privacy: PrivacyOptions | None = Field(
+        None,
+        description="mask each vehicle's updates, and with epsilon add noise; unset: a plain job",
+        examples=[{"epsilon": 4}],
+    )
 
     @field_validator("pacing")
     @classmethod
@@ -212,6 +223,15 @@ class JobOptions(BaseModel):
         if (self.evaluation_seconds or self.evaluation_nodes) and not self.evaluate_on_nodes:
             raise ValueError("evaluation_seconds and evaluation_nodes need evaluate_on_nodes")
         return self
+
+    @model_validator(mode="after")
+    def _check_privacy(self) -> Self:
+        if self.privacy is None:
+            return self
+        defaults = JobOptions.model_fields
+        if given := [n for n in PLAIN_OPTIONS if getattr(self, n) != defaults[n].default]:
+            raise ValueError(f"a private job cannot have {', '.join(given)}")
+        raise ValueError("no aggregator runs private jobs yet")
 
     def sync_policy(self) -> SyncPolicy:
         """Return the scheme's preset with what was set beside it."""

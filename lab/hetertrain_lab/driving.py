@@ -7,8 +7,9 @@ together learns all five.
 
 The labels ``index`` and ``of`` alone decide which node gets which trips: a fifth of the trips of
 every class is held out for the cloud, and node ``index`` takes its share of the other trips of
-class ``index mod 5``. Of each of its trips a node keeps the last tenth to measure itself. Whatever
-takes a node raises a ``TaskError`` where its labels name no share.
+class ``index mod 5``. Of each of its trips a node keeps the last tenth to measure itself. A fleet
+with more nodes than trips shares out each class's windows instead. Whatever takes a node raises a
+``TaskError`` where its labels name no share.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ CLOUD_TRIPS_ONE_IN = 5
 OWN_WINDOWS_ONE_IN = 10
 # Windows before a trip's held-out part that share seconds with it.
 GAP_WINDOWS = -(-WINDOW_SECONDS // STRIDE_SECONDS) - 1
+NODES_MAX = 2000
 SPLIT_SEED = 11
 WINDOW_SETS_CACHED_MAX = 64
 
@@ -196,9 +198,9 @@ def share_of(node: Node) -> tuple[int, int]:
 
     Raises:
         TaskError: a label is missing, malformed or out of range, or the fleet is so large that
-            a node would hold no trip.
+            a node would hold too few windows.
     """
-    return read_share(node, len(CLASS_NAMES) * min(map(len, trip_split().training_by_class)))
+    return read_share(node, NODES_MAX)
 
 
 def read_share(node: Node, of_max: int) -> tuple[int, int]:
@@ -231,12 +233,23 @@ def trips_of(node: Node) -> tuple[int, ...]:
 
 def training_windows(node: Node) -> Windows:
     """Cut the windows that the node trains on."""
-    return _cut(trips_of(node), "training")
+    return _own_windows(node, "training")
 
 
 def own_held_out_windows(node: Node) -> Windows:
     """Cut the last tenth of each of the node's trips."""
-    return _cut(trips_of(node), "held_out")
+    return _own_windows(node, "held_out")
+
+
+def _own_windows(node: Node, part: str) -> Windows:
+    (index, of), by_class = share_of(node), trip_split().training_by_class
+    if of <= len(CLASS_NAMES) * min(map(len, by_class)):
+        return _cut(trips_of(node), part)
+    place, class_index = divmod(index, len(CLASS_NAMES))
+    num_owners = len(range(class_index, of, len(CLASS_NAMES)))
+    whole = _cut(by_class[class_index], part)
+    own = slice(len(whole) * place // num_owners, len(whole) * (place + 1) // num_owners)
+    return Windows(whole.inputs[own], whole.targets[own], whole.class_indices[own])
 
 
 def cloud_windows() -> Windows:

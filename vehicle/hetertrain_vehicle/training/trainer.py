@@ -168,6 +168,11 @@ class Trainer:
             for group in self._optimizer.param_groups:
                 group["lr"] = self.learning_rate
 
+    def use_sgd(self, learning_rate: float) -> None:
+        """Train with plain SGD until the optimiser is reset."""
+        trained = [each for each in self.model.parameters() if each.requires_grad]
+        self._optimizer = torch.optim.SGD(trained, lr=learning_rate)
+
     def measure(self) -> dict[str, float]:
         """Evaluate the model on the node's own held-out data."""
         with called_from_processor(self.model):

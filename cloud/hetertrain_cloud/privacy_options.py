@@ -1,0 +1,123 @@
+"""The table ``[privacy]`` of a job, and what follows from it."""
+
+from __future__ import annotations
+
+from typing import Literal, Self
+
+from pydantic import BaseModel, ConfigDict, Field, model_validator
+
+from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.messages import Name
+from hetertrain.errors import PrivacyError
+from hetertrain.privacy.accounting import DELTA, DELTA_MAX, DELTA_MIN
+from hetertrain.privacy.correlation import BATCHES_MAX
+from hetertrain.privacy.learning import PrivateStep, Schedule, default_server_rate, plan_schedule
+from hetertrain.privacy.plan import (
+    BATCH_MAX,
+    BATCH_MIN,
+    REPORTS_MAX,
+    SIZE_MAX,
+    Scope,
+    Terms,
+    make_terms,
+)
+
+STEPS = 1
+"""Local steps of a report, unless the job sets ``pace_steps``."""
+VEHICLES_MAX = 1 << 18
+
+
+class PrivacyOptions(BaseModel):
+    """Secure aggregation, with differential privacy if ``epsilon`` is set."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
+
+    epsilon: float | None = Field(
+        None,
+        ge=0.01,
+        le=100,
+        description="the privacy budget ε of each vehicle; unset: secure aggregation without noise",
+        examples=[4],
+    )
+    delta: float = Field(DELTA, ge=DELTA_MIN, le=DELTA_MAX, description="the δ at which ε holds")
+    key_holder: Name | None = Field(
+        None, description="a name from the cloud's key_holders_file; unset: the cloud's own"
+    )
+    vehicles: int | None = Field(
+        None,
+        ge=1,
+        le=VEHICLES_MAX,
+        description="how many vehicles will take part, which sets the batch size; unset: those "
+        "that are eligible when the job is created",
+    )
+    reports: int = Field(10, ge=1, le=REPORTS_MAX, description="most reports of each vehicle")
+    versions: int | None = Field(
+        None,
+        ge=1,
+        le=BATCHES_MAX,
+        description="versions that share the budget; unset: 80, or 160 with correlated noise. A "
+        "small fleet gets fewer",
+    )
+    batch_min: int = Field(BATCH_MIN, ge=2, le=BATCH_MAX, description="least vehicles in a version")
+    clip: float = Field(0.03, ge=1e-6, le=1e6, description="greatest norm of a vehicle's delta")
+    learning_rate: float = Field(
+        0.05, gt=0, le=1e3, description="of the SGD that replaces the task's optimiser"
+    )
+    noise: Literal["independent", "correlated"] = Field(
+        "independent",
+        description="correlated noise (BLT) partly cancels over versions, but a vehicle must sit "
+        "out some versions after each report",
+    )
+
+    @model_validator(mode="after")
+    def _check_noise(self) -> Self:
+        if self.epsilon is None and (self.noise != "independent" or self.delta != DELTA):
+            raise ValueError("noise and delta need epsilon")
+        return self
+
+    def schedule(self) -> Schedule:
+        """Return batch size and number of versions; without ``vehicles``, of the least fleet."""
+        return plan_schedule(
+            max(self.vehicles or 0, self.batch_min),
+            self.reports,
+            versions=self.versions,
+            batch_min=self.batch_min,
+            blt=self.noise == "correlated",
+        )
+
+    def terms(self, job: str, layout: ParameterLayout, instance: str = "") -> Terms:
+        """Return what the key holder is to sign. It opens no batch below ``batch_min``, but the
+        noise is planned for ``schedule().batch``.
+
+        Raises:
+            PrivacyError: ``terms_invalid``, such as for a model that is too large.
+        """
+        if layout.size > SIZE_MAX:
+            raise PrivacyError(
+                "terms_invalid",
+                f"a private job shares {SIZE_MAX:,} values at most, not {layout.size:,}: name a "
+                "smaller part of the model in the task's 'shared'",
+            )
+        schedule = self.schedule()
+        return make_terms(
+            Scope(purpose="training", subject=job, digest=layout.digest),
+            size=layout.size,
+            clip=self.clip,
+            epsilon=self.epsilon,
+            reports=self.reports,
+            delta=self.delta,
+            batch_min=self.batch_min,
+            batches=schedule.versions,
+            gap=schedule.gap,
+            instance=instance,
+        )
+
+    def step(self, terms: Terms, layout: ParameterLayout, server_rate: float | None) -> PrivateStep:
+        """Return the aggregation step; without a ``server_rate``, with one that suits the noise."""
+        schedule = self.schedule()
+        return PrivateStep(
+            terms=terms,
+            versions=schedule.versions,
+            server_rate=server_rate or default_server_rate(terms, schedule),
+            buffers=layout.buffers(),
+        )

@@ -1,0 +1,84 @@
+"""How a private job learns: its schedule of batches, and the step from an opened sum to a version.
+
+Every report has weight 1, whatever its staleness or number of examples: any other weight would
+leak them. The step has no state, so a version follows from the one before and the stored answer.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hetertrain.core.layout import Marks, Vector
+from hetertrain.privacy.plan import BATCH_MAX, BATCH_MIN, Terms
+
+USED_SHARE = 0.8
+"""Of the fleet's reports. The rest is slack for vehicles that are parked or have left."""
+VERSIONS, CORRELATED_VERSIONS = 80, 160
+DISTANCE_MAX = 54.0
+"""How far the weights may move in a job, in Euclidean norm, if noise is negligible."""
+_DISTANCE, _AT_NOISE, _EXPONENT = 24.0, 0.0042, 0.65
+"""A power law through the best distances of the driving task, by the noise of the job's mean."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Schedule:
+    """How a fleet's reports are divided among versions."""
+
+    batch: int
+    """Vehicles in each version."""
+    versions: int
+    gap: int | None
+    """Of correlated noise, in batches; None: the noise is independent."""
+
+
+def plan_schedule(
+    vehicles: int, reports: int, *, versions: int | None, batch_min: int = BATCH_MIN, blt: bool
+) -> Schedule:
+    """Divide the reports of a fleet; a small one gets fewer ``versions`` than it asks for."""
+    total = int(USED_SHARE * reports * vehicles)
+    versions = versions or (CORRELATED_VERSIONS if blt else VERSIONS)
+    batch = max(batch_min, min(total // versions, int(USED_SHARE * vehicles), BATCH_MAX))
+    versions = max(1, min(versions, total // batch))
+    # Half of the mean gap, so that half of the fleet may be invited at any time.
+    gap = min(versions, math.ceil(vehicles / batch / 2)) if blt else None
+    return Schedule(batch=batch, versions=versions, gap=gap)
+
+
+def default_server_rate(terms: Terms, schedule: Schedule) -> float:
+    """Return a first server rate that suits the noise; ``hetertrain try`` finds a better one."""
+    distance = DISTANCE_MAX
+    if terms.noise_multiplier:
+        noise = math.sqrt(terms.reports / schedule.versions) / terms.mu() / schedule.batch
+        if terms.correlation is not None:
+            noise /= 2
+        distance = min(distance, _DISTANCE * (_AT_NOISE / noise) ** _EXPONENT)
+    return float(f"{2 * distance / (schedule.versions * terms.clip):.3g}")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PrivateStep:
+    """The aggregation step of a private job."""
+
+    terms: Terms
+    versions: int
+    server_rate: float
+    """Of the first batch; it decays linearly to zero after the last."""
+    buffers: Marks
+    """``ParameterLayout.buffers()``: they keep their initial values, which noise would ruin."""
+
+    def apply(
+        self, vector: Vector, total: NDArray[np.float64], count: int, number: int
+    ) -> Vector | None:
+        """Return the weights after batch ``number`` (from 1), whose ``count`` reports add up to
+        ``total``. None: the sum is too long for clipped reports, and must be dropped.
+        """
+        # Not BLAS, whose order of summation depends on the machine.
+        if not math.sqrt(np.square(total).sum()) <= self.terms.norm_max(count):
+            return None
+        rate = self.server_rate * max(0.0, 1 - (number - 1) / self.versions)
+        step = np.where(self.buffers, 0.0, total * (rate / count))
+        return (vector + step).astype(np.float32)

@@ -1,0 +1,29 @@
+"""A vehicle's local training in a private job."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from hetertrain.core.layout import Integers, Vector
+from hetertrain_vehicle.training.trainer import Trainer
+
+
+def private_delta(
+    trainer: Trainer, base: Vector, integers: Integers, *, steps: int, learning_rate: float
+) -> tuple[Vector, Exception | None]:
+    """Train from ``base``; return the unclipped delta, of shape ``(size,)``, and what failed.
+
+    Plain SGD replaces the task's optimiser: a fresh Adam moves every weight equally far, so that
+    clipping leaves little of the gradient. The delta of buffers is zero. After a failure all of it
+    is, since whether a report is sent must not depend on the data; log the failure locally only.
+    """
+    try:
+        trainer.load(base, integers)
+        trainer.use_sgd(learning_rate)
+        for _ in range(steps):
+            trainer.step()
+        delta = trainer.vector()[0] - base
+    except Exception as error:  # the user's code may raise anything
+        return np.zeros_like(base), error
+    delta[trainer.layout.buffers() > 0] = 0
+    return delta, None
