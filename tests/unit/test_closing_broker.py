@@ -42,6 +42,8 @@ class World:
     connects: list[float] = field(default_factory=list)
     wills: list[str] = field(default_factory=list)
     tried: list[Outgoing] = field(default_factory=list)
+    tried_at: dict[str, float] = field(default_factory=dict)
+    """When each topic was last published on."""
     taken: list[str] = field(default_factory=list)
     subscribed: set[str] = field(default_factory=set)
     events: list[mqtt.Event] = field(default_factory=list)
@@ -118,6 +120,7 @@ class Client:
     def publish(self, topic: str, frame: bytes, **_: object) -> object:
         mid = self.mid = self.mid + 1
         self.world.tried.append(Outgoing(topic, frame))
+        self.world.tried_at[topic] = self.world.now
 
         def take() -> None:
             self.world.taken.append(topic)
@@ -200,6 +203,15 @@ def test_a_node_works_without_a_refused_subscription_until_it_is_granted(
     assert {e.what for e in world.events if isinstance(e, mqtt.Denied)} == {"bad"}
     assert any(reason.endswith("tried to subscribe to bad") for reason in world.reasons())
     assert world.subscribed == set(heard)
+
+
+def test_a_refused_subscription_is_retried_only_on_a_connection_that_has_settled(run: Run) -> None:
+    world = World(ends_at=600, refused={"bad", "worse"})
+
+    run(world, "bad", "in", first=(Outgoing("worse", b""), Outgoing("state", b"")))
+
+    assert world.taken == ["state"]
+    assert world.tried_at["state"] < 30
 
 
 def test_a_node_that_may_hear_nothing_backs_off_like_a_revoked_one(run: Run) -> None:

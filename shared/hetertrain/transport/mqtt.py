@@ -34,7 +34,7 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from hetertrain.core.retry import RetryDelay
 from hetertrain.errors import LinkError
-from hetertrain.transport.backoff import Backoff
+from hetertrain.transport.backoff import SETTLED_SECONDS, Backoff
 from hetertrain.transport.dialect import STANDARD, dialect_of
 from hetertrain.transport.endpoint import Endpoint as Endpoint
 from hetertrain.transport.endpoint import tls_context, trust_of
@@ -458,7 +458,9 @@ class Connection(threading.Thread):
         # What closed an earlier connection is tried later, unless there is nothing else.
         harmless = tuple(each for each in wanted if each not in self._fatal_filters) or wanted
         self._refused, self._hears_any = set(wanted) - set(harmless), False
-        self._refused_delay, self._retry_at = RetryDelay(), 0.0 if self._refused else inf
+        self._refused_delay, self._retry_at = RetryDelay(), inf
+        if self._refused:  # Not before this connection has been of use, and has reset the backoff.
+            self._retry_at = time.monotonic() + SETTLED_SECONDS + 1.0
         self._subscribe(harmless)
         if not wanted:
             self._become_ready()
