@@ -11,7 +11,7 @@ import pytest
 
 from hetertrain import cli
 from hetertrain.core.frames import pack
-from hetertrain.core.messages import Begin
+from hetertrain.core.messages import GATEWAY_ROLE, Begin
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import SettingsError
 from hetertrain.service import first_state
@@ -19,6 +19,7 @@ from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.events import FrameRefused
 from hetertrain.wire.uplink import Uplink
+from hetertrain_cloud.control.broker import access
 
 SHIPPED = Path(__file__).resolve().parents[2] / "broker_cfg" / "rabbitmq-definitions.json"
 Capture = pytest.CaptureFixture[str]
@@ -78,3 +79,22 @@ def test_both_ends_report_a_frame_on_a_misplaced_topic() -> None:
         assert isinstance(event, FrameRefused)
         assert f"misplaced topic {topic!r}" in event.detail
     assert not uplink.received(topics.down("job", "cloud", "t2"), frame, 0.0).events
+
+
+def test_the_manual_lists_each_roles_topics() -> None:
+    page = (SHIPPED.parents[1] / "docs" / "brokers.md").read_text()
+    table = page.partition("### Topics by role")[2].partition("\n## ")[0]
+    rows = {
+        cells[1].strip(" `"): [set(re.findall(r"`(.+?)`", cell)) for cell in cells[2:4]]
+        for cells in (line.split("|") for line in table.splitlines() if line.startswith("|"))
+    }
+    control = access.Rights(frozenset(access.ORDERS), frozenset(access.WATCHED))
+
+    for rights, names in (
+        (access.node_rights("NODE", "vehicle", ["JOB"]), ("every node", "a vehicle, also")),
+        (access.node_rights("NODE", GATEWAY_ROLE, ["JOB"]), ("every node", "a gateway, also")),
+        (access.aggregator_rights(), ("aggregator",)),
+        (control, ("control",)),
+    ):
+        for column, granted in enumerate((rights.publish, rights.subscribe)):
+            assert {f"ht/1/{topic}" for name in names for topic in rows[name][column]} == granted

@@ -39,7 +39,7 @@ SECTIONS = {
     "Run a node or a broker": {
         "vehicle": "enrol, run or diagnose a vehicle",
         "edge cell": "run a gateway; run, list or drain a data centre cell",
-        "broker": "set up, renew or run an MQTT broker",
+        "broker": "set up, check, renew or run an MQTT broker",
     },
     "Anywhere": {"config completion": "show the settings; complete commands in a shell"},
 }
