@@ -71,7 +71,7 @@ class CellService:
         self._settings, self._log = settings, get_logger(node=settings.node)
         address = (settings.listen_host, settings.listen_port)
         self._broker = Mosquitto(
-            settings.broker_directory, *address, lambda: OPTIONS, "--listen-port"
+            settings.broker_directory, *address, lambda _moment: OPTIONS, "--listen-port"
         )
         self._owner = own_directory(settings.directory)
         self._mailbox: Mailbox[Input] = Mailbox()
@@ -164,6 +164,7 @@ class CellService:
             "broker_websocket_path": told.broker_websocket_path if is_as_told else None,
             "south_host": local_host(settings.listen_host),
             "south_port": settings.listen_port,
+            "follow_link": False,  # A slow moment is load, and no reason for coarser models.
             "forward": settings.forward,
             "inbox_mib_max": settings.inbox_mib_max,
         }
@@ -219,7 +220,7 @@ class CellService:
         self._check_ins.report(self._state, gateways.figures)
         if self._probes is not None:
             # Drained by an operator it is ready, or it would hold up its StatefulSet's updates.
-            is_up = self._broker.is_running and gateways.are_up
+            is_up = self._broker.is_running and self._state != "starting"
             self._probes.report(
                 {
                     "is_ready": is_up and self._ends_at == inf,
@@ -235,7 +236,7 @@ class CellService:
         sessions = sum(each.sessions for each in gateways.figures)
         if not (told.is_to_drain or self._is_expelled or self._ends_at < inf):
             self._left_at = inf
-            self._state = "serving" if before == "serving" or gateways.are_up else "starting"
+            self._state = "serving" if before == "serving" or gateways.are_up(now) else "starting"
         elif self._left_at == inf:
             most = min(self._settings.drain_seconds / 3, 60.0)
             self._leave_seconds = min(sessions / LEAVING_PER_SECOND, most)

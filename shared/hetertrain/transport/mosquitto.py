@@ -40,6 +40,8 @@ persistence false
 """Both are those of broker_cfg/mosquitto.conf, which gives the reasons."""
 _LOGGING = "log_timestamp false\nlog_type error\nlog_type warning\nlog_type information\n"
 _SET_PARENT_DEATH_SIGNAL = 1
+_HARMLESS = "Warning: ACL pattern"
+"""At each reload, about each pattern without %u: those of the jobs that are open to all."""
 _LOOPBACKS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  # binds nothing
 
 
@@ -48,11 +50,20 @@ def local_host(listen_host: str) -> str:
     return _LOOPBACKS.get(listen_host, listen_host)
 
 
+def raise_open_files_limit() -> int:
+    """Raise this process's limit of open files, often 1,024, as far as allowed; return it."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    return max(soft, wanted)
+
+
 class Mosquitto:
     """Use it in the main thread: it ends with the thread that started it, even a killed one."""
 
     def __init__(
-        self, folder: Path, host: str, port: int, prepare: Callable[[], str], port_flag: str
+        self, folder: Path, host: str, port: int, prepare: Callable[[float], str], port_flag: str
     ) -> None:
         """Find the program. Before each start, ``prepare`` writes its files into ``folder`` and
         returns its options; ``port_flag`` is named if it does not start.
@@ -108,17 +119,10 @@ class Mosquitto:
         # Started by root it would become the user mosquitto, who cannot read its key.
         user = "user root\n" if os.geteuid() == 0 else ""
         listener = f"listener {self._port} {self._host}\n"
-        text = f"# Rewritten at each start.\n{user}{listener}{self._prepare()}{_LOGGING}"
+        text = f"# Rewritten at each start.\n{user}{listener}{self._prepare(moment)}{_LOGGING}"
         write_whole(file, (text.encode(),), reserved_temporary(file), mode=0o600)
-        # Each session takes a file, and the usual soft limit is 1,024.
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        files = (max(soft, min(hard, OPEN_FILES_MAX)), hard)
+        raise_open_files_limit()  # It inherits ours, and needs a file for each session.
         prctl = ctypes.CDLL(None).prctl
-
-        def in_child() -> None:
-            prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGTERM, 0, 0, 0)
-            resource.setrlimit(resource.RLIMIT_NOFILE, files)
-
         process = self._process = subprocess.Popen(  # noqa: S603  # our own file
             [self._program, "-c", file.name],
             cwd=self._folder,
@@ -128,7 +132,7 @@ class Mosquitto:
             stderr=subprocess.STDOUT,
             errors="replace",
             start_new_session=True,  # After Ctrl-C it must outlast its clients.
-            preexec_fn=in_child,  # noqa: PLW1509  # two system calls
+            preexec_fn=lambda: prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGTERM, 0, 0, 0),  # noqa: PLW1509  # one system call
         )
         said, is_decided = deque[str](maxlen=3), threading.Event()
         arguments = (process.stdout, said, is_decided)
@@ -146,6 +150,8 @@ class Mosquitto:
         """Log what it prints; keep the last lines until it runs or has ended."""
         with output:
             for line in map(str.strip, output):
+                if line.startswith(_HARMLESS):
+                    continue
                 self._log.info("broker_said", text=line)
                 if not is_decided.is_set():
                     said.append(line)
