@@ -134,6 +134,8 @@ def test_the_list_is_numbered_by_its_changes_and_any_replica_has_the_same(bench:
     second = centre.watch.look()
     assert second.number > first.number
     assert [old != new for old, new in zip(first.cells, second.cells, strict=True)] == [True, False]
+    centre.check_in("b", gateways=[{"job": "fleet", "is_up": True}])
+    assert centre.watch.look().cells[1].epoch > second.cells[1].epoch
     centre.check_in("a", state="draining")
     assert centre.listed() == {"a": True, "b": False}
     centre.check_in("a", state="drained")

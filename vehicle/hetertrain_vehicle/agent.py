@@ -362,7 +362,8 @@ class Agent:
             self._follow_list(None, named)
             return named
         if self._listed is not None:
-            cell = self._listed.wanted(self._driver.uplink, now, is_open=self._link.is_open)
+            driver, is_open = self._driver, self._link.is_open
+            cell = self._listed.wanted(driver.uplink, now, is_open=is_open, rests=driver.rests)
             self._follow_list(self._listed, cell)
             return cell
         if self._choice is not None and self._is_alone(now):

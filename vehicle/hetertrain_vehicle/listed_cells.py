@@ -98,9 +98,11 @@ class ListedCells:
             return uplink.return_seconds
         return self.roaming.return_seconds(is_working=uplink.state.follows)
 
-    def wanted(self, uplink: Uplink, now: float, *, is_open: bool) -> str:
-        """Return the cell to be in now."""
-        num_bytes = uplink.offered_bytes
+    def wanted(self, uplink: Uplink, now: float, *, is_open: bool, rests: bool) -> str:
+        """Return the cell to be in now. A vehicle that ``rests`` expects no verdict: a gateway
+        has no model of a job that never ran since its start, and nor has any other.
+        """
+        num_bytes = 0 if rests else uplink.offered_bytes
         self.roaming.look(
             now,
             is_open=is_open,

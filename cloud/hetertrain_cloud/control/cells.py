@@ -96,7 +96,12 @@ def check_in(change: Change, said: CheckIn, node: Node, reserved_hosts: Collecti
             raise conflict("cells_full", f"there are {CELLS_MAX} cells: remove one first")
         cell = Cell(name=node.name, host=host, port=said.port, state="starting", seen_at=change.now)
         change.add(cell, "cell_added")
-    if said.state == "serving" and (cell.state, cell.boot) != ("serving", said.boot):
+    # Vehicles may have given it up while one of its gateways started.
+    were_up = {each["job"] for each in cell.gateways if each["is_up"]}
+    serves_more = any(each.is_up and each.job not in were_up for each in said.gateways)
+    if said.state == "serving" and (
+        serves_more or (cell.state, cell.boot) != ("serving", said.boot)
+    ):
         cell.epoch = number_after(cell.epoch, change.now)
     # One that restarts stays listed, so that its vehicles need not move.
     cell.is_listed = {"serving": True, "drained": False}.get(said.state, cell.is_listed)

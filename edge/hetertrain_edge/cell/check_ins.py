@@ -85,7 +85,7 @@ class CheckIns(threading.Thread):
     def report(self, state: State, gateways: list[GatewayFigures]) -> None:
         """Set what the next check-in says; another state or gateway is told at once."""
         (before, had), self._figures = self._figures, (state, gateways)
-        if before != state or [each.job for each in had] != [each.job for each in gateways]:
+        if (before, {g.job: g.is_up for g in had}) != (state, {g.job: g.is_up for g in gateways}):
             self._is_due.set()
 
     def stop(self) -> None:

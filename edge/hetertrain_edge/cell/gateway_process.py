@@ -30,8 +30,8 @@ class GatewayProcess:
         self.has_reported = False
         self.is_draining = False
         """It has confirmed that it takes no more updates."""
-        self.busy_at = now
-        """When it last had a vehicle or a backlog."""
+        self.wanted_at = self.busy_at = now
+        """Since when there is to be one, and when it last had a vehicle or a backlog."""
         self._run, self._log = run, log.bind(job=job)
         self._child: tuple[BaseProcess, Connection] | None = None
         self._told: CellPresence | None = None

@@ -18,6 +18,7 @@ from hetertrain_edge.cell.gateway import EMPTY_FILE
 from hetertrain_edge.cell.gateway_process import GatewayProcess, Run
 from hetertrain_edge.cell.settings import CellSettings
 
+STARTING_SECONDS = 30.0
 IDLE_SECONDS = 60.0
 """A gateway of a job that does not run ends after so long without vehicles and backlog."""
 
@@ -47,12 +48,16 @@ class Gateways:
         """The jobs that have no gateway until a vehicle asks for one."""
         return [job for job in self._jobs if job not in self.processes]
 
-    @property
-    def are_up(self) -> bool:
-        """Whether the gateways of all running jobs serve, as far as they have a certificate."""
-        needed = (job for job in self._jobs.values() if job.is_running and job.certificate)
-        found = [self.processes[job.name] for job in needed if job.name in self.processes]
-        return bool(found) and all(process.figures.is_up for process in found)
+    def are_up(self, now: float) -> bool:
+        """Tell whether the gateways of all running jobs serve. One that takes long is not waited
+        for: a broken job must not keep a cell from serving the others.
+        """
+        return topics.NO_JOB in self.processes and all(
+            process.figures.is_up
+            or (job != topics.NO_JOB and now > process.wanted_at + STARTING_SECONDS)
+            for job, process in self.processes.items()
+            if self._runs(job)
+        )
 
     @property
     def have_forwarded(self) -> bool:
@@ -121,11 +126,9 @@ class Gateways:
         settings = self._settings
         known = {gateway_name(settings.node, job) for job in (*self._jobs, *self.processes)}
         for certificate in settings.certificate_of("*").parent.glob("*.crt"):
-            if (name := certificate.stem) not in known and not self._is_new(certificate.stem):
-                shutil.rmtree(settings.gateways_directory / name, ignore_errors=True)
+            folder = settings.gateways_directory / certificate.stem
+            # A certificate without a folder may be a new one, which precedes its instructions.
+            if folder.name not in known and folder.exists():
+                shutil.rmtree(folder, ignore_errors=True)
                 certificate.unlink(missing_ok=True)
-                self._log.info("gateway_deleted", gateway=name)
-
-    def _is_new(self, name: str) -> bool:
-        """Tell whether a gateway never ran: its certificate may precede its instructions."""
-        return not (self._settings.gateways_directory / name).exists()
+                self._log.info("gateway_deleted", gateway=folder.name)
