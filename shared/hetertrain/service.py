@@ -161,6 +161,12 @@ class ConnectionSettings(Settings):
         )
 
 
+class CommonSettings(ConnectionSettings):
+    """The connection alone, from a ``[common]`` that may hold other parts' keys too."""
+
+    is_partial: ClassVar[bool] = True
+
+
 class BrokerSettings(ConnectionSettings):
     """What every part that works on a job needs."""
 

@@ -110,6 +110,13 @@ def test_it_works_with_a_vehicles_rights_in_a_cell_or_says_which_it_needs(
     assert "retained" in report["missing"]
 
 
+def test_it_takes_an_enrolled_nodes_settings(start: Start, capsys: Capture, tmp_path: Path) -> None:
+    file = tmp_path / "hetertrain.toml"
+    file.write_text('[common]\nnode = "car-1"\njob = "fleet"\n[vehicle]\ntier = "t1"\n')
+
+    assert check(capsys, start(""), "--config", str(file))["missing"] == []
+
+
 def test_nothing_counts_as_present_where_no_broker_answers(capsys: Capture) -> None:
     assert with_outcome(check(capsys, reserve_port()), "untested") == set(PROPERTIES)
 

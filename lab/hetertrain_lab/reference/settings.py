@@ -46,7 +46,7 @@ def page() -> Iterator[str]:
     """Yield the page's blocks."""
     users: dict[type[config.Settings], list[str]] = {}
     for name, command in sorted(installed_commands().items()):
-        if command.settings is not None and command.settings() is not ConnectionSettings:
+        if command.settings is not None and command.settings().section != "common":
             users.setdefault(command.settings(), []).append(f"hetertrain {name}")
     shared = ConnectionSettings.model_fields
     yield INTRODUCTION

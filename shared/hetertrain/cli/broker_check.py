@@ -40,9 +40,9 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _settings() -> type[Settings]:
-    from hetertrain.service import ConnectionSettings
+    from hetertrain.service import CommonSettings
 
-    return ConnectionSettings
+    return CommonSettings
 
 
 def _user(settings: ConnectionSettings) -> str:
