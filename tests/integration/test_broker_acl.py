@@ -181,8 +181,12 @@ def test_a_revocation_ends_the_session_and_keeps_the_node_out_until_it_enrols_ag
     answer = rig.client.post("/api/v1/nodes/car-1/revoke")
     assert answer.json().get("warning") == "", answer.text
 
-    for _ in range(2):  # Its session, and its next attempt.
-        assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Disconnected)
+    seen = [events.get(timeout=WAIT_SECONDS)]
+    # An attempt that is refused, after which it backs off to hours.
+    while not (getattr(seen[-1], "error", None) and seen[-1].error.is_refusal):
+        assert isinstance(seen[-1], mqtt.Disconnected), seen
+        assert len(seen) < 8, seen
+        seen.append(events.get(timeout=WAIT_SECONDS))
     assert others.empty()
     (rig.folder / "car-1.crt").unlink()  # One that the revocation list cannot name.
     assert rig.sends("car-1", topics.log("car-1")) == [False]

@@ -15,6 +15,8 @@ CREDENTIAL_ADVICE = (
     "enroll again"
 )
 RIGHTS_ADVICE = "is the node revoked, or not enrolled for this job? Is the job's name right?"
+REVOKED = "ALERT_CERTIFICATE_REVOKED"
+"""OpenSSL's name for the alert of a broker that has our certificate on its revocation list."""
 TIMED_OUT = "timed out"
 """What an attempt to connect says; TLS and WebSocket say what they waited for."""
 _NO_FILE, _BAD_FILE = (errno.ENOENT, errno.EACCES), ("PEM", "X509")
@@ -38,6 +40,8 @@ def link_error(error: Exception, endpoint: Endpoint) -> LinkError:
         case ssl.SSLCertVerificationError():
             reason = f"the broker's certificate: {error.verify_message}"
             return LinkError("tls", reason, _verify_advice(error.verify_code, endpoint))
+        case ssl.SSLError() if REVOKED in text:
+            return revoked()
         case ssl.SSLError():
             return LinkError("tls", error.reason or text, f"is {where} the broker's TLS port?")
         case ConnectionError() | TimeoutError() if "WebSocket" in text or "read" in text:
@@ -52,6 +56,12 @@ def link_error(error: Exception, endpoint: Endpoint) -> LinkError:
             )
             return LinkError("tcp", f"{where} does not answer", advice)
     return LinkError("tcp", f"{where}: {text}", "check broker_port, and that the broker runs")
+
+
+def revoked() -> LinkError:
+    """Return what it means that the broker has our certificate on its revocation list."""
+    reason = "the broker says that our certificate is revoked"
+    return LinkError("tls", reason, "enroll again, with a claim for this node", is_refusal=True)
 
 
 def unanswered(endpoint: Endpoint) -> LinkError:

@@ -41,9 +41,11 @@ from hetertrain.transport.endpoint import tls_context, trust_of
 from hetertrain.transport.frame_queue import FrameQueue
 from hetertrain.transport.link_error import (
     CREDENTIAL_ADVICE,
+    REVOKED,
     RIGHTS_ADVICE,
     closed_at,
     link_error,
+    revoked,
     unanswered,
 )
 from hetertrain.transport.suspects import Suspects
@@ -188,7 +190,7 @@ class Connection(threading.Thread):
         self._unacknowledged: dict[int, Outgoing] = {}
         """What this connection has sent, by paho's number."""
         self._window = INFLIGHT_MAX
-        self._is_ready = self._is_answered = False
+        self._is_ready = self._is_answered = self._is_revoked = False
         self._has_session = endpoint.keeps_session
         self._is_taken_over = self._is_aborted = self._respells_will = False
         self._backoff = Backoff()
@@ -283,12 +285,14 @@ class Connection(threading.Thread):
         client.on_disconnect = self._disconnected
         client.on_message = self._received
         client.on_publish = self._published
+        client.on_log = self._logged
         return client
 
     def _tls_context(self) -> ssl.SSLContext | None:
         return tls_context(self._endpoint)
 
     def _connect(self) -> bool:
+        self._is_revoked = False
         try:
             # A new client each time: certificates may have been renewed, and an old one would
             # repeat its frames regardless of the limits that the broker has now.
@@ -431,10 +435,14 @@ class Connection(threading.Thread):
             if self._stopping.wait(min(left, RENEWED_POLL_SECONDS)):
                 return
 
+    def _logged(self, _client: Any, _data: Any, _level: int, text: str) -> None:
+        """Until the CONNACK: TLS 1.3 refuses a certificate late, and paho only logs the alert."""
+        self._is_revoked |= REVOKED in text
+
     def _connected(
         self, _client: paho.Client, _data: Any, _flags: Any, code: ReasonCode, properties: Any
     ) -> None:
-        self._is_answered = True
+        self._is_answered, self._client.on_log = True, None
         if code.is_failure:
             is_refusal = code.value in REFUSALS
             advice = CREDENTIAL_ADVICE if is_refusal else "look at the broker's log"
@@ -523,6 +531,9 @@ class Connection(threading.Thread):
         if self._is_taken_over:
             reason += f": another process connects as {self._endpoint.client_id}; end one of them"
         if self._stopping.is_set() or self._respells_will:
+            return
+        if self._is_revoked:
+            self._fail(revoked())
             return
         error = None if self._is_answered else unanswered(self._endpoint)
         if error is None and code.value not in BLAMELESS and (error := self._blame(reason)):
