@@ -36,7 +36,7 @@ VIOLATED = 1
 """Exit code of a simulation in which a promise was broken."""
 BENCHES = (
     *("agent", "aggregate", "car", "codec", "console", "control", "edge", "fidelity", "large"),
-    *("month", "sessions"),
+    *("month", "privacy", "sessions"),
     *("models", "niid", "parts", "poison", "rivals", "speedup", "strategies", "tables"),
     *("transfer", "wire"),
 )
@@ -141,6 +141,17 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
         "--never-together", action="store_true", help="no two vehicles drive at the same time"
     )
     parser.add_argument(
+        "--epsilon",
+        type=float,
+        metavar="E",
+        help="compare a private job with and without noise; --steps are then those of a report (1)",
+    )
+    parser.add_argument(
+        "--privacy",
+        **PARAMETERS
+        | {"dest": "privacy", "help": "another key of a job's [privacy], as noise=correlated"},
+    )
+    parser.add_argument(
         "--seed", type=_at_least(0), default=1, metavar="K", help="seeds everything (1)"
     )
     parser.add_argument(
@@ -167,6 +178,7 @@ def run_try(arguments: argparse.Namespace) -> int:
         seed=arguments.seed,
         directory=arguments.output,
         is_quiet=arguments.json,
+        privacy=given.get("privacy", {}) | {k: given[k] for k in ("epsilon",) if k in given},
     )
     results = run_trial(settings)
     if arguments.json:

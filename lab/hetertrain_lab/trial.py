@@ -21,9 +21,12 @@ from rich.console import Console
 from hetertrain.core.messages import NodeState
 from hetertrain.errors import SettingsError, TaskError
 from hetertrain.task import Node
+from hetertrain_cloud.privacy_options import STEPS as PRIVATE_STEPS
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.demo.run import listen_for_interrupts
+from hetertrain_lab.private_trial import PrivateTrial, read_privacy
 from hetertrain_lab.progress import track
+from hetertrain_lab.reports.privacy_report import privacy_summary, write_privacy_report
 from hetertrain_lab.reports.report import (
     ALONE_ALL,
     ALONE_OWN,
@@ -96,6 +99,8 @@ class TrialSettings:
     seed: int = 1
     directory: Path = Path("runs/try")
     is_quiet: bool = False
+    privacy: Mapping[str, Any] = field(default_factory=dict)
+    """Keys of a job's ``[privacy]``; empty: a plain job. ``steps`` are then those of a report."""
 
 
 def run_trial(settings: TrialSettings) -> dict[str, object]:
@@ -106,6 +111,14 @@ def run_trial(settings: TrialSettings) -> dict[str, object]:
     """
     if settings.days is not None and settings.steps is not None:
         raise SettingsError("use --days or --steps: over days, the job decides how much is trained")
+    privacy = None
+    if settings.privacy:
+        if settings.days is not None or any(settings.schedule.values()):
+            raise SettingsError(
+                "--epsilon takes no days or trips: they change only how long it takes"
+            )
+        privacy = read_privacy(settings.privacy, settings.num_vehicles)
+        settings = replace(settings, steps=settings.steps or PRIVATE_STEPS)
     console = Console(quiet=settings.is_quiet)
     check_report_files(settings.directory)
     num_vehicles, data_directory, dealt = settings.num_vehicles, None, None
@@ -126,8 +139,17 @@ def run_trial(settings: TrialSettings) -> dict[str, object]:
     left_out, steps = _probe(settings, nodes, learning.names)
     learning = learning.model_copy(update={"left_out": tuple(left_out)})
     nodes = tuple(node for node in nodes if node.id not in left_out)
-    report, traffic, steps = _run_fleet(_scenario(learning, num_vehicles, steps), settings, steps)
     warnings = _fleet_warnings(dealt, left_out, learning.names)
+    if privacy is not None:
+        task = FleetTask(settings.task, settings.parameters, settings.seed, learning.names)
+        title = f"{settings.task}: {settings.num_vehicles:,} vehicles"
+        cost = PrivateTrial(task, nodes, steps, settings.seed).compare(privacy, title)
+        cost = replace(cost, warnings=(*warnings, *cost.warnings))
+        page = write_privacy_report(cost, settings.directory)
+        console.print(privacy_summary(cost))
+        console.print(f"report  {page.resolve()}", markup=False)
+        return cost.results() | {"report": str(page.resolve())}
+    report, traffic, steps = _run_fleet(_scenario(learning, num_vehicles, steps), settings, steps)
     report = replace(report, warnings=(*warnings, *report.warnings))
     report = _with_references(report, settings, nodes, steps, console)
     page = write_report(report, settings.directory)

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from html import escape
@@ -185,9 +186,14 @@ def _is_of_report(path: Path) -> bool:
     return is_page(path.with_name("report.html"))
 
 
+def replacing_report(directory: Path) -> AbstractContextManager[None]:
+    """Clear an earlier report, and record what the ``with`` block writes in its place."""
+    return replacing(directory, REPORT_FILES, _is_of_report)
+
+
 def write_report(report: Report, directory: Path) -> Path:
     """Write three PNG files and ``report.html`` into ``directory``; return the latter's path."""
-    with replacing(directory, REPORT_FILES, _is_of_report):
+    with replacing_report(directory):
         return _write_report(report, directory)
 
 

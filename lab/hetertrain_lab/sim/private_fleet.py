@@ -43,7 +43,10 @@ class PrivateFleet:
     steps: int = STEPS
     epsilon: float = field(init=False, default=0.0)
     """Spent so far, by the key holder's count."""
-    num_reports: int = field(init=False, default=0)
+    norms: list[float] = field(init=False, default_factory=list)
+    """Of each report's delta, before clipping."""
+    num_failed: int = field(init=False, default=0)
+    """Reports that were zeros, because the loss was not finite."""
     masking_seconds: float = field(init=False, default=0.0)
     """CPU time of the vehicles' budgets, with clipping, masking and sealing."""
     opening_seconds: float = field(init=False, default=0.0)
@@ -114,5 +117,6 @@ class PrivateFleet:
         report = budget.report(plan, plan.terms.scope, delta)
         budget.settle(plan.digest, report.envelope.number)
         self.masking_seconds += process_time() - began
-        self.num_reports += 1
+        self.norms.append(float(np.linalg.norm(delta)))
+        self.num_failed += failure is not None
         return report

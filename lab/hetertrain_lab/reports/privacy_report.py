@@ -1,0 +1,215 @@
+"""The report of ``hetertrain try --epsilon``: for a terminal, a browser and programs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from html import escape
+from pathlib import Path
+from typing import Any
+
+from rich.console import Group, RenderableType
+from rich.text import Text
+
+from hetertrain.core.evaluation import Headline, Summary
+from hetertrain.privacy.reports import WORD
+from hetertrain_cloud.privacy_options import STEPS, PrivacyOptions
+from hetertrain_lab.page import (
+    BLUE,
+    GREY,
+    ORANGE,
+    Rows,
+    draw,
+    image,
+    section,
+    terminal_table,
+    write_page,
+)
+from hetertrain_lab.reports.live import human_bytes
+from hetertrain_lab.reports.report import (
+    evaluation_warnings,
+    format_number,
+    replacing_report,
+    scale_axis,
+)
+
+LOST_SHARE = 0.2
+"""Of the gain over the untrained model; noise that costs more is worth a warning."""
+NOTES = (
+    "Both jobs clip and mask the same number of reports; only the noise differs. A plain job is "
+    "not limited in reports: run try without --epsilon to see it.",
+    "Each figure is of the last version, at the best server rate tried. The held-out data also "
+    "selects that rate. Tuning is not charged to ε, so use data that need no protection.",
+    "Vehicles are invited at random, and 30 % of the reports are one version stale.",
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PrivateRun:
+    """One private job."""
+
+    label: str
+    server_rate: float
+    summary: Summary
+    """Of the last version."""
+    curve: Mapping[int, float]
+    """The headline metric by version."""
+    versions: int
+    epsilon: float
+    """Spent; infinite without noise."""
+    median_norm: float
+    """Of the deltas before clipping."""
+    num_failed: int
+    """Reports that were zeros, because the loss was not finite."""
+    tried: Mapping[float, float | None] = field(default_factory=dict)
+    """The headline metric by server rate."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PrivacyReport:
+    """A private job with and without noise."""
+
+    title: str
+    options: PrivacyOptions
+    steps: int
+    headline: Headline
+    noisy: PrivateRun
+    without: PrivateRun
+    untrained: Summary
+    has_cloud_data: bool
+    size: int
+    """Values in a report."""
+    warnings: tuple[str, ...]
+
+    def values(self, metric: str) -> dict[str, float | None]:
+        """Return a metric with noise, without noise and before training."""
+        found = {run.label: run.summary for run in (self.noisy, self.without)}
+        found["untrained"] = self.untrained
+        return {label: summary.metrics.get(metric) for label, summary in found.items()}
+
+    @property
+    def job_file(self) -> str:
+        """The lines of a job's file that give the run with noise."""
+        table = self.options.model_dump(exclude_defaults=True)
+        lines = [f"server_rate = {self.noisy.server_rate:g}"]
+        lines += [f"pace_steps = {self.steps}"] * (self.steps != STEPS)
+        lines += ["", "[privacy]", *(f"{k} = {json.dumps(v)}" for k, v in table.items())]
+        return "\n".join(lines)
+
+    @property
+    def traffic(self) -> str:
+        """What a vehicle sends, for people."""
+        size = human_bytes(WORD.itemsize * self.size)
+        return f"a vehicle sends up to {self.options.reports} reports of {size} in the whole job"
+
+    def all_warnings(self) -> list[str]:
+        """Return the given warnings, and those about the results."""
+        found = [*self.warnings, *evaluation_warnings(self.headline, self.noisy.summary, {})]
+        if self.noisy.num_failed:
+            found.append(f"{self.noisy.num_failed} reports were zeros: the loss was not finite")
+        noisy, without, untrained = (
+            None if value is None else self.headline.score(value)
+            for value in self.values(self.headline.name).values()
+        )
+        if without is None or (untrained is not None and without <= untrained):
+            found.append("nothing is learnt even without noise: change --privacy learning_rate")
+        elif noisy is None or (
+            untrained is not None and without - noisy > LOST_SHARE * (without - untrained)
+        ):
+            found.append(
+                f"noise costs more than {LOST_SHARE:.0%} of the gain: use more vehicles, a higher "
+                "ε, or fewer shared weights"
+            )
+        return found
+
+    def results(self) -> dict[str, object]:
+        """Return the figures for programs."""
+        name = self.headline.name
+        fleet, without, untrained = self.values(name).values()
+        return {
+            "metric": name,
+            "direction": self.headline.direction,
+            "fleet": fleet,
+            "without_noise": without,
+            "untrained": untrained,
+            "basis": self.noisy.summary.basis(name),
+            "epsilon": self.noisy.epsilon,
+            "privacy": self.options.model_dump(),
+            "server_rate": self.noisy.server_rate,
+            "server_rate_without_noise": self.without.server_rate,
+            "steps": self.steps,
+            "vehicles": self.options.vehicles,
+            "batch": self.options.schedule().batch,
+            "versions": self.noisy.versions,
+            "report_bytes": WORD.itemsize * self.size,
+            "warnings": self.all_warnings(),
+        }
+
+
+def privacy_summary(report: PrivacyReport) -> RenderableType:
+    """Return the summary for a terminal."""
+    return Group(
+        terminal_table(_outcome(report)),
+        Text(f"{report.traffic}\n\nFor the job's file:\n\n{report.job_file}\n"),
+        *(Text(text, "yellow") for text in report.all_warnings()),
+    )
+
+
+def write_privacy_report(report: PrivacyReport, directory: Path) -> Path:
+    """Write ``metric.png`` and ``report.html`` into ``directory``; return the latter's path."""
+    name, path = report.headline.name, directory / "report.html"
+    png = draw(partial(_draw, report=report), (8.6, 3.9))
+    figures = "".join(
+        f"<div><b>{format_number(value)}</b>{escape(f'{name}, {label}')}</div>"
+        for label, value in report.values(name).items()
+    )
+    tried = [
+        (run.label, f"{rate:g}", format_number(value))
+        for run in (report.noisy, report.without)
+        for rate, value in run.tried.items()
+    ]
+    notes = "".join(f"<p>{escape(note)}</p>" for note in (*NOTES, f"Traffic: {report.traffic}."))
+    parts = [
+        f"<h1>{escape(report.title)}</h1><p>Heter-Train: the cost of privacy</p>",
+        f'<section class="figures">{figures}</section>',
+        *(f"<section>{escape(text)}</section>" for text in report.all_warnings()),
+        f"<section>{image(png, 'metric by version')}</section>",
+        section(_outcome(report)),
+        section(("Server rates tried", ("", "server rate", name), tried)),
+        f"<section><h2>For the job's file</h2><pre>{escape(report.job_file)}</pre></section>",
+        f"<section><h2>How to read this</h2>{notes}</section>",
+    ]
+    with replacing_report(directory):
+        (directory / "metric.png").write_bytes(png)
+        write_page(path, report.title, parts)
+    return path
+
+
+def _outcome(report: PrivacyReport) -> Rows:
+    headline, runs = report.headline, (report.noisy, report.without)
+    names = dict.fromkeys([headline.name, *report.without.summary.figures])
+    rows = [(name, *map(format_number, report.values(name).values())) for name in names]
+    summaries = (*(run.summary for run in runs), report.untrained)
+    rows.append(("basis", *(each.basis(headline.name) for each in summaries)))
+    rows.append(("server rate", *(f"{run.server_rate:g}" for run in runs), ""))
+    title = f"After {report.noisy.versions} versions of {report.options.schedule().batch} vehicles"
+    where = "cloud's data" if report.has_cloud_data else "held out"
+    return title, (where, *report.values(headline.name)), rows
+
+
+def _draw(axes: Any, report: PrivacyReport) -> None:
+    name, shown = report.headline.name, list[float]()
+    for run, colour in ((report.noisy, BLUE), (report.without, ORANGE)):
+        shown += run.curve.values()
+        axes.plot(list(run.curve), list(run.curve.values()), "o-", color=colour, label=run.label)
+    if (untrained := report.untrained.metrics.get(name)) is not None:
+        shown.append(untrained)
+        axes.axhline(untrained, color=GREY, linestyle="--", label="untrained")
+    scale_axis(axes, shown)
+    axes.set_xlim(0, None)
+    axes.set_xlabel("version")
+    better = "lower" if report.headline.direction == "min" else "higher"
+    axes.set_title(f"{name} on held-out data ({better} is better)", parse_math=False)
+    axes.legend(frameon=False, loc="center left", bbox_to_anchor=(1.0, 0.5))

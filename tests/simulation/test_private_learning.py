@@ -1,0 +1,164 @@
+"""How a private job learns, what a trial says of it, and what a dishonest cloud recovers."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from pydantic import ValidationError
+
+from hetertrain.errors import PrivacyError, SettingsError
+from hetertrain.key_holder.noise import secure_noise
+from hetertrain.task import Node, Task
+from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.privacy_options import PrivacyOptions
+from hetertrain_lab import driving
+from hetertrain_lab.bench import reconstruction
+from hetertrain_lab.trial import TrialSettings, run_trial
+from hetertrain_vehicle.training.private_step import private_delta
+from hetertrain_vehicle.training.trainer import Trainer
+
+
+class Line(Task):
+    """y = 2x, with a BatchNorm if the label says so."""
+
+    def model(self, node):
+        norm = [torch.nn.BatchNorm1d(1)] if node and "norm" in node.labels else []
+        return torch.nn.Sequential(*norm, torch.nn.Linear(1, 1))
+
+    def train_batches(self, node):
+        return [torch.linspace(-1, 1, 8)[:, None] * float(node.labels.get("scale", 1))]
+
+    def examples(self, _node):
+        return 8
+
+    def loss(self, model, batch):
+        return torch.nn.functional.mse_loss(model(batch), 2 * batch)
+
+    def evaluate(self, model, node):
+        return {"mse": float(self.loss(model, self.train_batches(node)[0]).detach())}
+
+    def optimizer(self, model):
+        return torch.optim.Adam(model.parameters())
+
+
+def trainer_of(**labels):
+    return Trainer(Line(), Node(id="car", labels=labels))
+
+
+@pytest.mark.parametrize("noise", ["independent", "correlated"])
+@pytest.mark.parametrize("vehicles", [20, 21, 39, 100, 1000, 250_000])
+@pytest.mark.parametrize("reports", [1, 10, 64])
+def test_a_schedule_fits_the_fleet_and_its_reports(noise, vehicles, reports):
+    schedule = PrivacyOptions(epsilon=4, vehicles=vehicles, reports=reports, noise=noise).schedule()
+    assert 20 <= schedule.batch <= 1 << 14
+    assert schedule.batch * schedule.versions <= vehicles * reports
+    assert schedule.batch * (schedule.gap or 1) <= vehicles
+
+
+def test_a_delta_is_a_step_of_sgd_and_leaves_buffers_alone():
+    trainer = trainer_of(norm="yes")
+    base, integers = trainer.vector()
+    small, large = (
+        private_delta(trainer, base, integers, steps=1, learning_rate=rate)[0]
+        for rate in (0.1, 0.2)
+    )
+    is_buffer = trainer.layout.buffers() > 0
+    assert (trainer.vector()[0] != base)[is_buffer].any()
+    assert not small[is_buffer].any()
+    assert small.any()
+    np.testing.assert_allclose(large, 2 * small, atol=1e-6)
+
+
+def test_failed_training_gives_a_delta_of_zeros():
+    trainer = trainer_of(scale="nan")
+    delta, failure = private_delta(trainer, *trainer.vector(), steps=1, learning_rate=0.1)
+    assert "the loss is nan" in str(failure)
+    assert not delta.any()
+
+
+def test_the_step_decays_keeps_buffers_and_drops_a_sum_that_is_too_long():
+    layout, options = (
+        trainer_of(norm="yes").layout,
+        PrivacyOptions(vehicles=100, versions=4, clip=1),
+    )
+    step = options.step(options.terms("job", layout), layout, 2.0)
+    zeros, total = np.zeros(layout.size, np.float32), np.full(layout.size, 5.0)
+    expected = np.where(layout.buffers(), 0, 0.5)
+    np.testing.assert_allclose(step.apply(zeros, total, 20, 1), expected)
+    np.testing.assert_allclose(step.apply(zeros, total, 20, 4), expected / 4)
+    assert step.apply(zeros, 2 * total, 20, 1) is None
+    assert step.apply(zeros, np.nan * total, 20, 1) is None
+
+
+def test_a_model_that_is_too_large_is_refused_with_advice():
+    layout = replace(trainer_of().layout, size=2_000_000)
+    with pytest.raises(PrivacyError, match=r"not 2,000,000.*'shared'"):
+        PrivacyOptions().terms("job", layout)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"policy": "fedavg"},
+        {"cut_seconds": 5},
+        {"strategy": "fedadam"},
+        {"evaluate_on_nodes": True},
+    ],
+)
+def test_an_option_without_effect_in_a_private_job_is_refused(options):
+    with pytest.raises(ValidationError, match=f"a private job cannot have {next(iter(options))}"):
+        JobOptions(privacy={"epsilon": 4}, **options)
+
+
+def test_a_large_driving_fleet_shares_each_window_once():
+    nodes = [Node(id="car", labels={"index": str(i), "of": "1000"}) for i in range(0, 1000, 5)]
+    shared = torch.cat([driving.training_windows(node).inputs for node in nodes])
+    whole = driving.training_windows(Node(id="car", labels={"index": "0", "of": "5"}))
+    assert torch.equal(shared, whole.inputs)
+
+
+def test_a_dishonest_cloud_recovers_every_row_without_noise():
+    assert reconstruction.against_plain_updates().rows == 40
+    assert reconstruction.against_reports(None, secure_noise).rows == 40
+
+
+@pytest.mark.slow
+def test_a_dishonest_cloud_recovers_no_row_from_a_whole_budget():
+    assert reconstruction.against_reports(8, secure_noise).rows == 0
+
+
+def trial(tmp_path, num_vehicles=25, **changes):
+    settings = TrialSettings(
+        task=f"{__name__}:Line", num_vehicles=num_vehicles, directory=tmp_path, is_quiet=True
+    )
+    return run_trial(replace(settings, **changes))
+
+
+@pytest.mark.slow
+def test_try_shows_what_noise_costs_a_small_fleet(tmp_path):
+    results = trial(tmp_path, privacy={"epsilon": "0.1", "reports": "15"})
+    assert results["direction"] == "min"
+    assert results["without_noise"] < results["untrained"] / 20
+    assert results["fleet"] > 5 * results["without_noise"]
+    assert 0 < results["epsilon"] <= 0.1
+    assert (results["batch"], results["versions"]) == (20, 15)
+    assert any("noise costs more than" in text for text in results["warnings"])
+    assert any("gets no metrics from vehicles" in text for text in results["warnings"])
+    assert "reports = 15" in (tmp_path / "report.html").read_text()
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"num_vehicles": 8}, "needs 20 vehicles, not 8"),
+        ({"days": 3}, "takes no days"),
+        ({"privacy": {"reports": 3}}, "needs --epsilon"),
+        ({"privacy": {"epsilon": float("nan")}}, "epsilon"),
+        ({"privacy": {"epsilon": 4, "reprots": 3}}, "reprots"),
+        ({"privacy": {"epsilon": 4, "vehicles": 30}}, "use --vehicles"),
+    ],
+)
+def test_try_refuses_privacy_options_that_cannot_take_effect(tmp_path, changes, message):
+    with pytest.raises(SettingsError, match=message):
+        trial(tmp_path, **{"privacy": {"epsilon": 4}} | changes)
