@@ -91,7 +91,7 @@ class Seaweed:
         found = (each["Key"] for page in pages for each in page.get("Contents", ()))
         return {key.removeprefix(f"{prefix}/") for key in found if not key.endswith("/")}
 
-    def stop(self) -> None:
+    def close(self) -> None:
         """End the server."""
         self.process.kill()
         self.process.wait(WAIT_SECONDS)

@@ -19,7 +19,7 @@ from sqlalchemy import select, text
 
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import Assignment, NodeState
-from hetertrain.errors import ControlError, CredentialError
+from hetertrain.errors import ControlError, CredentialError, SettingsError
 from hetertrain.identity.control import ControlClient
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
@@ -234,6 +234,14 @@ def test_a_follower_revokes_a_node_at_a_broker_with_an_acl_file(cloud: Replicas)
 
 
 def test_role_aggregators_answers_probes_and_needs_the_databases_authority(cloud: Replicas) -> None:
+    cloud.run("cloud", "--role", "aggregators", code=SettingsError.exit_code)
+    (key := cloud.directory / "key").write_text("unused")
+    cloud.environment |= {  # Without a job, the store is never asked.
+        "HETERTRAIN_CLOUD_STORE_URL": "s3://models",
+        "HETERTRAIN_CLOUD_STORE_ENDPOINT": f"http://127.0.0.1:{reserve_port()}",
+        "HETERTRAIN_CLOUD_STORE_ACCESS_KEY_FILE": str(key),
+        "HETERTRAIN_CLOUD_STORE_SECRET_KEY_FILE": str(key),
+    }
     cloud.add("workers", "aggregators")
     url = f"http://127.0.0.1:{cloud.ports['workers']}"
 

@@ -152,7 +152,7 @@ class Member:
             directory = self._directory / each.job
             if self._is_busy(each.job):
                 continue
-            with suppress(StoreError):  # Its aggregator has not ended yet.
+            with suppress(StoreError, OSError):  # Its aggregator may not have ended yet.
                 if read_mark(directory)[:1] == [each.folder]:
                     handover.discard(directory)
                 with self._database.begin() as transaction:

@@ -85,6 +85,10 @@ class Supervisor:
     """The cloud side's processes."""
 
     def __init__(self, settings: CloudSettings) -> None:
+        if settings.role == "aggregators" and settings.store_url is None:
+            raise SettingsError(
+                "role aggregators needs store_url: else no control plane sees its jobs' models"
+            )
         self._owner = own_directory(settings.directory)
         check_complete(settings)
         self._settings = settings

@@ -1,0 +1,127 @@
+"""An installation of any release moves to PostgreSQL and a bucket, and stays as it was."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from contextlib import closing
+from datetime import UTC, datetime
+from itertools import count
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from hetertrain.errors import BackupError, SettingsError, StoreError
+from hetertrain.identity.security import utc_now
+from hetertrain.storage.database import own_directory
+from hetertrain_cloud.cluster import member
+from hetertrain_cloud.cluster.migrate import migrate
+from hetertrain_cloud.control.audit import verify
+from hetertrain_cloud.control.authority import Authority
+from hetertrain_cloud.control.database import Database
+from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.control.shared.cache import Cache
+from hetertrain_cloud.control.shared.objects import Objects
+from hetertrain_cloud.control.shared.opening import check_store
+from hetertrain_cloud.store.history import JobHistory
+from tests.compat.stored import unpacked
+from tests.compat.test_state import aggregator
+from tests.control import control_plane
+from tests.integration.cluster import Cluster, MemoryBucket
+
+pytestmark = pytest.mark.slow
+
+NAMES = (f"migrate{number}" for number in count())
+PACKAGE = b"a package"
+DIGEST = hashlib.sha256(PACKAGE).hexdigest()
+
+
+def old_installation(commit: str, root: Path, url: str | None = None) -> CloudSettings:
+    settings = CloudSettings(state_directory=unpacked(commit, root), database_url=url)
+    settings.files_directory.mkdir(parents=True)
+    (settings.files_directory / DIGEST).write_bytes(PACKAGE)
+    Authority(settings.authority, utc_now())
+    if url is None:
+        (root / "control.db").rename(settings.directory / "control.db")
+    else:
+        with psycopg.connect(url.replace("+psycopg", "")) as connection:
+            connection.execute((root / "postgresql.sql").read_text())
+    return settings
+
+
+def content(root: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in root.rglob("*") if path.is_file()}
+
+
+def move(source: CloudSettings, url: str, bucket: MemoryBucket):
+    with closing(Database(url)) as database:
+        unused = Cache(source.state_directory / "cache", 1)
+        return migrate(source, Objects(database, bucket, unused, utc_now), lambda _what: None)
+
+
+@pytest.mark.parametrize(
+    ("commit", "kind"), [("9600e20", "sqlite"), ("9600e20", "postgresql"), ("9092b99", "sqlite")]
+)
+def test_an_interrupted_migration_is_repeated_and_the_job_goes_on(
+    commit, kind, postgres, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(member, "REPORT_SECONDS", 0.0)
+    old_url = postgres.database(next(NAMES)) if kind == "postgresql" else None
+    source, url = (
+        old_installation(commit, tmp_path / "old", old_url),
+        postgres.database(next(NAMES)),
+    )
+    before, bucket = content(tmp_path / "old"), MemoryBucket(puts_left=5)
+    old = json.loads((tmp_path / "old" / f"{kind}.json").read_text())
+
+    with pytest.raises(StoreError, match="away"):
+        move(source, url, bucket)
+    with closing(Database(url)) as half, pytest.raises(SettingsError, match="has not finished"):
+        check_store(half, is_shared=True)
+    bucket.puts_left = 100
+    assert move(source, url, bucket).warnings == []
+    assert move(source, url, bucket).was_complete
+
+    assert content(tmp_path / "old") == before
+    if old_url is not None:
+        with psycopg.connect(old_url.replace("+psycopg", "")) as connection:
+            assert connection.execute("TABLE alembic_version").fetchall() == [("0001",)]
+    with control_plane(tmp_path / "new", url) as bench:
+        bench.clock.at = datetime.fromtimestamp(old["at"], UTC)
+        cluster = Cluster(bench, bucket)
+        assert bench.plane.files.fetch(DIGEST).read_bytes() == PACKAGE
+        nodes = {node["name"] for node in cluster.get("nodes")["items"]}
+        assert nodes == {node["name"] for node in old["nodes"]}
+        with bench.plane.database.read() as transaction:
+            assert verify(transaction).broken_at is None
+        promoted = min((tmp_path / "old/jobs/fleet/promoted").iterdir())
+        path = f"/api/v1/jobs/fleet/versions/{int(promoted.stem[-8:])}/model"
+        assert cluster.client.get(path).content == promoted.read_bytes()
+        cluster.join("jobs")
+        cluster.post("jobs/fleet/start")
+        assert cluster.supervise() == {"fleet": None}
+        moved, stayed = aggregator(tmp_path / "new"), aggregator(tmp_path / "old")
+        assert moved.checkpoint.digest() == stayed.checkpoint.digest()
+        assert moved.gate.run_id == stayed.gate.run_id
+        own = JobHistory(tmp_path / "old/jobs/fleet")
+        assert bench.plane.history("fleet").after(-1) == own.after(-1) != []
+
+
+def test_a_running_source_a_used_target_and_a_source_that_ran_meanwhile_are_refused(
+    postgres, tmp_path
+):
+    source, url = old_installation("9600e20", tmp_path / "old"), postgres.database(next(NAMES))
+    with own_directory(source.directory), pytest.raises(BackupError, match="stop the cloud"):
+        move(source, url, MemoryBucket())
+    with control_plane(tmp_path, used := postgres.database(next(NAMES))) as bench:
+        bench.client()
+    with pytest.raises(BackupError, match="is in use"):
+        move(source, used, MemoryBucket())
+
+    with pytest.raises(StoreError, match="away"):
+        move(source, url, bucket := MemoryBucket(puts_left=3))
+    (source.jobs_directory / "fleet" / "state.db").touch()
+    bucket.puts_left = 100
+    with pytest.raises(BackupError, match="has run since"):
+        move(source, url, bucket)
