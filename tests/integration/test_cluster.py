@@ -120,7 +120,7 @@ class Fleet(Replicas):
             return ((job := self.job())["supervisor"], job["state"]) == (supervisor, "running")
 
         wait_until(runs, f"the job on {supervisor}")
-        first = self.job()["live"]["version"]
+        first = self.job()["version"] or 0
         wait_until(lambda: (self.job()["version"] or 0) >= first + num, "versions")
 
     def aggregator(self, supervisor: str) -> int:

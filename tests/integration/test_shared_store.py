@@ -249,6 +249,13 @@ def test_of_two_copies_of_a_volume_only_the_last_to_take_the_lease_has_it(cluste
     assert "job move fleet --force" in reason
 
 
+def test_a_supervisors_full_volume_raises_an_alert(cluster, monkeypatch):
+    monkeypatch.setattr(member, "disk_free", lambda path: (0.01 if path.name == "b" else 0.5, 9))
+    cluster.supervise()
+    found = cluster.get("alerts")["items"]
+    assert {each["name"] for each in found if each["code"] == "disk_low"} - {""} == {"b"}
+
+
 def test_a_second_supervisor_of_one_name_runs_nothing(cluster):
     twin = member.Member(cluster.objects, "a", cluster.bench.directory / "twin")
     with cluster.database.read() as transaction:

@@ -32,6 +32,7 @@ from hetertrain_cloud.cluster import handover
 from hetertrain_cloud.cluster.lease import read_mark
 from hetertrain_cloud.cluster.publisher import reason_of
 from hetertrain_cloud.control import jobs as rules
+from hetertrain_cloud.control.alerts import disk_free
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.models import order_rollback
 from hetertrain_cloud.control.problems import ProblemError
@@ -115,6 +116,7 @@ class Member:
         now, moment = self._objects.now(), time.monotonic()
         with self._database.begin() as transaction:
             row = {"name": self._name, "volume": self._volume, "seen_at": now}
+            row["free_share"], row["free_bytes"] = disk_free(self._directory)
             upsert(transaction, Supervisor, [row], replaces=False)
             is_ours = (Supervisor.volume == self._volume) | (Supervisor.seen_at <= now - SILENT)
             mine = update(Supervisor).where(Supervisor.name == self._name, is_ours).values(row)

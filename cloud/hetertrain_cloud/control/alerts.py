@@ -27,6 +27,8 @@ from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.ota.release_alerts import release_alerts
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import many, time_text
+from hetertrain_cloud.control.shared.placement import SILENT
+from hetertrain_cloud.control.shared.tables import Supervisor
 from hetertrain_cloud.control.tables import Claim, Job, Node, Release, Token
 from hetertrain_cloud.refusal_help import explanation
 from hetertrain_cloud.store.history import JobHistory
@@ -301,6 +303,7 @@ def alerts(plane: ControlPlane) -> list[Alert]:
             *_claims(transaction, now),
             *_standing_secrets(transaction, now),
             *_releases(transaction, now),
+            *_volumes(transaction, now),
             *(
                 _alert(code, text, name=name)
                 for code, name, text in release_alerts(transaction, plane.live.states(), now)
@@ -555,12 +558,18 @@ def certificate_alerts(
         yield from _expiring("server_certificate_expiring", name, at, now)
 
 
-def disk_alerts(free_share: float | None, free_bytes: int) -> Iterator[Alert]:
-    """Look at the disk of the state directory."""
+def _volumes(transaction: Transaction, now: datetime) -> Iterator[Alert]:
+    for each in transaction.scalars(select(Supervisor).where(Supervisor.seen_at > now - SILENT)):
+        yield from disk_alerts(each.free_share, each.free_bytes or 0, each.name)
+
+
+def disk_alerts(free_share: float | None, free_bytes: int, supervisor: str = "") -> Iterator[Alert]:
+    """Look at the disk of the state directory: ours, or a supervisor's."""
     if free_share is not None and free_share < DISK_WARNING:
-        text = f"The disk of the state directory has {free_share:.1%} free"
+        whose = f"the supervisor {supervisor}" if supervisor else "the state directory"
+        text = f"The disk of {whose} has {free_share:.1%} free, {free_bytes / 1e9:.3g} GB."
         severity: Severity = "critical" if free_share < DISK_CRITICAL else "warning"
-        yield _alert("disk_low", f"{text}, {free_bytes / 1e9:.3g} GB.", severity=severity)
+        yield _alert("disk_low", text, name=supervisor, severity=severity)
 
 
 def disk_free(directory: Path) -> tuple[float | None, int]:

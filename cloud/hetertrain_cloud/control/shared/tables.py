@@ -63,6 +63,9 @@ class Supervisor(Table):
     volume: Mapped[str] = mapped_column(_TOKEN)
     """Random, and kept on the volume: it tells two supervisors of one name apart."""
     seen_at: Mapped[datetime] = mapped_column(UtcTime)
+    free_share: Mapped[float | None] = mapped_column(Double)
+    free_bytes: Mapped[int | None] = mapped_column(BigInteger)
+    """Of its volume; None: not known."""
 
 
 class Placement(Table):

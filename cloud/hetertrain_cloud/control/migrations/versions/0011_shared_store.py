@@ -59,7 +59,8 @@ def upgrade() -> None:
     key = sa.Column("key", sa.String(128), sa.ForeignKey("stored_object.key"), nullable=False)
     _create("stored_name", "owner name", key, owner=_NAME, name=sa.Text)
     op.create_index("ix_stored_name_key", "stored_name", ["key"])
-    _create("supervisor", "name", name=_NAME, volume=_TOKEN, seen_at=_TIME)
+    disk = sa.Column("free_share", sa.Double), sa.Column("free_bytes", sa.BigInteger)
+    _create("supervisor", "name", *disk, name=_NAME, volume=_TOKEN, seen_at=_TIME)
     _create(
         "job_placement",
         "job",
