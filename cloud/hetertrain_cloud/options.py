@@ -22,6 +22,7 @@ from pydantic import (
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain.core.strategies import BUILT_IN, StrategyConfig
 from hetertrain.core.turns import TURN_STEPS
+from hetertrain.errors import SettingsError
 from hetertrain_cloud.privacy_options import PrivacyOptions
 
 _COMPARISONS = {">=": operator.ge, ">": operator.gt, "<=": operator.le, "<": operator.lt}
@@ -231,10 +232,12 @@ class JobOptions(BaseModel):
         defaults = JobOptions.model_fields
         if given := [n for n in PLAIN_OPTIONS if getattr(self, n) != defaults[n].default]:
             raise ValueError(f"a private job cannot have {', '.join(given)}")
-        raise ValueError("no aggregator runs private jobs yet")
+        return self
 
     def sync_policy(self) -> SyncPolicy:
         """Return the scheme's preset with what was set beside it."""
+        if self.privacy is not None:
+            raise SettingsError("no aggregator runs private jobs yet")
         given = {n: getattr(self, n) for n in PRESET_OPTIONS if getattr(self, n) is not None}
         if self.pace_seconds is not None:
             given["pace_steps"] = self.pace_steps  # The preset's could always come first.

@@ -92,16 +92,20 @@ class PrivacyOptions(BaseModel):
         Raises:
             PrivacyError: ``terms_invalid``, such as for a model that is too large.
         """
-        if layout.size > SIZE_MAX:
+        return self.terms_for(job, size=layout.size, digest=layout.digest, instance=instance)
+
+    def terms_for(self, job: str, *, size: int, digest: str, instance: str = "") -> Terms:
+        """Return ``terms`` for a layout of this size and digest."""
+        if size > SIZE_MAX:
             raise PrivacyError(
                 "terms_invalid",
-                f"a private job shares {SIZE_MAX:,} values at most, not {layout.size:,}: name a "
+                f"a private job shares {SIZE_MAX:,} values at most, not {size:,}: name a "
                 "smaller part of the model in the task's 'shared'",
             )
         schedule = self.schedule()
         return make_terms(
-            Scope(purpose="training", subject=job, digest=layout.digest),
-            size=layout.size,
+            Scope(purpose="training", subject=job, digest=digest),
+            size=size,
             clip=self.clip,
             epsilon=self.epsilon,
             reports=self.reports,

@@ -110,7 +110,7 @@ def given(settings_class: type[Settings], flags: Mapping[str, object], file: Pat
             variable = f"{prefix}{name.upper()}"
             text = os.environ.get(variable)
             if text:
-                values[name] = _parts(name, text, get_origin(info.annotation))
+                values[name] = _parts(name, text, _container(info))
                 origins[name] = f"environment {variable}"
     for name, value in flags.items():
         values[name] = value
@@ -202,7 +202,7 @@ def add_flags(parser: argparse._ActionsContainer, settings_class: type[Settings]
         options: dict[str, Any] = {"dest": name, "default": argparse.SUPPRESS, "help": help_text}
         if info.annotation is bool:
             options["action"] = argparse.BooleanOptionalAction
-        elif get_origin(info.annotation) is dict:
+        elif _container(info) is dict:
             options |= {"action": "append", "metavar": "KEY=VALUE"}
         elif get_origin(info.annotation) is tuple:
             options |= {"action": "append", "metavar": "TEXT"}
@@ -225,8 +225,15 @@ def flags_of(namespace: argparse.Namespace, settings_class: type[Settings]) -> d
         if not hasattr(namespace, name):
             continue
         value = getattr(namespace, name)
-        flags[name] = _pairs(name, value) if get_origin(info.annotation) is dict else value
+        flags[name] = _pairs(name, value) if _container(info) is dict else value
     return flags
+
+
+def _container(info: FieldInfo) -> object:
+    """Return the container of a field's values; a nested model is given like a dict."""
+    kinds = get_args(info.annotation)
+    is_model = any(isinstance(each, type) and issubclass(each, BaseModel) for each in kinds)
+    return dict if is_model and type(None) in kinds else get_origin(info.annotation)
 
 
 def _parts(name: str, text: str, kind: object) -> Any:

@@ -49,6 +49,12 @@ SECTIONS = (
         ("max_versions", "stop_when"),
     ),
     (
+        "Privacy",
+        "Vehicles mask their updates, so that the cloud sees only sums. With epsilon, a key holder "
+        "also adds noise. You can't change this later.",
+        ("privacy",),
+    ),
+    (
         "Merging",
         "A scheme sets all options at once; sap is Heter-Train's own. Its values are shown in grey "
         "where you set nothing.",
@@ -61,7 +67,8 @@ PARAMETER = "parameters."
 """Begins the name of an option that is a parameter of the job's task."""
 Specification = dict[str, Any]
 Entries = Mapping[str, str | bool]
-Kind = Literal["text", "whole", "number", "choice", "switch", "lines", "pairs"]
+Kind = Literal["text", "whole", "number", "choice", "switch", "lines", "pairs", "table"]
+"""A table is switched on or off; its keys are options of their own, named ``TABLE.KEY``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +87,7 @@ class Option:
     @property
     def label(self) -> str:
         """Its name, for people."""
-        return words.plain(self.name.removeprefix(PARAMETER)).capitalize()
+        return words.plain(self.name.rpartition(".")[2]).capitalize()
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,10 +125,16 @@ async def form_of(api: ApiClient, job: str | None = None) -> Form:
 def options_of(schema: Mapping[str, Any]) -> dict[str, Option]:
     """Return the options of a JSON schema, by name."""
     required = schema.get("required", ())
-    return {
-        name: _option(name, field, is_required=name in required)
-        for name, field in schema["properties"].items()
-    }
+    options = {}
+    for name, field in schema["properties"].items():
+        options[name] = _option(name, field, is_required=name in required)
+        reference = field.get("anyOf", [{}])[0].get("$ref", "")
+        table = schema.get("$defs", {}).get(reference.rpartition("/")[2], {})
+        if "properties" in table:
+            options[name] = replace(options[name], kind="table", default=False, example="")
+            keys = options_of(table).values()
+            options |= {f"{name}.{o.name}": replace(o, name=f"{name}.{o.name}") for o in keys}
+    return options
 
 
 def entries_of(specification: Specification, options: Mapping[str, Option]) -> dict[str, Any]:
@@ -148,29 +161,31 @@ def read_entries(
         if option.is_required and value is None:
             errors[name] = "this is required"
         elif value is not None and entry != option.default:
-            into = specification
-            if name.startswith(PARAMETER):
-                into = specification.setdefault("parameters", {})
-            into[name.removeprefix(PARAMETER)] = value
+            table, _, key = name.rpartition(".")
+            if table in options and not entries.get(table):
+                errors[name] = f"switch on {table}, or leave this empty"
+            else:
+                into = specification.setdefault(table, {}) if table else specification
+                into[key] = {} if option.kind == "table" else value
     return specification, errors
 
 
 def _found(specification: Specification, name: str) -> Any:
-    if name.startswith(PARAMETER):
-        specification = specification.get("parameters", {})
-    return specification.get(name.removeprefix(PARAMETER))
+    table, _, key = name.rpartition(".")
+    found = specification.get(table) if table else specification
+    return found.get(key) if isinstance(found, dict) else None
 
 
 def names_in(section: Sequence[str], options: Iterable[str]) -> list[str]:
     """Return the options of a section that there are."""
-    found = [name for name in options if name.startswith(PARAMETER) and "parameters" in section]
+    found = [name for name in options if name.rpartition(".")[0] in section]
     return [name for name in section if name in options] + found
 
 
 def write_toml(specification: Specification) -> str:
     """Write a specification as TOML, an option a line."""
     return "".join(
-        f"{name} = {_toml(specification[name])}\n"
+        f"{_key(name)} = {_toml(specification[name])}\n"
         for name in in_order(specification)
         if specification[name] is not None
     )
@@ -218,13 +233,17 @@ def refusals(errors: Sequence[tuple[str, str]]) -> dict[str, str]:
 
 def without_defaults(specification: Specification, options: Mapping[str, Option]) -> Specification:
     """Return only the options that do not have their defaults."""
-    return {
+    kept = {
         name: specification[name]
         for name in in_order(specification)
         if name not in options
         or _entry(options[name].kind, specification[name], options[name].default)
         != options[name].default
     }
+    for table in [name for name in kept if name in options and options[name].kind == "table"]:
+        keys = {name.removeprefix(f"{table}."): options[name] for name in options if "." in name}
+        kept[table] = without_defaults(kept[table], keys)
+    return kept
 
 
 def in_order(names: Iterable[str]) -> list[str]:
@@ -298,8 +317,8 @@ def _entry(kind: Kind, value: Any, default: str | bool) -> str | bool:
     """Write a value as its field holds it."""
     if value is None:
         return default
-    if kind == "switch":
-        return value is True
+    if kind in ("switch", "table"):
+        return value is True or isinstance(value, dict)
     if kind == "pairs" and isinstance(value, dict):
         return "\n".join(words.label_texts(value))
     if kind == "lines" and isinstance(value, (list, tuple)):

@@ -28,6 +28,7 @@ from hetertrain_cloud.control.fields import Body, Name
 from hetertrain_cloud.control.fleet import Census, Counts
 from hetertrain_cloud.control.job_specification import JobSpecification as JobSpecification
 from hetertrain_cloud.control.live import STATUS_SECONDS_MAX, LiveFleet
+from hetertrain_cloud.control.private_jobs import check_unchanged, completed
 from hetertrain_cloud.control.problems import conflict, many
 from hetertrain_cloud.control.shared import placement
 from hetertrain_cloud.control.tables import Job, Node, number_after
@@ -65,16 +66,16 @@ def create(change: Change, wanted: NewJob) -> Job:
     """
     if wanted.name == topics.NO_JOB:
         raise conflict("name_reserved", f"{wanted.name} stands for having no job: use another name")
-    specification = wanted.specification.model_dump(mode="json")
+    specification = completed(change.transaction, wanted.name, wanted.specification)
     known = change.transaction.get(Job, wanted.name)
     if known is not None:
-        if JobSpecification(**known.specification) == wanted.specification:
+        if JobSpecification(**known.specification) == specification:
             return known
         text = f"there is a job {wanted.name} with other options: change it, or use another name"
         raise conflict("job_exists", text)
     job = Job(
         name=wanted.name,
-        specification=specification,
+        specification=specification.model_dump(mode="json"),
         wanted="stopped",
         promoted=[],
         state="stopped",
@@ -91,12 +92,14 @@ def reconfigure(change: Change, job: Job, specification: JobSpecification) -> No
     """Give a job other options; a running one uses them from its next start on.
 
     Raises:
-        ProblemError: 409, the task cannot change.
+        ProblemError: 409, the task and the privacy options cannot change.
     """
     before = job.specification
     fixed = (specification.task, specification.initial_model)
     if fixed != (before["task"], before.get("initial_model")):
         raise conflict("task_fixed", "a job keeps its task: create another job for another task")
+    specification = completed(change.transaction, job.name, specification)
+    check_unchanged(job, specification)
     with change.to(job, "job_changed"):
         job.specification = specification.model_dump(mode="json")
         note_change(job, change.now)

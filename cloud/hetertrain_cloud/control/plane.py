@@ -39,6 +39,7 @@ from hetertrain_cloud.control.settings import ShownSetting
 from hetertrain_cloud.control.shared.history import SharedHistory
 from hetertrain_cloud.control.shared.objects import CONTROL, BucketStore, Objects
 from hetertrain_cloud.control.tables import AuditHead, Job, Node, Release
+from hetertrain_cloud.key_holders import KeyHolders
 from hetertrain_cloud.store.file_store import FileStore, FolderStore
 from hetertrain_cloud.store.history import JobHistory
 
@@ -99,6 +100,8 @@ class ControlPlane:
     """Whether a release waits for somebody who did not create it."""
     allow_older_landlock: bool = False
     """Whether packaged tasks run on a kernel that does not confine their signals."""
+    key_holders: KeyHolders = field(default_factory=lambda: KeyHolders(None, None))
+    """Those that private jobs may name."""
     logs: NodeLogs | None = None
     """Asks nodes for their logs; None: there is no broker to ask over."""
     leadership: Leadership = field(default_factory=Leadership)

@@ -214,7 +214,7 @@ def create_job(client: Any, a: argparse.Namespace) -> Any:
                 "package": client.upload(made.package),
                 "initial_model": client.upload(made.initial_model.read_bytes()),
             }
-        specification.setdefault("evaluate_on_nodes", True)
+        specification.setdefault("evaluate_on_nodes", specification.get("privacy") is None)
     job = client.post("/jobs", {"name": a.name, "specification": specification})
     return client.post(f"/jobs/{a.name}/start") if a.start else job
 

@@ -119,6 +119,7 @@ class ControlService:
             retired_broker_hosts=split_hosts(settings.retired_broker_hosts),
             settings=settings.shown(),
             needs_second_approval=settings.require_second_approval,
+            key_holders=settings.key_holders,
             allow_older_landlock=settings.allow_older_landlock,
             logs=self._logs,
         )

@@ -25,7 +25,13 @@ from hetertrain_cloud.console.specification import (
 )
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 
-KINDS = {"choice": "select", "switch": "checkbox", "lines": "textarea", "pairs": "textarea"}
+KINDS = {
+    "choice": "select",
+    "switch": "checkbox",
+    "table": "checkbox",
+    "lines": "textarea",
+    "pairs": "textarea",
+}
 FORM, TOML = "Form", "TOML"
 AT_ONCE = {
     "eligible_labels": "Takes effect at once: nodes without these labels lose the job.",

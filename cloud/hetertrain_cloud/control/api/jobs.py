@@ -38,6 +38,7 @@ from hetertrain_cloud.control.models import best
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.parameters import check_parameters, schema_of
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.private_jobs import check_key_holder, privacy_warnings
 from hetertrain_cloud.control.problems import ProblemError
 from hetertrain_cloud.control.strategies import check_strategy
 from hetertrain_cloud.control.tables import Job
@@ -287,6 +288,8 @@ def _check(plane: ControlPlane, wanted: rules.JobSpecification) -> None:
         if file is not None and not plane.files.has(file):
             raise ProblemError(422, "file_unknown", f"{name}: upload the file {file} first")
     check_strategy(wanted.strategy_config())
+    if wanted.privacy is not None:
+        check_key_holder(plane.key_holders, wanted.privacy)
     if wanted.task is not None and wanted.parameters:
         check_parameters(wanted.task, _package(plane, wanted.package), wanted.parameters)
 
@@ -415,11 +418,12 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     of_best, of_newest = map(history.evaluations(versions).get, versions)
     rounds = history.newest_evaluations("nodes", 3)
     on_nodes = next((each for each in rounds if each.is_complete), None)
+    version, num_eligible = history.newest(), census.num_eligible(job)
     return JobShown.of(
         job,
         state=standing.state,
         supervisor=standing.supervisor,
-        version=history.newest(),
+        version=version,
         best=top,
         headline=None if headline is None else HeadlineShown.of(headline),
         best_metrics={} if top is None else history.measured(top),
@@ -429,12 +433,13 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         candidate=evaluation_shown(next((e for e in rounds[:1] if not e.is_complete), None)),
         warnings=[
             *filter(None, (standing.problem, standing.loss)),
+            *(() if version else privacy_warnings(job, num_eligible, plane.key_holders)),
             *_pending(job, history),
             *_warnings(job, headline, of_newest),
         ],
         versions_per_hour=_versions_per_hour(job, history, plane.now()),
         waiting_for=WaitingFor(code=code, text=text),
-        nodes_eligible=census.num_eligible(job),
+        nodes_eligible=num_eligible,
         nodes_online=nodes.online,
         nodes_by_doing=most(nodes.by_doing),
         newest=newest,

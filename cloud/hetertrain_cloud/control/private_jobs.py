@@ -1,0 +1,113 @@
+"""What the control plane checks, completes and warns of in a job's ``[privacy]``."""
+
+from __future__ import annotations
+
+import math
+
+from sqlalchemy import select
+from sqlalchemy.orm import Session
+
+from hetertrain.core.messages import GATEWAY_ROLE
+from hetertrain.errors import PrivacyError, SettingsError
+from hetertrain.key_holder.noise import check_sampler
+from hetertrain.privacy.accounting import mu_of
+from hetertrain.privacy.learning import USED_SHARE
+from hetertrain_cloud.control.job_specification import JobSpecification
+from hetertrain_cloud.control.problems import ProblemError, conflict
+from hetertrain_cloud.control.tables import Job, Node
+from hetertrain_cloud.key_holders import OWN, KeyHolders
+from hetertrain_cloud.privacy_options import VEHICLES_MAX, PrivacyOptions
+
+SIGNAL_MIN = 400.0
+"""Vehicles times μ. The driving task, with 5,889 weights, reaches R² 0.88 at 450 and half at 85."""
+POISONING = (
+    "masked updates cannot be checked for poisoning: one hostile vehicle can spoil or steer each "
+    "version that it reports to"
+)
+
+
+def completed(transaction: Session, name: str, wanted: JobSpecification) -> JobSpecification:
+    """Return a specification with the size of its fleet, which a job keeps from its creation.
+
+    Raises:
+        ProblemError: 422, the terms are impossible.
+    """
+    privacy = wanted.privacy
+    if privacy is None:
+        return wanted
+    if privacy.vehicles is None:
+        known = privacy_of(transaction.get(Job, name))
+        vehicles = known.vehicles if known else _count_vehicles(transaction, wanted.eligible_labels)
+        privacy = privacy.model_copy(update={"vehicles": vehicles})
+    try:
+        privacy.terms_for(name, size=1, digest="0" * 32)
+    except PrivacyError as error:
+        raise ProblemError(422, "privacy_invalid", str(error)) from error
+    return wanted.model_copy(update={"privacy": privacy})
+
+
+def check_unchanged(job: Job, wanted: JobSpecification) -> None:
+    """Raise a ``ProblemError`` (409) unless a job keeps its privacy, whose plan is immutable."""
+    if wanted.privacy != privacy_of(job):
+        raise conflict("privacy_fixed", "a job keeps its [privacy]: create another job")
+
+
+def check_key_holder(key_holders: KeyHolders, privacy: PrivacyOptions) -> None:
+    """Raise a ``ProblemError`` (422) if the job's key holder is unknown or cannot add noise."""
+    try:
+        key_holders.reach(privacy.key_holder)
+        if privacy.epsilon and (privacy.key_holder or OWN) not in key_holders.addresses():
+            check_sampler()
+    except SettingsError as error:
+        raise ProblemError(422, "key_holder_unusable", str(error)) from error
+
+
+def privacy_of(job: Job | None) -> PrivacyOptions | None:
+    """Return a job's privacy options; None: it is plain, or there is none."""
+    stored = None if job is None else job.specification.get("privacy")
+    return None if stored is None else PrivacyOptions(**stored)
+
+
+def privacy_warnings(job: Job, num_eligible: int, key_holders: KeyHolders) -> list[str]:
+    """Say what an operator should know before a private job spends its budget."""
+    privacy = privacy_of(job)
+    if privacy is None:
+        return []
+    found, vehicles = [], max(privacy.vehicles or 0, privacy.batch_min)
+    if num_eligible < privacy.batch_min:
+        found.append(f"a version needs {privacy.batch_min} vehicles; {num_eligible} are eligible")
+    elif num_eligible < USED_SHARE * vehicles:
+        found.append(
+            f"the job is planned for {vehicles:,} vehicles; the reports of the {num_eligible:,} "
+            "eligible ones will run out before its last version"
+        )
+    if privacy.epsilon is None:
+        found.append("without epsilon, a dishonest cloud can still read single updates")
+    elif vehicles < (least := _vehicles_needed(privacy.epsilon, privacy)):
+        found.append(
+            f"{vehicles:,} vehicles are too few for ε = {privacy.epsilon:g}: even a model of a few "
+            f"thousand weights needs about {least:,}. Measure yours with hetertrain try "
+            f"--vehicles {vehicles} --epsilon {privacy.epsilon:g}"
+        )
+    if not _is_independent(key_holders, privacy.key_holder):
+        found.append("the cloud is trusted: the job has no independent key holder")
+    return [*found, POISONING]
+
+
+def _vehicles_needed(epsilon: float, privacy: PrivacyOptions) -> int:
+    gain = 2 if privacy.noise == "correlated" else 1
+    return 10 * math.ceil(SIGNAL_MIN / gain / mu_of(epsilon, privacy.delta) / 10)
+
+
+def _is_independent(key_holders: KeyHolders, name: str | None) -> bool:
+    try:
+        address = key_holders.addresses().get(name or OWN)
+    except SettingsError:
+        return False
+    return address is not None and address.independent
+
+
+def _count_vehicles(transaction: Session, labels: dict[str, str]) -> int:
+    query = select(Node.labels).where(Node.state == "active", Node.role != GATEWAY_ROLE)
+    count = sum(labels.items() <= own.items() for own in transaction.scalars(query))
+    return min(max(count, 1), VEHICLES_MAX)

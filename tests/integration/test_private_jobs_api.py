@@ -1,0 +1,84 @@
+"""Creating a private job: what is completed, refused and warned of, in the API and in forms."""
+
+import argparse
+
+import pytest
+
+from hetertrain import config
+from hetertrain_cloud.aggregator.service import AggregatorSettings
+from hetertrain_cloud.console import specification as form
+from hetertrain_cloud.control.job_specification import JobSpecification
+from hetertrain_cloud.key_holders import KeyHolders
+from tests.control import code, control_plane, enrol
+
+TASK = "hetertrain_lab.driving:DrivingTask"
+OPTIONS = form.options_of(JobSpecification.model_json_schema())
+
+
+@pytest.fixture
+def bench(tmp_path):
+    with control_plane(tmp_path) as bench:
+        bench.plane.key_holders = KeyHolders(None, tmp_path)
+        yield bench
+
+
+def create(client, name="co2", **privacy):
+    body = {"name": name, "specification": {"task": TASK, "privacy": privacy}}
+    return client.post("/api/v1/jobs", json=body)
+
+
+def test_job_create_warns_of_a_small_fleet_of_poisoning_and_of_a_trusted_cloud(bench):
+    client = bench.client()
+    small = "; ".join(create(client, epsilon=4, vehicles=100).json()["warnings"])
+    assert "100 vehicles are too few for ε = 4" in small
+    assert "a version needs 20 vehicles; 0 are eligible" in small
+    assert "cannot be checked for poisoning" in small
+    assert "the cloud is trusted" in small
+    large = "; ".join(create(client, "large", epsilon=4, vehicles=1000).json()["warnings"])
+    assert "too few" not in large
+    assert "poisoning" in large
+    assert "can still read single updates" in "; ".join(create(client, "masks").json()["warnings"])
+
+
+def test_a_job_keeps_the_fleet_size_and_the_privacy_of_its_creation(bench):
+    client = bench.client()
+    enrol(bench, client, ["car-1", "car-2"])
+    assert create(client, epsilon=4).json()["specification"]["privacy"]["vehicles"] == 2
+    enrol(bench, client, ["car-3"])
+    assert create(client, epsilon=4).json()["specification"]["privacy"]["vehicles"] == 2
+
+    def change(**options):
+        headers = {"If-Match": client.get("/api/v1/jobs/co2").headers["ETag"]}
+        return client.put("/api/v1/jobs/co2", json={"task": TASK, **options}, headers=headers)
+
+    assert change(privacy={"epsilon": 4}, priority=1).status_code == 200
+    assert code(change(privacy={"epsilon": 8})) == "privacy_fixed"
+    assert code(change()) == "privacy_fixed"
+
+
+def test_an_unknown_key_holder_and_impossible_noise_are_refused(bench):
+    client = bench.client()
+    assert code(create(client, key_holder="trustee")) == "key_holder_unusable"
+    assert code(create(client, epsilon=0.01, reports=64)) == "privacy_invalid"
+    assert create(client, noise="correlated").status_code == 422
+
+
+@pytest.mark.parametrize("privacy", [{}, {"epsilon": 4.0, "noise": "correlated"}])
+def test_the_form_keeps_a_job_private(privacy):
+    stored = JobSpecification(task=TASK, privacy=privacy).model_dump(mode="json")
+    kept = form.without_defaults(stored, OPTIONS)
+    assert form.read_toml(form.write_toml(kept)) == {"task": TASK, "privacy": privacy}
+    assert form.read_entries(form.entries_of(kept, OPTIONS), OPTIONS) == (kept, {})
+
+
+def test_the_form_refuses_an_epsilon_while_privacy_is_off():
+    entries = form.entries_of({"task": TASK}, OPTIONS) | {"privacy.epsilon": "4"}
+    assert "switch on privacy" in form.read_entries(entries, OPTIONS)[1]["privacy.epsilon"]
+
+
+def test_an_aggregator_takes_privacy_options_as_flags():
+    parser = argparse.ArgumentParser()
+    config.add_flags(parser, AggregatorSettings)
+    flags = parser.parse_args(["--job=co2", "--privacy=epsilon=4", "--privacy=reports=3"])
+    loaded = config.load(AggregatorSettings, config.flags_of(flags, AggregatorSettings), None)
+    assert (loaded.settings.privacy.epsilon, loaded.settings.privacy.reports) == (4, 3)
