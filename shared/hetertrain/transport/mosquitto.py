@@ -16,9 +16,8 @@ from pathlib import Path
 from typing import IO
 
 from hetertrain.core.retry import RetryDelay
-from hetertrain.errors import HetertrainError, SettingsError, TransportError
+from hetertrain.errors import HetertrainError, SettingsError, StoreError, TransportError
 from hetertrain.logging import get_logger
-from hetertrain.storage.files import reserved_temporary, write_whole
 
 START_SECONDS, STOP_SECONDS = 60.0, 15.0
 OPEN_FILES_MAX = 1 << 20
@@ -120,7 +119,10 @@ class Mosquitto:
         user = "user root\n" if os.geteuid() == 0 else ""
         listener = f"listener {self._port} {self._host}\n"
         text = f"# Rewritten at each start.\n{user}{listener}{self._prepare(moment)}{_LOGGING}"
-        write_whole(file, (text.encode(),), reserved_temporary(file), mode=0o600)
+        try:
+            file.write_text(text, encoding="utf-8")
+        except OSError as error:
+            raise StoreError(f"cannot write {file}: {error}") from error
         raise_open_files_limit()  # It inherits ours, and needs a file for each session.
         prctl = ctypes.CDLL(None).prctl
         process = self._process = subprocess.Popen(  # noqa: S603  # our own file
