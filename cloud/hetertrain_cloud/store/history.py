@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import sqlite3
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -276,6 +276,12 @@ SELECT record FROM evaluations WHERE source IN (?, ?) AND version IN ({wanted}) 
     def roster(self) -> dict[str, float]:
         """Return when each node last took part, in the job's elapsed seconds."""
         return {row["node"]: row["at"] for row in self._read("SELECT * FROM roster")}
+
+    def notes(self, names: Collection[str]) -> dict[str, str]:
+        """Return those of these notes that there are, and that are whole."""
+        marks = ", ".join("?" * len(names)) or "NULL"
+        rows = self._read(f"SELECT name, text FROM notes WHERE name IN ({marks})", *names)  # noqa: S608  # only marks
+        return {row["name"]: text for row in rows if (text := unseal(row["text"])) is not None}
 
     def headline(self) -> Headline | None:
         """Return the metric that picked the best version; None: it is not fixed yet."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from datetime import datetime
 from pathlib import Path as FilePath
 from typing import Annotated, Any
@@ -42,6 +43,7 @@ from hetertrain_cloud.control.problems import ProblemError, not_found
 from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.store.checkpoints import checkpoint_path
 from hetertrain_cloud.store.evaluation_record import Record
+from hetertrain_cloud.store.privacy_record import VersionPrivacy, privacy_of
 
 router = APIRouter(prefix="/api/v1", tags=["jobs"])
 READ, WRITE = [needs("versions:read")], [needs("versions:write")]
@@ -65,6 +67,27 @@ class Contribution(Body):
     share: float = Field(
         description="its weight as a share of the whole version's", examples=[0.04]
     )
+
+
+class PrivacyShown(Body):
+    """What a private job's version, together with all before it, has cost."""
+
+    epsilon: float | None = Field(
+        description="spent by the vehicle with the most reports; null: no noise, so no bound",
+        examples=[3.1],
+    )
+    epsilon_max: float | None = Field(description="the job's budget", examples=[4.0])
+    delta: float = Field(description="the δ at which both hold", examples=[1e-6])
+    batch_size: int = Field(
+        description="vehicles in its batch; 0: the first version, or a rollback"
+    )
+    batch: int = Field(description="how many batches had been opened")
+    batches: int = Field(description="how many the budget allows")
+    key_holder: str = Field(
+        description="its name, and whether the cloud is trusted", examples=["trustee"]
+    )
+    fingerprint: str = Field(description="the key holder's")
+    plan: str = Field(description="digest of the plan that the key holder has signed")
 
 
 class VersionShown(Body):
@@ -95,6 +118,7 @@ class VersionShown(Body):
     is_kept: bool = Field(description="its model can be downloaded, and rolled back to")
     is_promoted: bool
     is_best: bool = Field(description="it has the best headline metric so far")
+    privacy: PrivacyShown | None = Field(None, description="null: the job is not private")
 
 
 class VersionWithContributions(VersionShown):
@@ -144,12 +168,9 @@ def list_versions(
         rows = history.page(cursor, limit + 1)
     items, next_cursor = page_of(rows, limit, lambda row: int(row["version"]))
     records = history.evaluations(row["version"] for row in items)
-    return Page(
-        items=[
-            VersionShown.model_validate(_version(job, row, having, top, records)) for row in items
-        ],
-        next_cursor=next_cursor,
-    )
+    costs = privacy_of(history, (row["version"] for row in items))
+    shown = (_version(job, row, having, top, records, costs) for row in items)
+    return Page(items=list(map(VersionShown.model_validate, shown)), next_cursor=next_cursor)
 
 
 @router.get("/jobs/{name}/metrics", dependencies=READ)
@@ -189,13 +210,12 @@ def show_version(name: JobName, version: VersionNumber, plane: Plane) -> Version
     """Show a version and the updates that went into it."""
     with plane.database.read() as transaction:
         job = find(transaction, Job, name)
-    row = plane.history(name).row(version)
+    history, models = plane.history(name), plane.models(name)
+    row = history.row(version)
     if row is None:
         raise not_found("version", version)
-    models = plane.models(name)
-    shown = _version(
-        job, row, kept(models), best(models), plane.history(name).evaluations([version])
-    )
+    records, costs = history.evaluations([version]), privacy_of(history, [version])
+    shown = _version(job, row, kept(models), best(models), records, costs)
     total = sum(weight for *_, weight in row["contributions"])
     contributions = [
         Contribution(
@@ -322,8 +342,14 @@ def _require_model(
 
 
 def _version(
-    job: Job, row: dict[str, Any], having: set[int], top: int | None, records: dict[int, Record]
+    job: Job,
+    row: dict[str, Any],
+    having: set[int],
+    top: int | None,
+    records: dict[int, Record],
+    costs: dict[int, VersionPrivacy],
 ) -> dict[str, Any]:
+    cost = costs.get(row["version"])
     same = (
         *("version", "seconds", "elapsed_seconds", "sync", "run_id", "digest", "package"),
         *("rolled_back_to", "metrics", "num_updates", "num_nodes"),
@@ -336,4 +362,5 @@ def _version(
         "is_kept": row["version"] in having,
         "is_promoted": row["version"] in job.promoted,
         "is_best": row["version"] == top,
+        "privacy": None if cost is None else asdict(cost),
     }
