@@ -43,6 +43,7 @@ from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.log_share import LogShare
 from hetertrain.wire.uplink import Uplink
+from hetertrain_edge import cell_questions
 from hetertrain_edge.backlog import PAGE_BYTES
 from hetertrain_edge.cell_files import CellFiles
 from hetertrain_edge.cell_orders import CellOrders
@@ -243,10 +244,9 @@ class EdgeService:
         log_flags: Sequence[str] = (),
         *,
         south_will: Outgoing | None = None,
-        south_subscriptions: tuple[str, ...] = (),
     ) -> None:
-        """``log_flags``: how this process logs, for the one that trains beside it. The other two
-        add to its connection to the cell's broker.
+        """``log_flags``: how this process logs, for the one that trains beside it. ``south_will``
+        is for its connection to the cell's broker.
 
         Raises:
             SettingsError: the settings do not go together.
@@ -286,9 +286,12 @@ class EdgeService:
         files = topics.files(topics.ANY, settings.node)
         # On the cloud's broker, the job's aggregator reports outdated nodes of every cell.
         outdated = (topics.first_state(topics.ANY),) if settings.has_own_broker else ()
+        relayed: tuple[str, ...] = ()
+        if settings.has_own_broker:
+            relayed = cell_questions.subscriptions(settings.node, settings.job)
         self._south = mqtt.Connection(
             south,
-            (*downlink.subscriptions, files, *outdated, *south_subscriptions),
+            (*downlink.subscriptions, files, *outdated, *relayed),
             lambda event: self._mailbox.put(("south", event)),
             south_will,
         )
@@ -309,9 +312,13 @@ class EdgeService:
         )
         self._report: CellReport | None = None
         self._orders: CellOrders | None = None
+        self._questions: cell_questions.CellQuestions | None = None
         self._orders_writer = ThreadPoolExecutor(1, "orders")
         if settings.has_own_broker:
             self._orders = self._open_orders(directory)
+            self._questions = cell_questions.CellQuestions(
+                settings.node, settings.job, self._north, self._south
+            )
             self._report = CellReport(downlink, first_number=first_number())
         self._watch = CertificateWatch(south)
         self._has_secured_broker = settings.has_own_broker and south.ca_file is not None
@@ -365,7 +372,11 @@ class EdgeService:
 
     def _pass_on(self, side: Side, event: mqtt.Event, now: float) -> bool:
         """Pass on what is no business of the job's; False: it is."""
-        orders = self._orders
+        orders, questions = self._orders, self._questions
+        if questions is not None and (
+            questions.take_north(event) if side == "north" else questions.take_south(event, now)
+        ):
+            return True
         if side == "north":
             is_order = orders is not None and orders.take_north(event)
             return is_order or self._files.take_north(event, now)

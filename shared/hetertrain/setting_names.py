@@ -48,7 +48,8 @@ _KEYS = {
     "vehicle": f"""{_JOB} {_RULES} fleet_key allow_weak_sandbox allow_older_landlock node cell cells
         cell_patience_seconds tier follow_link limit_link labels seed step_seconds_min trainer_nice
         trainer_device trainer_threads trainer_load_seconds trainer_patience_seconds signals
-        signals_ca_file signals_token_file follow_job_rules share_position share_log takes_turns""",
+        signals_ca_file signals_token_file follow_job_rules share_position share_log takes_turns
+        statistics_files statistics_seconds""",
 }
 KEYS = {section: frozenset(names.split()) for section, names in _KEYS.items()}
 OWNER_RULES = frozenset(_RULES.split())

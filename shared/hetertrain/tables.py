@@ -123,7 +123,11 @@ def read_table(path: Path | str) -> list[Row]:
     Raises:
         TableError: the file is unreadable or ambiguous; the message names the line.
     """
-    path = Path(path)
+    return list(iter_table(Path(path)))
+
+
+def iter_table(path: Path) -> Iterator[Row]:
+    """Yield the rows of ``read_table`` one by one; its error may follow some of them."""
     records: Iterable[tuple[int, Sequence[Any]]]
     if is_parquet(path):
         table = read_parquet(path)
@@ -132,7 +136,7 @@ def read_table(path: Path | str) -> list[Row]:
     else:
         file = CsvFile(path)
         columns, records = Columns(path, file.columns), file.rows()
-    return [Row(columns, line, cells) for line, cells in records]
+    return (Row(columns, line, cells) for line, cells in records)
 
 
 def is_parquet(path: Path) -> bool:

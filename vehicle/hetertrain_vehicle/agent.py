@@ -52,6 +52,7 @@ from hetertrain_vehicle.rules.signals import (
 )
 from hetertrain_vehicle.rules.sources import SignalSource, open_source
 from hetertrain_vehicle.settings import VehicleSettings
+from hetertrain_vehicle.statistics.questions import Answered, AnsweringProcess, Questions
 from hetertrain_vehicle.training.trainer_supervisor import Said, TrainerSource, TrainerSupervisor
 
 LAST_REPORT_SECONDS = 2.0
@@ -70,7 +71,7 @@ CHECK_BYTES = 1 << 16
 """And after how much traffic: a fast link could use up a reserve within a second."""
 
 
-Input = Linked | Said | SignalsHeard | Done
+Input = Linked | Said | SignalsHeard | Done | Answered
 
 
 class Agent:
@@ -179,6 +180,9 @@ class Agent:
             evaluation=EvaluationClient(new_memory),
             log_share=LogShare(last_lines if settings.share_log else None),
         )
+        self._answering = AnsweringProcess(settings, self._mailbox.put)
+        keys = uplink.sign, uplink.check
+        self._questions = Questions(settings, self._answering.start, keys, self._log)
         self._link = VehicleLink(
             lambda put, listens: self._connect(uplink, put, listens=listens), self._mailbox.put
         )
@@ -280,12 +284,14 @@ class Agent:
                 self._take_link(event, now)
             case Done():
                 self._driver.written(event, now)
+            case Answered():
+                self._link.publish(self._questions.finish(event))
 
     def _take_link(self, linked: Linked, now: float) -> None:
         event = self._link.hear(linked)
         if event is None:
             return
-        if isinstance(event, mqtt.Received) and self._downloads.take(event.frame, now):
+        if isinstance(event, mqtt.Received) and self._take_apart(event.frame, now):
             return
         if self._listed is not None and self._listed.take(event, self._driver.uplink, now):
             self._check_at = now
@@ -306,6 +312,14 @@ class Agent:
             except ValueError as error:
                 self._log.error("job_rules_refused", error=str(error))
             self._check_at = now
+
+    def _take_apart(self, frame: bytes, now: float) -> bool:
+        """Take a question or a piece of a file, which concern no job; False: it is neither."""
+        replies = self._questions.take(frame, may_send=self._link.is_open)
+        if replies is None:
+            return self._downloads.take(frame, now)
+        self._link.publish(replies)
+        return True
 
     def _check(self, now: float) -> None:
         """See what the vehicle may do now, and which cell it is in."""
@@ -437,6 +451,7 @@ class Agent:
 
     def _close(self) -> None:
         self._mailbox.close()
+        self._answering.stop()
         if self._source is not None:
             self._source.stop()
         self._stop_renewer()

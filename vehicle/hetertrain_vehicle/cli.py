@@ -118,15 +118,25 @@ def add_inspect_arguments(parser: argparse.ArgumentParser) -> None:
         "--steps", type=int, default=10, metavar="N", help="steps of a dry run (default: 10)"
     )
     parser.add_argument(
+        "--statistics",
+        action="store_true",
+        help="show only what fleet statistics may ask about; this needs no task",
+    )
+    parser.add_argument(
         "--content", type=Path, metavar="FILE", help="write the update there, as it is sent"
     )
 
 
 def run_inspect(arguments: argparse.Namespace) -> int:
     """Show what would leave the vehicle; send nothing."""
+    from hetertrain_vehicle.statistics import disclosure
+
     privacy = arguments.settings.privacy_budget(is_read_only=True).describe()
+    statistics = disclosure.describe(arguments.settings)
+    if arguments.statistics:
+        return _inspect_statistics(arguments, privacy, statistics)
     if arguments.settings.plain_refusal:
-        return _inspect_pinned(arguments, privacy)
+        return _inspect_pinned(arguments, privacy, statistics)
     from hetertrain_vehicle import inspection
     from hetertrain_vehicle.ota.assignment import chosen_settings
 
@@ -139,26 +149,53 @@ def run_inspect(arguments: argparse.Namespace) -> int:
     )
     if arguments.content is not None:
         arguments.content.write_bytes(leaving.content)
-    report = inspection.describe(leaving, num_values=arguments.values) | {"privacy": privacy}
+    report = inspection.describe(leaving, num_values=arguments.values)
+    report |= {"privacy": privacy, "statistics": statistics}
     if arguments.json:
         sys.stdout.write(json.dumps(report, indent=2) + "\n")
     else:
         _show(report)
         if privacy["plans"]:
             _show_privacy(privacy)
+        _show_statistics(statistics)
     return 0
 
 
-def _inspect_pinned(arguments: argparse.Namespace, privacy: dict[str, Any]) -> int:
+def _inspect_statistics(
+    arguments: argparse.Namespace, privacy: dict[str, Any], statistics: dict[str, Any]
+) -> int:
+    if arguments.dry_run or arguments.values or arguments.content:
+        raise SettingsError(
+            "--statistics shows no update: leave out --dry-run, --values, --content"
+        )
+    if arguments.json:
+        sys.stdout.write(
+            json.dumps({"privacy": privacy, "statistics": statistics}, indent=2) + "\n"
+        )
+    else:
+        _show_privacy(privacy)
+        _show_statistics(statistics)
+    return 0
+
+
+def _show_statistics(statistics: dict[str, Any]) -> None:
+    from rich.console import Console
+
+    from hetertrain_vehicle.statistics.disclosure import rows_of
+
+    _print(Console(), "Fleet statistics", rows_of(statistics))
+
+
+def _inspect_pinned(
+    arguments: argparse.Namespace, privacy: dict[str, Any], statistics: dict[str, Any]
+) -> int:
     if arguments.dry_run or arguments.values or arguments.content:
         raise SettingsError(
             "no plain update leaves a vehicle with key_holder_fingerprint: leave out --dry-run, "
             "--values and --content"
         )
-    if arguments.json:
-        sys.stdout.write(json.dumps({"privacy": privacy}, indent=2) + "\n")
-    else:
-        _show_privacy(privacy)
+    _inspect_statistics(arguments, privacy, statistics)
+    if not arguments.json:
         sys.stdout.write("No plain update leaves this vehicle.\n")
     return 0
 

@@ -27,6 +27,12 @@ if TYPE_CHECKING:
 Rules = Annotated[tuple[str, ...], AfterValidator(check_rules)]
 
 
+def _check_listed(pattern: str) -> str:
+    if {"", ".", ".."} & set(pattern.split("/")):
+        raise ValueError(f"{pattern!r} must be relative to the data folder, as trips.csv is")
+    return pattern
+
+
 class VehicleSettings(BrokerSettings):
     """Settings of one vehicle."""
 
@@ -181,6 +187,18 @@ class VehicleSettings(BrokerSettings):
         False,
         description="let operators fetch the last lines of this agent's log, which may reveal the "
         "driver's behaviour",
+    )
+    statistics_files: tuple[Annotated[str, AfterValidator(_check_listed)], ...] = Field(
+        (),
+        description="files of the data folder that fleet statistics may ask about, as patterns "
+        "with * and ?; none: every question is refused",
+    )
+    statistics_seconds: float = Field(
+        20.0,
+        ge=1,
+        le=600,
+        description="time limit for reading such a file; an answer always takes this long, so that "
+        "its timing reveals nothing",
     )
     key_holder_fingerprint: str | None = Field(
         None,

@@ -25,7 +25,7 @@ from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire import topics
 from hetertrain.wire.cells import CellPresence
 from hetertrain.wire.events import Outgoing
-from hetertrain.wire.reports import LogRequest
+from hetertrain.wire.reports import LogLines, LogRequest
 from hetertrain_edge.cell_orders import CellOrders
 from hetertrain_edge.driver import Side
 from hetertrain_edge.service import EdgeService, EdgeSettings
@@ -67,9 +67,7 @@ class CellGateway(EdgeService):
         self._asked: dict[str, None] = {}
         """The topics on which vehicles owe their logs."""
         self._began_empty = self._empty.exists() or not self._empty.parent.exists()
-        super().__init__(
-            settings, south_will=self._absence, south_subscriptions=(topics.log(topics.ANY),)
-        )
+        super().__init__(settings, south_will=self._absence)
         self._empty.unlink(missing_ok=True)
 
     def _open_orders(self, directory: Path) -> CellOrders:
@@ -90,10 +88,11 @@ class CellGateway(EdgeService):
         match side, event:
             case "south", mqtt.Connected() | mqtt.Disconnected():
                 self._is_south_up, self._said = isinstance(event, mqtt.Connected), None
-            case "south", mqtt.Received(topic, frame) if _is_log(topic):
-                if topic in self._asked:
-                    del self._asked[topic]
-                    self._north.publish((Outgoing(topics.log(self._settings.node), frame),))
+            case "south", mqtt.Received(topic, frame) if topic in self._asked and carries(
+                frame, LogLines
+            ):
+                del self._asked[topic]
+                self._north.publish((Outgoing(topics.log(self._settings.node), frame),))
                 return True
             case "north", mqtt.Received(_, frame) if self._ask_for_log(frame):
                 return True
@@ -148,10 +147,6 @@ class CellGateway(EdgeService):
         if is_empty:
             with suppress(OSError):
                 self._empty.touch()
-
-
-def _is_log(topic: str) -> bool:
-    return topic.startswith(f"{topics.ROOT}/node/") and topic.split("/")[4:] == ["log"]
 
 
 def run_gateway(settings: dict[str, Any], pipe: Connection, level: str, is_json: bool) -> None:

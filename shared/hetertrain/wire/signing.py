@@ -22,6 +22,7 @@ from hetertrain.errors import FrameError
 from hetertrain.wire import topics
 from hetertrain.wire.cells import CellList
 from hetertrain.wire.evaluation import EvaluationPlan, EvaluationReport
+from hetertrain.wire.questions import Question, Reply
 from hetertrain.wire.reports import LogRequest
 
 CLOUD_SIGNER = "aggregator"
@@ -44,6 +45,8 @@ Signable = (
     | Begin
     | EvaluationPlan
     | EvaluationReport
+    | Question
+    | Reply
 )
 S = TypeVar("S", bound=Signable)
 
@@ -68,8 +71,10 @@ def check_signature(message: Signable, job: str, cell: str, check: Check | None)
         return
     role = None
     match message:
-        case JobOrder() | Assignment() | LogRequest() | CellList():
+        case JobOrder() | Assignment() | LogRequest() | CellList() | Question():
             signer = CONTROL_SIGNER
+        case Reply():
+            signer = message.node
         case Begin() | EvaluationReport():
             signer, role = message.node, GATEWAY_ROLE if message.relays else None
         case ModelContent() | Sync() | EvaluationPlan() if cell == topics.CLOUD_CELL:
@@ -87,7 +92,7 @@ def _covered(message: Signable, job: str, cell: str) -> bytes:
     match message:
         case JobOrder():  # For all cells of a job.
             place = job
-        case Assignment() | LogRequest():  # For one node, wherever it is.
+        case Assignment() | LogRequest() | Question() | Reply():  # Wherever the node is.
             place = message.node
         case CellList():
             place = "all"

@@ -102,7 +102,7 @@ def jobs(node: str) -> str:
 
 
 def log(node: str) -> str:
-    """The end of a node's log, for the control plane that asked for it."""
+    """What the control plane has asked a node for: the end of its log, or a question's reply."""
     return f"{ROOT}/node/{node}/log"
 
 

@@ -1,0 +1,79 @@
+"""Relays fleet statistics between the control plane and a cell that has a broker of its own.
+
+Questions and replies are signed end to end, and the control plane repeats its questions, so the
+gateway stores nothing. It also passes on heartbeats of vehicles without a job, which its report on
+the cell leaves out: else nobody would know where to ask them.
+"""
+
+from __future__ import annotations
+
+from hetertrain.core.frames import carries, unpack
+from hetertrain.errors import FrameError
+from hetertrain.link.upstream import Link
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.events import Outgoing
+from hetertrain.wire.questions import Question, Reply, ReplyTaken
+from hetertrain.wire.reports import CELL_NODES_MAX
+
+FRAME_BYTES_MAX = 16 << 10
+JOBLESS_SECONDS = 60.0
+"""Such a vehicle's heartbeat is passed on so often at most."""
+
+
+def subscriptions(gateway: str, job: str) -> tuple[str, ...]:
+    """Return what a gateway listens to at its cell's broker for this."""
+    jobless = () if job == topics.NO_JOB else (topics.state(topics.ANY, topics.NO_JOB, gateway),)
+    return (topics.log(topics.ANY), *jobless)
+
+
+class CellQuestions:
+    """One gateway's relay, between its cell's link (south) and the cloud's (north)."""
+
+    def __init__(self, gateway: str, job: str, north: Link, south: Link) -> None:
+        self._gateway, self._job, self._north, self._south = gateway, job, north, south
+        self._asked: dict[str, None] = {}
+        """Vehicles that owe a reply. Several gateways may share a broker, and hear all replies."""
+        self._told: set[str] = set()
+        self._told_until = 0.0
+
+    def take_north(self, event: mqtt.Event) -> bool:
+        """Take what comes from the cloud; False: it is about something else."""
+        if not isinstance(event, mqtt.Received):
+            return False
+        if not (carries(event.frame, Question) or carries(event.frame, ReplyTaken)):
+            return False
+        try:
+            message = unpack(event.frame)
+        except FrameError:
+            return False
+        assert isinstance(message, Question | ReplyTaken), "its head said so"
+        if isinstance(message, Question):
+            self._asked.pop(message.node, None)
+            self._asked[message.node] = None
+            if len(self._asked) > CELL_NODES_MAX:
+                del self._asked[next(iter(self._asked))]
+        self._south.publish((Outgoing(topics.inbox(message.node), event.frame),))
+        return True
+
+    def take_south(self, event: mqtt.Event, now: float) -> bool:
+        """Take what comes from the cell; False: it is about something else."""
+        if not isinstance(event, mqtt.Received):
+            return False
+        match event.topic.removeprefix(f"{topics.ROOT}/").split("/"):
+            case ["node", node, "log"]:
+                if node in self._asked and carries(event.frame, Reply):
+                    self._relay(event.frame)
+            case ["node", node, "state", topics.NO_JOB, _] if self._job != topics.NO_JOB:
+                if now >= self._told_until:
+                    self._told, self._told_until = set(), now + JOBLESS_SECONDS
+                if node not in self._told and len(self._told) < CELL_NODES_MAX:
+                    self._told.add(node)
+                    self._relay(event.frame)
+            case _:
+                return False
+        return True
+
+    def _relay(self, frame: bytes) -> None:
+        if 0 < len(frame) <= FRAME_BYTES_MAX:
+            self._north.publish((Outgoing(topics.log(self._gateway), frame),))

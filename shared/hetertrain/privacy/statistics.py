@@ -1,0 +1,98 @@
+"""A question about a table, and the vector with which one vehicle answers it.
+
+Values are clamped to a column's bounds and scaled to x in [-1, 1]. Each column has ``HEAD`` values
+(1 if the vehicle has any, their number as a share of the cap, mean x, mean x²) and then the share
+of its values in each bin. Each of these five parts has a norm of 1 at most.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from typing import Annotated, Self
+
+from pydantic import AfterValidator, Field, model_validator
+
+from hetertrain.privacy.records import Record
+
+HEAD = 4
+COLUMNS_MAX, BINS_MAX, ROWS_CAP_MAX = 32, 50, 1_000_000
+BINS, ROWS_CAP = 10, 1000
+BOUND_MAX = 1e15
+
+
+def check_file_name(name: str) -> str:
+    """Return the name of a file below a data folder; raise ``ValueError`` for any other path."""
+    if not name.isprintable() or "\\" in name or {"", ".", ".."} & set(name.split("/")):
+        raise ValueError("name a file within the vehicles' data folder, such as trips.csv")
+    return name
+
+
+def parameter_stem(column: str) -> str:
+    """Return how a task's parameters begin that are about a column: ``Top Speed`` → top_speed."""
+    return re.sub(r"\W+", "_", column.casefold()).strip("_")
+
+
+Bound = Annotated[float, Field(ge=-BOUND_MAX, le=BOUND_MAX)]
+FileName = Annotated[str, Field(max_length=255), AfterValidator(check_file_name)]
+
+
+class Column(Record):
+    """A column of a table, and the bounds to which its values are clamped."""
+
+    name: Annotated[str, Field(min_length=1, max_length=128)]
+    low: Bound
+    high: Bound
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if not self.name.isprintable() or not self.name.strip():
+            raise ValueError("a column's name must be printable text")
+        if not self.high - self.low >= 1 / BOUND_MAX:
+            raise ValueError(f"the lower bound of {self.name} must be below the upper one")
+        return self
+
+
+class Definition(Record):
+    """What is asked. A plan's scope has the SHA-256 of its bytes."""
+
+    file: FileName
+    columns: Annotated[tuple[Column, ...], Field(min_length=1, max_length=COLUMNS_MAX)]
+    bins: Annotated[int, Field(ge=1, le=BINS_MAX)] = BINS
+    rows_cap: Annotated[int, Field(ge=1, le=ROWS_CAP_MAX)] = ROWS_CAP
+    """A vehicle counts as so many rows at most. Its other figures are of all its rows."""
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        names = ["_".join(column.name.casefold().split()) for column in self.columns]
+        if len(set(names)) < len(names):
+            raise ValueError("a column is named twice")
+        return self
+
+    @property
+    def size(self) -> int:
+        """Values in an answer."""
+        return len(self.columns) * (HEAD + self.bins)
+
+    @property
+    def clip(self) -> float:
+        """The greatest norm of an answer."""
+        return math.sqrt((HEAD + 1) * len(self.columns))
+
+
+def answer_vector(definition: Definition, columns: Sequence[Sequence[float]]) -> list[float]:
+    """Return a vehicle's answer, from its finite values of each column; zeros where it has none."""
+    vector: list[float] = []
+    for column, values in zip(definition.columns, columns, strict=True):
+        counts, total, squares = [0] * definition.bins, 0.0, 0.0
+        width = column.high - column.low
+        for value in values:
+            offset = min(max(value, column.low), column.high) - column.low
+            counts[min(int(offset * definition.bins / width), definition.bins - 1)] += 1
+            x = 2 * offset / width - 1
+            total, squares = total + x, squares + x * x
+        divisor = max(1, len(values))
+        vector += [float(len(values) > 0), min(1.0, len(values) / definition.rows_cap)]
+        vector += [each / divisor for each in (total, squares, *counts)]
+    return vector

@@ -1,0 +1,204 @@
+"""A vehicle's side of fleet statistics: what it reads, what it refuses, and what leaves it."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import queue
+import subprocess
+import sys
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from hetertrain.cli import main
+from hetertrain.core.frames import pack, unpack_as
+from hetertrain.key_holder.holder import KeyHolder
+from hetertrain.logging import silent_logger
+from hetertrain.privacy.plan import Scope, make_terms
+from hetertrain.privacy.records import sha256
+from hetertrain.privacy.statistics import Column, Definition, answer_vector
+from hetertrain.storage.ledger import MemoryLedger
+from hetertrain.wire.questions import Question, Reply, ReplyTaken
+from hetertrain_vehicle.statistics import answering, reading
+from hetertrain_vehicle.statistics.questions import AnsweringProcess, Questions
+from tests.integration.waiting import WAIT_SECONDS
+from tests.questions import DEFINITION, METRES, light_agent, read_here, vehicle
+
+TABLE = "metres,load\n500,1\n1500.5,2\n-7,3\n9000,4\n"
+ANSWER = pytest.approx([1, 0.4, 0.000125, 0.625125, 0.25, 0.25, 0, 0.5], abs=1e-6)
+ZEROS = [0.0] * DEFINITION.size
+HOLDER = KeyHolder(MemoryLedger())
+
+
+def question(name="q", epsilon=1.0, definition=DEFINITION, **changed):
+    scope = Scope(purpose="statistics", subject=name, digest=sha256(definition.encode()))
+    terms = {"size": definition.size, "clip": definition.clip, "reports": 1} | changed
+    plan = HOLDER.make_plan(make_terms(scope, epsilon=epsilon, instance=repr(changed), **terms))
+    return Question(node="car", name=name, definition=definition.encode(), plan=plan.encoded)
+
+
+def spent(settings):
+    return settings.privacy_budget(is_read_only=True).describe()
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        TABLE,
+        "Trips of May\n\nMetres;Load\n500;1\n1500,5;2\n-7;3\n9000;4\n",
+        "metres,load\nm,kg\n500,1\n,5\nNA,6\nerror,7\ninf,8\n1500.5,2\n-7,3\n9000,4\n",
+    ],
+)
+def test_an_answer_summarises_the_clamped_numbers_of_a_column(tmp_path, table):
+    assert read_here(vehicle(tmp_path, "car", table), DEFINITION) == ANSWER
+
+
+def test_no_answer_is_longer_than_the_clip():
+    rng = np.random.default_rng(0)
+    for values in ([2000.0] * 99, [-1e308], [1e308, -1e308], rng.normal(0, 3000, 50).tolist()):
+        assert np.linalg.norm(answer_vector(DEFINITION, [values])) <= DEFINITION.clip
+
+
+def test_a_column_that_is_missing_or_ambiguous_is_zeros_and_costs_no_other(tmp_path):
+    others = [Column(name=name, low=0, high=1) for name in ("absent", "load")]
+    definition = DEFINITION.model_copy(update={"columns": (METRES, *others)})
+    settings = vehicle(tmp_path, "car", TABLE.replace(",3", ',"1,234"'))
+    vector = read_here(settings, definition)
+    assert vector[:8] == ANSWER
+    assert vector[8:] == ZEROS * 2
+
+
+def test_no_path_and_no_link_leads_out_of_what_the_owner_lists(tmp_path, monkeypatch):
+    for name in ("../key", "/etc/hosts", "a/../b", "a\\b", "", "a\n"):
+        with pytest.raises(ValueError, match="within the vehicles' data folder"):
+            Definition(file=name, columns=(METRES,))
+    with pytest.raises(ValueError, match="relative to the data folder"):
+        vehicle(tmp_path, "car", None, statistics_files=("../trips.csv",))
+    settings = vehicle(tmp_path, "car", None, statistics_files=("trips*",))
+    data = settings.directory / "data"
+    for target, expected in (
+        (tmp_path / "trips-outside.csv", ZEROS),
+        (data / "unlisted.csv", ZEROS),
+        (data / "trips-may.csv", ANSWER),
+    ):
+        target.write_text(TABLE)
+        (data / "trips.csv").unlink(missing_ok=True)
+        (data / "trips.csv").symlink_to(target)
+        assert read_here(settings, DEFINITION) == expected
+    monkeypatch.setattr(reading, "FILE_BYTES_MAX", len(TABLE) - 1)
+    assert read_here(settings, DEFINITION) == ZEROS
+
+
+def test_nothing_outside_the_mask_tells_what_a_vehicle_has(tmp_path):
+    tables = (TABLE, None, "", "load\n1\n", "metres\n", 'metres,load\n"1,2\n')
+    seen = set()
+    for number, table in enumerate(tables):
+        (sent,) = light_agent(vehicle(tmp_path / str(number), "car", table))(pack(question()))
+        reply = unpack_as(Reply, sent.frame)
+        seen.add((sent.topic, len(sent.frame), replace(reply, report=b"")))
+        assert reply.report
+    assert len(seen) == 1
+
+
+@pytest.mark.parametrize(
+    ("settings", "asked", "reason"),
+    [
+        ({"statistics_files": ()}, question(), "lists no statistics_files"),
+        ({"statistics_files": ("other.csv",)}, question(), "does not list this file"),
+        ({"key_holder_fingerprint": "0" * 64}, question(), "pinned another key holder"),
+        (
+            {"key_holder_fingerprint": HOLDER.fingerprint, "max_epsilon": 0.5},
+            question(),
+            "allows ε = 0.5",
+        ),
+        ({}, question(size=3), "does not fit"),
+        ({}, replace(question(), name="other"), "another purpose"),
+        ({}, replace(question(), plan=b"junk"), "Signed"),
+    ],
+)
+def test_a_refusal_names_its_cause_and_costs_nothing(tmp_path, settings, asked, reason):
+    own = vehicle(tmp_path, "car", TABLE, **settings)
+    (sent,) = light_agent(own)(pack(asked))
+    reply = unpack_as(Reply, sent.frame)
+    assert reason in reply.refusal
+    assert not reply.report
+    assert spent(own)["plans"] == []
+
+
+def test_a_question_is_charged_once_over_repeats_and_restarts(tmp_path):
+    settings, frame = vehicle(tmp_path, "car", TABLE), pack(question())
+    first, again = light_agent(settings), light_agent(settings)
+    assert first(frame) == first(frame) == again(frame)
+    (plan,) = spent(settings)["plans"]
+    assert plan["is_pending"]
+
+    again(pack(ReplyTaken(node="car", plan=plan["plan"])))
+
+    assert "sent all 1 reports" in unpack_as(Reply, again(frame)[0].frame).refusal
+    assert spent(settings)["plans"] == [plan | {"is_pending": False}]
+    assert spent(settings)["epsilon_spent"] == pytest.approx(1, abs=1e-4)
+
+
+def test_no_work_starts_for_a_question_that_is_unsigned_anothers_or_unanswerable(tmp_path):
+    settings, started = vehicle(tmp_path, "car", TABLE), []
+    careful = Questions(settings, started.append, (None, lambda *_: False), silent_logger())
+    trusting = Questions(settings, started.append, (None, None), silent_logger())
+    careful.take(pack(question()), may_send=True)
+    trusting.take(pack(replace(question(), node="other")), may_send=True)
+    trusting.take(pack(question()), may_send=False)
+    trusting.take(pack(ReplyTaken(node="car", plan="unasked")), may_send=True)
+    assert started == []
+    for name in "aab":
+        trusting.take(pack(question(name)), may_send=True)
+    assert started == [question("a")]
+
+
+@pytest.mark.slow
+def test_the_reading_process_gives_zeros_beyond_its_limits_and_always_uses_its_time(
+    tmp_path, monkeypatch
+):
+    from pyarrow import parquet, table
+
+    settings = vehicle(tmp_path, "car", TABLE, statistics_files=("*",), statistics_seconds=600)
+    data, slept = settings.directory / "data", []
+    parquet.write_table(table({"metres": [500, 1500.5, -7, 9000]}), data / "trips.parquet")
+    (data / "bomb.csv.gz").write_bytes(gzip.compress(b"1\n" * (1 << 22)) * 80)
+    monkeypatch.setattr(answering.time, "sleep", slept.append)
+    files = {"trips.csv": ANSWER, "trips.parquet": ANSWER, "bomb.csv.gz": ZEROS, "no.csv": ZEROS}
+    for file, expected in files.items():
+        slept.clear()
+        definition = DEFINITION.model_copy(update={"file": file})
+        assert answering.read_apart(settings, definition) == expected
+        assert slept[-1] > 1
+    hurried = settings.model_copy(update={"statistics_seconds": 0.001})
+    assert answering.read_apart(hurried, DEFINITION) == ZEROS
+
+
+@pytest.mark.slow
+def test_an_agent_answers_in_a_process_and_loads_none_of_its_code(tmp_path):
+    settings, ended = vehicle(tmp_path, "car", TABLE, statistics_seconds=1), queue.Queue()
+    AnsweringProcess(settings, ended.put).start(question())
+    assert unpack_as(Reply, ended.get(timeout=WAIT_SECONDS).output).report
+    code = (
+        "import sys, hetertrain_vehicle.cli, hetertrain_vehicle.agent\n"
+        "assert not {'hetertrain.tables', 'hetertrain.privacy.plan'} & sys.modules.keys()"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=WAIT_SECONDS)
+
+
+def test_inspect_shows_what_may_be_asked_about_and_why_a_file_gives_zeros(tmp_path, capsys):
+    data = vehicle(tmp_path, "car", TABLE).directory / "data"
+    (data / "secret.csv").write_text(TABLE)
+    words = ["vehicle", "inspect", "--statistics", "--node", "car"]
+    words += ["--state-directory", str(tmp_path)]
+    assert main(words) == 0
+    assert "every question is refused" in capsys.readouterr().out
+
+    words += ["--statistics-files", "tr*.csv", "--statistics-files", "gone.csv", "--json"]
+    assert main(words) == 0
+
+    gone, trips = json.loads(capsys.readouterr().out)["statistics"]["files"]
+    assert gone["problem"].endswith("gone.csv is not a file")
+    assert trips["columns"][1] == {"name": "load", "rows": 4, "mean": 2.5, "std": 1.25**0.5}

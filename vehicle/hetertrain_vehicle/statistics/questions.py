@@ -1,0 +1,156 @@
+"""The agent's part in fleet statistics: verifies questions, has them answered one at a time beside
+training, and signs the replies. It loads neither the table reader nor the privacy mechanism.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from hetertrain.core.frames import carries, pack, unpack, unpack_as
+from hetertrain.errors import FrameError
+from hetertrain.logging import Logger
+from hetertrain.wire import topics
+from hetertrain.wire.events import Outgoing
+from hetertrain.wire.questions import Question, Reply, ReplyTaken
+from hetertrain.wire.signing import Check, Sign, check_signature, signed
+from hetertrain_vehicle.settings import VehicleSettings
+
+QUEUE_MAX = 16
+"""Further questions are dropped; the control plane asks again."""
+OVERHEAD_SECONDS = 180.0
+"""For the start of a process and the ledger's lock, beyond the time for reading."""
+_NEEDED = {"node", "state_directory", "key_holder_fingerprint", "max_epsilon"}
+_NEEDED |= {"privacy_delta", "privacy_directory", "statistics_files", "statistics_seconds"}
+Work = Question | ReplyTaken
+
+
+@dataclass(frozen=True, slots=True)
+class Answered:
+    """The answering process has ended."""
+
+    output: bytes
+    failure: str = ""
+
+
+class AnsweringProcess:
+    """Runs ``answering`` for one frame at a time, and waits for it in a thread."""
+
+    def __init__(self, settings: VehicleSettings, put: Callable[[Answered], None]) -> None:
+        self._settings, self._put = settings, put
+        self._process: subprocess.Popen[bytes] | None = None
+        self._lock, self._is_stopped = threading.Lock(), False
+
+    def start(self, work: Work) -> None:
+        """Begin; an ``Answered`` follows."""
+        threading.Thread(target=self._run, args=(work,), name="question", daemon=True).start()
+
+    def stop(self) -> None:
+        """Kill the process, which its ledger survives."""
+        with self._lock:
+            self._is_stopped = True
+            if self._process is not None:
+                self._process.kill()
+
+    def _run(self, work: Work) -> None:
+        settings, pipe = self._settings, subprocess.PIPE
+        given = json.dumps(settings.model_dump(mode="json", include=_NEEDED)).encode()
+        command = (sys.executable, "-P", "-m", f"{__package__}.answering")
+        try:
+            with self._lock:
+                if self._is_stopped:
+                    return
+                process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe)  # noqa: S603
+                self._process = process
+            with process:
+                try:
+                    seconds = settings.statistics_seconds + OVERHEAD_SECONDS
+                    output, errors = process.communicate(given + b"\n" + pack(work), seconds)
+                finally:
+                    process.kill()
+        except (OSError, subprocess.TimeoutExpired) as error:
+            self._put(Answered(b"", str(error)))
+            return
+        last_words = errors.decode(errors="replace").strip().rpartition("\n")[2]
+        failure = f"exit code {process.returncode}: {last_words}" if process.returncode else ""
+        self._put(Answered(output, failure))
+
+
+class Questions:
+    """The agent's thread owns it. ``start`` begins work, whose end goes to ``finish``."""
+
+    def __init__(
+        self,
+        settings: VehicleSettings,
+        start: Callable[[Work], None],
+        keys: tuple[Sign | None, Check | None],
+        log: Logger,
+    ) -> None:
+        self._settings, self._start, self._log = settings, start, log
+        self._sign, self._check = keys
+        self._queue: list[Work] = []
+        """The first is being worked on."""
+        self._num_unsettled = 0
+        """Reports sent without a receipt: no other receipt is worth a process."""
+
+    def take(self, frame: bytes, *, may_send: bool) -> tuple[Outgoing, ...] | None:
+        """Take a frame, and return what to publish; None: it is about something else.
+
+        Unless the vehicle ``may_send``, it spends nothing on a question.
+        """
+        if not (carries(frame, Question) or carries(frame, ReplyTaken)):
+            return None
+        try:
+            work = self._verified(frame)
+        except FrameError as error:
+            self._log.warning("frame_refused", reason=error.reason, detail=str(error))
+            return ()
+        if isinstance(work, ReplyTaken):
+            if self._num_unsettled:
+                self._num_unsettled -= 1
+                self._enqueue(work)
+        elif not self._settings.statistics_files:
+            refusal = "its owner lists no statistics_files"
+            return self._send(Reply(node=work.node, name=work.name, refusal=refusal))
+        elif may_send:
+            self._enqueue(replace(work, signature=b"", certificate=b""))  # Repeats differ in these.
+        return ()
+
+    def finish(self, answered: Answered) -> tuple[Outgoing, ...]:
+        """Take the end of the work that was started last, and return what to publish."""
+        work = self._queue.pop(0)
+        if self._queue:
+            self._start(self._queue[0])
+        if answered.failure:
+            self._log.error("question_failed", error=answered.failure[:300])
+        if answered.failure or isinstance(work, ReplyTaken):
+            return ()
+        try:
+            return self._send(unpack_as(Reply, answered.output))
+        except FrameError as error:
+            self._log.error("question_failed", error=str(error))
+            return ()
+
+    def _verified(self, frame: bytes) -> Work:
+        work = unpack(frame)
+        assert isinstance(work, Question | ReplyTaken), "its head said so"
+        if work.node != self._settings.node:
+            raise FrameError("identity", f"it is for {work.node}")
+        if isinstance(work, Question):
+            check_signature(work, "", "", self._check)
+        return work
+
+    def _enqueue(self, work: Work) -> None:
+        if work not in self._queue and len(self._queue) < QUEUE_MAX:
+            self._queue.append(work)
+            if len(self._queue) == 1:
+                self._start(work)
+
+    def _send(self, reply: Reply) -> tuple[Outgoing, ...]:
+        self._num_unsettled += bool(reply.report)
+        self._log.info("question_answered", question=reply.name, refusal=reply.refusal)
+        return (Outgoing(topics.log(reply.node), pack(signed(reply, "", "", self._sign))),)
