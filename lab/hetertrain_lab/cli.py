@@ -22,6 +22,7 @@ from pydantic import Field
 from hetertrain.cli import PARAMETERS, Command
 from hetertrain.config import Settings
 from hetertrain.errors import SettingsError
+from hetertrain_cloud.operator.scaling import SCALING, scaling_parameters
 
 if TYPE_CHECKING:
     from hetertrain_lab.demo.run import DemoSettings
@@ -124,6 +125,7 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
         "--by", default="", metavar="COLUMN", help="the column that names a row's vehicle"
     )
     parser.add_argument("--set", **PARAMETERS)
+    parser.add_argument("--scaling", **SCALING)
     parser.add_argument(
         "--steps",
         type=_at_least(1),
@@ -166,13 +168,14 @@ def run_try(arguments: argparse.Namespace) -> int:
 
     keys = ("minutes_a_day", "trips_a_day", "never_together")
     given = {key: value for key, value in vars(arguments).items() if value is not None}
+    scaling = scaling_parameters(arguments.scaling, arguments.parameters)
     settings = TrialSettings(
         task=arguments.task,
         num_vehicles=arguments.vehicles,
         steps=arguments.steps,
         days=given.get("days"),
         schedule={key: given[key] for key in keys if key in given},
-        parameters=arguments.parameters,
+        parameters=arguments.parameters | {name: repr(value) for name, value in scaling.items()},
         data=arguments.data,
         by=arguments.by,
         seed=arguments.seed,

@@ -20,6 +20,7 @@ from tests.builders import make_state
 from tests.control import PASSWORD
 from tests.integration.production import Production
 from tests.integration.waiting import WAIT_SECONDS, wait_until
+from tests.stored_question import store_result
 
 MARKUP = "<img src=x onerror=document.title='taken'>"
 HEARTBEAT_SECONDS = 5.0
@@ -47,6 +48,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]:
         wait_until(lambda: made.contributors() >= {"car-0", "car-1"}, "updates of both vehicles")
         wait_until(lambda: made.json("job", "status", "fleet")["best"], "a best version")
         made.run("release", "create", "fleet")
+        store_result(made.directory / "cloud" / "control" / "control.db", "fleet", MARKUP)
         yield made
     finally:
         if hostile is not None:

@@ -35,6 +35,7 @@ from sqlalchemy.orm import sessionmaker
 
 from hetertrain.errors import FormatError, StoreError
 from hetertrain_cloud.control.problems import not_found
+from hetertrain_cloud.control.questions import tables as _questions  # noqa: F401  # as below
 from hetertrain_cloud.control.shared import tables as _  # noqa: F401  # they join the schema
 from hetertrain_cloud.control.tables import AuditHead, Table
 

@@ -38,7 +38,9 @@ from hetertrain_cloud.operator.publishing import (
     run_list,
     run_revoke,
 )
+from hetertrain_cloud.operator.question_commands import QUESTION_COMMANDS
 from hetertrain_cloud.operator.release_commands import PUBLISHER, RELEASE_COMMANDS
+from hetertrain_cloud.operator.scaling import SCALING
 from hetertrain_cloud.operator.summaries import (
     group_row,
     latest_figures,
@@ -287,6 +289,7 @@ COMMANDS = (
         FILE,
         SET,
         PRIORITY,
+        argument("--scaling", **SCALING),
         argument("--task", help="send this code to the vehicles: FILE.py, FOLDER or MODULE:CLASS"),
         argument("--sample", type=Path, help="a folder with data as a vehicle has it, to try it"),
         PUBLISHER,
@@ -385,6 +388,7 @@ COMMANDS = (
         argument("to", type=Path, help="the file to write"),
     ),
     *RELEASE_COMMANDS,
+    *QUESTION_COMMANDS,
     command(
         "track",
         "follow a job into MLflow or TensorBoard, until interrupted",

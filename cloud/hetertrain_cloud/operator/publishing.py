@@ -47,6 +47,7 @@ from hetertrain.ota.task_process import INITIAL_MODEL, try_task
 from hetertrain.storage.files import write_whole
 from hetertrain.text import printable, suggestion
 from hetertrain_cloud.operator.login import login_file
+from hetertrain_cloud.operator.scaling import scaling_parameters
 from hetertrain_cloud.operator.summaries import latest_figures
 
 POLL_SECONDS = 1.0
@@ -201,6 +202,8 @@ def _plain(text: str) -> bool | int | float | str:
 def create_job(client: Any, a: argparse.Namespace) -> Any:
     """Create a job from a file of options and the command line, with the code of its task."""
     specification = _specification(a)
+    given, source = specification["parameters"], getattr(a, "scaling", None)
+    given |= scaling_parameters(source, given, client)
     if a.initial_model is not None and not a.initial_model.is_file():
         raise SettingsError(f"there is no initial model {a.initial_model}")
     if a.initial_model is not None and a.task is None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from hetertrain.core.frames import unpack
+from hetertrain.core.frames import Message, unpack
 from hetertrain.core.messages import NodeState
 from hetertrain.errors import FrameError, TransportError
 from hetertrain.logging import get_logger
@@ -26,7 +27,15 @@ IDLE_SECONDS = 30.0
 class Listener:
     """Keeps the live fleet current. One thread calls ``run``; any may call the rest."""
 
-    def __init__(self, plane: ControlPlane, connection: mqtt.Connection, logs: NodeLogs) -> None:
+    def __init__(
+        self,
+        plane: ControlPlane,
+        connection: mqtt.Connection,
+        logs: NodeLogs,
+        hear_statistics: Callable[[str, Message], bool],
+    ) -> None:
+        """``hear_statistics`` takes a topic and a message, if that is about a question."""
+        self._hear_statistics = hear_statistics
         self._plane, self._live, self._database = plane, plane.live, plane.database
         self._connection, self._logs = connection, logs
         self._log = get_logger(part="control")
@@ -100,7 +109,7 @@ class Listener:
                     is_alone = len(self._plane.leadership.members()) <= 1  # Else another asked.
                     report = self._log.warning if is_alone else self._log.debug
                     report("frame_refused", topic=topic[:128], reason="unasked")
-            case _:
+            case _ if not self._hear_statistics(topic, message):
                 self._log.warning("frame_refused", topic=topic[:128], reason="misplaced")
 
     def _log_topics(self, node: str) -> tuple[str, ...]:

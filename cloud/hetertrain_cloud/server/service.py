@@ -1,8 +1,9 @@
 """The control plane as a process: the API's server, the connection to the broker, and upkeep.
 
 The main thread serves the API. One thread takes what comes from the broker (``listener``). Two
-others keep things up to date (``upkeep``), which includes the ``orders`` to nodes. Of several
-replicas, only the one that wins the ``election`` does that.
+others keep things up to date (``upkeep``), which includes the ``orders`` to nodes. A fourth asks
+them for statistics (``asker``). Of several replicas, only the one that wins the ``election`` does
+the last two.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from fastapi import FastAPI
 
 from hetertrain.core.frames import pack
 from hetertrain.errors import HetertrainError, TransportError
-from hetertrain.identity.security import Signer
+from hetertrain.identity.security import Signer, Verifier
 from hetertrain.logging import get_logger
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
@@ -31,7 +32,7 @@ from hetertrain.wire.signing import signed
 from hetertrain_cloud.console import mount_console
 from hetertrain_cloud.control.api.app import build_app
 from hetertrain_cloud.control.api.shared_limits import SharedLimiter
-from hetertrain_cloud.control.authority import write_server
+from hetertrain_cloud.control.authority import CERTIFICATE_FILE, write_server
 from hetertrain_cloud.control.broker.access import CONTROL, WATCHED
 from hetertrain_cloud.control.broker.acl_access import AclAccess
 from hetertrain_cloud.control.broker.dynamic_security import RESPONSE_TOPIC, DynamicSecurity
@@ -46,6 +47,7 @@ from hetertrain_cloud.control.settings import CloudSettings, split_hosts
 from hetertrain_cloud.control.shared.opening import open_objects
 from hetertrain_cloud.control.shared_authority import open_authority
 from hetertrain_cloud.server import bootstrap
+from hetertrain_cloud.server.asker import Asker
 from hetertrain_cloud.server.election import Election
 from hetertrain_cloud.server.leader_link import LeaderLink
 from hetertrain_cloud.server.listener import Listener
@@ -131,7 +133,9 @@ class ControlService:
         elif is_mosquitto:
             self._access = AclAccess(self.plane.acl, link.publish)
         self.plane.access = self._access
-        self._listener = Listener(self.plane, self._connection, self._logs)
+        verifier = Verifier(settings.authority / CERTIFICATE_FILE)
+        self._asker = Asker(self.plane, link.publish, self._signer.sign, verifier.check)
+        self._listener = Listener(self.plane, self._connection, self._logs, self._asker.hear)
         self._upkeep = Upkeep(settings, self.plane, link, self._signer, self._listener)
 
     def run(self) -> int:
@@ -151,6 +155,7 @@ class ControlService:
             ),
             threading.Thread(target=self._upkeep.export, name="export", daemon=True),
             threading.Thread(target=self._upkeep.desk.run, name="requests", daemon=True),
+            threading.Thread(target=self._asker.run, name="questions", daemon=True),
         ]
         self._connection.start()
         for thread in (*threads, *self.plane.broker_watches.values()):
@@ -159,6 +164,7 @@ class ControlService:
             server.run()
         finally:
             self._upkeep.stop()
+            self._asker.stop()
             self._listener.stop()
             self._connection.stop()
             for watch in self.plane.broker_watches.values():

@@ -25,6 +25,7 @@ SECTIONS = {
     "Operate a fleet": {
         "login": "log in at a control plane",
         "job version track": "train; inspect, roll back or track model versions",
+        "stats question": "ask for private statistics; list or show results",
         "release publisher": "send models to vehicles; say who may sign them",
         "node gateway claim": "manage nodes and their enrolment tokens",
         "alerts health refusal": "find out what is wrong",

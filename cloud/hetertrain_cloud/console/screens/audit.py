@@ -24,7 +24,7 @@ from hetertrain_cloud.console.view import Screen, View, to
 
 Entry = Mapping[str, Any]
 SECONDS = 5.0
-KINDS = ("node", "claim", "job", "release", "user", "token")
+KINDS = ("node", "claim", "job", "release", "question", "user", "token")
 FILTERS = (
     Filter("object", "Exact name", "search"),
     Filter("actor", "User", "text"),
@@ -38,7 +38,7 @@ def changed_thing(entry: Entry) -> dict[str, str]:
     """Return a cell with the way to what was changed, if it has a page."""
     name, kind = entry["object"], entry["kind"]
     return {"text": name} | (
-        {"href": to(f"/{kind}s/{name}")} if kind in ("node", "job", "release") else {}
+        {"href": to(f"/{kind}s/{name}")} if kind in ("node", "job", "release", "question") else {}
     )
 
 

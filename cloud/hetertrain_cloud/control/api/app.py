@@ -24,6 +24,7 @@ from hetertrain_cloud.control.api import (
     fleet,
     jobs,
     nodes,
+    questions,
     releases,
     supervisors,
     system,
@@ -56,6 +57,7 @@ PARTS = (
     files,
     versions,
     releases,
+    questions,
     system,
 )
 BODY_BYTES_MAX = 64 << 10

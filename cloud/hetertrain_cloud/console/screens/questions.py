@@ -1,0 +1,270 @@
+"""Fleet statistics: the questions, the dialogs that ask one, and a result with error bars."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from hetertrain_cloud import question_text
+from hetertrain_cloud.console import forms, words
+from hetertrain_cloud.console.elements import (
+    Copy,
+    Region,
+    Tone,
+    button,
+    callout,
+    card,
+    facts,
+    pill,
+    shares,
+    stats,
+    tag,
+)
+from hetertrain_cloud.console.forms import Dialog, Field
+from hetertrain_cloud.console.list_screen import Action, Column, List, buttons
+from hetertrain_cloud.console.view import Screen, View, crumbs, to
+from hetertrain_cloud.question_text import UNFINISHED, Json
+
+TONES: dict[str, Tone] = {"done": "good", "failed": "bad", "cancelled": "quiet"}
+NUMBERS = {"epsilon": float, "hours": float, "bins": int, "rows_cap": int, "enough": int}
+ABOUT = {
+    "terms_invalid": "epsilon",
+    "key_holder_unknown": "key_holder",
+    "question_exists": "name",
+}
+"""Refusals that are about one field."""
+
+
+def _name(question: Json) -> dict[str, str]:
+    names = ", ".join(column["name"] for column in question["columns"])
+    where = to(f"/questions/{question['name']}")
+    return {"text": question["name"], "href": where, "note": f"{question['file']}: {names}"}
+
+
+def _state(question: Json) -> dict[str, str]:
+    state = question["state"]
+    return {"text": state, "tone": TONES.get(state, "busy"), "note": question["problem"]}
+
+
+COLUMNS = (
+    Column("Question", _name, "link"),
+    Column("State", _state, "pill"),
+    Column("Replies", question_text.progress),
+    Column("ε", lambda question: f"{question['epsilon']:g}"),
+    Column("Key holder", "key_holder", phone=False),
+    Column("Asked", "created_at", "ago"),
+)
+
+
+def actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Action]:
+    """Return what the viewer can do to a question."""
+
+    def order(word: str, text: str, question: Json) -> None:
+        path, is_deleted = f"/questions/{question['name']}", word == "Delete"
+
+        async def do() -> None:
+            request = ("DELETE", path) if is_deleted else ("POST", f"{path}/{word.lower()}")
+            if await view.attempt(view.api.send(*request), "The order is saved."):
+                if is_deleted:
+                    view.go("/questions")
+                else:
+                    await changed()
+
+        view.confirm(f"{word} {question['name']}?", text, f"{word} the question", do)
+
+    close = partial(order, "Close", "The result is computed from the answers so far, once.")
+    cancel = partial(order, "Cancel", "There is no result, and spent ε is not refunded.")
+    delete = partial(order, "Delete", "Its result is lost. Asking again costs ε again.")
+    offered = [
+        Action("Close", close, lambda question: question["state"] == "open"),
+        Action("Cancel", cancel, lambda question: question["state"] in UNFINISHED, rare=True),
+        Action("Delete", delete, lambda question: question["state"] not in UNFINISHED, rare=True),
+    ]
+    return offered if view.may("jobs:write") else []
+
+
+def new_question(view: View) -> None:
+    """Ask what to ask; the expected errors come before anything is spent."""
+    number: dict[str, Any] = {"kind": "number", "step": "any"}
+    with Dialog(view, "Ask the fleet", is_wide=True) as dialog, tag("div", "", "form"):
+        fields = {
+            "file": Field("File", example="trips.csv", hint="Owners must list it.", required=True),
+            "epsilon": Field("ε", "1", hint="Each vehicle spends it for good.", **number),
+            "columns": Field(
+                "Columns, one per line",
+                kind="textarea",
+                example="metres=0:2000",
+                hint="NAME=LOW:HIGH. Values are clamped to these bounds.",
+            ),
+            "labels": Field(
+                "Labels, one per line", kind="textarea", hint="KEY=VALUE. Empty: all vehicles."
+            ),
+            "bins": Field("Bins", "10", **number),
+            "rows_cap": Field("Rows counted in one vehicle", "1000", **number),
+            "hours": Field("Hours open, at most", "24", **number),
+            "enough": Field("Answers that are enough", hint="Empty: wait for all.", **number),
+            "key_holder": Field("Key holder", hint="Empty: the cloud's own, which is trusted."),
+            "name": Field("Name", hint="Empty: a random one."),
+        }
+
+    async def review() -> None:
+        if (body := _read(fields)) is None:
+            return
+        request = ("POST", "/question-previews")
+        if (preview := await forms.send(view, fields, request, body, about=ABOUT)) is None:
+            return
+        with Dialog(view, "Expected errors", is_wide=True) as confirmation:
+            tag("p", f"{preview['file']} in {question_text.audience(preview)}.")
+            tag("p", f"{question_text.cost(preview)}.")
+            _expected(preview)
+
+        async def ask() -> None:
+            confirmation.close()
+            if made := await forms.send(view, fields, ("POST", "/questions"), body, about=ABOUT):
+                view.go(f"/questions/{made['name']}")
+
+        confirmation.buttons("Ask, and spend ε", ask)
+
+    dialog.buttons("Show the expected errors", review)
+
+
+def _read(fields: dict[str, Field]) -> dict[str, Any] | None:
+    """Return a form as the API takes it; None: a field says what is wrong with it."""
+    body: dict[str, Any] = {}
+    for name, field in fields.items():
+        text = "" if field.value is None else str(field.value).strip()
+        try:
+            if name == "columns":
+                lines = [line for line in text.splitlines() if line.strip()] or [""]
+                body[name] = [question_text.read_column(line) for line in lines]
+            elif name == "labels":
+                body[name] = words.read_labels(text)
+            elif text:
+                body[name] = NUMBERS.get(name, str)(text)
+        except ValueError as error:
+            kind = "a whole number" if NUMBERS.get(name) is int else "a number"
+            field.complain(f"Enter {kind}." if name in NUMBERS else words.sentence(str(error)))
+            field.focus()
+            return None
+    return body
+
+
+def _expected(question: Json) -> None:
+    if any(column["swamped"] for column in question["expected"]):
+        advice = "Raise ε, or ask more vehicles about fewer columns."
+        callout("Noise will swamp some figures.", advice, "warning")
+    for column in question["expected"]:
+        tag("h3", f"{column['name']}, with {question['enough']:,} answers")
+        facts(question_text.expected(column))
+    tag("p", question_text.ASSUMPTION, "note")
+
+
+async def build(view: View) -> None:
+    """Make the list."""
+    with view.head():
+        if view.may("jobs:write"):
+            button("Ask the fleet", partial(new_question, view), "button-primary", "add")
+
+    async def refresh() -> None:
+        await questions.refresh()
+
+    advice = "A question gets private statistics of a table in the vehicles, without a job."
+    with card("", "card-flush"):
+        read, offered = partial(view.api.get, "/questions"), actions(view, refresh)
+        questions = List(view, "Questions", read, COLUMNS, offered, nothing=("None yet", advice))
+    await view.live(refresh)
+
+
+async def build_one(view: View) -> None:
+    """Make a question's page."""
+    name = view.path["name"]
+    await view.api.get(f"/questions/{name}")  # An unknown one gets the usual page.
+
+    async def refresh() -> None:
+        question = await view.api.get(f"/questions/{name}")
+        orders.show({"name": name, "state": question["state"]})
+        content.show(question)
+
+    crumbs(("Statistics", "/questions"), here=name)
+    with view.head(name):
+        orders = Region(lambda shown: buttons(actions(view, refresh), shown, name), "row")
+    content = Region(_question, "stack")
+    await view.live(refresh)
+
+
+def _question(question: Json) -> None:
+    state = question["state"]
+    if question["problem"]:
+        title = "There is no result." if state == "failed" else "The key holder does not answer."
+        callout(title, words.sentence(question["problem"]), TONES.get(state, "warning"))
+    for column in question["result"] or ():
+        _column(question, column)
+    if state == "done":
+        tag("p", question_text.caveats(question), "note")
+    with card("The question"):
+        _replies(question)
+        facts(
+            {
+                "State": lambda: pill(state, TONES.get(state, "busy")),
+                "File": question["file"],
+                "Vehicles": question_text.audience(question),
+                "Privacy": question_text.cost(question),
+                "Asked": f"{question['created_at']} by {question['created_by']}",
+                "Open until" if state in UNFINISHED else "Closed": question["closes_at"],
+            }
+        )
+        for reason, count in question["refusals"].items():
+            tag("p", f"{count:,} refused: {reason}", "note")
+        if state == "done":
+            command = f"hetertrain job create JOB --task task.py --scaling {question['name']}"
+            Copy("To standardise a task's inputs", command)
+    if state in UNFINISHED:
+        with card("Expected errors", "stack"):
+            _expected(question)
+
+
+def _replies(question: Json) -> None:
+    silent = question["sampled"] - question["answered"] - question["refused"]
+    parts: list[tuple[str, int, Tone]] = [
+        ("answered", question["answered"], "good"),
+        ("refused", question["refused"], "warning"),
+        ("have not replied", silent, "quiet"),
+    ]
+    shares(parts, "Replies")
+
+
+def _column(question: Json, column: Json) -> None:
+    bounds = question_text.span(column["low"], column["high"])
+    with card(f"{column['name']}, clamped to {bounds}"), tag("div", "", "stack"):
+        for warning in question_text.warnings(question, column):
+            callout(warning, tone="warning")
+        figures = []
+        for name, title in question_text.FIGURES.items():
+            value, interval = question_text.figure(column, name)
+            note = f"; {question_text.SWAMPED}" if column[name]["is_swamped"] else ""
+            figures.append((title.capitalize(), value, f"95 %: {interval}{note}"))
+        stats(figures)
+        if column["mean"]["value"] is not None:
+            _histogram(column["histogram"])
+
+
+def _histogram(bins: list[Json]) -> None:
+    """Show a bar for each bin, with its 95 % interval as a whisker and in words."""
+    scale = 100 / max(each["share"]["high"] for each in bins)
+    with tag("ul", "", "histogram", aria_label="Histogram, with 95 % intervals"):
+        for each in bins:
+            share = each["share"]
+            value, low, high = (scale * share[key] for key in ("value", "low", "high"))
+            with tag("li"):
+                tag("span", question_text.span(each["start"], each["end"]))
+                with tag("span", "", "histogram-track", aria_hidden="true"):
+                    tone = "quiet" if share["is_swamped"] else "busy"
+                    tag("span", "", f"histogram-bar dot-{tone}").style(f"width: {value:.2f}%")
+                    whisker = tag("span", "", "histogram-whisker")
+                    whisker.style(f"left: {low:.2f}%; width: {high - low:.2f}%")
+                tag("span", "{} ({})".format(*question_text.share(share)))
+
+
+SCREEN = Screen("/questions", "Statistics", build, "jobs:read", "Fleet", "Statistics")
+ONE = Screen("/questions/{name}", "Question", build_one, "jobs:read", "Fleet")

@@ -1,0 +1,11 @@
+"""Fleet statistics: questions about the vehicles' tables (docs/statistics.md).
+
+::
+
+    planning ──plan signed──> open ──enough, all, or time up──> closing ──opened──> done
+                               ^──────too few usable reports──────┘
+
+In each of the first three states it can be ``cancelled``, or have ``failed``.
+Any replica applies an operator's ``rules``. The leader takes ``replies``, and takes the steps that
+need the key holder (``opening``). Each step is one transaction, and can be repeated after a kill.
+"""

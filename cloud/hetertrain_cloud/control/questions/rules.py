@@ -1,0 +1,252 @@
+"""What operators may do with questions."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import secrets
+from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import cache
+from typing import Annotated, Self
+
+from pydantic import Field, model_validator
+from sqlalchemy import Text, cast, delete, func, insert, select
+from sqlalchemy.orm import Session as Transaction
+
+from hetertrain.errors import PrivacyError, SettingsError
+from hetertrain.privacy.accounting import DELTA, DELTA_MAX, DELTA_MIN
+from hetertrain.privacy.plan import BATCH_MAX, BATCH_MIN, Scope, Terms, make_terms
+from hetertrain.privacy.records import explain, sha256
+from hetertrain.privacy.statistics import (
+    BINS,
+    BINS_MAX,
+    COLUMNS_MAX,
+    ROWS_CAP,
+    ROWS_CAP_MAX,
+    Column,
+    Definition,
+    FileName,
+)
+from hetertrain_cloud.control.audit import Change
+from hetertrain_cloud.control.fields import Body, Labels, Name
+from hetertrain_cloud.control.problems import ProblemError, conflict, many
+from hetertrain_cloud.control.questions.tables import Addressee, Question
+from hetertrain_cloud.control.tables import AuditHead, Node
+from hetertrain_cloud.key_holders import KeyHolders, NamedKeyHolder
+from hetertrain_cloud.question_text import UNFINISHED
+
+UNFINISHED_MAX, QUESTIONS_MAX = 8, 1000
+REASONS_MAX, OTHER_REASONS = 8, "other reasons"
+Vehicles = Annotated[int, Field(ge=BATCH_MIN, le=BATCH_MAX)]
+
+
+class NewQuestion(Body):
+    """What to ask, of whom, and at what cost."""
+
+    name: Name | None = Field(None, description="unset: a random one")
+    file: FileName = Field(description="in each vehicle's data folder", examples=["trips.csv"])
+    columns: list[Column] = Field(min_length=1, max_length=COLUMNS_MAX)
+    bins: int = Field(BINS, ge=1, le=BINS_MAX)
+    rows_cap: int = Field(
+        ROWS_CAP, ge=1, le=ROWS_CAP_MAX, description="rows that one vehicle counts as, at most"
+    )
+    epsilon: float = Field(gt=0, le=100, description="what each vehicle spends, for all columns")
+    delta: float = Field(DELTA, ge=DELTA_MIN, le=DELTA_MAX)
+    key_holder: Name | None = Field(None, description="unset: the cloud's own, which is trusted")
+    labels: Labels = Field({}, description="only vehicles with all of these")
+    sample: Vehicles = Field(BATCH_MAX, description="of more vehicles, so many are drawn at random")
+    enough: Vehicles | None = Field(None, description="close at so many answers; unset: at all")
+    vehicles_min: Vehicles = Field(BATCH_MIN, description="fewer answers give no result")
+    hours: float = Field(24.0, gt=0, le=24 * 90, description="how long it stays open at most")
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        try:
+            self.definition()
+        except ValueError as error:
+            raise ValueError(explain(error)) from error
+        if not self.vehicles_min <= (self.enough or self.sample) <= self.sample:
+            raise ValueError("vehicles_min, enough and sample must not decrease in this order")
+        return self
+
+    def definition(self) -> Definition:
+        """Return the part that vehicles get."""
+        columns = tuple(self.columns)
+        return Definition(file=self.file, columns=columns, bins=self.bins, rows_cap=self.rows_cap)
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """A question that is not stored, and its vehicles."""
+
+    question: Question
+    nodes: list[str]
+
+
+def shuffled(instance: str, nodes: Iterable[str]) -> list[str]:
+    """Return nodes in a question's random order."""
+    return sorted(nodes, key=lambda node: hashlib.sha256(f"{instance} {node}".encode()).digest())
+
+
+def draft(transaction: Transaction, wanted: NewQuestion, key_holders: KeyHolders) -> Draft:
+    """Work out whom a question would reach, and with how much noise.
+
+    Raises:
+        ProblemError: 409, there are too few vehicles; 422, the key holder or ε is unusable.
+    """
+    instance, definition = secrets.token_hex(16), wanted.definition()
+    name = wanted.name or f"q-{instance[:6]}"
+    holder = _key_holder(key_holders, wanted.key_holder)
+    try:
+        terms = make_terms(
+            Scope(purpose="statistics", subject=name, digest=sha256(definition.encode())),
+            size=definition.size,
+            clip=definition.clip,
+            epsilon=wanted.epsilon,
+            delta=wanted.delta,
+            reports=1,
+            batch_min=wanted.vehicles_min,
+            batches=1,
+            instance=instance,
+        )
+    except PrivacyError as error:
+        raise ProblemError(422, error.problem, error.detail) from error
+    eligible = _eligible(transaction, wanted.labels)
+    needed = wanted.enough or wanted.vehicles_min
+    if len(eligible) < needed:
+        which = " with these labels" if wanted.labels else ""
+        text = f"the fleet has {many(len(eligible), 'active vehicle')}{which}"
+        raise conflict("too_few_vehicles", f"{text}, and the question needs {needed:,} answers")
+    nodes = shuffled(instance, eligible)[: wanted.sample]
+    question = Question(
+        name=name,
+        instance=instance,
+        asked=definition.model_dump(mode="json"),
+        epsilon=wanted.epsilon,
+        terms=terms.encode(),
+        key_holder=holder.name,
+        key_holder_label=holder.label,
+        labels=wanted.labels,
+        eligible=len(eligible),
+        sampled=len(nodes),
+        enough=wanted.enough or len(nodes),
+        state="planning",
+    )
+    return Draft(question, nodes)
+
+
+def _key_holder(key_holders: KeyHolders, name: str | None) -> NamedKeyHolder:
+    try:
+        return key_holders.reach(name)
+    except SettingsError as error:
+        raise ProblemError(422, "key_holder_unknown", str(error)) from error
+
+
+def _eligible(transaction: Transaction, labels: dict[str, str]) -> list[str]:
+    query = select(Node.name, cast(Node.labels, Text))
+    rows = transaction.execute(query.where(Node.state == "active", Node.role == "vehicle"))
+    fits = cache(lambda text: labels.items() <= json.loads(text).items())  # Many have the same.
+    return [name for name, text in rows if fits(text)]
+
+
+def create(change: Change, drafted: Draft, hours: float) -> Question:
+    """Store a question; the leader takes it from there.
+
+    Raises:
+        ProblemError: 409, its name is in use, or there are too many.
+    """
+    transaction, question = change.transaction, drafted.question
+    transaction.scalars(select(AuditHead).with_for_update()).one()  # Replicas count in turn.
+    if transaction.get(Question, question.name) is not None:
+        raise conflict("question_exists", f"there is a question {question.name} already")
+    count = select(func.count()).select_from(Question)
+    if transaction.scalars(count.where(Question.state.in_(UNFINISHED))).one() >= UNFINISHED_MAX:
+        text = f"{UNFINISHED_MAX} questions are open: close or cancel one"
+        raise conflict("too_many_questions", text)
+    if transaction.scalars(count).one() >= QUESTIONS_MAX:
+        raise conflict("too_many_questions", f"{QUESTIONS_MAX:,} questions are kept: delete one")
+    question.created_by, question.created_at = change.actor, change.now
+    question.closes_at = change.now + timedelta(hours=hours)
+    change.add(question, "question_created")
+    rows = [{"question": question.name, "node": node} for node in drafted.nodes]
+    transaction.execute(insert(Addressee), rows)
+    return question
+
+
+def vehicles_min(question: Question) -> int:
+    """Return how many answers a result needs."""
+    return Terms.decode(question.terms).batch_min
+
+
+def close(change: Change, name: str) -> Question:
+    """Have the result computed from the answers so far.
+
+    Raises:
+        ProblemError: 404; 409, it is not open, or has too few answers.
+    """
+    question = _in_state(change, name, "open")
+    if question.answered < vehicles_min(question):
+        text = f"{name} has {many(question.answered, 'answer')}, and a result needs"
+        raise conflict("too_few_answers", f"{text} {vehicles_min(question)}: wait, or cancel it")
+    question.closes_at = min(question.closes_at, change.now)
+    move(change, question, "closing", "question_closed")
+    return question
+
+
+def cancel(change: Change, name: str) -> Question:
+    """End a question without a result. Vehicles that have answered get no ε back.
+
+    Raises:
+        ProblemError: 404; 409, it has ended.
+    """
+    question = _in_state(change, name, *UNFINISHED)
+    finish(change, question, "cancelled")
+    return question
+
+
+def remove(change: Change, name: str) -> None:
+    """Delete a question that has ended, and its result.
+
+    Raises:
+        ProblemError: 404; 409, it has not ended, or its key holder has yet to be told so.
+    """
+    question = _in_state(change, name, "done", "failed", "cancelled")
+    if question.has_key:
+        text = f"the key holder {question.key_holder} has yet to delete the key of {name}"
+        raise conflict("question_ending", f"{text}: try again later")
+    change.note("question_deleted", question, before=question.audited())
+    change.transaction.delete(question)
+
+
+def _in_state(change: Change, name: str, *states: str) -> Question:
+    question = change.find(Question, name)
+    if question.state not in states:
+        text = f"{name} is {question.state}, and for this it must be {' or '.join(states)}"
+        raise conflict("question_state", text)
+    return question
+
+
+def move(change: Change, question: Question, state: str, action: str) -> None:
+    """Put a question into another state, and note that."""
+    before = question.audited()
+    question.state, question.problem = state, ""
+    change.note(action, question, before=before, after=question.audited())
+
+
+def finish(change: Change, question: Question, state: str, problem: str = "") -> None:
+    """End a question, and delete its reports."""
+    move(change, question, state, f"question_{state}")
+    question.problem, question.closes_at = problem, min(question.closes_at, change.now)
+    change.transaction.execute(delete(Addressee).where(Addressee.question == question.name))
+
+
+def note_refusal(transaction: Transaction, question: Question, node: str, reason: str) -> None:
+    """Count a vehicle out."""
+    if reason not in question.refusals and len(question.refusals) >= REASONS_MAX:
+        reason = OTHER_REASONS
+    question.refusals = question.refusals | {reason: question.refusals.get(reason, 0) + 1}
+    question.refused += 1
+    mine = (Addressee.question == question.name) & (Addressee.node == node)
+    transaction.execute(delete(Addressee).where(mine))

@@ -1,0 +1,75 @@
+"""``--scaling``: a question's means and standard deviations as a task's parameters."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Container
+from pathlib import Path
+from typing import Any
+
+from hetertrain.config import read_text
+from hetertrain.errors import SettingsError
+from hetertrain.text import printable
+from hetertrain.wire import topics
+from hetertrain_cloud.operator.login import connect
+
+SCALING: dict[str, Any] = {
+    "metavar": "QUESTION",
+    "help": "set the parameters COLUMN_mean and COLUMN_std from a result of stats: the question's "
+    "name, or a FILE.json that its --json has printed",
+}
+"""How the flag is declared."""
+
+
+def scaling_parameters(
+    source: str | None, given: Container[str], client: Any = None
+) -> dict[str, float]:
+    """Return the parameters that follow from a result, except the ``given`` ones.
+
+    Without a ``client``, a question's name is looked up at the control plane of the login.
+
+    Raises:
+        SettingsError: there is no such result, or noise swamps a figure that is needed.
+    """
+    if source is None:
+        return {}
+    # Too slow to import for --help.
+    from hetertrain.privacy.estimates import ColumnFigures
+    from hetertrain.privacy.records import explain
+    from hetertrain.privacy.statistics import parameter_stem
+
+    try:
+        question = _read(source, client)
+        if question["result"] is None:
+            raise SettingsError(
+                f"{source} has no result: it is {printable(str(question['state']))}"
+            )
+        columns = [ColumnFigures.model_validate(each) for each in question["result"]]
+    except (ValueError, KeyError, TypeError) as error:
+        text = f"{source} is not what hetertrain question show --json prints: {explain(error)}"
+        raise SettingsError(text) from error
+    found: dict[str, float] = {}
+    for column in columns:
+        for kind, figure in (("mean", column.mean), ("std", column.std)):
+            name = f"{parameter_stem(column.name)}_{kind}"
+            if name in found:
+                raise SettingsError(f"two columns of {source} would set the parameter {name}")
+            if name in given:
+                continue
+            if figure.value is None or figure.is_swamped:
+                raise SettingsError(
+                    f"noise swamps {name} in {source} ({figure.low:.4g} to {figure.high:.4g}): "
+                    f"ask again with more vehicles or a higher ε, or give --set {name}=VALUE"
+                )
+            found[name] = figure.value
+    return found
+
+
+def _read(source: str, client: Any) -> Any:
+    if source.lower().endswith(".json") or not topics.is_name(source):
+        return json.loads(read_text(Path(source), "the result of a question"))
+    if client is not None:
+        return client.get(f"/questions/{source}")
+    with connect(argparse.Namespace(url=None)) as own:
+        return own.get(f"/questions/{source}")

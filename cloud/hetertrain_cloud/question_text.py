@@ -1,0 +1,120 @@
+"""A question in words, for the command line, the plot and the console. All take the API's JSON."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+Json = Mapping[str, Any]
+FIGURES = {"vehicles": "vehicles", "rows": "rows", "mean": "mean", "std": "standard deviation"}
+UNFINISHED = ("planning", "open", "closing")
+SWAMPED = "swamped by noise"
+ASSUMPTION = (
+    "These are 95 % errors if all have the column, its mean is at a quarter of the range, and its "
+    "standard deviation is a sixth of it."
+)
+
+
+def rounded(value: float, error: float) -> str:
+    """Write a value with two significant digits of its error."""
+    decimals = 1 - math.floor(math.log10(error)) if error > 0 else 0
+    return f"{round(value, decimals) + 0.0:,.{max(0, decimals)}f}"
+
+
+def figure(column: Json, name: str) -> tuple[str, str]:
+    """Write one of ``FIGURES``, and its interval."""
+    found = column[name]
+    error = (found["high"] - found["low"]) / 2
+    if name in ("vehicles", "rows"):
+        error = max(error, 10)  # Whole numbers.
+    value = "unknown" if found["value"] is None else rounded(found["value"], error)
+    return value, f"{rounded(found['low'], error)} to {rounded(found['high'], error)}"
+
+
+def share(found: Json) -> tuple[str, str]:
+    """Write a bin's share, and its interval."""
+    value = "unknown" if found["value"] is None else f"{100 * found['value']:.1f} %"
+    return value, f"{100 * found['low']:.1f} to {100 * found['high']:.1f}"
+
+
+def span(start: float, end: float) -> str:
+    """Write a range."""
+    return f"{edge(start, end - start)} to {edge(end, end - start)}"
+
+
+def edge(value: float, width: float) -> str:
+    """Write the edge of a range of this width, without trailing zeros."""
+    text = rounded(value, min(width / 10, 10))
+    return text.rstrip("0").removesuffix(".") if "." in text else text
+
+
+def warnings(question: Json, column: Json) -> list[str]:
+    """Say what the reader of a column's figures must not overlook."""
+    if column["mean"]["value"] is None:
+        return [
+            "The noise hides whether any vehicle has numbers in this column. Check the names of "
+            "file and column, or ask more vehicles."
+        ]
+    found = []
+    swamped = [words for name, words in FIGURES.items() if column[name]["is_swamped"]]
+    swamped += ["histogram"] if column["histogram"][0]["share"]["is_swamped"] else []
+    if swamped:
+        found.append(f"Noise swamps these, so do not rely on them: {', '.join(swamped)}.")
+    if column["rows"]["value"] > 0.8 * question["rows_cap"] * column["vehicles"]["value"]:
+        found.append("Most vehicles seem to reach the cap on rows, so the fleet has more rows.")
+    return found
+
+
+def caveats(question: Json) -> str:
+    """Say what the figures of a result mean."""
+    return (
+        "Vehicles weigh equally, whatever their number of rows. Values are clamped to the bounds. "
+        f"A vehicle counts as {question['rows_cap']:,} rows at most. The 95 % intervals cover the "
+        "privacy noise, not the vehicles that did not answer."
+    )
+
+
+def cost(question: Json) -> str:
+    """Say what a question costs, and who is trusted."""
+    spent = f"ε = {question['epsilon']:g} (δ = {question['delta']:g}) for each vehicle"
+    return f"{spent}; key holder: {question['key_holder']}"
+
+
+def audience(question: Json) -> str:
+    """Say whom a question is for."""
+    text = f"{question['eligible']:,} vehicles"
+    if question["sampled"] < question["eligible"]:
+        text = f"a random {question['sampled']:,} of {text}"
+    labels = ", ".join(f"{key}={value}" for key, value in question["labels"].items())
+    return f"{text} with {labels}" if labels else text
+
+
+def progress(question: Json) -> str:
+    """Say how many have replied."""
+    refused = f", {question['refused']:,} refused" if question["refused"] else ""
+    return f"{question['answered']:,} of {question['sampled']:,} vehicles answered{refused}"
+
+
+def expected(column: Json) -> dict[str, str]:
+    """Write the errors to expect in a column, by figure."""
+    texts = {name: f"± {rounded(column[name], column[name])}" for name in FIGURES}
+    texts["share"] = f"± {100 * column['share']:.1f} points"
+    titles = FIGURES | {"share": "each bin"}
+    return {titles[n]: SWAMPED if n in column["swamped"] else text for n, text in texts.items()}
+
+
+def read_column(text: str) -> dict[str, Any]:
+    """Read ``NAME=LOW:HIGH``.
+
+    Raises:
+        ValueError: it has another form.
+    """
+    name, _, bounds = text.rpartition("=")
+    try:
+        low, high = map(float, bounds.split(":"))
+    except ValueError:
+        low = high = math.nan
+    if not name.strip() or not -math.inf < low < high < math.inf:
+        raise ValueError(f"write NAME=LOW:HIGH with LOW below HIGH, as metres=0:2000, not {text!r}")
+    return {"name": name.strip(), "low": low, "high": high}

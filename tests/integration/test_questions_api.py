@@ -1,0 +1,392 @@
+"""Fleet statistics in one process: API, commands, leader, key holder and the agents' own code."""
+
+from __future__ import annotations
+
+import json
+from contextlib import nullcontext
+from dataclasses import replace
+from xml.etree import ElementTree
+
+import numpy as np
+import pytest
+
+from hetertrain.cli import main
+from hetertrain.core.frames import pack, unpack, unpack_as
+from hetertrain.core.messages import NodeState
+from hetertrain.errors import ControlError, KeyHolderError
+from hetertrain.identity.security import Signer, Verifier, load_or_make_key
+from hetertrain.key_holder.holder import KeyHolder, describe_ledger
+from hetertrain.privacy.masking import make_report
+from hetertrain.privacy.plan import read_plan
+from hetertrain.privacy.reports import Report
+from hetertrain.storage.ledger import LedgerFolder
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.questions import Question, Reply
+from hetertrain.wire.reports import CellMembers, Member
+from hetertrain.wire.signing import signed
+from hetertrain_cloud.control.authority import CERTIFICATE_FILE, OWN_LIFETIME
+from hetertrain_cloud.control.questions import opening, rules
+from hetertrain_cloud.control.questions.tables import Addressee
+from hetertrain_cloud.key_holders import KeyHolders
+from hetertrain_cloud.operator import calls, question_commands
+from hetertrain_cloud.server.asker import REPEAT_SECONDS, Asker
+from hetertrain_edge.cell_questions import CellQuestions
+from hetertrain_vehicle.settings import VehicleSettings
+from tests.control import code, control_plane, say
+from tests.questions import light_agent, vehicle
+
+PATH = "/api/v1/questions"
+ASKED = {"name": "q", "file": "trips.csv", "epsilon": 50, "rows_cap": 4, "bins": 4}
+ASKED |= {"columns": [{"name": "metres", "low": 0, "high": 2000}]}
+NUM_VEHICLES = 24
+
+
+class Pipe:
+    def __init__(self, take):
+        self.take = take
+
+    def publish(self, outgoing):
+        for each in outgoing:
+            self.take(each.topic, each.frame)
+
+
+class Fleet:
+    """A control plane's leader, and vehicles that are online until a test says otherwise."""
+
+    def __init__(self, bench, monkeypatch):
+        self.bench, self.plane, self.client = bench, bench.plane, bench.client()
+        self.plane.key_holders = KeyHolders(None, bench.directory)
+        self.plane.live.clock = lambda: bench.clock.now().timestamp()
+        self.verifier = Verifier(bench.directory / "authority" / CERTIFICATE_FILE, bench.clock.now)
+        monkeypatch.setattr(VehicleSettings, "verifier", lambda _: self.verifier.check)
+        self.settings, self.agents, self.asked, self.behind = {}, {}, [], set()
+        self.alter = lambda reply: reply
+        for number in range(NUM_VEHICLES):
+            self._enrol(f"car-{number}", "north" if number < 21 else "south")
+        self.online = set(self.agents)
+        key = load_or_make_key(bench.directory / "control.key").public_key()
+        issued = self.plane.authority.issue_node(
+            "control", "vehicle", key, bench.clock.now(), OWN_LIFETIME
+        )
+        (bench.directory / "control.crt").write_text(issued.pem)
+        self.gateway = CellQuestions("edge-1", "fleet", Pipe(self.up), Pipe(self.deliver))
+        self.restart()
+
+    def _enrol(self, node, region):
+        directory = self.bench.directory
+        enrolled = self.bench.enrol(self.client, node, labels={"region": region})
+        (directory / f"{node}.crt").write_text(enrolled["certificate"])
+        self.settings[node] = vehicle(
+            directory / "vehicles",
+            node,
+            "metres\n250\n750\n",
+            tls_certificate_file=str(directory / f"{node}.crt"),
+            tls_key_file=str(directory / "keys" / f"{node}.key"),
+        )
+        self.agents[node] = light_agent(self.settings[node])
+
+    def restart(self):
+        signer = Signer(self.bench.directory / "control.key", self.bench.directory / "control.crt")
+        self.asker = Asker(self.plane, Pipe(self.down).publish, signer.sign, self.verifier.check)
+
+    def down(self, topic, frame):
+        if topic == topics.inbox("edge-1"):
+            assert self.gateway.take_north(mqtt.Received(topic, frame))
+        elif topic.split("/")[3] not in self.behind:
+            self.deliver(topic, frame)
+
+    def deliver(self, topic, frame):
+        node = topic.split("/")[3]
+        if isinstance(message := unpack(frame), Question):
+            self.asked.append(node)
+            self.plan = read_plan(message.plan)
+        for sent in self.agents[node](frame):
+            if (reply := self.alter(unpack_as(Reply, sent.frame))) is None:
+                continue
+            if node in self.behind:
+                assert self.gateway.take_south(mqtt.Received(sent.topic, pack(reply)), 0.0)
+            else:
+                self.up(sent.topic, pack(reply))
+
+    def up(self, topic, frame):
+        assert self.asker.hear(topic, unpack(frame))
+
+    def ask(self, **changed):
+        made = self.client.post(PATH, json=ASKED | changed)
+        assert made.status_code == 201, made.text
+        return made.json()
+
+    def run(self, ticks=5, seconds=1.0):
+        for _ in range(ticks):
+            self.bench.clock.move(seconds=seconds)
+            for node in self.online:
+                say(self.bench, node, job="none")
+            self.asker.tick()
+        return self.client.get(f"{PATH}/q").json()
+
+    def resigned(self, reply, **changed):
+        return signed(replace(reply, **changed), "", "", self.settings[reply.node].signer())
+
+    def ledger(self):
+        return describe_ledger(LedgerFolder(self.bench.directory / "key-holder"), 1e-6)["plans"]
+
+    def accounts(self, node):
+        return self.settings[node].privacy_budget().describe()["plans"]
+
+
+@pytest.fixture
+def fleet(tmp_path, monkeypatch):
+    with control_plane(tmp_path) as bench:
+        yield Fleet(bench, monkeypatch)
+
+
+def is_near(figure, truth):
+    """The noise takes no seed: allow three times the 95 % interval."""
+    return abs(figure["value"] - truth) <= 3 * (figure["high"] - figure["low"])
+
+
+def test_a_question_gets_its_result_and_leaves_no_report_and_no_key(fleet):
+    refusing = fleet.settings["car-0"].model_copy(update={"statistics_files": ()})
+    fleet.agents["car-0"] = light_agent(refusing)
+    (fleet.settings["car-1"].directory / "data" / "trips.csv").unlink()
+    assert fleet.ask()["key_holder"] == "cloud (the cloud is trusted)"
+
+    shown = fleet.run()
+
+    assert (shown["state"], shown["answered"], shown["refused"]) == ("done", 23, 1)
+    assert shown["refusals"] == {"its owner lists no statistics_files": 1}
+    (column,) = shown["result"]
+    assert column["mean"]["high"] - column["mean"]["low"] < 100
+    for name, truth in {"vehicles": 22, "rows": 44, "mean": 500, "std": 250}.items():
+        assert is_near(column[name], truth), name
+    assert all(map(is_near, [each["share"] for each in column["histogram"]], [0.5, 0.5, 0, 0]))
+    assert sorted(fleet.asked) == sorted(fleet.agents)
+    assert [account["is_pending"] for account in fleet.accounts("car-1")] == [False]
+    with fleet.plane.database.read() as transaction:
+        assert transaction.query(Addressee).count() == 0
+    assert fleet.client.delete(f"{PATH}/q").status_code == 204
+    trail = fleet.client.get("/api/v1/audit", params={"kind": "question"}).json()["items"]
+    actions = [entry["action"].removeprefix("question_") for entry in reversed(trail)]
+    assert actions == ["created", "opened", "closed", "done", "deleted"]
+    assert fleet.ask()["state"] == "planning"
+    assert fleet.run()["state"] == "done"  # The same name, under another plan.
+
+
+def test_parked_vehicles_are_asked_when_they_return_and_silent_ones_ever_more_seldom(fleet):
+    fleet.online -= {f"car-{number}" for number in range(5)}
+    fleet.agents["car-5"] = lambda _frame: ()  # As an agent that knows no questions.
+    fleet.ask(hours=48)
+    assert fleet.run(ticks=40, seconds=15)["answered"] == 18
+    assert fleet.asked.count("car-5") == 3
+    assert "car-0" not in fleet.asked
+    refused = fleet.client.post(f"{PATH}/q/close")
+    assert code(refused) == "too_few_answers"
+    assert "18 answers" in refused.json()["detail"]
+
+    fleet.online |= {"car-0", "car-1"}
+    assert fleet.run(seconds=3600)["answered"] == 20
+    assert fleet.client.post(f"{PATH}/q/close").json()["state"] == "closing"
+
+    assert fleet.run()["state"] == "done"
+
+
+def test_too_few_answers_in_time_give_a_message_and_no_number(fleet):
+    fleet.online = {"car-0", "car-1"}
+    fleet.ask(hours=1)
+    shown = fleet.run(seconds=1000)
+    assert (shown["state"], shown["result"]) == ("failed", None)
+    assert shown["problem"] == "2 vehicles of 24 answered, and a result needs 20"
+    assert [plan["batches"] for plan in fleet.ledger()] == [0]
+
+
+def test_labels_and_a_sample_select_vehicles_and_no_other_spends_anything(fleet):
+    shown = fleet.ask(labels={"region": "north"}, sample=20)
+    assert (shown["eligible"], shown["sampled"]) == (21, 20)
+    assert fleet.run()["state"] == "done"
+    assert len(fleet.asked) == 20
+    assert not {"car-21", "car-22", "car-23"} & set(fleet.asked)
+    fleet.asked.clear()
+    fleet.ask(name="early", enough=20)
+    fleet.run()
+    assert 20 <= len(fleet.asked) <= 22
+
+
+def test_vehicles_at_a_gateways_own_broker_answer_with_and_without_a_job(fleet):
+    fleet.behind = {"car-0", "car-1"}
+    fleet.online = fleet.online - fleet.behind | {"edge-1"}
+    members = (Member(node="car-0", tier="t2"),)
+    report = CellMembers(job="fleet", cell="edge-1", number=1, part=0, parts=1, members=members)
+    fleet.plane.live.hear_members(report, {"car-0"})
+    jobless = NodeState(
+        node="car-1", job="none", cell="edge-1", tier="t2", role="vehicle", is_online=True
+    )
+    heartbeat = mqtt.Received(topics.state("car-1", "none", "edge-1"), pack(jobless))
+    assert fleet.gateway.take_south(heartbeat, 0.0)
+    fleet.ask()
+    assert fleet.run()["answered"] == NUM_VEHICLES
+    assert [account["is_pending"] for account in fleet.accounts("car-1")] == [False]
+
+
+def test_a_bad_reply_costs_no_other_vehicle_its_answer(fleet):
+    def alter(reply):
+        report = Report.decode(reply.report)
+        damaged = report.envelope.model_copy(update={"sealed": bytes(80)})
+        changed = {
+            "car-0": make_report(fleet.plan, "car-9", 1, np.zeros(8)).encode(),
+            "car-1": b"junk",
+            "car-2": report.model_copy(update={"envelope": damaged}).encode(),
+        }
+        if reply.node == "car-3":  # In another's name, with its own key.
+            return signed(replace(reply, node="car-4"), "", "", fleet.settings["car-3"].signer())
+        return fleet.resigned(reply, report=changed.get(reply.node, reply.report))
+
+    fleet.alter, fleet.online = alter, fleet.online - {"car-23"}
+    fleet.ask(enough=20)
+    shown = fleet.run(ticks=8, seconds=15)
+    assert (shown["state"], shown["answered"], shown["refused"]) == ("open", 19, 3)
+    assert shown["refusals"]["its report is malformed"] == 2
+
+    fleet.online.add("car-23")
+
+    assert is_near(fleet.run()["result"][0]["mean"], 500)
+
+
+def test_a_report_that_spoils_the_sum_gives_no_result(fleet):
+    def alter(reply):
+        report = Report.decode(reply.report)
+        masked = (np.frombuffer(report.masked, "<u4") + (reply.node == "car-0") * 2**30).astype(
+            "<u4"
+        )
+        spoilt = report.model_copy(update={"masked": masked.tobytes()})
+        return fleet.resigned(reply, report=spoilt.encode())
+
+    fleet.alter = alter
+    fleet.ask()
+    shown = fleet.run()
+    assert (shown["state"], shown["result"]) == ("failed", None)
+    assert "impossibly large" in shown["problem"]
+
+
+def test_lost_replies_kills_and_an_absent_key_holder_cost_no_privacy_and_no_answer(
+    fleet, monkeypatch
+):
+    totals = []
+
+    def killed(_change, _question, opened):
+        totals.append(opened.total.tolist())
+        raise SystemExit
+
+    def absent(*_arguments, **_options):
+        raise KeyHolderError("key_holder_unreachable", "it is down")
+
+    fleet.alter = lambda _reply: None
+    fleet.ask()
+    assert fleet.run()["answered"] == 0
+    fleet.alter = lambda reply: reply
+    with monkeypatch.context() as patch:
+        patch.setattr(KeyHolder, "open", absent)
+        shown = fleet.run(seconds=REPEAT_SECONDS / 3)
+    assert (shown["state"], shown["problem"]) == ("closing", "key_holder_unreachable: it is down")
+    for _ in range(2):
+        fleet.restart()
+        with monkeypatch.context() as patch, pytest.raises(SystemExit):  # noqa: PT012
+            patch.setattr(opening, "_conclude", killed)
+            fleet.run()
+    fleet.restart()
+
+    shown = fleet.run()
+
+    assert totals[0] == totals[1]
+    assert (shown["state"], shown["problem"], shown["answered"]) == ("done", "", NUM_VEHICLES)
+    assert [account["reports"] for account in fleet.accounts("car-0")] == [1]
+    assert [plan["batches"] for plan in fleet.ledger()] == [1]
+
+
+def test_only_the_leader_asks_and_a_cancelled_question_loses_its_key(fleet, monkeypatch):
+    fleet.ask()
+    with monkeypatch.context() as patch:
+        patch.setattr(type(fleet.plane.leadership), "term", None)
+        assert fleet.run()["state"] == "planning"
+    assert code(fleet.client.delete(f"{PATH}/q")) == "question_state"
+    assert fleet.client.post(f"{PATH}/q/cancel").json()["state"] == "cancelled"
+    assert code(fleet.client.delete(f"{PATH}/q")) == "question_ending"
+    fleet.run()
+    assert fleet.asked == []
+    assert fleet.client.delete(f"{PATH}/q").status_code == 204
+
+
+def test_what_cannot_be_asked_is_refused_with_its_cause(fleet, monkeypatch):
+    column = ASKED["columns"][0]
+    for changed, expected in (
+        ({"file": "../node.key"}, "within the vehicles' data folder"),
+        ({"columns": [column | {"low": 2000}]}, "must be below the upper"),
+        ({"columns": [column, column | {"name": "Metres"}]}, "named twice"),
+        ({"epsilon": 1e-9}, "raise epsilon"),
+        ({"enough": 30, "sample": 25}, "must not decrease"),
+        ({"labels": {"region": "south"}}, "3 active vehicles with these labels"),
+        ({"key_holder": "nobody"}, "unknown key holder nobody"),
+    ):
+        refused = fleet.client.post(PATH, json=ASKED | changed)
+        assert refused.status_code in (409, 422)
+        assert expected in refused.text
+    viewer = fleet.bench.client("viewer")
+    assert code(viewer.post(PATH, json=ASKED)) == "right_missing"
+    fleet.ask()
+    assert code(viewer.post(f"{PATH}/q/cancel")) == "right_missing"
+    assert code(fleet.client.post(PATH, json=ASKED)) == "question_exists"
+    assert [each["name"] for each in viewer.get(PATH).json()["items"]] == ["q"]
+    for bound in ("UNFINISHED_MAX", "QUESTIONS_MAX"):
+        with monkeypatch.context() as patch:
+            patch.setattr(rules, bound, 1)
+            assert code(fleet.client.post(PATH, json=ASKED | {"name": "r"})) == "too_many_questions"
+
+
+class Client:
+    """The commands' client, on the API in this process."""
+
+    def __init__(self, http):
+        self._http = http
+
+    def get(self, path, **query):
+        given = {name: value for name, value in query.items() if value is not None}
+        return self._read(self._http.get(f"/api/v1{path}", params=given))
+
+    def post(self, path, body=None):
+        return self._read(self._http.post(f"/api/v1{path}", json=body))
+
+    def _read(self, response):
+        if response.is_error:
+            raise ControlError(response.json()["code"], response.json()["detail"])
+        return response.json()
+
+
+def test_the_commands_show_errors_first_and_then_progress_a_result_and_a_plot(
+    fleet, monkeypatch, capsys, tmp_path
+):
+    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(Client(fleet.client)))
+    monkeypatch.setattr(question_commands, "sleep", lambda _: fleet.run(1))
+    words, plot = ["stats", "trips.csv", "--column", "metres=0:2000"], tmp_path / "plot.svg"
+    assert main([*words, "--epsilon", "0.5", "--dry-run"]) == 0
+    assert "noise will swamp some figures" in capsys.readouterr().out
+    plot.write_text("mine")
+    words += ["--column", "<b>=0:1", "--epsilon", "50", "--name", "q", "--plot", str(plot)]
+    assert main(words) != 0
+    assert fleet.client.get(PATH).json()["items"] == []
+    plot.unlink()
+
+    assert main(words) == 0
+
+    out, err = capsys.readouterr()
+    assert err.index("Expected errors with 24 answers") < err.index("q is open until")
+    for text in ("the cloud is trusted", "95 % interval", "█", "Vehicles weigh equally"):
+        assert text in out
+    assert "<b>, clamped to 0 to 1" in ElementTree.parse(plot).getroot().itertext()
+    assert main(["question", "show", "q", "--json", "--plot", str(plot)]) == 0
+    assert json.loads(capsys.readouterr().out)["result"][1]["vehicles"]["value"] < 5
+    assert main(["question", "list"]) == 0
+    assert "metres, <b>" in capsys.readouterr().out
+    fleet.ask(name="r")
+    assert main(["question", "cancel", "r"]) == 0
+    assert main(["question", "show", "r", "--wait"]) == ControlError.exit_code
+    assert "r has no result: it was cancelled" in capsys.readouterr().err
