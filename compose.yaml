@@ -1,5 +1,5 @@
 # A fleet on one machine, as in production: TLS with an authority of our own, access rights at the
-# broker, PostgreSQL, and a gateway and two vehicles that enrol themselves.
+# broker, PostgreSQL, a key holder, and a gateway and two vehicles that enrol themselves.
 #   cloud/compose/secrets && docker compose up --build
 # The API is at https://localhost:8443, Prometheus at http://localhost:9090.
 
@@ -87,6 +87,25 @@ services:
       retries: 30
     mem_limit: 512m
 
+  key-holder:
+    <<: *hardened
+    image: hetertrain-key-holder:local
+    build: {context: ., target: key-holder}
+    environment:
+      HETERTRAIN_KEY_HOLDER_STATE_DIRECTORY: /data
+      HETERTRAIN_KEY_HOLDER_LISTEN_HOST: 0.0.0.0
+      HETERTRAIN_KEY_HOLDER_CLOUD_TOKEN_FILE: /run/secrets/key-holder-token
+      HETERTRAIN_KEY_HOLDER_WITNESS_FILE: /witness/key-holder.witness
+    # Never restore these from a backup: reports could then be opened twice.
+    volumes: ["key-holder:/data", "witness:/witness"]
+    secrets: [key-holder-token]
+    healthcheck:
+      # 20FC is port 8444: it listens.
+      test: ["CMD", "grep", "-q", ":20FC ", "/proc/net/tcp"]
+      interval: 2s
+      retries: 30
+    mem_limit: 512m
+
   cloud:
     <<: *part
     command: [cloud, --log-json]
@@ -99,9 +118,12 @@ services:
       HETERTRAIN_CLOUD_BROKER_PORT: "8883"
       HETERTRAIN_CLOUD_DATABASE_URL: postgresql+psycopg://hetertrain@database/hetertrain
       HETERTRAIN_CLOUD_DATABASE_PASSWORD_FILE: /run/secrets/database-password
-    volumes: ["cloud:/data"]
+      HETERTRAIN_CLOUD_KEY_HOLDERS_FILE: /etc/hetertrain/key-holders.toml
+    volumes:
+      - cloud:/data
+      - ./cloud/compose/key-holders.toml:/etc/hetertrain/key-holders.toml:ro
     ports: ["8443:8443"]
-    secrets: [authority-passphrase, database-password]
+    secrets: [authority-passphrase, database-password, key-holder-token]
     healthcheck:
       test: [CMD, hetertrain, health, --url, "https://localhost:8443", --authority-file, /data/control/authority/authority.crt]
       interval: 5s
@@ -111,6 +133,7 @@ services:
     depends_on:
       broker: {condition: service_healthy}
       database: {condition: service_healthy}
+      key-holder: {condition: service_healthy}
 
   first-steps:
     <<: *part
@@ -148,16 +171,17 @@ services:
     command: [--config.file=/etc/prometheus/prometheus.yml, --storage.tsdb.path=/tmp/prometheus]
     volumes:
       - ./cloud/compose/prometheus.yml:/etc/prometheus/prometheus.yml:ro
-      - ./cloud/compose/alerts.yml:/etc/prometheus/alerts.yml:ro
+      - ./cloud/chart/monitoring/alerts.yml:/etc/prometheus/alerts.yml:ro
       - handover:/handover:ro
     ports: ["127.0.0.1:9090:9090"]
     mem_limit: 512m
     depends_on:
       first-steps: {condition: service_completed_successfully}
 
-volumes: {cloud: , broker: , database: , operator: , handover: , edge: , vehicle-1: , vehicle-2: }
+volumes: {cloud: , broker: , database: , key-holder: , witness: , operator: , handover: , edge: , vehicle-1: , vehicle-2: }
 
 secrets:
   admin-password: {file: ./secrets/admin-password}
   database-password: {file: ./secrets/database-password}
   authority-passphrase: {file: ./secrets/authority-passphrase}
+  key-holder-token: {file: ./secrets/key-holder-token}

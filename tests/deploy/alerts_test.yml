@@ -1,5 +1,5 @@
 # What Prometheus does with our rules: promtool test rules tests/deploy/alerts_test.yml
-rule_files: [../../cloud/compose/alerts.yml]
+rule_files: [../../cloud/chart/monitoring/alerts.yml]
 evaluation_interval: 30s
 tests:
   - interval: 30s
@@ -31,3 +31,30 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: hetertrain, instance: "cloud:8443"}
             exp_annotations: {summary: "The control plane at cloud:8443 does not answer"}
+      - eval_time: 6m
+        alertname: HetertrainControlPlaneMissing
+        exp_alerts: []
+  # Two replicas report each cell, and no control plane is a target.
+  - interval: 30s
+    input_series:
+      - {series: 'hetertrain_cell_up{namespace="fleet",cell="a",instance="1"}', values: '0x20'}
+      - {series: 'hetertrain_cell_up{namespace="fleet",cell="a",instance="2"}', values: '0x20'}
+      - {series: 'hetertrain_cell_up{namespace="fleet",cell="b",instance="1"}', values: '1x20'}
+      - {series: 'hetertrain_cell_backlog_updates{namespace="fleet",cell="a",instance="1"}', values: '3x20'}
+      - {series: 'hetertrain_cell_backlog_updates{namespace="fleet",cell="b",instance="1"}', values: '3x20'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: HetertrainControlPlaneMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, job: hetertrain}
+            exp_annotations: {summary: "Prometheus finds no control plane"}
+      - eval_time: 6m
+        alertname: HetertrainCellDown
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: fleet, cell: a}
+            exp_annotations: {summary: "The cell a is down: start it, or run hetertrain cell remove"}
+      - eval_time: 6m
+        alertname: HetertrainBacklogStranded
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: fleet, cell: a}
+            exp_annotations: {summary: "The cell a is down with acknowledged updates: keep its volume, and start it"}
