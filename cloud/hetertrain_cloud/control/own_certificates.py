@@ -16,6 +16,7 @@ from hetertrain.logging import get_logger
 from hetertrain.transport.endpoint import Endpoint
 from hetertrain_cloud.control.authority import CLOCK_SKEW, write_own, write_server
 from hetertrain_cloud.control.broker.access import AGGREGATOR, CONTROL
+from hetertrain_cloud.control.fleet_certificate import serve_beside
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.tables import Job, number_after
@@ -40,11 +41,13 @@ class OwnCertificates:
         plane, error = self._plane, ""
         try:
             write_own(plane.authority, self._directory, plane.now())
-            if self._settings.tls_directory is None:
-                hosts = self._settings.host_names
-                write_server(plane.authority, self._directory, "api", hosts, plane.now())
+            hosts = self._settings.host_names
+            write_server(plane.authority, self._directory, "api", hosts, plane.now())
             if context is not None:
                 self._serve(context)
+            if context is not None and self._settings.tls_directory is not None:
+                assert self._served is not None, "it was just loaded"
+                serve_beside(context, self._served, self._directory / "api.crt", hosts)
         except HetertrainError as failure:
             error = str(failure)
             get_logger(part="control").error("certificate_not_renewed", error=error)

@@ -1,0 +1,50 @@
+"""An operator's own certificate for the API does not lock nodes out, which trust the fleet CA."""
+
+from __future__ import annotations
+
+import ssl
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from hetertrain.identity.security import utc_now
+from hetertrain_cloud.control.authority import Authority, write_server
+from hetertrain_cloud.control.own_certificates import OwnCertificates
+from hetertrain_cloud.control.settings import CloudSettings
+
+
+def shake_hands(server: ssl.SSLContext, trusted: Authority, host: str) -> None:
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = ssl.create_default_context(cadata=trusted.pem).wrap_bio(down, up, server_hostname=host)
+    served = server.wrap_bio(up, down, server_side=True)
+    for side in (client, served):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    client.do_handshake()
+
+
+@pytest.mark.parametrize(
+    ("theirs", "ours"),
+    [
+        (("console.example.org",), ("fleet.example.org", "control.ns.svc", "10.96.0.10")),
+        (("console.example.org", "10.96.0.10"), ("fleet.example.org", "localhost")),
+        (("*.example.org",), ("api.fleet.example.org",)),
+    ],
+)
+def test_hosts_that_the_operators_certificate_lacks_keep_the_fleets(
+    tmp_path: Path, theirs: tuple[str, ...], ours: tuple[str, ...]
+) -> None:
+    public, fleet = (Authority(tmp_path / name, utc_now()) for name in ("public", "fleet"))
+    write_server(public, tmp_path / "tls", "tls", theirs, utc_now())
+    theirs = tuple(host.replace("*", "console") for host in theirs)
+    hosts = ",".join((*theirs, *ours, "127.0.0.1"))
+    settings = CloudSettings(state_directory=tmp_path, tls_directory=tmp_path / "tls", hosts=hosts)
+    plane = SimpleNamespace(authority=fleet, now=utc_now)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    OwnCertificates(settings, plane).renew(context)
+    assert plane.renewal_error == ""
+    for authority, own in ((public, theirs), (fleet, ours)):
+        for host in own:
+            shake_hands(context, authority, host)
