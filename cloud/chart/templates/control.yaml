@@ -1,0 +1,45 @@
+{{- $own := .Values.control -}}
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{- include "hetertrain.metadata" (list . "control") | nindent 2 }}
+spec:
+  replicas: {{ $own.replicas }}
+  strategy:
+    # With a machine for each replica and no spare one, a further pod could never start.
+    {{- $mustMakeRoom := and (eq .Values.antiAffinity "required") (gt (int $own.replicas) 1) }}
+    rollingUpdate: {maxSurge: 1, maxUnavailable: {{ ternary 1 0 $mustMakeRoom }}}
+  selector:
+    matchLabels: {{- include "hetertrain.selector" (list . "control") | nindent 6 }}
+  template:
+    metadata: {{- include "hetertrain.podMetadata" (list . "control" "") | nindent 6 }}
+    spec:
+      {{- include "hetertrain.pod" (list . "control" $own list) | nindent 6 }}
+      terminationGracePeriodSeconds: 30
+      containers:
+        - name: control
+          {{- include "hetertrain.container" (list . "hetertrain" $own.resources) | nindent 10 }}
+          args: [cloud, --log-json]
+          env: {{- include "hetertrain.cloudEnv" (list . "control") | nindent 12 }}
+          ports:
+            - {name: https, containerPort: 8443}
+          {{- include "hetertrain.probes" (list "HTTPS" "https" "/readyz") | nindent 10 }}
+          lifecycle:
+            # It refuses connections at SIGTERM, so the Service must stop sending them first.
+            preStop: {exec: {command: [sleep, "3"]}}
+          volumeMounts:
+            {{- include "hetertrain.cloudMounts" . | nindent 12 }}
+            {{- if $own.tlsSecret }}
+            - {name: tls, mountPath: /secrets/tls, readOnly: true}
+            {{- end }}
+      volumes:
+        {{- include "hetertrain.cloudVolumes" . | nindent 8 }}
+        - {name: data, emptyDir: {}}
+        {{- with $own.tlsSecret }}
+        {{- include "hetertrain.secretVolume" (list "tls" .) | nindent 8 }}
+        {{- end }}
+---
+{{ include "hetertrain.service" (list . "control" $own.service "https") }}
+  # A page of the console and its WebSocket must reach the same replica.
+  sessionAffinity: ClientIP
+---
+{{ include "hetertrain.budget" (list . "control") }}
