@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -106,6 +107,21 @@ def waiting(evaluation: Evaluation) -> str:
     absent = ", ".join(_with_rest(evaluation["absent"], evaluation["num_absent"]))
     verb = "waiting for" if evaluation["is_open"] else "no answer from"
     return f"{text}; {verb} {absent}" if absent else text
+
+
+def epsilon(privacy: Mapping[str, Any] | None) -> str:
+    """Write what a version has spent, as "3.10 of 4 (δ = 1e-06)"; empty: its job is plain."""
+    if privacy is None:
+        return ""
+    if privacy["epsilon"] is None:
+        return "unbounded: masks without noise"
+    spent = math.ceil(100 * privacy["epsilon"]) / 100  # Never less than it is.
+    return f"{spent:.2f} of {privacy['epsilon_max']:.4g} (δ = {privacy['delta']:g})"
+
+
+def key_holder(privacy: Mapping[str, Any] | None) -> str:
+    """Name a version's key holder, and say if the cloud is trusted; empty: its job is plain."""
+    return "" if privacy is None else str(privacy["key_holder"])
 
 
 def _with_rest(named: list[str], total: int) -> list[str]:

@@ -159,12 +159,19 @@ def print_json(value: object) -> None:
 
 
 def print_table(rows: list[Row], columns: Sequence[str], empty: str = "none yet") -> None:
-    """Print a list, or what an empty one means; a column is the path of a field, with dots."""
+    """Print a list, or what an empty one means. A column is the path of a field, with dots; one
+    that ends with ``?`` is left out unless a row has a value.
+    """
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
 
     table = Table()
+    columns = [
+        column.removesuffix("?")
+        for column in columns
+        if not column.endswith("?") or any(_field(row, column[:-1]) for row in rows)
+    ]
     for column in columns:
         table.add_column(column.rpartition(".")[2].replace("_", " "), overflow="fold")
     for row in rows:

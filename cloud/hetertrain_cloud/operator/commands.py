@@ -324,7 +324,7 @@ COMMANDS = (
         "version list",
         "list a job's versions",
         "/jobs/{job}/versions",
-        "version at seconds num_updates num_nodes sync metrics evaluation "
+        "version at seconds num_updates num_nodes sync epsilon? key_holder? metrics evaluation "
         "is_kept is_promoted is_best",
         JOB,
         argument(

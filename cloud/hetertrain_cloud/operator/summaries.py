@@ -97,8 +97,12 @@ def latest_figures(job: Row) -> str:
 
 
 def version_row(version: Row) -> Row:
-    """Replace a version's metrics and evaluation with text."""
-    evaluation = version.get("evaluation")
+    """Replace a version's metrics, evaluation and privacy with text."""
+    evaluation, privacy = version.get("evaluation"), version.get("privacy")
+    version = {key: value for key, value in version.items() if key != "privacy"}
+    if privacy is not None:
+        version["epsilon"] = figure_text.epsilon(privacy)
+        version["key_holder"] = figure_text.key_holder(privacy)
     notes = (figure_text.waiting(evaluation), figure_text.problems(evaluation))
     return version | {
         "metrics": figure_text.figures(version["metrics"], evaluation) or None,
@@ -151,6 +155,8 @@ def _release_lines(release: Row) -> Iterator[Line]:
     if headline:
         yield "Headline", f"{headline['name']}, {figure_text.direction(headline)}"
     yield "Metrics", figure_text.figures(origin["metrics"], evaluation, headline) or "none"
+    yield "ε spent", figure_text.epsilon(origin.get("privacy"))
+    yield "Key holder", figure_text.key_holder(origin.get("privacy"))
     yield "Caveat", origin.get("caveat", "")
     yield "Problems", figure_text.problems(evaluation)
     yield "Parameters", _pairs(origin["parameters"])

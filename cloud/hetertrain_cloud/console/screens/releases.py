@@ -27,7 +27,7 @@ from hetertrain_cloud.console.elements import (
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.list_screen import Action, Column, List, Table, buttons
 from hetertrain_cloud.console.screens.nodes import node_cell
-from hetertrain_cloud.console.screens.versions import GROUPS, show_quality
+from hetertrain_cloud.console.screens.versions import GROUPS, privacy_facts, show_quality
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 
 Release = Mapping[str, Any]
@@ -242,6 +242,7 @@ def show_facts(release: Release) -> None:
             "By": release["created_by"],
             "Signed by": release["publisher"] or "nobody yet",
             "Approved by": release["approved_by"] or "",
+            **privacy_facts(origin["privacy"]),
             "Parameters": ", ".join(words.label_texts(origin["parameters"])),
             "Code": origin["package"] and (lambda: tag("code", origin["package"])),
             "Digest of the model": lambda: tag("code", origin["digest"]),

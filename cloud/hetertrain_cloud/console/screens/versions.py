@@ -30,6 +30,16 @@ from hetertrain_cloud.console.view import Screen, View, crumbs, to
 Version = Mapping[str, Any]
 SECONDS = 5.0
 KEPT, ALL = "Kept", "All versions"
+PLAIN = (
+    Column("Updates", "num_updates", "number"),
+    Column("Contributors", "num_nodes", "number"),
+    Column("Synchronisation", "sync", "number", phone=False),
+)
+PRIVATE = (
+    Column("Vehicles", "num_nodes", "number"),
+    Column("Epsilon spent", lambda version: figure_text.epsilon(version["privacy"])),
+    Column("Key holder", lambda version: figure_text.key_holder(version["privacy"])),
+)
 
 
 def kept(version: Version) -> dict[str, str] | None:
@@ -45,7 +55,9 @@ def kept(version: Version) -> dict[str, str] | None:
     return {"text": note, "tone": "warning"} if note else None
 
 
-def columns(job: str, headline: figure_text.Headline) -> tuple[Column, ...]:
+def columns(
+    job: str, headline: figure_text.Headline, *, is_private: bool = False
+) -> tuple[Column, ...]:
     """Return the columns of a job's versions."""
 
     def number(version: Version) -> dict[str, str]:
@@ -60,11 +72,21 @@ def columns(job: str, headline: figure_text.Headline) -> tuple[Column, ...]:
             lambda v: evaluations.metrics_cell(v["metrics"], v["evaluation"], headline),
             "link",
         ),
-        Column("Updates", "num_updates", "number"),
-        Column("Contributors", "num_nodes", "number"),
-        Column("Synchronisation", "sync", "number", phone=False),
+        *(PRIVATE if is_private else PLAIN),
         Column("Created", "at", "ago"),
     )
+
+
+def privacy_facts(privacy: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return what a version has spent, and under which plan; nothing for a plain job's."""
+    if privacy is None:
+        return {}
+    return {
+        "Epsilon spent": figure_text.epsilon(privacy),
+        "Key holder": figure_text.key_holder(privacy),
+        "Its fingerprint": lambda: tag("code", privacy["fingerprint"]),
+        "Privacy plan": lambda: tag("code", privacy["plan"]),
+    }
 
 
 class VersionActions:
@@ -143,7 +165,8 @@ async def build(view: View) -> None:
     """Make the screen."""
     name = view.path["name"]
     path, asked = f"/jobs/{name}", {"is_kept": True}
-    headline = (await view.api.get(path))["headline"]
+    first = await view.api.get(path)
+    is_private = first["specification"]["privacy"] is not None
     crumbs(("Jobs", "/jobs"), (name, path), here="versions")
     with view.head(name):
         state = Region(state_pill, name="span")
@@ -171,7 +194,7 @@ async def build(view: View) -> None:
             view,
             f"Versions of {name}",
             read,
-            columns(name, headline),
+            columns(name, first["headline"], is_private=is_private),
             actions.all(),
             key="version",
             nothing=("No version yet", "The first appears when the job has started."),
@@ -274,6 +297,7 @@ def origin(job: str, version: Version) -> dict[str, Any]:
         "Created": lambda: moment(version["at"], ago=False),
         "After": after,
         "Updates": f"{version['num_updates']:,} from {words.many(version['num_nodes'], 'node')}",
+        **privacy_facts(version["privacy"]),
         "Took": version["seconds"] is not None and words.duration(version["seconds"]),
         "Synchronisation": version["sync"] is not None and f"number {version['sync']:,}",
         "Parameters": ", ".join(words.label_texts(version["parameters"])),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from datetime import datetime
 from typing import Annotated, Any
 
@@ -30,6 +31,7 @@ from hetertrain_cloud.control.api.evaluations import (
     HeadlineShown,
     evaluation_shown,
 )
+from hetertrain_cloud.control.api.versions import PrivacyShown
 from hetertrain_cloud.control.database import find
 from hetertrain_cloud.control.fields import Body, LongLine, Name, like
 from hetertrain_cloud.control.groups import check_worst
@@ -42,6 +44,7 @@ from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError, conflict, not_found
 from hetertrain_cloud.control.tables import Job, Release, ReleaseVerdict
 from hetertrain_cloud.store.checkpoints import metadata_of
+from hetertrain_cloud.store.privacy_record import privacy_of
 
 VERSIONS_COUNTED = 500
 """Of these, up to the released one, contributors' shares are counted."""
@@ -83,6 +86,7 @@ class Origin(Body):
     )
     caveat: str = Field("", description="why it has no metrics, or approximate ones")
     without_metrics: bool = Field(False, description="whoever created it has waived them")
+    privacy: PrivacyShown | None = Field(None, description="null: the job is not private")
 
 
 class ReleaseShown(Body):
@@ -217,7 +221,9 @@ def _origin(plane: ControlPlane, job: str, version: int) -> dict[str, Any]:
         raise not_found("version", version)
     rows = history.after(max(0, version - VERSIONS_COUNTED), min(version, VERSIONS_COUNTED))
     shares = rules.contributors(rows)
+    cost = privacy_of(history, [version]).get(version)
     return {
+        "privacy": cost and asdict(cost),
         "package": row["package"],
         "parameters": row["parameters"] or {},
         "contributors": dict(list(shares.items())[:CONTRIBUTORS_MAX]),
