@@ -16,7 +16,7 @@ from hetertrain.text import printable
 from hetertrain_cloud.operator.login import URL_VARIABLE, connect
 
 LIST_PAGE, LIST_DEFAULT = 200, 1000
-PIPED_COLUMNS = 200
+PIPED_COLUMNS = 240
 """The width of tables that go to a file."""
 Row = dict[str, Any]
 Argument = tuple[tuple[str, ...], Row]
