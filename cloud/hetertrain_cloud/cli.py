@@ -35,11 +35,15 @@ def run_replay(arguments: argparse.Namespace) -> int:
     import sys
     from dataclasses import asdict
 
+    from hetertrain_cloud.aggregator.private.journal import replay_private
     from hetertrain_cloud.aggregator.replay import replay
+    from hetertrain_cloud.store.history import JobHistory
+    from hetertrain_cloud.store.privacy_record import plan_of
 
     settings = arguments.settings
     layout = settings.first_model(on_result=lambda _: None).layout
-    found = replay(settings.directory, layout)
+    is_private = bool(plan_of(JobHistory(settings.directory)))
+    found = (replay_private if is_private else replay)(settings.directory, layout)
     if arguments.json:
         sys.stdout.write(json.dumps(asdict(found) | {"is_clean": found.is_clean}, indent=2) + "\n")
     else:

@@ -20,6 +20,7 @@ from pydantic import (
 )
 
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, SyncPolicy, WeightPolicy
+from hetertrain.core.private import STEPS_MAX
 from hetertrain.core.strategies import BUILT_IN, StrategyConfig
 from hetertrain.core.turns import TURN_STEPS
 from hetertrain.errors import SettingsError
@@ -54,6 +55,7 @@ PRESET_OPTIONS = (
 PLAIN_OPTIONS = (
     *(name for name in PRESET_OPTIONS if name != "pace_steps"),
     *("policy", "pacing", "strategy", "strategy_options", "evaluate_on_nodes"),
+    *("compression", "new_run"),
 )
 """Options that have no effect in a private job."""
 
@@ -232,20 +234,28 @@ class JobOptions(BaseModel):
         defaults = JobOptions.model_fields
         if given := [n for n in PLAIN_OPTIONS if getattr(self, n) != defaults[n].default]:
             raise ValueError(f"a private job cannot have {', '.join(given)}")
+        if (self.pace_steps or 0) > STEPS_MAX:
+            raise ValueError(f"a private job's pace_steps is {STEPS_MAX} at most")
         return self
 
     def sync_policy(self) -> SyncPolicy:
         """Return the scheme's preset with what was set beside it."""
         if self.privacy is not None:
-            raise SettingsError("no aggregator runs private jobs yet")
+            raise SettingsError(
+                "a private job has no scheme: simulate it with hetertrain try --epsilon"
+            )
         given = {n: getattr(self, n) for n in PRESET_OPTIONS if getattr(self, n) is not None}
         if self.pace_seconds is not None:
             given["pace_steps"] = self.pace_steps  # The preset's could always come first.
         if self.compression != "auto":
             given["is_dense"] = self.compression == "off"
         given["evaluate_on_nodes"] = self.evaluate_on_nodes
-        given["parameters"] = json.dumps(self.parameters, sort_keys=True)
+        given["parameters"] = self.parameters_json()
         return replace(SYNC_PRESETS[self.policy], **given)
+
+    def parameters_json(self) -> str:
+        """Return the task's parameters as nodes get them."""
+        return json.dumps(self.parameters, sort_keys=True)
 
     def turn_steps(self) -> int:
         """Return the local steps of a vehicle's turn; 0: vehicles train all the time."""

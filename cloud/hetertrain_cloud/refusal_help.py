@@ -83,6 +83,29 @@ EXPLANATIONS: dict[str, Explanation] = {
     "content": Explanation(
         "What arrived is no update, is damaged, or is in another node's name.", _HOSTILE
     ),
+    "privacy": Explanation(
+        "A plain update was sent to a private job, or a masked report to a plain one.",
+        "It is for an earlier job of this name, and is dropped. If it goes on, upgrade the node.",
+    ),
+    "report": Explanation(
+        "A masked report is malformed, of another plan, or not signed by its vehicle.",
+        "The other reports still count. If it goes on, revoke the vehicle, or its gateway.",
+    ),
+    "repeated": Explanation(
+        "The vehicle has sent a report of this number before.",
+        "Usual once after a restore. Otherwise the vehicle's privacy ledger was reset.",
+    ),
+    "ended": Explanation(
+        "The report came after the private job's last batch.", "Nothing.", is_usual=True
+    ),
+    "batch_norm": Explanation(
+        "A batch's sum is longer than clipped reports can make it, so it made no version.",
+        "One of its vehicles is faulty or hostile: look for one that is in each dropped batch.",
+    ),
+    "frame_privacy": Explanation(
+        "The node's software knows no private jobs, so it gets no model.",
+        "Upgrade it: gateways first, then vehicles.",
+    ),
     "frame_foreign": Explanation(
         "Something was sent that is not of this protocol.",
         "Look for another program that publishes on the fleet's topics.",

@@ -11,9 +11,10 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from hetertrain.core.aggregation.relay import contributors
-from hetertrain.core.frames import unpack_as
+from hetertrain.core.frames import carries, unpack_as
 from hetertrain.core.gateway import WAITING_MAX, Gateway
 from hetertrain.core.messages import Update
+from hetertrain.core.private import MaskedReport
 from hetertrain.core.queue import Key, bases_max
 from hetertrain.errors import FrameError
 from hetertrain.logging import Logger
@@ -52,7 +53,9 @@ class Backlog:
         self.store = store
         self.inbox_bytes_max = inbox_bytes_max
         self.outbox = Outbox(store, first_seq)
-        self._inbox = Inbox(store)
+        self.inbox = Inbox(store)
+        self.reports: dict[int, int] = {}
+        """The masked reports that ``recover`` has found: their sizes, by the ids of records."""
         self._log = log
         self._records: dict[Key, tuple[int, int]] = {}
         """Of each update: the id of its record, and how long that is."""
@@ -69,13 +72,16 @@ class Backlog:
         What is damaged or of no use is forgotten.
         """
         useless = []
-        for number, content in self._inbox.all():
+        for number, content in self.inbox.all():
+            if carries(content, MaskedReport):
+                self.reports[number] = len(content)
+                continue
             update = self._read(content)
             if update is not None and machine.recollect(update, now):
                 self._note(update, number)
             else:
                 useless.append(number)
-        self._inbox.delete(useless)
+        self.inbox.delete(useless)
         pending = self.outbox.pending()
         if pending is None:
             return None
@@ -98,7 +104,7 @@ class Backlog:
     def accept(self, update: Update) -> None:
         """Store an update as it came."""
         assert update.frame, "it came over the wire"
-        (number,) = self._inbox.append([update.frame])
+        (number,) = self.inbox.append([update.frame])
         self._note(update, number)
         if self._recent_bytes + len(update.frame) <= RECENT_BYTES_MAX:
             self._recent[update.node, update.seq] = update
@@ -115,7 +121,7 @@ class Backlog:
         self._recent_bytes -= sum(len(update.frame) for update in recent)
         gone = [self._records.pop(key) for key in keys]
         self.num_bytes -= sum(num_bytes for _, num_bytes in gone)
-        self._inbox.delete([number for number, _ in gone])
+        self.inbox.delete([number for number, _ in gone])
 
     def load(
         self, keys: Iterable[Key], take: Callable[[Loaded, bool, float], bool], now: float

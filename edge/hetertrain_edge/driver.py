@@ -20,6 +20,7 @@ import json
 from collections import Counter
 from dataclasses import asdict, replace
 from logging import ERROR, WARNING
+from math import inf
 from pathlib import Path
 from typing import Literal
 
@@ -40,6 +41,7 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
+from hetertrain.core.private import PRIVATE, Call, MaskedReport
 from hetertrain.core.tiers import Tier
 from hetertrain.errors import StoreError
 from hetertrain.link.cell import Cell
@@ -60,6 +62,7 @@ from hetertrain.wire.uplink import Heard, Uplink
 from hetertrain_edge.backlog import INBOX_BYTES_MAX, Loaded
 from hetertrain_edge.cell_versions import CellVersions
 from hetertrain_edge.forwarding import Form, Passage
+from hetertrain_edge.private_cell import PrivateCell
 from hetertrain_edge.stores import Stores
 
 INVITATION_NOTE = "invitation"
@@ -107,6 +110,7 @@ class GatewayDriver:
         # Nodes may hold a version before their gateway does: until then they keep their work.
         self.cell.limit(0)
         self._rhythm = rhythm
+        self.private = PrivateCell(self.cell, self._north, first_seq, rhythm, log)
         self.machine: Gateway | None = None
         self.num_partials = 0
         self.offered: int | None = None
@@ -153,6 +157,7 @@ class GatewayDriver:
         machine = self.machine = self._build_machine(head)
         backlog, forwarding = self._stores.backlog, self._stores.forwarding
         pending = backlog.recover(machine, now)
+        self.private.take_up(backlog, now, is_private=head.config.policy.name == PRIVATE)
         if pending is not None:
             if forwarding.leaves_out(pending.content):
                 self._add_up_again(pending, machine, now)
@@ -218,14 +223,15 @@ class GatewayDriver:
     @property
     def backlog(self) -> tuple[int, int]:
         """How many updates the cloud has not settled, and their bytes."""
-        return len(self._stores.backlog), self._stores.backlog.num_bytes
+        backlog, (reports, report_bytes) = self._stores.backlog, self.private.backlog
+        return len(backlog) + reports, backlog.num_bytes + report_bytes
 
     def drain(self, is_draining: bool, now: float) -> None:
         """Take no more updates, and forward without delay; or work as before. A vehicle that gets
         no verdict keeps its update for another cell.
         """
         if is_draining or self._is_draining:
-            self._is_draining = is_draining
+            self._is_draining = self.private.is_draining = is_draining
             self._step(Pull(), now)
 
     @property
@@ -237,7 +243,15 @@ class GatewayDriver:
         if self._stores.failure:
             return min(links, self._stores.retry_at)
         local_due_at = self._versions.local_due_at(self.machine, self._down_since)
-        return min(links, self._machine_wakes_at, local_due_at)
+        forwards_at = self.private.due_at if self._may_forward_reports else inf
+        return min(links, self._machine_wakes_at, local_due_at, forwards_at)
+
+    @property
+    def _may_forward_reports(self) -> bool:
+        """Whether no partial of an earlier, plain job has the uplink."""
+        machine = self.machine
+        is_private = machine is not None and machine.policy.name == PRIVATE
+        return is_private and self.offered is None and not (machine and machine.in_flight)
 
     def tick(self, now: float) -> None:
         """Do what is due."""
@@ -259,6 +273,8 @@ class GatewayDriver:
         if now >= self._versions.local_due_at(self.machine, self._down_since):
             assert self.machine is not None, "without it none is due"
             self._versions.make_local(self.machine, now)
+        if self._may_forward_reports:
+            self.private.tick(now)
         self._stores.newest.tick(now)
 
     def _commit(self, now: float) -> None:
@@ -278,6 +294,7 @@ class GatewayDriver:
 
     def _fail(self, error: StoreError, now: float) -> None:
         self._stores.fail(error, now)
+        self.private.let_go(now)
         self.cell.limit(0)
 
     def take(self, side: Side, event: mqtt.Event, now: float) -> None:
@@ -307,6 +324,8 @@ class GatewayDriver:
             for result in event.results:
                 self.uplink.evaluation.deliver(result)
             self.cell.acknowledge(event, now)
+        elif isinstance(event, MaskedReport):
+            self.private.accept(event, now)
         elif isinstance(event, Content) and not isinstance(event, Update):
             detail = "a gateway merges updates, not partials"
             self.cell.answer(quarantine(event, Reason.PARTIAL, detail), now)
@@ -323,8 +342,13 @@ class GatewayDriver:
                 self._relay_order()
             case Tier(name):
                 self._log.info("tier_changed", tier=name)
+            case Call():
+                self.private.take_call(event, now)
+                self._report(now)
+                self._north.apply(self.uplink.beat(now), now)
             case Verdict():
-                self._settle(event, now)
+                if not self.private.settle(event, now):
+                    self._settle(event, now)
             case Fetched():
                 self._relay_plan(now)
             case Invitation():
@@ -355,6 +379,7 @@ class GatewayDriver:
 
     def _take_model(self, model: Model, now: float) -> None:
         """Pass a version on to the cell, and learn it."""
+        self.private.be(now, is_private=model.config.policy.name == PRIVATE)
         self._versions.take(model, now)
         if not self._stores.failure:
             self._learn(model, now)
@@ -411,7 +436,7 @@ class GatewayDriver:
     def _limit(self) -> None:
         """Take in no more than there is room for."""
         assert self.machine is not None, "there is a version to work on"
-        is_well = not self._stores.failure and not self._is_draining
+        is_well = not (self._stores.failure or self._is_draining or self.private.is_full)
         self.cell.limit(self._stores.backlog.room_bytes(self.machine) if is_well else 0)
 
     def _forward(self, batch: Batch, machine: Gateway, now: float) -> None:
@@ -505,13 +530,15 @@ class GatewayDriver:
             text = f"the inbox is full ({mib} MiB), nodes keep their updates: {why}"
             return Waiting("inbox", text)
         if not away:
-            return Waiting("order", rests) if rests else self.machine.waiting_for()
+            if rests:
+                return Waiting("order", rests)
+            return self.private.waiting_for(now) or self.machine.waiting_for()
         number = self._versions.local_number
         own = f"; local version {number} on {self.machine.version}" if number else ""
         return Waiting("cloud", away + own)
 
     def _report(self, now: float) -> None:
-        backlog, fetched = self._stores.backlog, self.uplink.evaluation
+        (backlog_updates, backlog_bytes), fetched = self.backlog, self.uplink.evaluation
         votes = self.cell.downlink.turns.present
         has_job = self.uplink.state.job != topics.NO_JOB
         doing = "joining" if self.machine is None and has_job else "collecting"
@@ -520,13 +547,13 @@ class GatewayDriver:
             doing = "resting"
         self.uplink.report(
             replace(
-                self.uplink.state,
+                self.private.stated(now),
                 owes=bool(
                     fetched.lacks or fetched.unsent or self.cell.downlink.evaluation.awaited()
                 ),
                 votes=(votes.able, votes.learning),
-                backlog_updates=len(backlog),
-                backlog_bytes=backlog.num_bytes,
+                backlog_updates=backlog_updates,
+                backlog_bytes=backlog_bytes,
                 active=sum(each.active for each in self.cell.downlink.nodes.values()),
                 doing=f"{doing}; {self.own_work}"[:500] if self.own_work else doing,
                 waiting_for=self._waiting_for(now).text[:500],

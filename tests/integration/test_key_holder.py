@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import queue
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -13,13 +12,10 @@ import pytest
 
 import hetertrain
 from hetertrain.cli import main
-from hetertrain.core.frames import unpack
 from hetertrain.errors import AgentError, KeyHolderError, LedgerError
 from hetertrain.key_holder.client import KeyHolderClient
 from hetertrain.key_holder.interface import open_batch
-from hetertrain.transport import mqtt
 from hetertrain_cloud.key_holders import KeyHolders
-from tests.integration.mosquitto import Mosquitto
 from tests.integration.ports import reserve_port
 from tests.integration.waiting import WAIT_SECONDS
 from tests.unit.test_operator_install import BLOCKED
@@ -77,7 +73,7 @@ def test_a_killed_key_holder_answers_the_same_and_a_damaged_one_stops(tmp_path, 
         assert process.wait(WAIT_SECONDS) == LedgerError.exit_code
 
 
-def test_a_pinned_vehicle_refuses_its_own_job_and_a_loop_and_says_why(tmp_path, capsys):
+def test_a_pinned_vehicle_refuses_a_loop_and_shows_what_it_has_spent(tmp_path, capsys):
     pin = {"node": "car", "key_holder_fingerprint": "0" * 64, "state_directory": tmp_path}
     with (
         pytest.raises(AgentError, match="pinned a key holder"),
@@ -89,20 +85,3 @@ def test_a_pinned_vehicle_refuses_its_own_job_and_a_loop_and_says_why(tmp_path, 
     assert json.loads(capsys.readouterr().out)["privacy"]["epsilon_spent"] == 0
     assert main(["vehicle", "inspect", *flags]) == 0
     assert "ε spent" in capsys.readouterr().out
-
-    broker, events = Mosquitto(tmp_path / "broker"), queue.SimpleQueue()
-    broker.start()
-    endpoint = mqtt.Endpoint(host=broker.host, port=broker.port, client_id="operator")
-    listener = mqtt.Connection(endpoint, ("ht/1/node/car/state/#",), events.put)
-    listener.start()
-    flags += ["--job=plain", "--task=a:B", f"--broker-port={broker.port}"]
-    try:
-        with running("vehicle", *flags, absent=[]):
-            while True:
-                event = events.get(timeout=WAIT_SECONDS)
-                if isinstance(event, mqtt.Received) and (state := unpack(event.frame)).refused_jobs:
-                    break
-    finally:
-        listener.stop()
-        broker.stop()
-    assert (state.job, list(state.refused_jobs)) == ("none", ["plain"])

@@ -152,7 +152,10 @@ def test_the_page_has_the_fields_and_a_vector_of_all_that_a_vehicle_speaks() -> 
     spoken = [known[int(row[0])] for row in rows(MESSAGES, "Numbers") if row[0].isdigit()]
     assert {kind.__name__ for kind in spoken} == FRAMES.keys()
     for kind in spoken:  # It grows by the nested structures.
-        assert [row[:3] for row in rows(MESSAGES, kind.__name__)] == table_of(kind, spoken), kind
+        table = table_of(kind, spoken)
+        if f"# {kind.__name__}\n\nThe fields of `{kind.__base__.__name__}`" in MESSAGES:
+            table = [row for row in table if row not in table_of(kind.__base__, [])]
+        assert [row[:3] for row in rows(MESSAGES, kind.__name__)] == table, kind
     assert set(re.findall(r"^### (\w+)", MESSAGES, re.MULTILINE)) == {k.__name__ for k in spoken}
 
 

@@ -13,13 +13,15 @@ from collections.abc import Callable
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from hetertrain.core.local_model import LocalModel
-from hetertrain.core.messages import Assignment
+from hetertrain.core.messages import Assignment, NodeState
 from hetertrain.core.policy import SYNC_PRESETS
+from hetertrain.core.private import restate
 from hetertrain.core.tiers import TIERS
 from hetertrain.core.worker import Worker
-from hetertrain.errors import TrainError
+from hetertrain.errors import SettingsError, TrainError
 from hetertrain.logging import get_logger, last_lines
 from hetertrain.ota.downloads import Downloads
 from hetertrain.service import Mailbox, Stop, first_number, node_claim, report_damage, resident_mib
@@ -40,6 +42,7 @@ from hetertrain_vehicle.link import Linked, VehicleLink
 from hetertrain_vehicle.listed_cells import ListedCells
 from hetertrain_vehicle.ota.assignment import Choice
 from hetertrain_vehicle.ota.releases import Releases
+from hetertrain_vehicle.private.kind import note_privacy, works_privately
 from hetertrain_vehicle.rules.allowance import Transfers
 from hetertrain_vehicle.rules.budgets import Ledger
 from hetertrain_vehicle.rules.network_type import LinkType
@@ -54,6 +57,9 @@ from hetertrain_vehicle.rules.sources import SignalSource, open_source
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.statistics.questions import Answered, AnsweringProcess, Questions
 from hetertrain_vehicle.training.trainer_supervisor import Said, TrainerSource, TrainerSupervisor
+
+if TYPE_CHECKING:
+    from hetertrain_vehicle.private.driver import PrivateDriver
 
 LAST_REPORT_SECONDS = 2.0
 """How long an agent that is to end waits for what its trainer still reports."""
@@ -71,6 +77,7 @@ CHECK_BYTES = 1 << 16
 """And after how much traffic: a fast link could use up a reserve within a second."""
 
 
+U = TypeVar("U", bound=Uplink)
 Input = Linked | Said | SignalsHeard | Done | Answered
 
 
@@ -78,17 +85,23 @@ class Agent:
     """One vehicle at work."""
 
     def __init__(
-        self, settings: VehicleSettings, trainers: TrainerSource, choice: Choice | None = None
+        self,
+        settings: VehicleSettings,
+        trainers: TrainerSource,
+        choice: Choice | None = None,
+        *,
+        is_private: bool | None = None,
+        takes_signals: bool = True,
     ) -> None:
-        """``choice``: of the jobs that the control plane names; None: the settings name one."""
-        self._refused_jobs: dict[str, str] = {}
-        if choice is None and settings.job and settings.plain_refusal:
-            # It stays connected without a job, so that its heartbeat can tell the operator why.
-            topics.check_name("job", settings.job)
-            self._refused_jobs = {settings.job: settings.plain_refusal}
-            get_logger().error("job_refused", job=settings.job, reason=settings.plain_refusal)
-            settings = settings.model_copy(update={"job": ""})
+        """``choice``: of the jobs that the control plane names; None: the settings name one.
+        ``is_private``: what that job has just turned out to be. Unless it ``takes_signals``, its
+        caller calls ``stop``.
+        """
+        self._takes_signals = takes_signals and choice is None
         self._state = settings.state()
+        self.is_private = works_privately(settings, choice) if is_private is None else is_private
+        self.is_misplaced = False
+        """It has ended because its own job is not of the kind that it took it for."""
         self._choice = choice
         self._job = None if choice is None else choice.job
         if choice is not None and choice.lacks:
@@ -137,7 +150,7 @@ class Agent:
         Raises:
             TrainError: there is no such task, or its only trainer has failed.
         """
-        if self._choice is None:
+        if self._takes_signals:
             self._mailbox.stop_on_signals()
         self._start()
         try:
@@ -156,43 +169,76 @@ class Agent:
     def _start(self) -> None:
         """Connect; the trainer, which is slower, comes later."""
         settings = self._settings
-        tier = TIERS[settings.tier]
         settings.job_directory.mkdir(parents=True, exist_ok=True)
         store = Store(settings.job_directory / FILE, page_bytes=PAGE_BYTES, log_bytes=LOG_BYTES)
         report_damage(store, self._log)
-        outbox = Outbox(store, first_number())
-        worker = Worker(
-            node=settings.node,
-            policy=SYNC_PRESETS["sap"],
-            tier=tier,
-            examples=0,
-            layout="",
-            next_seq=outbox.next_seq,
-            local=LocalModel(new_memory),
-        )
-        uplink = Uplink(
-            self._state,
-            tier,
-            follows_link=settings.follow_link and not settings.limit_link,
-            sign=settings.signer(),
-            is_assigned=self._choice is not None or settings.fleet_key is not None,
-            check=settings.verifier(),
-            evaluation=EvaluationClient(new_memory),
-            log_share=LogShare(last_lines if settings.share_log else None),
-        )
-        self._answering = AnsweringProcess(settings, self._mailbox.put)
-        keys = uplink.sign, uplink.check
-        self._questions = Questions(settings, self._answering.start, keys, self._log)
         self._link = VehicleLink(
-            lambda put, listens: self._connect(uplink, put, listens=listens), self._mailbox.put
+            lambda put, listens: self._connect(self._driver.uplink, put, listens=listens),
+            self._mailbox.put,
         )
-        self._driver = VehicleDriver(worker, uplink, outbox, self._link, self._trainer, self._log)
+        build = self._private_driver if self.is_private else self._plain_driver
+        self._driver: VehicleDriver | PrivateDriver = build(store)
+        self._answering = AnsweringProcess(settings, self._mailbox.put)
+        keys = self._driver.uplink.sign, self._driver.uplink.check
+        self._questions = Questions(settings, self._answering.start, keys, self._log)
         self._trainer.driver = self._driver
         self._driver.on_order = self._take_order
         self._driver.await_trainer()
         self._driver.recover(time.monotonic(), WriterThreads(self._mailbox.put))
         self._stop_renewer = settings.start_renewer()
-        self._log.info("agent_started", tier=settings.tier)
+        self._log.info("agent_started", tier=settings.tier, is_private=self.is_private)
+
+    def _uplink(self, kind: type[U], state: NodeState, **more: Any) -> U:
+        settings = self._settings
+        return kind(
+            state,
+            TIERS[settings.tier],
+            follows_link=settings.follow_link and not settings.limit_link,
+            sign=settings.signer(),
+            is_assigned=self._choice is not None or settings.fleet_key is not None,
+            check=settings.verifier(),
+            **more,
+        )
+
+    def _plain_driver(self, store: Store) -> VehicleDriver:
+        settings = self._settings
+        if settings.plain_refusal:
+            raise SettingsError(f"the vehicle refuses {settings.job}: {settings.plain_refusal}")
+        outbox = Outbox(store, first_number())
+        worker = Worker(
+            node=settings.node,
+            policy=SYNC_PRESETS["sap"],
+            tier=TIERS[settings.tier],
+            examples=0,
+            layout="",
+            next_seq=outbox.next_seq,
+            local=LocalModel(new_memory),
+        )
+        uplink = self._uplink(
+            Uplink,
+            self._state,
+            evaluation=EvaluationClient(new_memory),
+            log_share=LogShare(last_lines if settings.share_log else None),
+        )
+        return VehicleDriver(worker, uplink, outbox, self._link, self._trainer, self._log)
+
+    def _private_driver(self, store: Store) -> PrivateDriver:
+        # Late: a plain agent stays without the privacy mechanism.
+        from hetertrain_vehicle.private.driver import PrivateDriver
+        from hetertrain_vehicle.private.uplink import PrivateUplink
+
+        state = restate(replace(self._state, follows=False, active=0), is_private=True)
+        return PrivateDriver(
+            self._uplink(PrivateUplink, state),
+            store,
+            self._settings.privacy_budget(),
+            self._link,
+            self._trainer,
+            self._log,
+            first_seq=first_number(),
+            plain_refusal=self._settings.plain_refusal,
+            new_memory=new_memory,
+        )
 
     def _connect(
         self, uplink: Uplink, put: Callable[[mqtt.Event], None], *, listens: bool
@@ -228,6 +274,10 @@ class Agent:
                 return
             if event is not None:
                 self._take(event, now)
+            if self._choice is None and self._driver.is_misplaced:
+                self.is_misplaced = True
+                note_privacy(self._settings, self._log, is_private=not self.is_private)
+                return
             if self._choice is not None:
                 if self._choice.job != self._job:
                     self._hear_out_trainer(now + LAST_REPORT_SECONDS)
@@ -342,7 +392,7 @@ class Agent:
             rss_mib=resident_mib(),
             position=coarse_position(self._table.known(now, POSITION)) if is_shared else None,
             room_bytes=ledger.room_bytes(now),
-            refused_jobs=self._refused_jobs if self._choice is None else self._choice.refused,
+            refused_jobs={} if self._choice is None else self._choice.refused,
             releases=self._releases.look(permission.install, now),
         )
         self._driver.permit(permission.train, now)
@@ -353,9 +403,9 @@ class Agent:
             self._choice.check_scratch()
 
     def _transfers(self) -> Transfers:
-        worker, uplink = self._driver.worker, self._driver.uplink
+        uplink = self._driver.uplink
         return Transfers(
-            num_updates=worker.num_updates,
+            num_updates=self._driver.num_updates,
             update_bytes=uplink.offered_bytes,
             model_bytes=uplink.model_bytes,
             awaited_bytes=uplink.awaited_bytes,
@@ -403,8 +453,7 @@ class Agent:
         """
         since, num_bytes = self._joins_since
         is_late = now > since + ALONE_PATIENCES * self._settings.cell_patience_seconds
-        driver = self._driver
-        waits = driver.worker.version == -1 and not driver.rests and not driver.uplink.invitation
+        waits = self._driver.awaits_aggregator
         return is_late and waits and self._link.bytes_down < num_bytes + MODEL_BEGINS_BYTES
 
     def _use_link(self, permission: Permission, cell: str, now: float) -> None:
@@ -447,7 +496,7 @@ class Agent:
         self._count_processor(datetime.now())
         self._permissions.ledger.save(math.inf)
         self._owner.close()
-        self._log.info("agent_stopped", updates=self._driver.worker.num_updates)
+        self._log.info("agent_stopped", updates=self._driver.num_updates)
 
     def _close(self) -> None:
         self._mailbox.close()
@@ -461,6 +510,8 @@ class Agent:
             job = self._choice.job
             where = "no job" if job is None else job.job
             farewell = uplink.farewell("link_closed", f"goes over to {where}")
+        elif self.is_misplaced:
+            farewell = uplink.farewell("link_closed", "starts again for another kind of job")
         elif self._has_failed:
             farewell = uplink.farewell("train_failed", uplink.state.failure)
         self._link.close(farewell)

@@ -7,7 +7,6 @@ import importlib.util
 import json
 import signal
 import sys
-import threading
 from collections.abc import Sequence
 from pathlib import Path
 from types import FrameType
@@ -20,6 +19,7 @@ from hetertrain.errors import SettingsError, install_advice
 from hetertrain.storage.outputs import check_file
 
 if TYPE_CHECKING:
+    from hetertrain_vehicle.agent import Agent
     from hetertrain_vehicle.settings import VehicleSettings
     from hetertrain_vehicle.training.trainer_supervisor import TrainerSource
 
@@ -28,6 +28,7 @@ NEEDS = ()
 
 
 INTEGERS_SHOWN = 16
+NO_PRIVATE_LOOP = "hetertrain.join cannot train in one; write a Task, and run hetertrain vehicle"
 
 
 def add_vehicle_arguments(parser: argparse.ArgumentParser) -> None:
@@ -45,7 +46,8 @@ def run_vehicle(arguments: argparse.Namespace) -> int:
     forget_secrets(type(settings))
     if arguments.trainer_fd is not None:
         if settings.plain_refusal:  # The loop would wait for ever.
-            raise SettingsError(f"the vehicle refuses {settings.job}: {settings.plain_refusal}")
+            text = "its owner has pinned a key holder, so it takes private jobs only"
+            raise SettingsError(f"the vehicle refuses {settings.job}: {text}; {NO_PRIVATE_LOOP}")
         useless = sorted(name for name in settings.model_fields_set if name.startswith("trainer_"))
         if useless:
             raise SettingsError(
@@ -54,7 +56,11 @@ def run_vehicle(arguments: argparse.Namespace) -> int:
             )
         if "takes_turns" not in settings.model_fields_set:  # A loop may count on its iterations.
             settings = settings.model_copy(update={"takes_turns": False})
-        return Agent(settings, GivenTrainer.at(arguments.trainer_fd)).run()
+        agent = Agent(settings, GivenTrainer.at(arguments.trainer_fd), is_private=False)
+        agent.run()
+        if agent.is_misplaced:
+            raise SettingsError(f"{settings.job} is a private job: {NO_PRIVATE_LOOP}")
+        return 0
     if not settings.job:
         return _work_as_assigned(settings)
     if settings.task is None:
@@ -62,7 +68,37 @@ def run_vehicle(arguments: argparse.Namespace) -> int:
             "vehicle needs task: give --task, HETERTRAIN_VEHICLE_TASK, or task in [vehicle] of "
             "hetertrain.toml; or train in a loop of your own with hetertrain.join"
         )
-    return Agent(settings, _trainers(settings)).run()
+    return _work_on_own_job(settings)
+
+
+class _Stopping:
+    """Stops the present agent at SIGTERM or SIGINT, and keeps the next from starting."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self.agent: Agent | None = None
+        signal.signal(signal.SIGTERM, self._stop)
+        signal.signal(signal.SIGINT, self._stop)
+
+    def _stop(self, _number: int, _frame: FrameType | None) -> None:
+        self.is_set = True
+        if self.agent is not None:
+            self.agent.stop()
+
+
+def _work_on_own_job(settings: VehicleSettings) -> int:
+    """Work on the job that the settings name. Its aggregator says whether it is private."""
+    from hetertrain_vehicle.agent import Agent
+
+    stopping, is_private = _Stopping(), None
+    while True:
+        agent = Agent(settings, _trainers(settings), is_private=is_private, takes_signals=False)
+        stopping.agent = agent
+        if not stopping.is_set:
+            agent.run()
+        if not agent.is_misplaced:
+            return 0
+        is_private = not agent.is_private
 
 
 def _work_as_assigned(settings: VehicleSettings) -> int:
@@ -75,19 +111,11 @@ def _work_as_assigned(settings: VehicleSettings) -> int:
 
     check_folder(settings.directory)  # The choice tidies the folder before an agent looks at it.
     choice = Choice(settings, get_logger(node=settings.node))
-    stopping, agent = threading.Event(), None
-
-    def stop(_number: int, _frame: FrameType | None) -> None:
-        stopping.set()
-        if agent is not None:
-            agent.stop()
-
-    signal.signal(signal.SIGTERM, stop)
-    signal.signal(signal.SIGINT, stop)
+    stopping = _Stopping()
     while True:
         chosen = choice.settings()
-        agent = Agent(chosen, _trainers(chosen, choice.code), choice)
-        if stopping.is_set():
+        agent = stopping.agent = Agent(chosen, _trainers(chosen, choice.code), choice)
+        if stopping.is_set:
             return 0
         try:
             agent.run()

@@ -31,6 +31,7 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
+from hetertrain.core.private import PRIVATE, Call
 from hetertrain.core.tiers import Tier
 from hetertrain.core.worker import Event, NotStored, Ready, TrainerReplaced, Worker
 from hetertrain.errors import FrameError, LayoutError, StoreError
@@ -109,6 +110,9 @@ class VehicleDriver:
         """When the job lets a vehicle train, and use its link."""
         self.on_order: Callable[[Assignment], None] = lambda _order: None
         """Takes what the control plane wants of the vehicle."""
+        self.is_misplaced = False
+        """The job has turned out to be private, which takes another driver."""
+        self._label = uplink.state.label
         self._has_code = True
         self.circumstances = Circumstances()
         """What goes out with the next heartbeat."""
@@ -154,6 +158,16 @@ class VehicleDriver:
         """Whether the vehicle may not train now."""
         may_not = self._is_ordered_to_rest or bool(self._refusal)
         return may_not or not self._has_job or not self._has_code
+
+    @property
+    def num_updates(self) -> int:
+        """How many updates it has made since its start."""
+        return self.worker.num_updates
+
+    @property
+    def awaits_aggregator(self) -> bool:
+        """Whether the vehicle could work, and nobody in its cell has answered."""
+        return self.worker.version == -1 and not self.rests and not self.uplink.invitation
 
     def permit(self, refusal: str, now: float) -> None:
         """Train on where ``refusal`` is empty; else rest, and say so."""
@@ -276,8 +290,7 @@ class VehicleDriver:
         # A loop of the user's own says with its first report how many it has.
         self.worker.examples = trainer.examples or self.worker.examples
         self.worker.layout = trainer.layout
-        self.uplink.state = replace(self.uplink.state, label=trainer.label)
-        self._ready = trainer
+        self._label, self._ready = trainer.label, trainer
         self._match_layout()
         self.uplink.require_layout(self.worker.layout)
 
@@ -391,6 +404,8 @@ class VehicleDriver:
         worker, own = self.worker, self.circumstances
         doing_now, waiting_for = self._activity()
         latitude, longitude = own.position or (None, None)
+        # A label is data, and the job may yet turn out to be private.
+        is_plain = worker.version != -1 or self.uplink.invitation is not None
         self.uplink.report(
             replace(
                 self.uplink.state,
@@ -399,6 +414,7 @@ class VehicleDriver:
                 need=self._need(),
                 doing=doing or doing_now,
                 waiting_for=waiting_for,
+                label=self._label if is_plain else "",
                 steps=worker.num_steps,
                 step_seconds=self._step_seconds,
                 updates=worker.num_updates,
@@ -429,6 +445,10 @@ class VehicleDriver:
 
     def _hear(self, event: Heard, now: float) -> None:
         match event:
+            case Call():
+                self.is_misplaced |= bool(event.plan)
+            case Model() if event.config.policy.name == PRIVATE:
+                self.is_misplaced = True
             case Model():
                 self._take_model(event, now)
                 self.participation.take_model(event, now)

@@ -206,6 +206,11 @@ class VehicleSettings(BrokerSettings):
         description="send only masked reports for the key holder of this fingerprint, and refuse "
         "plain jobs",
     )
+    share_verdicts: bool | None = Field(
+        None,
+        description="tell the cloud the state, metrics and verdict of each release, which no "
+        "privacy budget counts; unset: unless key_holder_fingerprint is set",
+    )
     max_epsilon: float | None = Field(
         None,
         gt=0,
@@ -226,7 +231,16 @@ class VehicleSettings(BrokerSettings):
             raise ValueError(
                 "max_epsilon needs key_holder_fingerprint: otherwise the cloud can sign any plan"
             )
+        for name in ("share_position", "share_log"):
+            if getattr(self, name) and self.key_holder_fingerprint is not None:
+                raise ValueError(f"{name} has no effect with key_holder_fingerprint: leave it out")
         return self
+
+    @property
+    def shares_verdicts(self) -> bool:
+        """Whether the heartbeat says how releases are doing."""
+        is_default = self.share_verdicts is None
+        return self.key_holder_fingerprint is None if is_default else bool(self.share_verdicts)
 
     @property
     def plain_refusal(self) -> str:

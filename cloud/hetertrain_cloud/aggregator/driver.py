@@ -187,6 +187,8 @@ class JobDriver:
             self._checkpoints.save(
                 initial, machine.snapshot(), self._files.metadata(self._parameters)
             )
+        elif "privacy" in stored.snapshot:
+            raise SettingsError(f"the job in {self._directory} is private: give its [privacy]")
         else:
             machine = restored(stored, layout)
         damaged: list[FrameError] = []
@@ -266,6 +268,11 @@ class JobDriver:
         path.unlink()
         self._log.warning("rolled_back", version=version, rolled_back_to=older.version)
         return machine
+
+    @property
+    def newest(self) -> tuple[str, Checkpoint]:
+        """The present run, and its newest version."""
+        return self.machine.gate.run_id, self.machine.checkpoint
 
     @property
     def wakes_at(self) -> float:

@@ -64,6 +64,8 @@ def replay(directory: Path, layout: ParameterLayout) -> Replay:
         stored = store.load(is_oldest=True)
         if stored is None:
             raise StoreError(f"{directory} has no checkpoint of this task: nothing to begin from")
+        if "privacy" in stored.snapshot:
+            raise StoreError(f"{directory} has a private job, whose journal has no updates")
         digests = dict(journal.execute("SELECT version, digest FROM versions"))
         first = last = stored.checkpoint.version
         updates, different = 0, []

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 from pydantic import Field
 
@@ -40,6 +40,9 @@ from hetertrain_cloud.evaluation.evaluator import Evaluated
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
 from hetertrain_cloud.options import JobOptions, TaskReference
 from hetertrain_cloud.store.checkpoints import CheckpointStore
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
 
 STATUS_SECONDS = 0.5
 STORE_RETRY_SECONDS = 2.0
@@ -70,6 +73,20 @@ class AggregatorSettings(JobOptions, BrokerSettings):
     parked_nodes: tuple[str, ...] = Field(
         (),
         description="vehicles that count as part of the fleet for a week before they first connect",
+    )
+
+    key_holders_file: Path | None = Field(
+        None, description="TOML file with the addresses of the key holders that privacy may name"
+    )
+    own_key_holder_state: Path | None = Field(
+        None,
+        description="state directory of the cloud's own key holder, unless key_holders_file lists "
+        "that; a backup must never restore it",
+    )
+    plan_instance: str = Field(
+        "",
+        max_length=128,
+        description="tells a private job from earlier ones of its name; unset: its folder does",
     )
 
     @property
@@ -148,6 +165,8 @@ class AggregatorService:
         self._link: Link = self._connection
         if self._fence is not None:
             self._link = self._fence.guard(self._connection)
+        self._caller = WriterThreads(self._mailbox.put)
+        """Calls a private job's key holder."""
         self._driver = self._build_driver(first_model.initial)
         self._status_at = 0.0
         self.outcome = ""
@@ -172,8 +191,38 @@ class AggregatorService:
         subscriptions = (*Downlink(job, topics.CLOUD_CELL).subscriptions, outdated)
         return mqtt.Connection(endpoint, subscriptions, self._mailbox.put, claim=claim)
 
-    def _build_driver(self, initial: Checkpoint) -> JobDriver:
+    def _build_private_driver(self, initial: Checkpoint, name: str | None) -> PrivateJobDriver:
+        # Late: a plain job's aggregator stays without the key holder's client.
+        from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
+        from hetertrain_cloud.key_holders import KeyHolders
+
         settings = self._settings
+        sign, check = settings.signer(), settings.verifier()
+        downlink = Downlink(settings.job, topics.CLOUD_CELL, sign=sign, check=check)
+        downlink.connected(self._connection.packet_bytes_max)
+        key_holders = KeyHolders(settings.key_holders_file, settings.own_key_holder_state)
+        return PrivateJobDriver(
+            downlink=downlink,
+            layout=self._layout,
+            initial=initial,
+            evaluation=self._setup,
+            key_holder=key_holders.reach(name),
+            caller=self._caller,
+            instance=settings.plan_instance,
+            seed=secrets.randbits(128),
+            run_id=run_id_at(time.time(), secrets.randbits(16)),
+            directory=settings.directory,
+            package=settings.package,
+            parked=settings.parked_nodes,
+            link=self._link,
+            wall_seconds=time.time,
+            log=self._log,
+        )
+
+    def _build_driver(self, initial: Checkpoint) -> JobDriver | PrivateJobDriver:
+        settings = self._settings
+        if settings.privacy is not None:
+            return self._build_private_driver(initial, settings.privacy.key_holder)
         sign, check = settings.signer(), settings.verifier()
         turns = Turns(settings.turn_steps())
         turns.expect(settings.parked_nodes, time.monotonic())
@@ -200,7 +249,7 @@ class AggregatorService:
     @property
     def version(self) -> int:
         """The newest version."""
-        return self._driver.machine.checkpoint.version
+        return self._driver.newest[1].version
 
     @property
     def _evaluation(self) -> JobEvaluation:
@@ -226,7 +275,8 @@ class AggregatorService:
         self._driver.start(time.monotonic(), WriterThreads(self._mailbox.put))
 
     def _newest(self) -> tuple[str, int]:
-        return self._driver.machine.gate.run_id, self.version
+        run_id, checkpoint = self._driver.newest
+        return run_id, checkpoint.version
 
     def _serve(self) -> None:
         """Work until stopped. Where something cannot be made durable, take the job up again from
@@ -276,7 +326,7 @@ class AggregatorService:
         if not takes_writes(self._settings.directory):
             return False
         try:
-            self._driver = self._build_driver(self._driver.machine.checkpoint)
+            self._driver = self._build_driver(self._driver.newest[1])
         except StoreError as error:
             self._log.error("store_failed", error=str(error))
             return False
@@ -307,6 +357,8 @@ class AggregatorService:
     def _is_complete(self) -> bool:
         """Tell whether the job is to end by itself."""
         last, self.outcome = self._settings.max_versions, self._evaluation.standing.outcome
+        if not isinstance(self._driver, JobDriver):
+            self.outcome = self.outcome or self._driver.outcome
         if last is not None and self.version >= last and self._driver.finish():
             self.outcome = self.outcome or f"version {last} is there"
         if self.outcome:
@@ -329,7 +381,7 @@ class AggregatorService:
         self._mailbox.close()
         if self._evaluator is not None:
             self._evaluator.stop()
-        checkpoint = self._driver.machine.checkpoint
+        _, checkpoint = self._driver.newest
         while (event := self._mailbox.take(0.0)) is not None:
             if isinstance(event, Evaluated):
                 self._evaluation.take_cloud(event, time.monotonic())

@@ -260,6 +260,8 @@ WITHOUT_NODES = {
     "enrol others.",
     "no_active_nodes": KNOWN["job_without_nodes"][2],
     "members": KNOWN["job_without_nodes"][2],
+    "fleet_small": "Bring more vehicles online, or create a private job with a smaller batch.",
+    "reports_spent": "Enrol more vehicles, or stop the job and use the versions that it has.",
 }
 """What to do about a job that no node works on, by what it waits for."""
 
@@ -389,9 +391,9 @@ def _progress(
         yield _alert("nodes_held", f"{name} is paused by rules: {text}.", name=name, since=newest)
     else:
         limit, rate = FIRST_VERSION_SECONDS, ""
-        if code == "turns":
+        if code in ("turns", "reports"):
             limit = FLEET_SECONDS
-        elif len(times) > 1:
+        elif len(times) > 1 and code != "key_holder":
             usual = median(later - earlier for earlier, later in pairwise(times))
             limit = max(STALL_FACTOR * usual, STALL_SECONDS_MIN)
             rate = f" (usually one every {usual:.3g} s)"

@@ -22,6 +22,7 @@ from sqlalchemy import ColumnElement, and_, case
 
 from hetertrain.core.messages import ASSIGNED_MAX, JobOrder, WantedJob
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS
+from hetertrain.core.private import PRIVATE_NEED
 from hetertrain.wire import topics
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.fields import Body, Name
@@ -38,6 +39,8 @@ FILE_OPTIONS = ("package", "initial_model")
 """Options that name a file."""
 Action = Literal["start", "pause", "stop"]
 WANTED_BY_ACTION = {"start": "running", "pause": "paused", "stop": "stopped"}
+OWN_REASONS = ("turns", "reports", "fleet_small", "reports_spent", "key_holder", "opening")
+"""What an aggregator may wait for while no node trains."""
 DELETED_PREFIX = ".deleted-"
 """Begins the names of folders that are being deleted; no job's name begins like this."""
 
@@ -230,7 +233,10 @@ def wanted_jobs(labels: Mapping[str, str], jobs: Sequence[Job]) -> tuple[WantedJ
             job=job.name,
             task=job.specification["task"] or "",
             package=job.specification.get("package") or "",
-            needs=tuple(job.specification.get("needs", ())),
+            needs=(
+                *job.specification.get("needs", ()),
+                *((PRIVATE_NEED,) if job.specification.get("privacy") is not None else ()),
+            ),
         )
         for job in able[:ASSIGNED_MAX]
     )
@@ -272,7 +278,7 @@ def why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
     if not num_eligible:
         return "no_eligible_nodes", "no node has the labels that the job asks for"
     counts = _in_words(nodes, num_eligible)
-    if status.active or status.waiting_code == "turns":
+    if status.active or status.waiting_code in OWN_REASONS:
         return status.waiting_code, f"{status.waiting_for} ({counts})"
     text = f"no node works on the job: {counts}"
     if nodes.is_held:

@@ -7,11 +7,14 @@ import math
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
+from hetertrain.core.eligibility import RULES_MAX
 from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.errors import PrivacyError, SettingsError
+from hetertrain.errors import HetertrainError, PrivacyError, SettingsError
 from hetertrain.key_holder.noise import check_sampler
+from hetertrain.logging import get_logger
 from hetertrain.privacy.accounting import mu_of
 from hetertrain.privacy.learning import USED_SHARE
+from hetertrain.privacy.plan import read_plan
 from hetertrain_cloud.control.job_specification import JobSpecification
 from hetertrain_cloud.control.problems import ProblemError, conflict
 from hetertrain_cloud.control.tables import Job, Node
@@ -35,6 +38,9 @@ def completed(transaction: Session, name: str, wanted: JobSpecification) -> JobS
     privacy = wanted.privacy
     if privacy is None:
         return wanted
+    if len(wanted.needs) >= RULES_MAX:  # One more marks the job as private.
+        text = f"a private job has {RULES_MAX - 1} needs at most"
+        raise ProblemError(422, "privacy_invalid", text)
     if privacy.vehicles is None:
         known = privacy_of(transaction.get(Job, name))
         vehicles = known.vehicles if known else _count_vehicles(transaction, wanted.eligible_labels)
@@ -60,6 +66,15 @@ def check_key_holder(key_holders: KeyHolders, privacy: PrivacyOptions) -> None:
             check_sampler()
     except SettingsError as error:
         raise ProblemError(422, "key_holder_unusable", str(error)) from error
+
+
+def end_plan(key_holders: KeyHolders, privacy: PrivacyOptions, plan: bytes) -> None:
+    """Have the key holder delete the key of a deleted job's plan; a failure is logged."""
+    try:
+        key_holders.reach(privacy.key_holder).port.end(read_plan(plan))
+    except HetertrainError as error:
+        advice = "its operator can run hetertrain key-holder end"
+        get_logger().error("plan_not_ended", error=str(error), advice=advice)
 
 
 def privacy_of(job: Job | None) -> PrivacyOptions | None:

@@ -59,7 +59,7 @@ class JobEvaluation:
         self._cell, self._store, self._files, self._in_cloud = cell, store, files, setup.in_cloud
         options, self._history = setup.options, JobHistory(files.directory)
         self._log = log
-        self._wanted = options.sync_policy().parameters
+        self._wanted = options.parameters_json()
         self.standing = Standing(store, options, "cloud" if setup.in_cloud else "nodes", log)
         self.on_nodes: NodeEvaluation | None = None
         if options.evaluate_on_nodes:

@@ -248,6 +248,11 @@ class Supervisor:
         options["task"] = specification.task if self._runs_task(specification, file) else None
         options["initial_model"] = file
         options["package"] = specification.package
+        if specification.privacy is not None:
+            options["key_holders_file"] = settings.key_holders.file
+            options["own_key_holder_state"] = settings.key_holders.state_directory
+            # A restore and a move keep it, and a job that is created again has another.
+            options["plan_instance"] = f"{job.created_at.timestamp():.6f}"
         same = ("broker_host", "broker_port", "broker_websocket_path")
         # Nodes that log in with certificates sign what they send.
         trusted = {} if settings.broker == "embedded" else {"authority_file": authority}

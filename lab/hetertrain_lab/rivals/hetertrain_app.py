@@ -19,7 +19,7 @@ class _WatchedAggregator(AggregatorService):
     def _work(self) -> bool:
         before, goes_on = self.version, super()._work()
         if self.version != before:
-            hand_in(self._driver.machine.checkpoint.vector)
+            hand_in(self._driver.newest[1].vector)
         return goes_on
 
 

@@ -64,7 +64,7 @@ class ReleaseState(Message):
     """SHA-256 of its manifest."""
     state: Name
     """``downloading``, ``ready``, ``waiting`` (for the owner's rule), ``in_use``, ``damaged``,
-    ``replaced``, ``taken_back`` or ``refused``.
+    ``replaced``, ``taken_back``, ``refused`` or ``undisclosed``.
     """
     why: ShortText = ""
     is_good: bool | None = None
@@ -273,6 +273,11 @@ class Reason(StrEnum):
     KNOWN = "known"
     PARTIAL = "partial"
     CONTENT = "content"
+    PRIVACY = "privacy"
+    REPORT = "report"
+    REPEATED = "repeated"
+    ENDED = "ended"
+    BATCH_NORM = "batch_norm"
 
 
 @message(5)

@@ -244,7 +244,7 @@ def _wait(
             kind = "failing" if record.is_failing else record.state.replace("_", " ")
             counts[kind] += 1
             examples.setdefault(kind, f" ({node}: {record.why or kind})")
-            num_able += kind not in ("failing", "refused")
+            num_able += kind not in ("failing", "refused", "undisclosed")
     others = ", ".join(f"{n} {kind}{examples.get(kind, '')}" for kind, n in counts.most_common())
     moved_at = max([rollout.since, *(record.progress_at for record in records.values())])
     return Step(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from math import inf
 
 from hetertrain.core.aggregation.gate import quarantine
 from hetertrain.core.aggregation.update import Model
@@ -30,7 +31,9 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
+from hetertrain.core.private import Call, MaskedReport, PrivateState, ReportBundle
 from hetertrain.core.queue import SUMS_BYTES_MAX
+from hetertrain.core.selection import Selection
 from hetertrain.core.tiers import TIERS, Tier
 from hetertrain.core.turns import Turns
 from hetertrain.errors import FrameError, ProtocolError
@@ -40,7 +43,8 @@ from hetertrain.wire.evaluation import EvaluationReport
 from hetertrain.wire.evaluation_server import EvaluationServer
 from hetertrain.wire.events import FrameRefused, LinkReady, Outgoing, TransferDeferred
 from hetertrain.wire.files import FileRequest
-from hetertrain.wire.outdated import NOTICE, OUTDATED, OutdatedNodes
+from hetertrain.wire.outdated import NOTICE, OUTDATED, REPEAT_SECONDS, OutdatedNodes
+from hetertrain.wire.private import TOO_OLD, UPGRADE_NOTICE, is_too_old
 from hetertrain.wire.reports import CELL_NODES_MAX
 from hetertrain.wire.signing import Check, Sign, check_signature, signed
 from hetertrain.wire.traffic import Traffic
@@ -104,6 +108,10 @@ class Downlink:
     """How much more may be taken, what is under way included; None: there is no limit."""
     traffic: Traffic = field(default_factory=Traffic)
     turns: Turns = field(default_factory=Turns)
+    selection: Selection | None = None
+    """Takes the place of ``turns`` in a private job; None: the job is plain."""
+    _misplaced: dict[str, float] = field(default_factory=dict)
+    """When nodes were told that the job is not of their kind."""
     _clocks: Clocks = field(default_factory=Clocks)
     _outdated: OutdatedNodes = field(default_factory=OutdatedNodes)
     _certified: set[str] = field(default_factory=set)
@@ -189,6 +197,13 @@ class Downlink:
         self.broadcaster.announce(model, now)
         return self.tick(now)
 
+    def select(self, selection: Selection | None, now: float) -> None:
+        """Go on as a private job's aggregator, or with None as a plain job's."""
+        self.selection, self._misplaced = selection, {}
+        for state in list(self.nodes.values()):
+            self.turns.gone(state.node, now)
+            self._hear(state, now)
+
     def begin_sync(self, sync: Sync, now: float) -> DownlinkReady:
         """Announce a synchronisation."""
         self._publish(
@@ -264,7 +279,8 @@ class Downlink:
             self._send_verdict(verdict)
         self._invite(now)
         wake_at = min(self.broadcaster.tick(now), self.evaluation.tick(now), self._silence_at)
-        ready = LinkReady(tuple(self._send), tuple(self._events), min(wake_at, self.turns.wake_at))
+        invites_at = (self.selection or self.turns).wake_at
+        ready = LinkReady(tuple(self._send), tuple(self._events), min(wake_at, invites_at))
         self._send.clear()
         self._events.clear()
         return ready
@@ -282,7 +298,14 @@ class Downlink:
             self.evaluation.forget_signed()
         self._certificate = certificate
 
+    def _call(self, call: Call) -> None:
+        self._publish(topics.inbox(call.node), signed(call, self.job, self.cell, self.sign))
+
     def _invite(self, now: float) -> None:
+        if self.selection is not None:
+            for call in self.selection.due(now):
+                self._call(call)
+            return
         model = self.broadcaster.model
         run_id, version = ("", 0) if model is None else (model.config.run_id, model.version)
         for node, invitation in self.turns.due(now):
@@ -347,8 +370,11 @@ class Downlink:
                 raise FrameError("content", f"{type(found).__name__} is nothing to merge")
             if found.node != begin.node:
                 raise FrameError("identity", f"{begin.node} sent content of {found.node}")
-            if not isinstance(found, Update) and not begin.relays:
+            if not isinstance(found, Update | MaskedReport) and not begin.relays:
                 raise FrameError("identity", f"{begin.node} sent other nodes' work unannounced")
+            if isinstance(found, MaskedReport | ReportBundle) is (self.selection is None):
+                kind = "plain" if self.selection is None else "private"
+                raise FrameError("privacy", f"a {kind} job takes no {type(found).__name__}")
             num_updates = _num_updates(found)
             self._events.append(found)
         except FrameError as error:
@@ -356,7 +382,8 @@ class Downlink:
                 # No verdict: its node keeps the work, and sends it converted after its upgrade.
                 self._unreadable[begin.node] = begin
                 raise
-            verdict = quarantine(begin, Reason.CONTENT, str(error))
+            reason = Reason.PRIVACY if error.reason == "privacy" else Reason.CONTENT
+            verdict = quarantine(begin, reason, str(error))
             self._verdicts[verdict.node] = verdict
             self._send_verdict(verdict)
             self._events.append(verdict)
@@ -378,7 +405,7 @@ class Downlink:
         if state.votes is not None:
             most = 1 if state.node in self._uncertified else CELL_NODES_MAX
             state = replace(state, votes=(min(state.votes[0], most), state.votes[1]))
-        if not self.turns.hear(state, now) and (state.follows or state.active):
+        if not self._may_train(state, now) and (state.follows or state.active):
             state = replace(state, follows=False, active=0)  # It is about to be told to rest.
         self._invite(now)
         period = max(self.heartbeat_seconds, state.heartbeat_seconds)
@@ -390,6 +417,25 @@ class Downlink:
         if (report := self.evaluation.hear(state, before, now)) is not None:
             self._events.append(report)
         self.broadcaster.hear(state, before, now)
+
+    def _may_train(self, state: NodeState, now: float) -> bool:
+        """Schedule a node, or tell it that the job is not of its kind."""
+        node = state.node
+        if self.selection is None:
+            held = state.call if isinstance(state, PrivateState) else None
+            is_told = held and node in self._misplaced
+            if held is not None and not is_told and self.broadcaster.model is not None:
+                self._misplaced[node] = now
+                self._call(Call(node=node, number=min(held + 1, 1 << 61)))
+            return self.turns.hear(state, now)
+        if not is_too_old(state):
+            is_gateway = state.role == GATEWAY_ROLE and node not in self._uncertified
+            self.selection.hear(state, CELL_NODES_MAX if is_gateway else 1, now)
+        elif now >= self._misplaced.get(node, -inf) + REPEAT_SECONDS:
+            self._misplaced[node] = now
+            self._publish(topics.inbox(node), UPGRADE_NOTICE)
+            self._events.append(FrameRefused("frame_privacy", TOO_OLD, node))
+        return isinstance(state, PrivateState)
 
     def _num_active(self, state: NodeState) -> int:
         """Return for how many training nodes a node counts: itself, or a gateway for its cell."""
@@ -411,7 +457,8 @@ class Downlink:
             self._hear(heard, now)
 
     def _forget(self, node: str, now: float) -> None:
-        self.turns.gone(node, now)
+        (self.selection or self.turns).gone(node, now)
+        self._misplaced.pop(node, None)
         self._clocks.forget(node)
         del self._heard_at[node]
         self._uncertified.pop(node, None)
@@ -501,7 +548,7 @@ def _num_updates(content: Content) -> int:
     match content:
         case PartialSums():
             return len(content.contributions)
-        case Bundle():
+        case Bundle() | ReportBundle():
             return len(content.sizes)
         case _:
             return 1

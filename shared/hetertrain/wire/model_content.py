@@ -12,6 +12,7 @@ from hetertrain.core.aggregation.update import Model
 from hetertrain.core.frames import pack_head
 from hetertrain.core.layout import Integers, Vector
 from hetertrain.core.messages import ModelContent
+from hetertrain.core.private import PRIVATE, PrivateModel
 from hetertrain.errors import FrameError
 from hetertrain.wire.transfer import SplitBytes
 
@@ -21,7 +22,8 @@ def head_of(model: Model, base: str = "", digest: str = "") -> ModelContent:
     payload is the difference to, ``digest``: that of the one that results.
     """
     checkpoint = model.checkpoint
-    return ModelContent(
+    kind = PrivateModel if model.config.policy.name == PRIVATE else ModelContent
+    return kind(
         version=checkpoint.version,
         sync=model.sync,
         base=base,

@@ -18,6 +18,7 @@ from typing import TypeVar
 
 from hetertrain.core.frames import header_bytes, normal
 from hetertrain.core.messages import GATEWAY_ROLE, Assignment, Begin, JobOrder, ModelContent, Sync
+from hetertrain.core.private import Call, MaskedReport
 from hetertrain.errors import FrameError
 from hetertrain.wire import topics
 from hetertrain.wire.cells import CellList
@@ -47,6 +48,8 @@ Signable = (
     | EvaluationReport
     | Question
     | Reply
+    | Call
+    | MaskedReport
 )
 S = TypeVar("S", bound=Signable)
 
@@ -73,13 +76,13 @@ def check_signature(message: Signable, job: str, cell: str, check: Check | None)
     match message:
         case JobOrder() | Assignment() | LogRequest() | CellList() | Question():
             signer = CONTROL_SIGNER
-        case Reply():
+        case Reply() | MaskedReport():
             signer = message.node
         case Begin() | EvaluationReport():
             signer, role = message.node, GATEWAY_ROLE if message.relays else None
-        case ModelContent() | Sync() | EvaluationPlan() if cell == topics.CLOUD_CELL:
+        case ModelContent() | Sync() | EvaluationPlan() | Call() if cell == topics.CLOUD_CELL:
             signer = CLOUD_SIGNER
-        case ModelContent() | Sync() | EvaluationPlan():
+        case ModelContent() | Sync() | EvaluationPlan() | Call():
             signer, role = cell, GATEWAY_ROLE
     covered = _covered(message, job, cell)
     if not check(signer, role, covered, message.signature, message.certificate):
@@ -90,7 +93,7 @@ def check_signature(message: Signable, job: str, cell: str, check: Check | None)
 def _covered(message: Signable, job: str, cell: str) -> bytes:
     bare = replace(message, signature=b"", certificate=b"")
     match message:
-        case JobOrder():  # For all cells of a job.
+        case JobOrder() | MaskedReport():  # For all cells of a job.
             place = job
         case Assignment() | LogRequest() | Question() | Reply():  # Wherever the node is.
             place = message.node

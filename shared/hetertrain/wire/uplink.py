@@ -36,6 +36,7 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.core.policy import RETURN_SECONDS_MAX, RETURNS_PER_SECOND
+from hetertrain.core.private import Call
 from hetertrain.core.tiers import TIERS, BandwidthEstimator, Tier
 from hetertrain.core.turns import QUIET_SECONDS
 from hetertrain.errors import FrameError, LayoutError, PayloadError, ProtocolError
@@ -55,7 +56,7 @@ from hetertrain.wire.transfer import Sender, chunk_bytes_for
 HEARTBEAT_SECONDS = 2.0
 EARLY_MAX = 6
 """So many differences wait for the model that they apply to: they take less than a model does."""
-Heard = Model | Sync | Pull | JobOrder | Assignment | Verdict | Tier | Fetched | Invitation
+Heard = Model | Sync | Pull | JobOrder | Assignment | Verdict | Tier | Fetched | Invitation | Call
 """What concerns the node. A tier: the one that it is in now, whose updates have another byte
 budget.
 """
@@ -260,6 +261,10 @@ class Uplink:
         self._sender = self._make_sender(seq, content)
         return self.tick(now)
 
+    def withdraw(self) -> None:
+        """Stop offering the content in flight, whose verdict no longer matters."""
+        self._sender = None
+
     def _make_sender(self, seq: int, content: bytes) -> Sender:
         return Sender(
             node=self.state.node,
@@ -423,7 +428,7 @@ class Uplink:
                     self._heartbeat.answered()
                     self._note_return()
                     self._events.append(message)
-            case Sync() | Assignment() | Pull():
+            case Sync() | Assignment() | Pull() | Call():
                 if not isinstance(message, Pull):
                     self._check(message)
                 self._events.append(message)
@@ -448,7 +453,7 @@ class Uplink:
             self._events.append(order)
 
     def _check(self, message: Signable) -> None:
-        if isinstance(message, LogRequest | Assignment) and message.node != self.state.node:
+        if isinstance(message, LogRequest | Assignment | Call) and message.node != self.state.node:
             raise FrameError("identity", f"it is for {message.node}")
         check_signature(message, self.state.job, self.state.cell, self.check)
 

@@ -19,6 +19,7 @@ from hetertrain import hardware
 from hetertrain.core.eligibility import Value, first_unmet, parse_rules, version_number
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import Assignment, WantedJob
+from hetertrain.core.private import PRIVATE_FACT, PRIVATE_NEED
 from hetertrain.errors import FrameError, HetertrainError, StoreError
 from hetertrain.logging import Logger, silent_logger
 from hetertrain.ota.messages import TaskPackage
@@ -176,7 +177,7 @@ class Choice:
         settings = self._settings
         if not _accepts(settings.accept_jobs, wanted.job):
             return f"its owner accepts only {', '.join(settings.accept_jobs) or 'none'}"
-        if settings.plain_refusal:
+        if settings.plain_refusal and PRIVATE_NEED not in wanted.needs:
             return settings.plain_refusal
         unmet = first_unmet(parse_rules(wanted.needs), facts_of(settings))
         if unmet:
@@ -248,6 +249,7 @@ def facts_of(settings: VehicleSettings) -> dict[str, Value]:
         "memory_mib": float(min(settings.trainer_memory_mib or memory, memory)),
         "cores": hardware.cores(),
         "gpu": settings.trainer_device != "cpu" and hardware.has_gpu(),
+        PRIVATE_FACT: True,
     }
     with suppress(PackageNotFoundError):
         facts["torch"] = version_number(version("torch"))

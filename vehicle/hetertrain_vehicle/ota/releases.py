@@ -45,6 +45,7 @@ from hetertrain_vehicle.settings import VehicleSettings
 
 RunOnDisk = Callable[[Callable[[], None], Callable[[float], None]], None]
 """Does something with the disk in another thread, and then something in the agent's."""
+UNDISCLOSED = "its owner has pinned a key holder, and has not set share_verdicts"
 STATES_MAX = 2 * RELEASES_MAX
 
 
@@ -81,6 +82,7 @@ class Releases:
         self._read_at = self._looked_at = math.inf
         self._refusal = ""
         self._is_closed = False
+        self._offers: tuple[Offer, ...] = ()
         self._models: dict[str, JobModel] = {}
         try:
             for path in sorted(self._folder.glob("*")):
@@ -113,6 +115,14 @@ class Releases:
                 self._measure(model, seconds)
             self._go_on(model, now)
             states.append(model.machine.states(self._download_text(model), now))
+        if not self._settings.shares_verdicts:
+            # Even which release is in use would tell how its trial has ended.
+            return tuple(
+                ReleaseState(release=offer.name, state="refused", why=offer.refusal[:128])
+                if offer.refusal
+                else ReleaseState(release=offer.name, state="undisclosed", why=UNDISCLOSED)
+                for offer in self._offers
+            )
         return tuple(filter(None, chain(*zip_longest(*states))))[:STATES_MAX]
 
     def close(self) -> None:
@@ -144,6 +154,7 @@ class Releases:
                     offers[offer.manifest.job] = offer
             except (HetertrainError, ValidationError) as error:
                 self._log.error("release_refused", reason=str(error))
+        self._offers = tuple(offers.values())
         recalled = recall.releases if recall else ()
         for job in sorted({*offers, *dict(recalled)} - self._models.keys()):
             self._open(job)

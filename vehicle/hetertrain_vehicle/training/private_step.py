@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
 import numpy as np
 
 from hetertrain.core.layout import Integers, Vector
-from hetertrain_vehicle.training.trainer import Trainer
+
+if TYPE_CHECKING:
+    from hetertrain_vehicle.training.trainer import Trainer
 
 
 def private_delta(
-    trainer: Trainer, base: Vector, integers: Integers, *, steps: int, learning_rate: float
+    trainer: Trainer,
+    base: Vector,
+    integers: Integers,
+    *,
+    steps: int,
+    learning_rate: float,
+    before_step: Callable[[], None] = lambda: None,
 ) -> tuple[Vector, Exception | None]:
     """Train from ``base``; return the unclipped delta, of shape ``(size,)``, and what failed.
 
@@ -21,6 +32,7 @@ def private_delta(
         trainer.load(base, integers)
         trainer.use_sgd(learning_rate)
         for _ in range(steps):
+            before_step()
             trainer.step()
         delta = trainer.vector()[0] - base
     except Exception as error:  # the user's code may raise anything

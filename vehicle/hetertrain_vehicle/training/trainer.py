@@ -30,7 +30,9 @@ from hetertrain.core.description import Fingerprint, ModelDescription, differing
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import Integers, ParameterLayout, Range, Vector, matches
 from hetertrain.core.messages import TrainCommand, Trained
+from hetertrain.core.private import PrivateCommand
 from hetertrain.errors import TaskError, TrainError
+from hetertrain.logging import get_logger
 from hetertrain.ota.sandbox import explain
 from hetertrain.task import (
     MODEL_SEED,
@@ -60,6 +62,7 @@ from hetertrain.transport.pipe import (
 from hetertrain_vehicle.training.cpu_limit import CpuLimit
 from hetertrain_vehicle.training.data_watch import SCAN_SECONDS, DataWatch
 from hetertrain_vehicle.training.device import called_from_processor, device_of, find_device, move
+from hetertrain_vehicle.training.private_step import private_delta
 from hetertrain_vehicle.training.proximal import ProximalTerm
 from hetertrain_vehicle.training.trainer_state import TrainerState
 
@@ -349,7 +352,9 @@ def serve(
                 pipe.tell(DataChanged(examples=trainer.examples, stamp=watch.stamp))
             if isinstance(command, TrainCommand):
                 trainer = _prepared(trainer, command)
-                if command.measures:
+                if isinstance(command, PrivateCommand):
+                    pipe.report(train_privately(trainer, command, pipe.vector, cpu_limit))
+                elif command.measures:
                     pipe.report(trainer.evaluate(command, pipe.vector))
                 else:
                     pipe.report(_train(trainer, command, pipe, cpu_limit))
@@ -396,6 +401,30 @@ def _train(
         differing=differing(trainer.frozen, trainer.job_frozen),
         cpu_seconds=cpu_seconds,
     )
+
+
+def train_privately(
+    trainer: Trainer, command: PrivateCommand, vector: Vector, cpu_limit: CpuLimit
+) -> Trained:
+    """Replace the version in ``vector`` by its delta. Only the log hears of a failure."""
+
+    def rest() -> None:
+        time.sleep(cpu_limit.rest_seconds(time.monotonic(), time.process_time()))
+
+    trainer.version = max(command.version, 0)
+    started, cpu_started = time.monotonic(), time.process_time()
+    vector[:], failure = private_delta(
+        trainer,
+        vector,
+        np.asarray(command.integers, np.int64),
+        steps=command.steps,
+        learning_rate=command.learning_rate,
+        before_step=rest,
+    )
+    if failure is not None:
+        get_logger().error("train_failed", reason=repr(failure)[:500], sent="a report of zeros")
+    seconds, cpu_seconds = time.monotonic() - started, time.process_time() - cpu_started
+    return Trained(steps=command.steps, seconds=seconds, cpu_seconds=cpu_seconds)
 
 
 def _report_failure(

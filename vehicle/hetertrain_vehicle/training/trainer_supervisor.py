@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from hetertrain.core.local_model import Memory
 from hetertrain.core.messages import TrainCommand, Trained
@@ -19,6 +19,9 @@ from hetertrain.logging import Logger
 from hetertrain.transport.pipe import AgentEnd, DataChanged, TrainerReady, TrainFailed
 from hetertrain_vehicle.driver import VehicleDriver
 from hetertrain_vehicle.training.watchdog import Watchdog
+
+if TYPE_CHECKING:
+    from hetertrain_vehicle.private.driver import PrivateDriver
 
 TELL_SECONDS = 10.0
 """How long an agent whose task does not exist waits for its link, to say so before it ends."""
@@ -69,7 +72,7 @@ class Said:
 class TrainerSupervisor:
     """The agent's thread owns it; to the driver it is the trainer."""
 
-    driver: VehicleDriver
+    driver: VehicleDriver | PrivateDriver
     """Whose trainer it is; set before anything is called."""
 
     def __init__(self, trainers: TrainerSource, put: Callable[[Said], None], log: Logger) -> None:

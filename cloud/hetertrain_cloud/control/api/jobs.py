@@ -38,7 +38,12 @@ from hetertrain_cloud.control.models import best
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.parameters import check_parameters, schema_of
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.private_jobs import check_key_holder, privacy_warnings
+from hetertrain_cloud.control.private_jobs import (
+    check_key_holder,
+    end_plan,
+    privacy_of,
+    privacy_warnings,
+)
 from hetertrain_cloud.control.problems import ProblemError
 from hetertrain_cloud.control.strategies import check_strategy
 from hetertrain_cloud.control.tables import Job
@@ -46,6 +51,7 @@ from hetertrain_cloud.options import StopRule
 from hetertrain_cloud.refusal_help import explanation
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.privacy_record import plan_of
 
 RATE_SECONDS, RATE_SECONDS_MIN = 3600.0, 5.0
 RATE_VERSIONS = 50
@@ -336,10 +342,14 @@ def change_job(
 @router.delete("/jobs/{name}", status_code=204, dependencies=WRITE)
 def delete_job(name: JobName, caller: Caller, plane: Plane) -> None:
     """Delete a job that does not run, with all its versions and models."""
+    plan = plan_of(plane.history(name))
     with plane.change(caller.name) as change:
+        privacy = privacy_of(change.find(Job, name))
         rules.delete(change, name, None if plane.objects else plane.jobs_directory)
     plane.access_changed.set()
     rules.clean_up(plane.jobs_directory)
+    if privacy is not None and plan:
+        end_plan(plane.key_holders, privacy, plan)
 
 
 @router.post("/jobs/{name}/start", dependencies=WRITE)

@@ -1,0 +1,206 @@
+"""The state machine of a private job's batches. It does no I/O.
+
+::
+
+    reports WAIT --a batch of distinct vehicles--> CHOSEN --the key holder's answer--> used
+               ^                                     |
+               +---- too few were left, or too soon -+
+
+It refuses what the key holder would, so that a batch is full when it is opened. The key holder's
+ledger decides: this one may be behind it, after a restore or damage.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from itertools import islice
+
+from hetertrain.core.aggregation.gate import accept, duplicate, quarantine
+from hetertrain.core.events import Waiting
+from hetertrain.core.messages import Reason, Verdict
+from hetertrain.core.private import Key, MaskedReport
+from hetertrain.errors import PrivacyError
+from hetertrain.privacy.plan import Plan
+from hetertrain.privacy.reports import REASONS, Report
+
+NEVER = 1 << 61
+TAG_BYTES = 4
+"""A tag only tells a retry from another report under the same number; neither counts."""
+
+
+@dataclass(frozen=True, slots=True)
+class Held:
+    """A report that waits for its batch."""
+
+    report: Report
+    base_version: int
+    record: int
+    """Its id in the journal."""
+
+    @property
+    def key(self) -> Key:
+        """Its vehicle and number."""
+        return self.report.envelope.node, self.report.envelope.number
+
+
+@dataclass(slots=True)
+class _Account:
+    """What one vehicle has sent."""
+
+    tags: bytes = b""
+    """For each number, the tag of its report; zeros: none has come."""
+    earliest: int = 0
+    """The first batch that it may join."""
+    waiting: int = 0
+
+    def tag(self, number: int) -> bytes:
+        return self.tags[(number - 1) * TAG_BYTES : number * TAG_BYTES].strip(b"\0")
+
+    @property
+    def count(self) -> int:
+        return sum(bool(self.tag(n + 1)) for n in range(len(self.tags) // TAG_BYTES))
+
+
+def tag_of(report: Report) -> bytes:
+    """Return a short digest of a report's envelope, without a zero byte."""
+    digest = hashlib.blake2b(report.envelope.sealed, digest_size=TAG_BYTES).digest()
+    return digest.replace(b"\0", b"\1")
+
+
+@dataclass(slots=True)
+class Batches:
+    """The reports of one plan."""
+
+    plan: Plan
+    size: int
+    """Vehicles in a batch."""
+    opened: int = 0
+    """The number of the last batch that the key holder has answered."""
+    most_reports: int = 0
+    """Of any one vehicle, by the key holder's ledger."""
+    is_ended: bool = False
+    """The key holder opens no more, though the plan has further batches."""
+    waiting: dict[Key, Held] = field(default_factory=dict)
+    chosen: tuple[Key, ...] = ()
+    _accounts: dict[str, _Account] = field(default_factory=dict)
+    _eligible: dict[str, Key] = field(default_factory=dict)
+    """By vehicle, its oldest report that may join the next batch."""
+
+    @property
+    def total(self) -> int:
+        """The plan's number of batches."""
+        return self.plan.terms.batches or NEVER
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the budget is spent."""
+        return self.is_ended or self.opened >= self.total
+
+    @property
+    def lacking(self) -> int:
+        """How many reports the next batch needs; none while one is with the key holder."""
+        return 0 if self.chosen or self.is_over else max(0, self.size - len(self._eligible))
+
+    def earliest(self, node: str) -> int:
+        """Return the first batch that another report of a vehicle could join."""
+        account = self._accounts.get(node)
+        if account is None:
+            return 0
+        if account.count >= self.plan.terms.reports:
+            return NEVER
+        return max(account.earliest, self.opened + 2 if account.waiting else 0)
+
+    def examine(self, content: MaskedReport) -> tuple[Verdict, Report | None]:
+        """Judge the content of an authenticated vehicle; return its report if that is to wait."""
+        try:
+            report = Report.decode(content.payload)
+        except PrivacyError as error:
+            return quarantine(content, Reason.REPORT, error.detail), None
+        node, number, fault = report.envelope.node, report.envelope.number, ""
+        if node != content.node:
+            fault = f"its envelope names {node}"
+        elif not report.fits(self.plan):
+            fault = "it is of another plan or size"
+        elif not 1 <= number <= self.plan.terms.reports:
+            fault = REASONS["number"]
+        if fault:
+            return quarantine(content, Reason.REPORT, f"report {number}: {fault}"), None
+        if known := self._accounts.get(node, _Account()).tag(number):
+            if known == tag_of(report):
+                return duplicate(content), None
+            detail = f"report {number}: another report of this vehicle has had this number"
+            return quarantine(content, Reason.REPEATED, detail), None
+        if self.is_over:
+            return quarantine(content, Reason.ENDED, f"report {number}: the plan is over"), None
+        return accept(content), report
+
+    def add(self, held: Held) -> None:
+        """Have a report wait."""
+        node, number = held.key
+        account = self.note(node, number, tag_of(held.report))
+        self.waiting[held.key] = held
+        account.waiting += 1
+        if account.earliest <= self.opened + 1:
+            self._eligible.setdefault(node, held.key)
+
+    def note(self, node: str, number: int, tag: bytes) -> _Account:
+        """Note that a vehicle has used a number."""
+        account, start = self._accounts.setdefault(node, _Account()), (number - 1) * TAG_BYTES
+        tags = account.tags.ljust(start, b"\0")
+        account.tags = tags[:start] + tag + tags[start + TAG_BYTES :]
+        return account
+
+    def joined(self, nodes: Iterable[str], batch: int) -> None:
+        """Note which vehicles were in a batch."""
+        correlation = self.plan.terms.correlation
+        self.defer(nodes, batch + (1 if correlation is None else correlation.gap))
+
+    def defer(self, nodes: Iterable[str], batch: int) -> None:
+        """Keep vehicles out of the batches before this one."""
+        for node in nodes:
+            account = self._accounts.setdefault(node, _Account())
+            account.earliest = max(account.earliest, batch)
+
+    def choose(self) -> tuple[Key, ...]:
+        """Choose the next batch, of the oldest reports, if it is full; else return nothing."""
+        if self.chosen or self.is_over or self.lacking:
+            return ()
+        self.chosen = tuple(islice(self._eligible.values(), self.size))
+        return self.chosen
+
+    def close(self, used: Iterable[Key]) -> None:
+        """End the chosen batch; those of its reports that are not ``used`` wait on."""
+        self.chosen = ()
+        for key in used:
+            del self.waiting[key]
+            self._accounts[key[0]].waiting -= 1
+        self._eligible = {}
+        for key in self.waiting:
+            if self._accounts[key[0]].earliest <= self.opened + 1:
+                self._eligible.setdefault(key[0], key)
+
+    def waiting_for(self, under_way: int, others: Collection[str]) -> Waiting:
+        """Say what the next batch waits for. ``others``: vehicles that are known, by name."""
+        batch, count = self.opened + 1, min(len(self._eligible), self.size)
+        text = f"batch {batch} of {self.total} has {count} of its {self.size} reports"
+        if under_way:
+            return Waiting("reports", f"{text}; {under_way} more under way")
+        fleet = {*self._accounts, *others}
+        out = [n for n in self._accounts if n not in self._eligible and self.earliest(n) > batch]
+        if len(fleet) - len(out) >= self.size:
+            return Waiting("reports", f"{text}; no vehicle that is online can report now")
+        if len(fleet) < self.size:
+            advice = (
+                "add vehicles, or create a job with fewer privacy.vehicles or a lower batch_min"
+            )
+            return Waiting(
+                "fleet_small", f"{text}, and the job knows only {len(fleet)} vehicles: {advice}"
+            )
+        spent = sum(self.earliest(node) == NEVER for node in out)
+        why = f"{spent} have sent all {self.plan.terms.reports} reports"
+        if spent < len(out):
+            why += f" and {len(out) - spent} must sit this batch out"
+        advice = "add vehicles, or stop the job and use its versions"
+        return Waiting("reports_spent", f"{text}; of {len(fleet)} vehicles, {why}: {advice}")

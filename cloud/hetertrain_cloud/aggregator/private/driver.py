@@ -1,0 +1,574 @@
+"""A private job's aggregator as a whole, driven by events and time: no thread, clock or socket.
+
+Everything waits for the disk's sync: a report is durable before its verdict, a batch before the key
+holder sees it, and a sum before its version goes out. The plan belongs to the job, not to a run: a
+rollback or a restore goes on with what is left of its budget.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import asdict
+from math import inf, isfinite
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hetertrain.core.aggregation.gate import accept, quarantine
+from hetertrain.core.aggregation.update import Checkpoint, Contribution
+from hetertrain.core.aggregator import NewVersion
+from hetertrain.core.description import ModelDescription
+from hetertrain.core.events import Waiting
+from hetertrain.core.frames import pack
+from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.messages import GATEWAY_ROLE, Content, NodeState, Outcome, Reason, Verdict
+from hetertrain.core.private import Call, MaskedReport, ReportBundle
+from hetertrain.core.selection import Selection
+from hetertrain.errors import FrameError, PrivacyError, SettingsError
+from hetertrain.key_holder.interface import Opened, open_batch
+from hetertrain.link.cell import Cell
+from hetertrain.link.cell import Event as CellEvent
+from hetertrain.link.upstream import Link
+from hetertrain.logging import Logger
+from hetertrain.privacy.plan import Plan, read_plan
+from hetertrain.privacy.reports import Refusal
+from hetertrain.storage.inbox import Inbox
+from hetertrain.storage.writer import Done, Writer
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.downlink import Downlink
+from hetertrain.wire.events import FrameRefused
+from hetertrain.wire.private import frames_in, read_report
+from hetertrain.wire.reports import AggregatorStatus
+from hetertrain_cloud.aggregator.driver import WAITING_BYTES_MAX
+from hetertrain_cloud.aggregator.private.batches import Batches, Held, tag_of
+from hetertrain_cloud.aggregator.private.journal import (
+    ChosenBatch,
+    ClosedBatch,
+    Journal,
+    OpenedSum,
+    apply_sum,
+    read_journal,
+)
+from hetertrain_cloud.aggregator.private.opener import Opener
+from hetertrain_cloud.aggregator.private.versions import Versions
+from hetertrain_cloud.aggregator.refusals import RefusalLog
+from hetertrain_cloud.evaluation.files import ModelFiles
+from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
+from hetertrain_cloud.key_holders import NamedKeyHolder
+from hetertrain_cloud.privacy_options import STEPS
+from hetertrain_cloud.store.checkpoints import write_model
+from hetertrain_cloud.store.history import JobHistory, open_store
+from hetertrain_cloud.store.privacy_record import VersionPrivacy, note_plan, plan_of
+
+SPENT_NOTE, INSTANCE_NOTE = "privacy spent", "privacy instance"
+BATCH_BYTES_MAX = 2 << 30
+"""A batch's reports are in memory until it is opened."""
+DIAGNOSIS_SECONDS = 2.0
+"""Saying what a batch waits for walks over the fleet."""
+
+
+class PrivateJobDriver:
+    """One private job's aggregator at work, between its stores, its key holder and its link."""
+
+    def __init__(
+        self,
+        *,
+        downlink: Downlink,
+        layout: ParameterLayout,
+        initial: Checkpoint,
+        evaluation: EvaluationSetup,
+        key_holder: NamedKeyHolder,
+        caller: Writer | None = None,
+        instance: str = "",
+        seed: int,
+        run_id: str,
+        directory: Path,
+        package: str | None = None,
+        parked: Collection[str] = (),
+        link: Link,
+        wall_seconds: Callable[[], float],
+        log: Logger,
+    ) -> None:
+        """As ``JobDriver``, with the options in ``evaluation``. ``caller`` calls the key holder;
+        None: ``tick`` does. ``instance`` tells the job from others of its name; empty: its folder
+        does. ``seed`` is that of the invitations. ``parked``: vehicles that may not have connected.
+
+        Raises:
+            PrivacyError: the options make no plan for this model.
+            SettingsError: a batch is too large, or the folder has a job with other privacy options.
+            StoreError: the directory is not usable.
+        """
+        self._options = options = evaluation.options
+        assert options.privacy is not None, "the job is private"
+        self._privacy, self._layout, self._key_holder = options.privacy, layout, key_holder
+        self._package, self._parked = package, parked
+        self._wall_seconds, self._log = wall_seconds, log
+        self._batch_size = self._privacy.schedule().batch
+        if 4 * layout.size * self._batch_size > BATCH_BYTES_MAX:
+            raise SettingsError(
+                f"a batch of {self._batch_size} reports would exceed {BATCH_BYTES_MAX >> 30} "
+                "GiB: share fewer values, or lower privacy.vehicles"
+            )
+        self.store, history = open_store(directory), JobHistory(directory)
+        self._inbox, self._refusals = Inbox(self.store), RefusalLog(self.store)
+        self._opener = Opener(key_holder.port, caller, self._take_end, log)
+        self._selection = downlink.selection = Selection(
+            np.random.default_rng(seed), self._earliest
+        )
+        self.cell = Cell(
+            downlink,
+            link,
+            self._take_cell,
+            log,
+            lambda refusal: self._refusals.note(refusal, wall_seconds()),
+        )
+        newest = next(iter(history.page(None, 1)), {})
+        downlink.traffic.resume(newest.get("traffic") or {})
+        self._earlier_seconds = float(newest.get("elapsed_seconds") or 0.0)
+        self._began_at: float | None = None
+        self._files = ModelFiles(directory, ModelDescription(layout, evaluation.frozen), log)
+        self.versions = Versions(
+            directory, layout, options, self.store, self._files, log, initial, run_id
+        )
+        self.batches: Batches | None = None
+        """None: there is no plan yet."""
+        self._chosen_record = 0
+        self._sums: dict[int, int] = {}
+        """The versions of the journal's sums, by the ids of their records."""
+        self._is_confirmed = self._is_finished = self._is_cutting = False
+        """The key holder knows the plan; no more versions are wanted; one is not durable yet."""
+        self._diagnosis = -inf, Waiting("reports", "")
+        self.outcome = ""
+        """Why the job is complete; empty: it is not."""
+        self._recover(plan_of(history), instance)
+        self.evaluation = JobEvaluation(
+            evaluation, self.cell, self.store, self._files, self._elapsed_seconds, log
+        )
+
+    def _recover(self, noted_plan: bytes, instance: str) -> None:
+        journal, versions = read_journal(self._inbox.all()), self.versions
+        plan = read_plan(noted_plan) if noted_plan else None
+        is_damaged = bool(self.store.damage or journal.damaged)
+        if is_damaged:
+            self._log.error(
+                "journal_damaged", damage=self.store.damage, records=len(journal.damaged)
+            )
+        terms = None if plan is None else plan.terms
+        versions.recover(list(journal.sums.values()), terms, is_damaged=is_damaged)
+        self._sums = {r: s.version for r, s in journal.sums.items()}
+        # Sums after a missing one belong to versions that are no more.
+        lost = [r for r, version in self._sums.items() if version > versions.checkpoint.version]
+        self._forget_sums([*lost, *journal.damaged])
+        if plan is None:
+            instance = self.store.noted(INSTANCE_NOTE) or instance or secrets.token_hex(16)
+            self.store.note(INSTANCE_NOTE, instance)
+            self._terms = self._privacy.terms(self.cell.downlink.job, self._layout, instance)
+            self._journal = journal
+        else:
+            self._terms = plan.terms
+            self._take_up(plan, journal)
+        if versions.rolled_back_to is not None:
+            self._add_version((), 0.0)
+        self.store.commit(0.0)
+        versions.end_recovery()
+
+    def _take_up(self, plan: Plan, journal: Journal) -> None:
+        """Begin with a plan, and with what the journal has of it."""
+        opened, most_reports = json.loads(self.store.noted(SPENT_NOTE) or "[0, 0]")
+        opened = max([opened, *(each.number for each in journal.closed)])
+        counts = Counter(node for each in journal.closed for node, _, _ in each.members)
+        most_reports = max([most_reports, *counts.values()])  # Either may have been damaged.
+        batches = self.batches = Batches(plan, self._batch_size, opened, most_reports)
+        for closed in journal.closed:
+            batches.joined((node for node, _, _ in closed.members), closed.number)
+            for node, number, tag in (*closed.members, *closed.refused):
+                batches.note(node, number, tag)
+        useless = list(journal.chosen)
+        for record, content in journal.reports.items():
+            if (report := batches.examine(content)[1]) is None:
+                useless.append(record)
+            else:
+                batches.add(Held(report, content.base_version, record))
+        for record, chosen in list(journal.chosen.items())[-1:]:
+            if all(key in batches.waiting for key in chosen.keys):
+                batches.chosen, self._chosen_record = chosen.keys, record
+                useless.remove(record)
+        self._inbox.delete(useless)
+        self._journal = Journal()
+
+    @property
+    def newest(self) -> tuple[str, Checkpoint]:
+        """The present run, and its newest version."""
+        return self.versions.run_id, self.versions.checkpoint
+
+    @property
+    def wakes_at(self) -> float:
+        """When to call ``tick``, if nothing happens before."""
+        if self.store.is_due:
+            return 0.0
+        return min(self._opener.wakes_at, self.cell.wakes_at, self.evaluation.wakes_at)
+
+    def start(self, now: float, writer: Writer | None = None) -> None:
+        """Announce the version at hand, and have the key holder sign or confirm the plan: no
+        vehicle is invited to spend its budget on one that has ended.
+        """
+        self.store.start(writer, now)
+        self._limit()
+        self.cell.announce(self.versions.model(), now)
+        self._opener.ask(lambda port: port.make_plan(self._terms), self._take_plan)
+        if self.batches is not None:
+            self._resume(now)
+
+    def _take_plan(self, plan: Plan, now: float) -> None:
+        if self.batches is None:
+            note_plan(self.store, plan.encoded)
+            self._take_up(plan, self._journal)
+            if JobHistory(self.versions.directory).newest() in (None, 0):
+                self._add_version((), now)
+            self.store.then(self._resume, now)
+        elif plan != self.batches.plan:
+            raise PrivacyError(
+                "plan_unknown",
+                f"the key holder {self._key_holder.name} has lost the job's plan, so its budget "
+                "cannot be kept: use the versions that the job has, or create another job",
+            )
+        self._log.info("plan_confirmed", plan=plan.digest[:8], key_holder=self._key_holder.label)
+        self._is_confirmed = True
+        self.store.then(self._go_on, now)
+
+    def _resume(self, now: float) -> None:
+        first = NewVersion(self.versions.model(), ())
+        self.evaluation.resume(first, self.versions.parameters, now)
+        self._invite(now)
+
+    def _take_end(self, now: float) -> None:
+        """Learn that the key holder has ended the plan."""
+        if self.batches is None:
+            raise PrivacyError("plan_ended", "the job's plan has ended: create another job")
+        self.batches.is_ended, self._is_confirmed, self._is_cutting = True, True, False
+        self._go_on(now)
+
+    def take(self, event: mqtt.Event, now: float) -> None:
+        """Take what happened on the link.
+
+        Raises:
+            TransportError: the connection ended for good.
+        """
+        self.cell.take(event, now)
+
+    def written(self, done: Done, now: float) -> None:
+        """Learn how a job for the disk, or a call of the key holder, has ended.
+
+        Raises:
+            PrivacyError: the key holder refuses the plan or a batch for good.
+            StoreError: the disk is full or broken; nothing of it was acknowledged.
+        """
+        if not self._opener.take(done, now):
+            self.store.take(done, now)
+        self._limit()
+
+    def tick(self, now: float) -> None:
+        """Do what is due. Without a writer or a caller, this raises as ``written`` does."""
+        self._opener.tick(now)
+        if now >= self.cell.wakes_at:
+            self.cell.tick(now)
+        if now >= self.evaluation.wakes_at:
+            self.evaluation.tick(now)
+        self._refusals.flush(now)
+        self.store.commit(now)
+        self._limit()
+
+    def finish(self) -> bool:
+        """Make no more versions, and leave the plan open; return whether the last is durable."""
+        self._is_finished = True
+        return not self._is_cutting
+
+    def write_final(self, path: Path) -> None:
+        """After ``close``: write the best model, or the newest if there is no best.
+
+        Raises:
+            StoreError: the disk is full or broken.
+        """
+        best = self._files.best
+        model = (None if best is None else self._files.read(best)) or self.versions.checkpoint
+        write_model(path, self._layout, model, self._files.metadata(self.versions.parameters))
+
+    def close(self, now: float) -> None:
+        """Write what is left, and close the journal.
+
+        Raises:
+            StoreError: the disk is full or broken, or does not answer.
+        """
+        self._is_finished = True
+        self.evaluation.tick(now, is_last=True)
+        self._refusals.flush(now, is_last=True)
+        self.store.close(now)
+
+    def _limit(self) -> None:
+        """Leave reports with their nodes while there is no plan, or no room for them."""
+        batches = self.batches
+        is_full = batches is None or (
+            bool(batches.chosen) and len(batches.waiting) >= 2 * batches.size
+        )
+        self.cell.limit(0 if is_full or self.store.waiting_bytes > WAITING_BYTES_MAX else None)
+
+    def _earliest(self, node: str) -> int:
+        return 0 if self.batches is None else self.batches.earliest(node)
+
+    def _take_cell(self, event: CellEvent, now: float) -> None:
+        if isinstance(event, NodeState) and self._began_at is None:
+            self._began_at = now
+        if not isinstance(event, MaskedReport | ReportBundle) or self.batches is None:
+            return
+        if isinstance(event, MaskedReport):
+            verdict, count = self._take_report(self.batches, bytes(event.frame), event), 1
+        else:
+            verdict, count = accept(event), len(event.sizes)
+            for frame in frames_in(event):
+                self.cell.note(self._take_report(self.batches, frame, event))
+        self._selection.delivered(event.node, count, now)
+        self._go_on(now)
+        self.store.then(lambda now: self.cell.answer(verdict, now), now)
+
+    def _take_report(self, batches: Batches, frame: bytes, carrier: Content) -> Verdict:
+        """Judge one report, and journal it if it is good. ``carrier``: the content that had it."""
+        try:
+            content = read_report(frame, self.cell.downlink.job, self.cell.downlink.check)
+        except FrameError as error:
+            return quarantine(carrier, Reason.REPORT, str(error))
+        verdict, report = batches.examine(content)
+        if report is not None:
+            (record,) = self._inbox.append([frame])
+            base_version = min(content.base_version, self.versions.checkpoint.version)
+            batches.add(Held(report, base_version, record))
+        return verdict
+
+    def _go_on(self, now: float) -> None:
+        """Have the next batch opened if it is full, end the plan if it is over, or invite."""
+        batches = self.batches
+        assert batches is not None, "there is a plan"
+        is_held = self._is_cutting or self._is_finished or self._opener.is_busy or self.outcome
+        if self._is_confirmed and not is_held:
+            if batches.is_over:
+                self._opener.ask(lambda port: port.end(batches.plan), self._complete)
+            elif batches.chosen or batches.choose():
+                self._open(batches, now)
+        self._invite(now)
+
+    def _invite(self, now: float) -> None:
+        batches = self.batches
+        assert batches is not None, "there is a plan"
+        is_open = self._is_confirmed and not (self._is_cutting or self._is_finished)
+        terms = Call(
+            node=topics.CLOUD_CELL,
+            number=0,
+            plan=batches.plan.encoded,
+            batch=0 if batches.is_over else batches.opened + 1,
+            places=batches.lacking if is_open else 0,
+            steps=self._options.pace_steps or STEPS,
+            learning_rate=self._privacy.learning_rate,
+            run_id=self.versions.run_id,
+            version=self.versions.checkpoint.version,
+        )
+        self._selection.want(terms, now)
+        self.cell.tick(now)
+
+    def _open(self, batches: Batches, now: float) -> None:
+        if not self._chosen_record:
+            (self._chosen_record,) = self._inbox.append([pack(ChosenBatch(keys=batches.chosen))])
+        reports = [batches.waiting[key].report for key in batches.chosen]
+        self._is_cutting = True
+
+        def ask(_now: float) -> None:
+            self._opener.ask(
+                lambda port: open_batch(port, batches.plan, reports, seen=batches.opened),
+                self._take_opened,
+            )
+
+        self.store.then(ask, now)
+
+    def _take_opened(self, opened: Opened, now: float) -> None:
+        """Journal what became of the chosen batch, in one transaction with its version."""
+        batches, answer = self.batches, opened.answer
+        assert batches is not None, "there is a plan"
+        by_envelope = {
+            batches.waiting[k].report.envelope: batches.waiting[k] for k in batches.chosen
+        }
+        members = [] if answer is None else [by_envelope[each.envelope] for each in opened.reports]
+        refused = [by_envelope[each.envelope] for each in opened.refusals if each.is_final]
+        number = batches.opened + 1 if answer is None else answer.number
+        for refusal in opened.refusals:
+            if refusal.is_final:
+                self.cell.note(_verdict_on(refusal))
+            else:
+                batches.defer((refusal.envelope.node,), number + 1)
+        if answer is not None:
+            batches.opened = max(batches.opened, number)
+            batches.most_reports = max(batches.most_reports, answer.most_reports)
+            batches.joined((each.key[0] for each in members), number)
+            self.store.note(SPENT_NOTE, json.dumps([batches.opened, batches.most_reports]))
+        closed = ClosedBatch(
+            number=0 if answer is None else number,
+            members=tuple((*each.key, tag_of(each.report)) for each in members),
+            refused=tuple((*each.key, tag_of(each.report)) for each in refused),
+        )
+        self._inbox.append([pack(closed)])
+        self._inbox.delete([self._chosen_record, *(each.record for each in (*members, *refused))])
+        self._chosen_record = 0
+        batches.close(each.key for each in (*members, *refused))
+        new = None if opened.total is None else self._cut(opened.total, number, members, now)
+        self.store.then(lambda now: self._release(new, now), now)
+
+    def _cut(
+        self, total: NDArray[np.float64], number: int, members: list[Held], now: float
+    ) -> NewVersion | None:
+        versions, terms = self.versions, self._terms
+        opened = OpenedSum(
+            version=versions.checkpoint.version + 1,
+            number=number,
+            count=self._batch_size,  # A refused report counts as zeros, so noise stays as planned.
+            server_rate=self._privacy.step(
+                terms, self._layout, self._options.server_rate
+            ).server_rate,
+            payload=total.astype("<f8").tobytes(),
+        )
+        checkpoint = apply_sum(versions.checkpoint, opened, terms, self._layout)
+        if checkpoint is None:
+            names = ", ".join(sorted(each.key[0] for each in members))
+            detail = (
+                f"batch {number} is dropped: one of its reports was not clipped. It had {names}"
+            )
+            self.cell.refuse(FrameRefused(Reason.BATCH_NORM.value, detail))
+            return None
+        versions.checkpoint = checkpoint
+        (record,) = self._inbox.append([pack(opened)])
+        self._sums[record] = opened.version
+        items = [
+            Contribution(*each.key, each.base_version, examples=0, mass=0, steps=0, norm=0.0)
+            for each in members
+        ]
+        return self._add_version(items, now)
+
+    def _add_version(self, items: Sequence[Contribution], now: float) -> NewVersion:
+        batches, privacy = self.batches, None
+        if batches is not None:
+            terms = batches.plan.terms
+            most = terms.epsilon()
+            privacy = VersionPrivacy(
+                epsilon=terms.epsilon(batches.most_reports) if isfinite(most) else None,
+                epsilon_max=most if isfinite(most) else None,
+                delta=terms.delta,
+                batch_size=len(items),
+                batch=batches.opened,
+                batches=batches.total,
+                key_holder=self._key_holder.label,
+                fingerprint=batches.plan.fingerprint,
+                plan=batches.plan.digest,
+            )
+        known = {
+            "package": self._package,
+            "at": round(self._wall_seconds(), 3),
+            "elapsed_seconds": round(self._elapsed_seconds(now), 3),
+            "traffic": asdict(self.cell.downlink.traffic),
+        }
+        return self.versions.add(items, known, privacy)
+
+    def _release(self, new: NewVersion | None, now: float) -> None:
+        """Announce a version that is durable, and go on once its checkpoint is written."""
+
+        def go_on(now: float) -> None:
+            self._is_cutting = False
+            if not self._options.keep_journal:
+                oldest = self.versions.checkpoints.oldest_version()
+                self._forget_sums([r for r, version in self._sums.items() if version <= oldest])
+            last = self._options.max_versions
+            self._is_finished |= last is not None and self.versions.checkpoint.version >= last
+            self._go_on(now)
+
+        if new is None:
+            go_on(now)
+            return
+        self._log.info("version_cut", version=new.model.version, updates=len(new.contributions))
+        self.cell.announce(new.model, now)
+        self.versions.keep(go_on, now)
+        self.evaluation.take_version(new, self.versions.parameters, now, is_kept=True)
+
+    def _forget_sums(self, records: list[int]) -> None:
+        self._sums = {r: version for r, version in self._sums.items() if r not in records}
+        self._inbox.delete(records)
+
+    def _complete(self, _result: None, _now: float) -> None:
+        batches = self.batches
+        assert batches is not None, "there is a plan"
+        self._inbox.delete([each.record for each in batches.waiting.values()])
+        batches.close(tuple(batches.waiting))
+        terms = batches.plan.terms
+        if batches.opened < batches.total:
+            self.outcome = f"the key holder has ended its plan, after {batches.opened} batches here"
+        elif terms.noise_multiplier:
+            epsilon = terms.epsilon(batches.most_reports)
+            self.outcome = (
+                f"its privacy budget is spent: ε = {epsilon:.2f} in {batches.total} batches"
+            )
+        else:
+            self.outcome = f"its plan's {batches.total} batches are opened"
+
+    def _elapsed_seconds(self, now: float) -> float:
+        return self._earlier_seconds + (0.0 if self._began_at is None else now - self._began_at)
+
+    def _waiting_for(self, now: float) -> Waiting:
+        batches, name = self.batches, self._key_holder.name
+        if silence := self.store.silence(now):
+            return Waiting("store", silence)
+        if self._opener.failure:
+            return Waiting("key_holder", f"the key holder {name}: {self._opener.failure}")
+        if batches is None or not self._is_confirmed or batches.is_over or self._is_cutting:
+            return Waiting("opening", f"the answer of the key holder {name}")
+        if now >= self._diagnosis[0]:
+            online = (
+                n for n, each in self.cell.downlink.nodes.items() if each.role != GATEWAY_ROLE
+            )
+            found = batches.waiting_for(self._selection.under_way(now), {*online, *self._parked})
+            self._diagnosis = now + DIAGNOSIS_SECONDS, found
+        return self._diagnosis[1]
+
+    def status(self, now: float, metrics: dict[str, float]) -> AggregatorStatus:
+        """Say what the aggregator does right now."""
+        waiting = self._waiting_for(now)
+        count = 0 if self.batches is None else len(self.batches.waiting)
+        return AggregatorStatus(
+            job=self.cell.downlink.job,
+            cell=topics.CLOUD_CELL,
+            version=self.versions.checkpoint.version,
+            elapsed_seconds=self._elapsed_seconds(now),
+            sync=0,
+            sync_in_seconds=None,
+            is_syncing=False,
+            active=self._selection.under_way(now),
+            open_updates=count,
+            metrics=metrics,
+            updates_by_lag={},
+            refused=dict(self.cell.refused),
+            waiting_code=waiting.code,
+            waiting_for=waiting.text[:500],
+            num_parameters=self._layout.size,
+            nodes_for_cut=self._batch_size,
+            nodes_in_cut=min(count, self._batch_size),
+            **asdict(self.cell.downlink.traffic),
+        )
+
+
+def _verdict_on(refusal: Refusal) -> Verdict:
+    """Return the key holder's refusal for the job's history; the vehicle has had its verdict."""
+    return Verdict(
+        node=refusal.envelope.node,
+        seq=refusal.envelope.number,
+        outcome=Outcome.QUARANTINED,
+        reason=Reason.REPEATED if refusal.reason == "used" else Reason.REPORT,
+        detail=f"the key holder refuses {refusal}",
+    )

@@ -1,0 +1,112 @@
+"""The messages of a private job (docs/protocol/privacy.md).
+
+Each has a kind of its own, so a node that knows no private jobs can use none of them: it gets no
+model, and so has nothing to send.
+"""
+
+from __future__ import annotations
+
+from dataclasses import field, fields
+from typing import Annotated
+
+from pydantic import Field
+
+from hetertrain.core.frames import Message, message
+from hetertrain.core.messages import (
+    Certificate,
+    Content,
+    Count,
+    Digest,
+    ModelContent,
+    Name,
+    NodeState,
+    Number,
+    Signature,
+    TrainCommand,
+)
+
+PRIVATE = "private"
+"""The name of a private job's ``SyncPolicy``."""
+PRIVATE_FACT = "private_training"
+PRIVATE_NEED = f"{PRIVATE_FACT} == true"
+"""Marks a private job in an assignment. An older agent does not meet it, and says so."""
+READY_MAX = 64
+STEPS_MAX = 1000
+"""Of a report, which is one order to the trainer."""
+Key = tuple[str, int]
+"""A report's vehicle and number."""
+
+
+@message(80)
+class PrivateState(NodeState):
+    """The heartbeat of a node that takes part in a private job, or in no other."""
+
+    call: Count = 0
+    """Number of the ``Call`` that it holds; 0: none."""
+    ready: Annotated[dict[Count, Count], Field(max_length=READY_MAX)] = field(default_factory=dict)
+    """How many vehicles could begin a report, by the first batch that each may join."""
+    busy: Count = 0
+    """Reports that are being made or delivered."""
+
+
+@message(81)
+class Call(Message):
+    """Tells a node a private job's plan, and how many reports are wanted of it."""
+
+    node: Name
+    number: Count
+    """A later one has a greater number."""
+    plan: Annotated[bytes, Field(max_length=2048)] = b""
+    """As the key holder has signed it; empty: the job is not private."""
+    batch: Count = 0
+    """The one that is being collected, from 1; 0: the plan is over."""
+    places: Count = 0
+    """How many reports the node may have under way: a vehicle one, a gateway those of its cell."""
+    steps: Annotated[int, Field(ge=0, le=STEPS_MAX)] = 0
+    learning_rate: Number = 0.0
+    run_id: Digest = ""
+    version: Count = 0
+    """What a vehicle catches up with before it trains."""
+    online: Count = 0
+    """The nodes of the cell, for the backoff after an outage."""
+    signature: Signature = b""
+    certificate: Certificate = b""
+
+
+@message(82)
+class PrivateModel(ModelContent):
+    """A private job's version."""
+
+
+@message(83)
+class MaskedReport(Content):
+    """A vehicle's report; the payload is a ``privacy.reports.Report``. The signature is for the
+    cloud, whichever gateway the report passes.
+    """
+
+    base_version: Count
+    digest: Digest
+    """Of the payload."""
+    signature: Signature = b""
+    certificate: Certificate = b""
+
+
+@message(84)
+class ReportBundle(Content):
+    """Reports that a gateway forwards; the payload is their frames, one after the other."""
+
+    sizes: Annotated[tuple[Count, ...], Field(max_length=1024)]
+    """Bytes of each frame."""
+
+
+@message(85)
+class PrivateCommand(TrainCommand):
+    """To a trainer: make all ``steps`` with plain SGD, and leave the delta instead of the model."""
+
+    learning_rate: float
+
+
+def restate(state: NodeState, *, is_private: bool) -> NodeState:
+    """Return a gateway's heartbeat as that of a private job, or of a plain one."""
+    common = {each.name: getattr(state, each.name) for each in fields(NodeState)}
+    return PrivateState(**common) if is_private else NodeState(**common)

@@ -1,0 +1,53 @@
+"""A private job's reports on the wire, and what its aggregators tell nodes that are too old."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from hetertrain.core.frames import pack, unpack_as
+from hetertrain.core.messages import NodeState, TierConfirmed
+from hetertrain.core.private import MaskedReport, PrivateState, ReportBundle
+from hetertrain.errors import FrameError
+from hetertrain.wire.signing import Check, Sign, check_signature, signed
+from hetertrain.wire.transfer import content_digest
+
+UPGRADE_NOTICE = TierConfirmed(tier="this-job-is-private.upgrade-this-node-to-take-part")
+"""An older node has no message for this, but it logs the name of an unknown tier."""
+TOO_OLD = "its software knows no private jobs, so it gets no model: upgrade it"
+
+
+def is_too_old(state: NodeState) -> bool:
+    """Tell whether a heartbeat is of a release that knows no private jobs."""
+    return not isinstance(state, PrivateState) and state.invitation is None
+
+
+def report_frame(
+    node: str, seq: int, base_version: int, report: bytes, job: str, sign: Sign | None
+) -> bytes:
+    """Wrap and sign an encoded report."""
+    head = MaskedReport(
+        node=node, seq=seq, base_version=base_version, digest=content_digest(report)
+    )
+    return pack(replace(signed(head, job, "", sign), payload=report))
+
+
+def read_report(frame: bytes | memoryview, job: str, check: Check | None) -> MaskedReport:
+    """Read a report's frame, and verify that the vehicle which it names has signed it.
+
+    Raises:
+        FrameError: it is damaged, altered, or not that vehicle's.
+    """
+    report = unpack_as(MaskedReport, frame)
+    check_signature(report, job, "", check)
+    if content_digest(report.payload) != report.digest:
+        raise FrameError("signature", f"the report of {report.node} was altered")
+    return report
+
+
+def frames_in(bundle: ReportBundle) -> Iterator[bytes]:
+    """Yield the frames of a bundle; where its sizes are wrong, some are damaged."""
+    start = 0
+    for size in bundle.sizes:
+        yield bytes(bundle.payload[start : start + size])
+        start += size

@@ -1,0 +1,67 @@
+"""The uplink of a vehicle in a private job: it lets out only what is listed here."""
+
+from __future__ import annotations
+
+from hetertrain.core.frames import Message, carries, pack
+from hetertrain.core.messages import Assignment, Begin, Chunk, Missing, NodeState
+from hetertrain.core.policy import RETURN_SECONDS_MAX, RETURNS_PER_SECOND
+from hetertrain.core.private import Call, PrivateModel, PrivateState
+from hetertrain.errors import FrameError
+from hetertrain.wire.events import Outgoing
+from hetertrain.wire.reports import LogLines
+from hetertrain.wire.uplink import Uplink
+
+DISCLOSED = (
+    *("node", "job", "cell", "tier", "role", "agent", "is_online", "heartbeat_seconds"),
+    *("proposed_tier", "bytes_up", "bytes_down", "version", "model", "run_id", "follows"),
+    *("active", "need", "doing", "waiting_for", "failure", "updates"),
+    *("backlog_updates", "backlog_bytes", "refused_jobs", "releases", "call", "ready", "busy"),
+)
+"""The fields of the heartbeat. All others keep their defaults."""
+FAREWELLS = {"link_closed": "its rules or budgets, another cell or another job"}
+"""Instead of the reason, which may quote a signal."""
+
+
+def disclosed(state: NodeState) -> PrivateState:
+    """Return what may leave of a heartbeat."""
+    return PrivateState(**{name: getattr(state, name) for name in DISCLOSED})
+
+
+class PrivateUplink(Uplink):
+    """Its ``state`` is a ``PrivateState``, and it has no log to share."""
+
+    __slots__ = ()
+
+    def farewell(self, doing: str, waiting_for: str) -> Outgoing:
+        """The last heartbeat before a silence."""
+        del waiting_for
+        text = FAREWELLS.get(doing, "the node, which is not connected")
+        said = {"is_online": False, "doing": doing, "waiting_for": text, "active": 0}
+        state = PrivateState(**{name: getattr(self.state, name) for name in DISCLOSED} | said)
+        return Outgoing(self._state_topic, pack(state), retain=True)
+
+    def _publish(
+        self, topic: str, message: Message, *, retain: bool = False, token: int | None = None
+    ) -> None:
+        if isinstance(message, NodeState):
+            message = disclosed(message)
+        elif isinstance(message, LogLines):
+            message = LogLines(node=message.node, number=message.number, is_shared=False)
+        elif not isinstance(message, Begin | Chunk | Missing):
+            return
+        super()._publish(topic, message, retain=retain, token=token)
+
+    def _take_notice(self, message: Message, now: float) -> None:
+        """Ignore synchronisations, pulls, invitations and evaluations, which are of plain jobs."""
+        if isinstance(message, Call | Assignment):
+            super()._take_notice(message, now)
+        if isinstance(message, Call):
+            self.return_seconds = min(message.online / RETURNS_PER_SECOND, RETURN_SECONDS_MAX)
+
+    def _note_return(self) -> None:
+        """Leave it to calls: a version counts no nodes."""
+
+    def _take_model(self, content: memoryview) -> None:
+        if not carries(content, PrivateModel):
+            raise FrameError("content", "a version of a plain job")
+        super()._take_model(content)
