@@ -36,7 +36,7 @@ VERSION = r"Version\s+([\d,]+)"
 CHANGING = (
     "Approve|Revoke|Decommission|Labels|Set a label|Start|Pause|Stop|Roll back|Keep for good|Edit|"
     "New job|Add a .*|Create.*|Delete|New user|Deactivate|Activate|Change role|Set password|More|"
-    "Show the last lines"
+    "Show the last lines|Ask the fleet"
 )
 
 

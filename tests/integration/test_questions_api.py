@@ -173,6 +173,7 @@ def test_a_question_gets_its_result_and_leaves_no_report_and_no_key(fleet):
     assert fleet.run()["state"] == "done"  # The same name, under another plan.
 
 
+@pytest.mark.slow
 def test_parked_vehicles_are_asked_when_they_return_and_silent_ones_ever_more_seldom(fleet):
     fleet.online -= {f"car-{number}" for number in range(5)}
     fleet.agents["car-5"] = lambda _frame: ()  # As an agent that knows no questions.
@@ -200,6 +201,7 @@ def test_too_few_answers_in_time_give_a_message_and_no_number(fleet):
     assert [plan["batches"] for plan in fleet.ledger()] == [0]
 
 
+@pytest.mark.slow
 def test_labels_and_a_sample_select_vehicles_and_no_other_spends_anything(fleet):
     shown = fleet.ask(labels={"region": "north"}, sample=20)
     assert (shown["eligible"], shown["sampled"]) == (21, 20)
@@ -217,12 +219,14 @@ def test_vehicles_at_a_gateways_own_broker_answer_with_and_without_a_job(fleet):
     fleet.online = fleet.online - fleet.behind | {"edge-1"}
     members = (Member(node="car-0", tier="t2"),)
     report = CellMembers(job="fleet", cell="edge-1", number=1, part=0, parts=1, members=members)
-    fleet.plane.live.hear_members(report, {"car-0"})
     jobless = NodeState(
         node="car-1", job="none", cell="edge-1", tier="t2", role="vehicle", is_online=True
     )
     heartbeat = mqtt.Received(topics.state("car-1", "none", "edge-1"), pack(jobless))
+    fleet.plane.live.broker_error = "starting"
+    fleet.plane.live.broker_error = ""
     assert fleet.gateway.take_south(heartbeat, 0.0)
+    fleet.plane.live.hear_members(report, {"car-0"})
     fleet.ask()
     assert fleet.run()["answered"] == NUM_VEHICLES
     assert [account["is_pending"] for account in fleet.accounts("car-1")] == [False]
@@ -252,6 +256,7 @@ def test_a_bad_reply_costs_no_other_vehicle_its_answer(fleet):
     assert is_near(fleet.run()["result"][0]["mean"], 500)
 
 
+@pytest.mark.slow
 def test_a_report_that_spoils_the_sum_gives_no_result(fleet):
     def alter(reply):
         report = Report.decode(reply.report)
@@ -268,6 +273,7 @@ def test_a_report_that_spoils_the_sum_gives_no_result(fleet):
     assert "impossibly large" in shown["problem"]
 
 
+@pytest.mark.slow
 def test_lost_replies_kills_and_an_absent_key_holder_cost_no_privacy_and_no_answer(
     fleet, monkeypatch
 ):
@@ -361,6 +367,7 @@ class Client:
         return response.json()
 
 
+@pytest.mark.slow
 def test_the_commands_show_errors_first_and_then_progress_a_result_and_a_plot(
     fleet, monkeypatch, capsys, tmp_path
 ):

@@ -25,6 +25,7 @@ from hetertrain.wire import questions as wire
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.signing import Check, Sign, check_signature, signed
+from hetertrain_cloud.control.live import REPORT_SECONDS_MAX
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions import replies
 from hetertrain_cloud.control.questions.opening import ACTOR, Opener
@@ -77,7 +78,7 @@ class Asker:
                 if self._plane.leadership.term is not None:
                     with suppress(queue.Full):
                         self._replies.put_nowait((sender, reply))
-            case ["node", sender, "log"], NodeState() as state if self._live.has_own_broker(sender):
+            case ["node", sender, "log"], NodeState() as state if self._may_relay(sender):
                 self._jobless.pop(state.node, None)
                 if state.is_online:
                     self._jobless[state.node] = sender, self._live.clock()
@@ -86,6 +87,11 @@ class Asker:
             case _:
                 return False
         return True
+
+    def _may_relay(self, sender: str) -> bool:
+        """After our start, a gateway's heartbeats may come before its report."""
+        is_early = self._live.listens_seconds < REPORT_SECONDS_MAX
+        return is_early or self._live.has_own_broker(sender)
 
     def stop(self) -> None:
         """End ``run``."""
@@ -180,5 +186,6 @@ class Asker:
                 routes.append(seen.via or node)
             else:
                 gateway, at = self._jobless.get(node, ("", now))
-                routes.append(gateway if now < at + JOBLESS_SECONDS else "")
+                is_there = now < at + JOBLESS_SECONDS and self._live.has_own_broker(gateway)
+                routes.append(gateway if is_there else "")
         return routes
