@@ -111,6 +111,8 @@ class ConnectionSettings(Settings):
     """What every part needs to reach its broker and to keep its state."""
 
     section: ClassVar[str] = "common"
+    is_prompt: ClassVar[bool] = False
+    """See ``Endpoint.is_prompt``."""
 
     state_directory: Path = Field(
         Path("state"), description="directory for durable state, with a subdirectory for each part"
@@ -158,6 +160,7 @@ class ConnectionSettings(Settings):
             certificate_file=self.tls_certificate_file,
             key_file=self.tls_key_file,
             websocket_path=self.broker_websocket_path,
+            is_prompt=self.is_prompt,
         )
 
 

@@ -56,6 +56,7 @@ class AggregatorSettings(JobOptions, BrokerSettings):
     """Settings of a job's aggregator."""
 
     section: ClassVar[str] = "aggregator"
+    is_prompt: ClassVar[bool] = True
 
     task: TaskReference | None = Field(
         None,

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from hetertrain.core.frames import carries, pack, unpack_as
 from hetertrain.core.messages import NodeState
@@ -39,6 +39,8 @@ LOG_REQUESTS_MAX = 64
 
 class GatewaySettings(EdgeSettings):
     """An edge's settings, as its cell makes them."""
+
+    is_prompt: ClassVar[bool] = True
 
     def south(self, north: mqtt.Endpoint, broker: EmbeddedBroker | None) -> mqtt.Endpoint:
         """Describe the cell's broker, whose certificate names its public address only."""

@@ -7,6 +7,8 @@ from math import inf
 
 FAILED_SECONDS_MIN = 0.2
 FAILED_SECONDS_MAX = 30.0
+PROMPT_SECONDS_MAX = 3.0
+"""For the few connections that a whole job waits for, while the broker is away."""
 SETTLED_SECONDS = 5.0
 """A connection that ends sooner counts as a failure, so that the waits keep growing."""
 REFUSED_SECONDS_MIN = 5.0
@@ -19,8 +21,9 @@ jitter, once in an hour or two.
 class Backoff:
     """What became of the connections so far."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_prompt: bool = False) -> None:
         """Begin without any."""
+        self._is_prompt = is_prompt
         self._num_failed = 0
         self._num_refused = 0
         self._num_short = 0
@@ -52,6 +55,8 @@ class Backoff:
         was_accepted, self._was_accepted = self._was_accepted, False
         self._num_failed += 1
         ceiling = seconds_max(self._num_failed, self._num_refused)
+        if self._is_prompt and not (was_accepted or self._num_refused):
+            ceiling = min(ceiling, PROMPT_SECONDS_MAX)
         jitter = random.uniform(0.5, 1.0)  # noqa: S311  # spreads reconnects, guards nothing
         spread = random.uniform(0.0, return_seconds if was_accepted else 0.0)  # noqa: S311
         return max(ceiling * jitter, spread)

@@ -31,6 +31,8 @@ class Endpoint:
     """Set: MQTT over WebSocket at this path, for networks that pass nothing but HTTPS."""
     checks_host: bool = True
     """False: any certificate of the CA will do, as for a broker that we run on this machine."""
+    is_prompt: bool = False
+    """A whole job waits for this connection: try often while the broker is away."""
 
 
 def tls_context(endpoint: Endpoint) -> ssl.SSLContext | None:

@@ -193,7 +193,7 @@ class Connection(threading.Thread):
         self._is_ready = self._is_answered = self._is_revoked = False
         self._has_session = endpoint.keeps_session
         self._is_taken_over = self._is_aborted = self._respells_will = False
-        self._backoff = Backoff()
+        self._backoff = Backoff(is_prompt=endpoint.is_prompt)
         self._ready_at = 0.0
         self._will = will
         self._client = self._build_client(trust_of(endpoint))
