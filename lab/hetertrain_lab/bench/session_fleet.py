@@ -154,8 +154,11 @@ class Vehicle:
     @property
     def _may_send(self) -> bool:
         uplink = self.uplink
-        is_ready = uplink.model is not None and uplink.invitation is not None
-        return self._fleet.works and is_ready and uplink.state.follows and not uplink.offered_bytes
+        model, invitation = uplink.model, uplink.invitation
+        # As the agent, it first catches up with the version that its invitation names.
+        if model is None or invitation is None or model.version < invitation.version:
+            return False
+        return self._fleet.works and uplink.state.follows and not uplink.offered_bytes
 
     def _plan(self, now: float) -> None:
         if not self._may_send or (model := self.uplink.model) is None:
