@@ -70,6 +70,8 @@ class Namespace:
             "image": image,
             "imagePullPolicy": "IfNotPresent",
             "command": ["sh", "-ec", script],
+            # Without a request, a busy machine starves it, which would be measured as a pause.
+            "resources": {"requests": {"cpu": "100m"}},
             "securityContext": {
                 "allowPrivilegeEscalation": False,
                 "capabilities": {"drop": ["ALL"]},
