@@ -78,16 +78,16 @@ def run_broker_files(arguments: argparse.Namespace) -> int:
     """Write certificates and first access rights for a Mosquitto."""
     import sys
 
+    from hetertrain.identity.security import utc_now
     from hetertrain_cloud.backup.resume import check_complete
     from hetertrain_cloud.control.authority import Authority, write_broker_files
     from hetertrain_cloud.control.settings import split_hosts
-    from hetertrain_cloud.server.service import now
 
     settings = arguments.settings
     check_complete(settings)
-    authority = Authority(settings.authority, now(), settings.authority_passphrase_file)
+    authority = Authority(settings.authority, utc_now(), settings.authority_passphrase_file)
     hosts = split_hosts(arguments.broker_hosts)
-    written = write_broker_files(authority, arguments.to, hosts, now())
+    written = write_broker_files(authority, arguments.to, hosts, utc_now())
     sys.stderr.write(f"{arguments.to}: wrote {', '.join(written) or 'nothing: all is there'}\n")
     sys.stderr.write("run `hetertrain broker renew` beside it, for its certificate and rights\n")
     return 0
