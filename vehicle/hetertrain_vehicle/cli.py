@@ -157,24 +157,26 @@ def add_inspect_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_inspect(arguments: argparse.Namespace) -> int:
     """Show what would leave the vehicle; send nothing."""
+    from hetertrain.logging import silent_logger
+    from hetertrain_vehicle.ota.assignment import Choice
+    from hetertrain_vehicle.private.kind import works_privately
     from hetertrain_vehicle.statistics import disclosure
 
     privacy = arguments.settings.privacy_budget(is_read_only=True).describe()
     statistics = disclosure.describe(arguments.settings)
     if arguments.statistics:
         return _inspect_statistics(arguments, privacy, statistics)
-    if arguments.settings.plain_refusal:
-        return _inspect_pinned(arguments, privacy, statistics)
+    choice = None if arguments.settings.job else Choice(arguments.settings, silent_logger())
+    settings = arguments.settings if choice is None else choice.settings()
+    if works_privately(settings, choice):
+        return _inspect_private(arguments, settings, privacy, statistics)
     from hetertrain_vehicle import inspection
-    from hetertrain_vehicle.ota.assignment import chosen_settings
 
     if arguments.steps < 1 or arguments.values < 0:
         raise SettingsError("--steps must be 1 or more, and --values 0 or more")
     if arguments.content is not None:
         check_file(arguments.content, inspection.is_update_file)
-    leaving = inspection.inspect(
-        chosen_settings(arguments.settings), steps=arguments.steps, is_dry_run=arguments.dry_run
-    )
+    leaving = inspection.inspect(settings, steps=arguments.steps, is_dry_run=arguments.dry_run)
     if arguments.content is not None:
         arguments.content.write_bytes(leaving.content)
     report = inspection.describe(leaving, num_values=arguments.values)
@@ -214,17 +216,30 @@ def _show_statistics(statistics: dict[str, Any]) -> None:
     _print(Console(), "Fleet statistics", rows_of(statistics))
 
 
-def _inspect_pinned(
-    arguments: argparse.Namespace, privacy: dict[str, Any], statistics: dict[str, Any]
+def _inspect_private(
+    arguments: argparse.Namespace,
+    settings: VehicleSettings,
+    privacy: dict[str, Any],
+    statistics: dict[str, Any],
 ) -> int:
+    from rich.console import Console
+
+    from hetertrain_vehicle.private import inspection
+
+    why = "with key_holder_fingerprint" if settings.plain_refusal else "in a private job"
     if arguments.dry_run or arguments.values or arguments.content:
         raise SettingsError(
-            "no plain update leaves a vehicle with key_holder_fingerprint: leave out --dry-run, "
-            "--values and --content"
+            f"no plain update leaves a vehicle {why}: leave out --dry-run, --values and --content"
         )
-    _inspect_statistics(arguments, privacy, statistics)
-    if not arguments.json:
-        sys.stdout.write("No plain update leaves this vehicle.\n")
+    leaving = inspection.describe(settings)
+    if arguments.json:
+        report = {"private": leaving, "privacy": privacy, "statistics": statistics}
+        sys.stdout.write(json.dumps(report, indent=2) + "\n")
+    else:
+        _print(Console(), "What leaves", inspection.rows_of(leaving))
+        _show_privacy(privacy)
+        _show_statistics(statistics)
+        sys.stdout.write(f"No plain update leaves a vehicle {why}.\n")
     return 0
 
 
