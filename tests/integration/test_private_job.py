@@ -13,7 +13,7 @@ from hetertrain.ota.released import find_release
 from hetertrain.ota.sandbox import weaknesses
 from tests.integration.ports import reserve_port
 from tests.integration.production import Production
-from tests.integration.test_over_the_air import create, write_data
+from tests.integration.test_over_the_air import write_data
 from tests.integration.test_release import EXPORTS
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 
@@ -82,7 +82,9 @@ def test_a_private_job_survives_kills_and_ends_in_a_release(fleet: Production) -
     ):
         write_data(path)
     (folder / "job.toml").write_text(JOB)
-    create(fleet, "slope", EXPORTS, str(folder / "job.toml"))
+    (folder / "slope.py").write_text(EXPORTS)
+    task, sample = ("--task", str(folder / "slope.py")), ("--sample", str(folder / "sample"))
+    fleet.run("job", "create", "slope", str(folder / "job.toml"), *task, *sample, "--start")
 
     # One is assigned the job. The other names it, and learns from its gateway that it is private.
     start("pinned", "vehicle", *pinned)
@@ -90,7 +92,6 @@ def test_a_private_job_survives_kills_and_ends_in_a_release(fleet: Production) -
     kill("pinned")
     kill("trustee")
     start("stop", "edge", "--config", str(gateway), "--job", "slope")
-    task = ("--task", str(folder / "slope.py"))
     start("own", "vehicle", *own, *task, "--job", "slope", "--cell", "stop")
     start("pinned")
     wait_until(lambda: "key_holder_unavailable" in fleet.logs("cloud"), "a full batch")
