@@ -82,3 +82,14 @@ def test_an_aggregator_takes_privacy_options_as_flags():
     flags = parser.parse_args(["--job=co2", "--privacy=epsilon=4", "--privacy=reports=3"])
     loaded = config.load(AggregatorSettings, config.flags_of(flags, AggregatorSettings), None)
     assert (loaded.settings.privacy.epsilon, loaded.settings.privacy.reports) == (4, 3)
+
+
+def test_an_option_that_needs_metrics_is_refused_where_nobody_evaluates(bench):
+    client, options = bench.client(), {"privacy": {}, "stop_when": "r2 > 0.9"}
+    packaged = {"task": TASK, "package": "a" * 64, "initial_model": "b" * 64}
+    body = {"name": "co2", "specification": packaged | options}
+    refused = client.post("/api/v1/jobs", json=body)
+    assert refused.status_code == 422
+    assert "stop_when needs metrics" in refused.text
+    body = {"name": "co2", "specification": {"task": TASK} | options}
+    assert client.post("/api/v1/jobs", json=body).status_code == 201

@@ -71,4 +71,11 @@ class JobSpecification(JobOptions):
             raise ValueError("give a task, or an initial_model for loops of your own")
         if self.package is not None and self.initial_model is None:
             raise ValueError("a package needs an initial_model: its code never runs in the cloud")
+        if self.privacy is not None and (self.package is not None or self.task is None):
+            for name in ("stop_when", "headline_metric", "headline_direction"):
+                if getattr(self, name) is not None:
+                    raise ValueError(
+                        f"{name} needs metrics, which a private job has only if its task is "
+                        "installed in the cloud"
+                    )
         return self
