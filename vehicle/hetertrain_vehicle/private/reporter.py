@@ -142,17 +142,18 @@ class Reporter:
         """Return what to do now. ``model``: the version that is held."""
         is_unwanted = not may_train or self.is_over or self._offered != self._taken
         if self.stage in (Stage.FETCHING, Stage.TRAINING) and is_unwanted:
-            self.stage = Stage.IDLE
+            # The aggregator may miss a short pause, and then never takes the place back.
+            self.stage, self._is_invited = Stage.IDLE, bool(self.call and self.call.places)
         if self.stage is Stage.SENDING and self._settles is not None:
             assert self.plan is not None, "a report has one"
             self.stage, number, self._settles = Stage.CHECKING, self._settles, None
             return Check(self.plan, number)
         if self.stage in (Stage.WAITING, Stage.IDLE) and self._offered != self._taken:
             return self._take_plan()
-        if self._is_invited and self.call is not None and self.stage is not Stage.CHECKING:
-            self._is_invited, first = False, self.next_batch
-            if may_train and first is not None and first <= self.call.batch:
-                self.stage = Stage.FETCHING
+        if self._is_invited and self.call is not None and may_train:
+            first = self.next_batch
+            if first is not None and first <= self.call.batch:
+                self.stage, self._is_invited = Stage.FETCHING, False
         if self.stage is Stage.FETCHING and has_trainer and model is not None:
             return self._train(model)
         return None
