@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hetertrain.core.layout import Integers, Vector
+from hetertrain.errors import TrainError
 
 if TYPE_CHECKING:
     from hetertrain_vehicle.training.trainer import Trainer
@@ -27,15 +28,23 @@ def private_delta(
     Plain SGD replaces the task's optimiser: a fresh Adam moves every weight equally far, so that
     clipping leaves little of the gradient. The delta of buffers is zero. After a failure all of it
     is, since whether a report is sent must not depend on the data; log the failure locally only.
+    A loss that is not finite ends no turn early: the cloud could choose weights that overflow on a
+    certain record, and time the report.
     """
+    failure: Exception | None = None
     try:
         trainer.load(base, integers)
         trainer.use_sgd(learning_rate)
         for _ in range(steps):
             before_step()
-            trainer.step()
+            try:
+                trainer.step()
+            except TrainError as error:
+                failure = failure or error
         delta = trainer.vector()[0] - base
     except Exception as error:  # the user's code may raise anything
-        return np.zeros_like(base), error
+        return np.zeros_like(base), failure or error
+    if failure is not None:
+        return np.zeros_like(base), failure
     delta[trainer.layout.buffers() > 0] = 0
     return delta, None
