@@ -310,6 +310,9 @@ class VehicleDriver:
         elif trainer.adapts:
             raise LayoutError(f"the arrays do not fit the job's layout: {self.uplink.mismatch}")
 
+    def learn_layout(self, digest: str, size: int) -> None:
+        """Ignore the model of a trainer that has failed to load: a plain job needs its data."""
+
     def trainer_failed(self, reason: str, now: float) -> None:
         """There is no trainer for a while; the aggregator is told why at once."""
         self._failure = reason

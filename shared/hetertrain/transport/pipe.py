@@ -91,6 +91,9 @@ class TrainFailed(Message):
     """The most memory that the process ever had."""
     is_final: bool = False
     """There is no such task, so another trainer would fail too."""
+    layout: Digest = ""
+    size: Count = 0
+    """Of the model of a task that has failed to load; empty and 0: that cannot be built either."""
 
 
 @message(53)

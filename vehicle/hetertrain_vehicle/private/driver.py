@@ -103,8 +103,10 @@ class PrivateDriver:
         """Of the report that is being sent."""
         self._has_code, self._is_ordered_to_rest, self._is_forbidden = True, False, False
         self._has_trainer = self._is_training = self._is_paused = False
+        self._cannot_load = False
+        """The last trainer has failed to load, so turns do not wait for one."""
         self._failure = ""
-        """Why no trainer has loaded yet. Later failures depend on what the cloud has sent."""
+        """Why the task's model is not known yet. Other failures may depend on the data."""
         self._retry_at = inf
         self._said: object = None
 
@@ -201,15 +203,19 @@ class PrivateDriver:
 
     def introduce(self, trainer: TrainerReady) -> None:
         """Learn from the first trainer which model it trains, and nothing of its data."""
-        self.machine.layout, self._failure = (trainer.layout, trainer.size), ""
-        self.uplink.layout = trainer.layout
+        self.learn_layout(trainer.layout, trainer.size)
+
+    def learn_layout(self, digest: str, size: int) -> None:
+        """Learn the task's model. From now on the vehicle reports, even if its data do not load."""
+        self.machine.layout, self._failure = (digest, size), ""
+        self.uplink.layout = digest
 
     def data_changed(self, examples: int, stamp: str, now: float) -> None:
         """Ignore it: neither may have an effect outside the report."""
 
     def trainer_replaced(self, now: float) -> None:
         """There is a trainer again."""
-        self._has_trainer, self._is_training = True, False
+        self._has_trainer, self._is_training, self._cannot_load = True, False, False
         self._advance(now)
 
     def trainer_failed(self, reason: str, now: float) -> None:
@@ -217,9 +223,11 @@ class PrivateDriver:
         choose weights that fail on a certain record, and watch who stays silent.
         """
         self._log.error("train_failed", reason=reason)
+        is_damaged = reason.startswith(DAMAGED_PACKAGE)
+        self._cannot_load = not (self._has_trainer or is_damaged)
         self._has_trainer = self._is_training = False
         if self.machine.layout is None:
-            self._failure = DAMAGED_PACKAGE if reason.startswith(DAMAGED_PACKAGE) else UNTOLD
+            self._failure = DAMAGED_PACKAGE if is_damaged else UNTOLD
         if self.machine.trained():
             self._charge(np.zeros(self._memory.size, np.float32), now)
         self._advance(now)
@@ -262,13 +270,16 @@ class PrivateDriver:
         if self._is_paused is self._may_train:
             self._is_paused = not self._may_train
             (self._trainer.rest if self._is_paused else self._trainer.resume)()
-        has_trainer = self._has_trainer and not self._is_training
+        has_trainer = self._cannot_load or (self._has_trainer and not self._is_training)
         effect = self.machine.advance(
             self.uplink.model, may_train=self._may_train, has_trainer=has_trainer
         )
         match effect:
             case Check():
                 self._check(effect, now)
+            case Train() if self._cannot_load:
+                self.machine.trained()
+                self._charge(np.zeros_like(effect.model.checkpoint.vector), now)
             case Train():
                 self._train(effect)
         state = self._report()

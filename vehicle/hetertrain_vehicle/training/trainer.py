@@ -330,6 +330,7 @@ def serve(
     """
     torch.set_num_threads(threads)
     task_class: type[Task] | None = None
+    is_loaded = False
     try:
         task_class = find_task(task_reference)
         state, watch = TrainerState(folder), DataWatch(node.data_directory)
@@ -337,6 +338,7 @@ def serve(
         state.restore(trainer.task, trainer.model)
         pipe = TrainerEnd(connection, trainer.layout.size)
         pipe.ready(replace(trainer.ready(), stamp=watch.stamp))
+        is_loaded = True
         # Loading is over in a while, whatever it took, and is not rested for.
         cpu_limit = CpuLimit(cpu_share, time.monotonic(), time.process_time())
         saved_steps = 0
@@ -362,7 +364,17 @@ def serve(
                 saved_steps = trainer.num_steps
     except Exception as error:  # the user's code may raise anything; the agent reports it
         is_final = task_class is None and isinstance(error, TaskError)
-        _report_failure(connection, error, node, is_final=is_final)
+        layout = None if is_loaded or task_class is None else _layout_without_data(task_class, node)
+        _report_failure(connection, error, node, layout, is_final=is_final)
+
+
+def _layout_without_data(task_class: type[Task], node: Node) -> ParameterLayout | None:
+    """Return a task's layout as the cloud builds it; None: the fault is not in the data."""
+    with suppress(Exception):  # The first failure is the one to report.
+        find_device(node.device)
+        task = task_class()
+        return layout_of(task, build_model(task, None))
+    return None
 
 
 def _prepared(trainer: Trainer, command: TrainCommand) -> Trainer:
@@ -428,7 +440,12 @@ def train_privately(
 
 
 def _report_failure(
-    connection: Connection, error: Exception, node: Node, *, is_final: bool
+    connection: Connection,
+    error: Exception,
+    node: Node,
+    layout: ParameterLayout | None,
+    *,
+    is_final: bool,
 ) -> None:
     code: Any = error.code if isinstance(error, TaskError | TrainError) else type(error).__name__
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
@@ -439,6 +456,8 @@ def _report_failure(
         traceback="".join(traceback.format_exception(error))[-TRACEBACK_CHARACTERS_MAX:],
         peak_mib=peak,
         is_final=is_final,
+        layout="" if layout is None else layout.digest,
+        size=0 if layout is None else layout.size,
     )
     with suppress(OSError):  # An agent that has gone logged the end of the pipe.
         connection.send_bytes(pack(failed))

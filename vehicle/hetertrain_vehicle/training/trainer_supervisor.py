@@ -138,6 +138,8 @@ class TrainerSupervisor:
             case TrainFailed(error=error, message=message, peak_mib=peak) as failed:
                 if failed.traceback:
                     self._log.error("task_raised", exception=failed.traceback)
+                if failed.layout:
+                    self.driver.learn_layout(failed.layout, failed.size)
                 self._lose(f"{error}: {message} (peak {peak} MiB)", now)
                 if failed.is_final and not self._is_loaded:
                     self._watchdog.start_at, self._ends_by = math.inf, now + TELL_SECONDS
