@@ -117,7 +117,7 @@ class Trial:
         self.host = control or f"hetertrain-control.{namespace.name}.svc"
         self.url = f"https://[{self.host}]:8443" if ":" in control else f"https://{self.host}:8443"
         volume = {"size": "1Gi", "className": given.storage_class}
-        small = {"resources": {"requests": {"cpu": "50m"}}}
+        small = {"resources": {"requests": {"cpu": "100m"}}}
         self.values: dict[str, Any] = {
             "images": {
                 "hetertrain": given.hetertrain_image,
@@ -127,7 +127,7 @@ class Trial:
             "database": {"url": given.database_url},
             "store": {"url": given.store_url, "endpoint": given.store_endpoint},
             "control": small | {"service": {"clusterIP": control}},
-            "aggregators": small | {"storage": volume},
+            "aggregators": {"storage": volume},
             "broker": {"service": {"clusterIP": broker}},
             "cells": {
                 "replicas": 0,

@@ -178,6 +178,12 @@ def test_no_container_that_vehicles_reach_by_mqtt_sees_the_authority() -> None:
     assert seeing == {"control", "aggregators", "credential"}
 
 
+def test_an_upgrade_ends_broker_and_control_planes_only_once_new_ones_are_ready() -> None:
+    for part in ("broker", "control"):
+        strategy = rendered("least")["Deployment", part]["spec"]["strategy"]
+        assert strategy == {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}
+
+
 def parsed(name: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """Return each container's arguments and settings, as ``hetertrain`` reads them in pod 0."""
     commands, found, warnings = cli.installed_commands(), {}, []

@@ -11,8 +11,10 @@ kind: Deployment
 metadata: {{- include "hetertrain.metadata" (list . "broker") | nindent 2 }}
 spec:
   replicas: 1
-  # Two brokers would split the fleet.
-  strategy: {type: Recreate}
+  # Two brokers would split the fleet, so there is one. In an upgrade the old one serves until the
+  # new one listens, and then ends at once: whoever has just reached it connects again.
+  strategy:
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   selector:
     matchLabels: {{- include "hetertrain.selector" (list . "broker") | nindent 6 }}
   template:
