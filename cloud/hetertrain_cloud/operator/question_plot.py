@@ -48,7 +48,7 @@ def draw(question: Json) -> str:
 
 def _histogram(parent: Element, top: int, bins: list[Json]) -> int:
     """Draw bars and their intervals; return the next free line."""
-    highest = max(each["share"]["high"] for each in bins)
+    highest: float = max(each["share"]["high"] for each in bins)
     step = next(each for each in (0.01, 0.02, 0.05, 0.1, 0.2) if highest <= 5 * each)
     num_steps, bottom = max(1, math.ceil(highest / step)), top + CHART_HEIGHT
     width = (WIDTH - LEFT - RIGHT) / len(bins)

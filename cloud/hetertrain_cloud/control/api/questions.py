@@ -93,8 +93,8 @@ def _listed(question: Question) -> QuestionListed:
 
 
 def _shown(question: Question) -> QuestionShown:
-    result = question.result and [ColumnFigures.model_validate(each) for each in question.result]
-    return QuestionShown.of(question, result=result, **_asked(question))
+    result = [ColumnFigures.model_validate(each) for each in question.result or ()]
+    return QuestionShown.of(question, result=result or None, **_asked(question))
 
 
 @router.post("/question-previews", dependencies=WRITE)

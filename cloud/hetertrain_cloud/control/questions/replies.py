@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain.errors import PrivacyError
 from hetertrain.identity.security import public_digest
@@ -35,6 +36,7 @@ def store(change: Change, name: str, replies: Sequence[Reply]) -> list[Reply]:
     for reply in replies:
         node = transaction.get(Node, reply.node)
         key = x509.load_der_x509_certificate(reply.certificate).public_key()
+        assert isinstance(key, ec.EllipticCurvePublicKey), "it has verified the signature"
         if node is None or node.public_key != public_digest(key):
             continue
         settled.append(reply)
