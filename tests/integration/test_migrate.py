@@ -108,6 +108,17 @@ def test_an_interrupted_migration_is_repeated_and_the_job_goes_on(
         assert bench.plane.history("fleet").after(-1) == own.after(-1) != []
 
 
+def test_the_ledger_of_the_clouds_own_key_holder_is_named_as_left_out(postgres, tmp_path):
+    source = CloudSettings(state_directory=tmp_path)
+    source.directory.mkdir()
+    with control_plane(source.directory):
+        source.key_holders.reach()
+
+    (warning,) = move(source, postgres.database(next(NAMES)), MemoryBucket()).warnings
+
+    assert warning.startswith(f"{tmp_path / 'key-holder'} was left out")
+
+
 def test_a_running_source_a_used_target_and_a_source_that_ran_meanwhile_are_refused(
     postgres, tmp_path
 ):

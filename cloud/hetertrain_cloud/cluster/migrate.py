@@ -25,6 +25,7 @@ from sqlalchemy import inspect, select, update
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.errors import BackupError
+from hetertrain.key_holder.settings import DIRECTORY as LEDGER_DIRECTORY
 from hetertrain.storage.database import LOCK_FILE, read_database
 from hetertrain.storage.files import sha256_of
 from hetertrain.storage.store import FILE
@@ -133,6 +134,12 @@ class _Migration:
                 self._copy_job(job)
         for folder in unknown_folders(self._source.jobs_directory, result.jobs):
             result.warnings.append(f"{folder} was left out: the database has no such job")
+        if (ledger := self._source.state_directory / LEDGER_DIRECTORY).exists():
+            result.warnings.append(
+                f"{ledger} was left out, and its private jobs and questions need it: run "
+                f"hetertrain key-holder --state-directory {ledger.parent}, and list that as "
+                "[cloud] in key_holders_file"
+            )
         if self._state() != state:
             raise _changed()
         with target.begin() as transaction:

@@ -252,10 +252,9 @@ class CloudSettings(StoreSettings, ConnectionSettings):
     @property
     def key_holders(self) -> KeyHolders:
         """The key holders that this cloud can reach."""
-        # Processes with separate roles may be on separate machines, and so share no ledger.
-        return KeyHolders(
-            self.key_holders_file, self.state_directory if self.role == "all" else None
-        )
+        # With roles or a store, processes may be on separate machines, and so share no ledger.
+        is_alone = self.role == "all" and self.store_url is None
+        return KeyHolders(self.key_holders_file, self.state_directory if is_alone else None)
 
     def shown(self) -> tuple[ShownSetting, ...]:
         """Describe the settings in force that are not secret."""
