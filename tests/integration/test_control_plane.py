@@ -180,6 +180,7 @@ PUBLIC = {
         "/api/v1/renewals",
         "/api/v1/broker-renewals",
         "/api/v1/broker-rights",
+        "/api/v1/cell-check-ins",
     ),
 }
 ONES_OWN = {
