@@ -27,13 +27,13 @@ _KEYS = {
         pace_steps server_rate parameters seed keep_journal new_run evaluate_on_nodes max_versions
         stop_when initial_model package evaluation_seconds evaluation_nodes headline_metric
         headline_direction strategy strategy_options compression pace_seconds pacing
-        parked_nodes""",
+        parked_nodes privacy key_holders_file own_key_holder_state plan_instance""",
     "broker": "port",
     "cell": """node control_url claim_file state_directory advertised_host advertised_port
         listen_host listen_port probe_port broker_host broker_port drain_seconds forward
         inbox_mib_max""",
     "cloud": f"""{_CONNECTION} listen_host listen_port hosts tls_directory trusted_proxies
-        key_holders_file
+        role leader_lease_seconds bootstrap_token_file key_holders_file
         store_url store_endpoint store_region store_ca_file store_access_key_file
         store_secret_key_file store_ambient_credentials store_cache_mib supervisor_name
         audit_retention_days credential_retention_days
@@ -49,7 +49,7 @@ _KEYS = {
         cell_patience_seconds tier follow_link limit_link labels seed step_seconds_min trainer_nice
         trainer_device trainer_threads trainer_load_seconds trainer_patience_seconds signals
         signals_ca_file signals_token_file follow_job_rules share_position share_log takes_turns
-        statistics_files statistics_seconds""",
+        share_verdicts statistics_files statistics_seconds""",
 }
 KEYS = {section: frozenset(names.split()) for section, names in _KEYS.items()}
 OWNER_RULES = frozenset(_RULES.split())

@@ -83,7 +83,9 @@ def test_other_unknown_names_are_warnings(
 
 def test_the_listed_names_are_those_of_the_settings_classes() -> None:
     classes = [each.settings() for each in cli.installed_commands().values() if each.settings]
-    assert {each.section: set(each.model_fields) for each in classes} == KEYS
+    found = {each.section: set(each.model_fields) for each in classes}
+    assert found.pop("common") <= KEYS["vehicle"], "[common] has no keys of its own"
+    assert found == KEYS
 
 
 @pytest.mark.parametrize(
