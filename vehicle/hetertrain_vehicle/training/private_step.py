@@ -3,19 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import numpy as np
 
-from hetertrain.core.layout import Integers, Vector
+from hetertrain.core.layout import Integers, ParameterLayout, Vector
 from hetertrain.errors import TrainError
 
-if TYPE_CHECKING:
-    from hetertrain_vehicle.training.trainer import Trainer
+
+class Trainable(Protocol):
+    """What a private step needs of a ``Trainer``."""
+
+    layout: ParameterLayout
+
+    def load(self, vector: Vector, integers: Integers) -> None:
+        """Continue from another model."""
+
+    def use_sgd(self, learning_rate: float) -> None:
+        """Train with plain SGD."""
+
+    def step(self) -> float:
+        """Make one step and return its loss."""
+
+    def vector(self) -> tuple[Vector, Integers]:
+        """Copy the local model."""
 
 
 def private_delta(
-    trainer: Trainer,
+    trainer: Trainable,
     base: Vector,
     integers: Integers,
     *,
