@@ -112,7 +112,7 @@ def draft(transaction: Transaction, wanted: NewQuestion, key_holders: KeyHolders
             instance=instance,
         )
     except PrivacyError as error:
-        raise ProblemError(422, error.problem, error.detail) from error
+        raise ProblemError(422, "terms_invalid", error.detail) from error
     eligible = _eligible(transaction, wanted.labels)
     needed = wanted.enough or wanted.vehicles_min
     if len(eligible) < needed:
