@@ -131,5 +131,5 @@ class AclSource:
             gateways=gateways,
             locked_out=frozenset(enrolment.locked_out(transaction)),
             # With the date: the list expires, so it is signed again each day.
-            revoked=(f"{self._now():%F}", *(serial for serial, _ in self._revoked)),
+            revoked=(self._now().date().isoformat(), *(serial for serial, _ in self._revoked)),
         )
