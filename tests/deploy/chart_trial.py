@@ -33,15 +33,16 @@ CONSOLE_HOST = "console.example.org"
 
 # These run in pods.
 RELAY = """
-import json, sys, tomllib
+import json, sys, tomllib, urllib.parse
 from hetertrain.errors import ControlError
 from hetertrain.identity.control import ControlClient
 login = tomllib.load(open("/data/.config/hetertrain/login.toml", "rb"))
 pem = open("/data/authority/authority.crt").read()
 client = ControlClient(sys.argv[1], authority_pem=pem, token=login["token"], timeout_seconds=5)
-for path in sys.stdin:
+for line in sys.stdin:
+    path, _, query = line.strip().partition("?")
     try:
-        print(json.dumps(client.ask("GET", path.strip()).json()), flush=True)
+        print(json.dumps(client.get(path, **dict(urllib.parse.parse_qsl(query)))), flush=True)
     except ControlError as error:
         print(json.dumps(f"{error.problem}: {error}"), flush=True)
 """
@@ -248,6 +249,7 @@ class Trial:
         self.settle()
 
     def release(self) -> None:
+        wait_for("an evaluation", lambda: self.get(f"/jobs/{JOB}/versions?is_best=true")["items"])
         made = json.loads(self.operate("release", "create", JOB, "--version=best", "--json"))
 
         def is_in_use() -> bool:
