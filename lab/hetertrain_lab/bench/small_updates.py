@@ -10,7 +10,6 @@ from __future__ import annotations
 import multiprocessing
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -46,7 +45,7 @@ THREADS = {"transport": "mqtt-", "disk": "disk "}
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_signature_seconds: Counter[str] = Counter()
+_signature_seconds = {"signatures": 0.0}
 
 
 def measure_small(bench: Bench, num_updates: int, per_second: float | None = None) -> Results:

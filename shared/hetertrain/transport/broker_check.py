@@ -284,8 +284,8 @@ class BrokerCheck:
         if answer is None:
             raise LinkError("tcp", "no answer came after a refusal", "try again")
         holds = isinstance(answer, mqtt.Delivered)
-        found = _judged("answered with a reason code", "it closes the connection", holds=holds)
-        return {"subscribe_refusal": found}
+        result = _judged("answered with a reason code", "it closes the connection", holds=holds)
+        return {"subscribe_refusal": result}
 
     def _delete_retained(self) -> Results:
         left = f"delete the retained message on {self._topic}"
