@@ -5,11 +5,13 @@ import argparse
 import pytest
 
 from hetertrain import config
+from hetertrain.errors import PrivacyError
 from hetertrain_cloud.aggregator.service import AggregatorSettings
 from hetertrain_cloud.console import specification as form
 from hetertrain_cloud.control.job_specification import JobSpecification
 from hetertrain_cloud.key_holders import KeyHolders
 from tests.control import code, control_plane, enrol
+from tests.simulation.private_world import JOB, World
 
 TASK = "hetertrain_lab.driving:DrivingTask"
 OPTIONS = form.options_of(JobSpecification.model_json_schema())
@@ -93,3 +95,21 @@ def test_an_option_that_needs_metrics_is_refused_where_nobody_evaluates(bench):
     assert "stop_when needs metrics" in refused.text
     body = {"name": "co2", "specification": {"task": TASK} | options}
     assert client.post("/api/v1/jobs", json=body).status_code == 201
+
+
+def test_versions_show_their_epsilon_and_deleting_the_job_ends_its_plan(bench, tmp_path):
+    client, world = bench.client(), World(tmp_path / "world", epsilon=4)
+    create(client, JOB, epsilon=4)
+    world.folder = bench.plane.jobs_directory / JOB
+    world.trustee.holder = keys = bench.plane.key_holders.reach().port
+    world.start().online(4)
+    world.until(lambda: world.version == 1)
+    terms = world.cloud.batches.plan.terms
+    world.stop()
+
+    shown = client.get(f"/api/v1/jobs/{JOB}/versions").json()["items"]
+    assert [each["privacy"]["epsilon"] for each in shown] == [terms.epsilon(1), 0]
+    assert client.get(f"/api/v1/jobs/{JOB}/versions/1").json()["privacy"]["batch_size"] == 4
+    assert client.delete(f"/api/v1/jobs/{JOB}").status_code == 204
+    with pytest.raises(PrivacyError, match="plan_ended"):
+        keys.make_plan(terms)

@@ -310,6 +310,19 @@ def test_a_rollback_and_a_restore_go_on_with_what_is_left_of_the_budget(tmp_path
     assert sum(car.spent for car in cars) == before
 
 
+def test_a_job_that_has_lost_its_journal_goes_on_from_its_history_and_the_key_holder(tmp_path):
+    world = World(tmp_path, epsilon=4, reports=4, versions=4).start()
+    cars = world.online(6)
+    world.until(lambda: world.version == 2)
+    world.cloud.store.write(lambda database: database.execute("DELETE FROM records"))
+    world.stop()
+    order_rollback(world.folder, 2)  # As a forced move to another supervisor does.
+    mark_job(world.folder)
+    world.start().finish()
+    assert len(world.trustee.answers) == 4
+    assert_sound(world, cars)
+
+
 def test_a_damaged_batch_is_dropped_and_its_other_reports_are_not_opened_again(tmp_path):
     world = World(tmp_path, epsilon=4, reports=4, versions=4).start()
     cars = world.online(6)

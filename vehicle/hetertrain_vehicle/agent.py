@@ -401,6 +401,9 @@ class Agent:
         ledger.save(now, self._driver.store)
         if self._choice is not None:
             self._choice.check_scratch()
+            is_current = self._choice.job == self._job
+            if is_current and not isinstance(self._driver, VehicleDriver) and self._driver.refusal:
+                self._choice.pass_over(self._driver.refusal)
 
     def _transfers(self) -> Transfers:
         uplink = self._driver.uplink

@@ -21,7 +21,7 @@ from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.core.private import PRIVATE_FACT, PRIVATE_NEED
 from hetertrain.errors import FrameError, HetertrainError, StoreError
-from hetertrain.logging import Logger, silent_logger
+from hetertrain.logging import Logger
 from hetertrain.ota.messages import TaskPackage
 from hetertrain.ota.sandbox import folder_bytes, kernel_refusal, weaknesses
 from hetertrain.storage.files import write_whole
@@ -161,6 +161,11 @@ class Choice:
         self._failed[self.job.job] = reason
         self._choose()
 
+    def pass_over(self, reason: str) -> None:
+        """The vehicle can add nothing to the present job: take another one, if there is any."""
+        if sum(wanted.job not in self.refused for wanted in self._order.jobs) > 1:
+            self.give_up(reason)
+
     def _choose(self) -> None:
         self.job, self.refused = None, {}
         for wanted in self._order.jobs:
@@ -221,11 +226,6 @@ class Choice:
         old += [path for path in self._packages.glob("*/") if path.name not in named]
         for path in old:
             shutil.rmtree(path, ignore_errors=True)
-
-
-def chosen_settings(settings: VehicleSettings) -> VehicleSettings:
-    """Return a vehicle's settings with the job that it works on."""
-    return settings if settings.job else Choice(settings, silent_logger()).settings()
 
 
 def _accepts(patterns: tuple[str, ...], name: str) -> bool:

@@ -120,6 +120,11 @@ class PrivateDriver:
         return self.machine.call is not None and not self.machine.call.plan
 
     @property
+    def refusal(self) -> str:
+        """Why the vehicle has nothing more to send under the job's plan; empty: it may have."""
+        return "" if self.machine.is_busy or self._retry_at < inf else self.machine.refusal
+
+    @property
     def awaits_aggregator(self) -> bool:
         """Whether the vehicle could work, and nobody in its cell has answered."""
         return self._may_train and self.machine.call is None
@@ -284,7 +289,7 @@ class PrivateDriver:
                 self._train(effect)
         state = self._report()
         said = state.call, state.ready, state.busy, state.doing, state.refused_jobs
-        follows = self.machine.stage is Stage.FETCHING
+        follows = self.machine.stage is Stage.FETCHING and has_trainer
         if said != self._said or follows != state.follows:
             self._said = said
             self.upstream.apply(self.uplink.follow(follows, now), now)

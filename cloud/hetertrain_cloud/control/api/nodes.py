@@ -128,7 +128,9 @@ class NodeRelease(Body):
     name: str = Field(examples=["driving-3"])
     job: str
     version: int
-    state: str = Field(description="downloading, ready, waiting, in_use, taken_back or refused")
+    state: str = Field(
+        description="downloading, ready, waiting, in_use, taken_back, refused or undisclosed"
+    )
     why: str
 
 

@@ -109,7 +109,7 @@ class ReleaseShown(Body):
     num_vehicles: int = Field(description="in the present stage")
     vehicles: dict[str, int] = Field(
         description="by what they say: downloading, ready, waiting for their rule, in_use, "
-        "damaged, replaced, taken_back, refused; offered: nothing yet",
+        "damaged, replaced, taken_back, refused, undisclosed; offered: nothing yet",
         examples=[{"in_use": 3, "waiting": 2}],
     )
     good: int = Field(description="vehicles that found it good")
