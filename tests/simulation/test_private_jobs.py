@@ -497,7 +497,7 @@ def test_an_old_node_gets_no_model_and_is_told_why(tmp_path):
     for _ in range(10):
         link.publish((Outgoing(topics.state("old", JOB, "cloud"), pack(state)),))
         world.run(2)
-    (notice,) = map(unpack, link.heard)
+    (notice,) = set(map(unpack, link.heard))
     assert isinstance(notice, TierConfirmed)
     assert "private" in notice.tier
     assert world.refusals() == {("old", "frame_privacy")}

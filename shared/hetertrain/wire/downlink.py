@@ -44,7 +44,7 @@ from hetertrain.wire.evaluation_server import EvaluationServer
 from hetertrain.wire.events import FrameRefused, LinkReady, Outgoing, TransferDeferred
 from hetertrain.wire.files import FileRequest
 from hetertrain.wire.outdated import NOTICE, OUTDATED, REPEAT_SECONDS, OutdatedNodes
-from hetertrain.wire.private import TOO_OLD, UPGRADE_NOTICE, is_too_old
+from hetertrain.wire.private import NOTICE_SECONDS, TOO_OLD, UPGRADE_NOTICE, is_too_old
 from hetertrain.wire.reports import CELL_NODES_MAX
 from hetertrain.wire.signing import Check, Sign, check_signature, signed
 from hetertrain.wire.traffic import Traffic
@@ -431,11 +431,13 @@ class Downlink:
         if not is_too_old(state):
             is_gateway = state.role == GATEWAY_ROLE and node not in self._uncertified
             self.selection.hear(state, CELL_NODES_MAX if is_gateway else 1, now)
-        elif now >= self._misplaced.get(node, -inf) + REPEAT_SECONDS:
+            return isinstance(state, PrivateState)
+        if now >= self._misplaced.get(node, -inf) + REPEAT_SECONDS:
             self._misplaced[node] = now
-            self._publish(topics.inbox(node), UPGRADE_NOTICE)
             self._events.append(FrameRefused("frame_privacy", TOO_OLD, node))
-        return isinstance(state, PrivateState)
+        if now < self._misplaced[node] + NOTICE_SECONDS:
+            self._publish(topics.inbox(node), UPGRADE_NOTICE)
+        return False
 
     def _num_active(self, state: NodeState) -> int:
         """Return for how many training nodes a node counts: itself, or a gateway for its cell."""

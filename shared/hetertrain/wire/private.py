@@ -14,6 +14,9 @@ from hetertrain.wire.transfer import content_digest
 
 UPGRADE_NOTICE = TierConfirmed(tier="this-job-is-private.upgrade-this-node-to-take-part")
 """An older node has no message for this, but it logs the name of an unknown tier."""
+NOTICE_SECONDS = 7.0
+"""Each heartbeat gets it for so long. An older ``join`` shows only its agent's last line, which
+would be about the first broadcast that it cannot read."""
 TOO_OLD = "its software knows no private jobs, so it gets no model: upgrade it"
 
 
