@@ -22,6 +22,8 @@ DISTANCE_MAX = 54.0
 """How far the weights may move in a job, in Euclidean norm, if noise is negligible."""
 _DISTANCE, _AT_NOISE, _EXPONENT = 24.0, 0.0042, 0.65
 """A power law through the best distances of the driving task, by the noise of the job's mean."""
+_CORRELATED_GAIN = 3.0
+"""Correlated noise allows the distance of so many times less independent noise."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +56,7 @@ def default_server_rate(terms: Terms, schedule: Schedule) -> float:
     if terms.noise_multiplier:
         noise = math.sqrt(terms.reports / schedule.versions) / terms.mu() / schedule.batch
         if terms.correlation is not None:
-            noise /= 2
+            noise /= _CORRELATED_GAIN
         distance = min(distance, _DISTANCE * (_AT_NOISE / noise) ** _EXPONENT)
     return float(f"{2 * distance / (schedule.versions * terms.clip):.3g}")
 
