@@ -95,7 +95,7 @@ def test_a_private_job_survives_kills_and_ends_in_a_release(fleet: Production) -
     start("own", "vehicle", *own, *task, "--job", "slope", "--cell", "stop")
     start("pinned")
     wait_until(lambda: "key_holder_unavailable" in fleet.logs("cloud"), "a full batch")
-    assert status()["waiting_for"]["code"] == "key_holder"
+    wait_until(lambda: status()["waiting_for"]["code"] == "key_holder", "the job's next status")
     started = [json.loads(line) for line in fleet.logs("cloud").splitlines() if "job slope" in line]
     os.kill(next(each["pid"] for each in reversed(started) if "pid" in each), signal.SIGKILL)
     start("trustee")
