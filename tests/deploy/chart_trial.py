@@ -421,6 +421,7 @@ def main(words: list[str]) -> int:
             return 1
         finally:
             if not given.keep:
+                say("deleting the namespace, which waits for the last cell's drain …")
                 namespace.delete()
     except (TrialError, OSError, subprocess.TimeoutExpired) as error:
         say(f"FAILED: {error}")
