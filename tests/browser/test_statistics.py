@@ -50,6 +50,8 @@ def test_the_expected_errors_come_before_a_question_is_asked(parked: Looker) -> 
         page.get_by_role("button", name="Show the expected errors").click()
         expect(page.get_by_text("with LOW below HIGH")).to_be_visible()
         page.get_by_label("Columns, one per line").fill("metres=0:2000")
+        # The button moves when the error goes, and a click in that moment would miss it.
+        expect(page.get_by_text("with LOW below HIGH")).to_be_hidden()
         page.get_by_role("button", name="Show the expected errors").click()
         expect(page.get_by_text("Noise will swamp some figures.")).to_be_visible()
         assert parked.ask("GET", "/questions")["items"] == []
