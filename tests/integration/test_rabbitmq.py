@@ -167,7 +167,7 @@ def test_a_fleet_with_dots_enrols_trains_and_loses_a_revoked_vehicle(site: Site)
     settings = site.directory / "car.2" / "hetertrain.toml"
     report = site.json("broker", "check", "--config", str(settings), "--timeout-seconds", "600")
     absent = {row["name"] for row in report["properties"] if row["outcome"] != "present"}
-    assert absent == {"retained_wildcards", "publish_refusal", "subscribe_refusal"}
+    assert absent == {"retained_wildcards", "publish_refusal", "subscribe_refusal"}, report
     for name in site.processes:
         for event in ("access_denied", "frame_refused", "disconnected"):
             assert event not in site.logs(name), site.logs(name)

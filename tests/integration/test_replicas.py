@@ -281,7 +281,7 @@ def test_processes_that_start_together_all_get_the_schema(postgres: Postgres, is
 
 
 def make_old(database: Database) -> None:
-    """Leave a database of revision 0008: only tables were added since."""
+    """Leave a database of revision 0008, by removing what was added since."""
     database.migrate()
     kept = """user_account login_session saved_filter api_token claim node node_event fleet_sample
         certificate job version_groups model_release release_verdict audit_entry audit_head
@@ -290,4 +290,5 @@ def make_old(database: Database) -> None:
         tables = text("SELECT tablename FROM pg_tables WHERE schemaname = 'public'")
         for table in set(transaction.scalars(tables)) - set(kept.split()):
             transaction.execute(text(f"DROP TABLE {table} CASCADE"))
+        transaction.execute(text("ALTER TABLE claim DROP COLUMN cell_hosts"))
         transaction.execute(text("UPDATE alembic_version SET version_num = '0008'"))

@@ -82,7 +82,8 @@ def _settings(command: Command | None) -> str:
     if command is None or command.settings is None:
         return ""
     section = command.settings().section
-    return f" Takes the [{section} settings](settings.md#{section})."
+    heading = "common-settings" if section == "common" else section
+    return f" Takes the [{section} settings](settings.md#{heading})."
 
 
 def _words(parser: argparse.ArgumentParser, actions: list[argparse.Action]) -> list[str]:

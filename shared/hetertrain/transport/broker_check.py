@@ -32,6 +32,8 @@ SESSION_SECONDS = 120
 """A session that an interrupted check leaves behind expires after this."""
 NUM_WAITS = 6
 """One answer may take this part of the whole time."""
+DELETION_PAUSES_SECONDS = (0.0, 0.25, 1.0, 2.0)
+"""Before each attempt. RabbitMQ fails a publish while it removes the queue of a closed session."""
 SHOWN_BY_CLOSING = frozenset({"mqtt5", "large_frames", "retained", "wills"})
 """A broker that lacks one of these ends the connection on which it is used."""
 Results = dict[str, Result]
@@ -290,13 +292,17 @@ class BrokerCheck:
     def _delete_retained(self) -> Results:
         left = f"delete the retained message on {self._topic}"
         result = Result(Outcome.UNTESTED, f"the broker did not confirm it: {left}")
-        with suppress(LinkError):
-            with self._client() as publisher:
-                publisher.send(self._topic, b"", retain=True)
-            with self._client(self._topic) as client:
-                self._drain(client)
-            is_gone = not any(each.is_retained and each.frame for each in client.received)
-            result = _judged("nothing of this check is left", left, holds=is_gone)
+        for pause_seconds in DELETION_PAUSES_SECONDS:
+            time.sleep(pause_seconds)
+            with suppress(LinkError):
+                with self._client() as publisher:
+                    publisher.send(self._topic, b"", retain=True)
+                with self._client(self._topic) as client:
+                    self._drain(client)
+                is_gone = not any(each.is_retained and each.frame for each in client.received)
+                result = _judged("nothing of this check is left", left, holds=is_gone)
+            if result.outcome is Outcome.PRESENT or time.monotonic() >= self._ends_at:
+                break
         return {"retained_deletion": result}
 
 
