@@ -4,7 +4,7 @@
 
     favourite --lost or draining--> second --> third --> the cloud's broker --lost--> favourite
         ^                                                        |
-        +---- it serves anew, by a newer list; or after a while -+
+        +---- it serves again, by a newer list; or after a while +
 
 A move costs a handshake and often a model. So a vehicle stays where it is served, and tries a cell
 that it gave up only once that has started again, or from the cloud's broker.

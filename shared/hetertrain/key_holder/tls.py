@@ -1,4 +1,4 @@
-"""The service's TLS certificate, which its signing key issues anew at each start."""
+"""The service's TLS certificate, which its signing key reissues at each start."""
 
 from __future__ import annotations
 

@@ -200,6 +200,6 @@ class Reporter:
         self._settles = number
 
     def check_again(self) -> None:
-        """Ask the budget anew, whose disk has failed."""
+        """Retry the budget after a disk failure."""
         if self.stage is Stage.IDLE:
             self._taken = b""

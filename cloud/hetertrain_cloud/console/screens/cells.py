@@ -63,7 +63,7 @@ def cell_list(view: View) -> List:
         ask(f"Resume {cell['name']}?", text, "Resume", "POST", f"/cells/{cell['name']}/resume")
 
     def remove(cell: Cell) -> None:
-        text = "Its gateways are decommissioned. If it is started again, it enrols anew."
+        text = "Its gateways are decommissioned. If it is restarted, it enrols again."
         ask(f"Remove {cell['name']}?", text, "Remove", "DELETE", f"/cells/{cell['name']}")
 
     actions = [
