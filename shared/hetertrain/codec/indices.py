@@ -28,6 +28,7 @@ SIZE_MAX = (1 << 31) - 1
 GROUP_GAPS = 1024
 PLANE_BYTES = GROUP_GAPS // 8
 PARAMETER_MAX = 30
+POWERS_OF_TWO = 1 << np.arange(PARAMETER_MAX, dtype=np.int32)
 _PLANE_SHIFTS = np.arange(8, dtype=np.uint64)[:, np.newaxis]
 _HALF_LIFE = 0.6931
 """ln 2: gaps at random have their best parameter near log2(ln 2 · mean)."""
@@ -124,16 +125,16 @@ def decode_gaps(code: NDArray[np.uint8], count: int, size: int) -> NDArray[np.in
     # This bounds the sum of the quotients, so neither a shift nor a sum can wrap to a valid index.
     if ends[-1] >= size:
         raise PayloadError(f"a gap reaches outside the vector of {size}")
-    gaps = np.zeros((num_groups, GROUP_GAPS), np.int64)
-    steps = gaps.reshape(-1)[:count]
+    steps = np.empty(count, np.int64)
     np.subtract(ends[1:], ends[:-1], out=steps[1:])
     steps -= 1
     steps[0] = ends[0]
-    gaps <<= parameters.astype(np.int64)[:, np.newaxis]
-    planes = _read_planes(code[num_groups:unary_start], parameters, PLANE_BYTES - unused_bytes)
-    for first in range(0, planes.shape[1], 8):
-        octets = _join_planes(planes[:, first : first + 8])
-        gaps |= octets.astype(np.int64) << first if first else octets
+    # The last group may be short, and in a small update it is the only one.
+    last, border = (num_groups - 1) * GROUP_GAPS, num_groups + PLANE_BYTES * sum(listed[:-1])
+    if last:
+        gaps = steps[:last].reshape(-1, GROUP_GAPS)
+        _append_to_groups(gaps, code[num_groups:border], parameters[:-1])
+    _append_to_group(steps[last:], code[border:unary_start], listed[-1])
     steps[1:] += 1
     indices = steps.cumsum(out=steps)
     if indices[-1] >= size:
@@ -150,20 +151,30 @@ def _read_unary(code: NDArray[np.uint8], count: int) -> NDArray[np.int64]:
     return ends
 
 
-def _read_planes(
-    code: NDArray[np.uint8], parameters: NDArray[np.uint8], last_bytes: int
-) -> NDArray[np.uint8]:
-    """Return the planes, filled up with zeros to shape (groups, largest parameter, PLANE_BYTES).
-    Those of the last group have ``last_bytes`` each.
-    """
-    num_planes, num_last = max(parameters.tolist()), int(parameters[-1])
-    planes = np.zeros((parameters.size, num_planes, PLANE_BYTES), np.uint8)
-    border = code.size - num_last * last_bytes
-    planes[-1, :num_last, :last_bytes] = code[border:].reshape(num_last, last_bytes)
-    if border:
-        is_there = np.arange(num_planes) < parameters[:-1, np.newaxis]
-        planes[:-1][is_there] = code[:border].reshape(-1, PLANE_BYTES)
-    return planes
+def _append_to_group(gaps: NDArray[np.int64], code: NDArray[np.uint8], parameter: int) -> None:
+    """Turn one group's quotients into its gaps, in place; ``code`` has its planes."""
+    planes = code.reshape(parameter, -(-gaps.size // 8))
+    bits = np.unpackbits(planes, axis=1, count=gaps.size, bitorder="little")
+    gaps <<= parameter
+    gaps |= POWERS_OF_TWO[:parameter] @ bits
+
+
+def _append_to_groups(
+    gaps: NDArray[np.int64], code: NDArray[np.uint8], parameters: NDArray[np.uint8]
+) -> None:
+    """Do the same for whole groups, shape (groups, GROUP_GAPS), all at once."""
+    listed = parameters.tolist()
+    shape = (len(listed), max(listed), PLANE_BYTES)
+    if min(listed) == max(listed):
+        gaps <<= listed[0]
+        planes = code.reshape(shape)
+    else:
+        gaps <<= parameters.astype(np.int64)[:, np.newaxis]
+        planes = np.zeros(shape, np.uint8)
+        planes[np.arange(shape[1]) < parameters[:, np.newaxis]] = code.reshape(-1, PLANE_BYTES)
+    for first in range(0, shape[1], 8):
+        octets = _join_planes(planes[:, first : first + 8])
+        gaps |= octets.astype(np.int64) << first if first else octets
 
 
 def _join_planes(planes: NDArray[np.uint8]) -> NDArray[np.uint8]:

@@ -19,6 +19,7 @@ section 7.6).
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -26,7 +27,7 @@ import numpy as np
 import zstandard
 from numpy.typing import NDArray
 
-from hetertrain.codec.indices import decode_gaps, encode_gaps, plan_gaps
+from hetertrain.codec.indices import POWERS_OF_TWO, decode_gaps, encode_gaps, plan_gaps
 from hetertrain.errors import PayloadError
 
 LEVEL_MAX = (1 << 15) - 1
@@ -129,11 +130,21 @@ def _pack_halves(base: Levels) -> NDArray[np.uint8]:
     return shifted[:half] << np.uint8(4) | shifted[half:]
 
 
+class _PerThread(threading.local):
+    """A decompressor is not thread-safe, and making one takes as long as reading a small block."""
+
+    def __init__(self) -> None:
+        self.decompressor = zstandard.ZstdDecompressor()
+
+
+_per_thread = _PerThread()
+
+
 class Reader:
     """Takes blocks from bytes that it does not trust."""
 
     def __init__(self, code: NDArray[np.uint8]) -> None:
-        self._code = code
+        self._code, self._bytes = code, code.data
         self._place = 0
 
     @property
@@ -148,10 +159,16 @@ class Reader:
         self._place += num_bytes
         return part
 
+    def _byte(self) -> int:
+        if self.is_done:
+            raise PayloadError("1 byte was expected, 0 are left")
+        self._place += 1
+        return self._bytes[self._place - 1]
+
     def _number(self) -> int:
         value = 0
         for shift in range(0, 35, 7):
-            byte = int(self._take(1)[0])
+            byte = self._byte()
             value |= (byte & 0x7F) << shift
             if byte < 0x80:
                 if not byte and shift:
@@ -189,8 +206,7 @@ class Reader:
         if num_bits > LEVEL_BITS:
             raise PayloadError("a level is too large")
         bits = self._bits(count * num_bits).reshape(count, num_bits)
-        found: NDArray[np.int32] = (bits << np.arange(num_bits)).sum(axis=1, dtype=np.int32)
-        found += 1
+        found: NDArray[np.int32] = bits @ POWERS_OF_TWO[:num_bits] + 1
         for size, over, low in reversed(rounds):
             halves, found = found, np.ones(size, np.int32)
             found[over] = halves << 1 | low
@@ -202,7 +218,7 @@ class Reader:
         Raises:
             PayloadError: it is malformed.
         """
-        width = int(self._take(1)[0])
+        width = self._byte()
         if width not in BASE_MAX:
             raise PayloadError(f"a level of {width} bits is unknown")
         base = self._base(width, size) if width else None
@@ -210,7 +226,9 @@ class Reader:
         if base is not None and not places.size:
             return Block(size, None, base)
         signs = 1 - 2 * self._bits(places.size).view(np.int8)
-        magnitudes = self._magnitudes(places.size) + BASE_MAX[width]
+        magnitudes = self._magnitudes(places.size)
+        if width:
+            magnitudes += BASE_MAX[width]
         largest = int(magnitudes.max(initial=0))
         if largest > LEVEL_MAX:
             raise PayloadError(f"a level is over {LEVEL_MAX}")
@@ -228,7 +246,7 @@ class Reader:
             # Before anything is allocated: a frame is believed when it says how long it is.
             if zstandard.frame_content_size(frame.data) != num_bytes:
                 raise PayloadError(f"a base is not of {num_bytes} bytes")
-            code = zstandard.ZstdDecompressor().decompress(frame.data, allow_extra_data=False)
+            code = _per_thread.decompressor.decompress(frame.data, allow_extra_data=False)
         except zstandard.ZstdError as error:
             raise PayloadError(f"a base is malformed: {error}") from error
         packed = np.frombuffer(code, np.uint8)

@@ -42,7 +42,11 @@ def add_into(sums: NDArray[np.int64], decoded: Decoded, weight: float) -> None:
         if places is None:
             sums[run] += terms
         else:
-            np.add.at(sums[run], places, terms)  # One pass; indexing would gather, then scatter.
+            # Each place is a cache miss. A loop that only gathers overlaps the most of them, and
+            # the block's places are still in the cache for the scatter.
+            block, indices = sums[run], places.astype(np.intp)
+            terms += block.take(indices, mode="wrap")
+            block.put(indices, terms)
 
 
 def _terms(values: NDArray[np.float32], factor: float) -> NDArray[np.int64]:

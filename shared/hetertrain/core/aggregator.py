@@ -414,7 +414,7 @@ class Aggregator(Collector):
         self.open = Partial()
         self.norm_budget.renew()
         self._cut_due_at = None
-        contributions = tuple(sorted(closed.contributions.values()))
+        contributions = tuple(closed.in_order())
         return NewVersion(self.model(sync), contributions, counted)
 
     def _wake_at(self) -> float | None:

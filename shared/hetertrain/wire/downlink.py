@@ -229,10 +229,11 @@ class Downlink:
         """
         if self._clocks.withholds(verdict.node):
             return
-        room_bytes = (self.broadcaster.packet_bytes_max or PACKET_BYTES) // 2
-        longest = max((len(node) + SEQ_BYTES for node, _ in verdict.known), default=1)
-        shown = replace(verdict, known=verdict.known[: room_bytes // longest])
-        self._publish(topics.inbox(verdict.node), shown)
+        if verdict.known:
+            room_bytes = (self.broadcaster.packet_bytes_max or PACKET_BYTES) // 2
+            longest = max(len(node) + SEQ_BYTES for node, _ in verdict.known)
+            verdict = replace(verdict, known=verdict.known[: room_bytes // longest])
+        self._publish(topics.inbox(verdict.node), verdict)
 
     def received(self, topic: str, frame: bytes, now: float) -> DownlinkReady:
         """A frame arrived; a bad one becomes a ``FrameRefused``."""

@@ -31,7 +31,7 @@ def sums_of(
     """
     groups = sorted(partial.groups.items())
     exact = (group.sums.astype("<i8").tobytes() for _, group in groups)
-    items = sorted(partial.contributions.values())
+    items = partial.in_order()
     parts: defaultdict[Range, list[int]] = defaultdict(list)
     for place, item in enumerate(items):
         if item.covers != WHOLE:

@@ -55,7 +55,7 @@ class FleetStatistics:
         What was admitted in time and delayed over ``max_lag`` is not a fleet's usual lag: a
         gateway's day without the cloud would make everybody's next work count twice.
         """
-        newest = {item.node: item for item in sorted(partial.contributions.values())}
+        newest = {item.node: item for item in partial.in_order()}
         for node, item in newest.items():
             self.samples[node] = Sample(version, item.examples, item.norm, item.covers)
         oldest = version - max_lag

@@ -181,6 +181,10 @@ class Partial:
         else:
             np.maximum(self.integers, integers, out=self.integers)
 
+    def in_order(self) -> list[Contribution]:
+        """Return the contributions by node and sequence number."""
+        return [self.contributions[key] for key in sorted(self.contributions)]
+
     def nodes(self) -> set[str]:
         """Return the nodes that contributed."""
         return set(self.mass.nodes)
@@ -197,7 +201,7 @@ class Partial:
             hasher.update(f"{version} {group.examples_cap}".encode())
             hasher.update(np.ascontiguousarray(group.sums).data)
         hasher.update(b"" if self.integers is None else self.integers.tobytes())
-        for item in sorted(self.contributions.values()):
+        for item in self.in_order():
             hasher.update(repr(item).encode())
         return hasher.hexdigest()
 
@@ -313,7 +317,7 @@ def contribution_weights(
     base version; of one that is long gone, the clip is no longer known and left out.
     """
     found = []
-    for item in sorted(partial.contributions.values()):
+    for item in partial.in_order():
         clip = statistics.get(item.base_version, Statistics()).clip(item.norm)
         lag = max(0, min(version - item.base_version, max_lag))
         found.append(item.mass * clip * _discount(weights, lag, mean_discount))
