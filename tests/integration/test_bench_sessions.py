@@ -49,4 +49,5 @@ def test_a_fleet_joins_outlives_its_broker_and_keeps_to_its_rights(tmp_path: Pat
     assert (results["lost_updates"], results["updates_merged_twice"]) == (0, 0)
     assert results["revocation_ends_session"]
     assert results["foreign_job_unreadable"]
+    assert results["phases"][-1]["broker_percent"] > 0, "after the kill, the new broker's share"
     assert len(tables("sessions", results)) > 1

@@ -73,8 +73,12 @@ class Cloud:
         return Counter(found)
 
     def memory_mib(self) -> dict[str, float]:
-        """Return the most memory that each part has held."""
-        return {part: memory_mib(pid, "VmHWM") for part, pid in self.pids().items()}
+        """Return the broker's peak memory, and the present memory of the other parts: the control
+        plane's peak is that of hashing a password, whatever the fleet's size.
+        """
+        pids = self.pids()
+        found = {part: memory_mib(pid) for part, pid in pids.items()}
+        return found | {"broker": memory_mib(pids["broker"], "VmHWM")}
 
     def kill_broker(self) -> None:
         """Kill Mosquitto; the cloud starts another."""

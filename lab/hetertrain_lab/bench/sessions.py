@@ -141,6 +141,7 @@ class _Run:
         self._cloud.kill_broker()
         before = fleet.count()["acknowledged"]
         self._begin()
+        self._busy["broker"] = 0  # Its successor's clock starts at zero.
         return_seconds = self._until_all("back", "broker killed", 0.78, 0.95)
         back = fleet.count()["acknowledged"]
         has_resumed = self._await(lambda: fleet.count()["acknowledged"] > back)
