@@ -161,6 +161,29 @@ def test_a_silent_cell_leaves_the_list_but_not_for_the_control_planes_outage(ben
     assert len(centre.listed()) == 2
 
 
+def test_a_silent_cell_raises_an_alert_unless_it_drained_completely(bench: Bench) -> None:
+    centre = Centre(bench)
+    centre.join("killed", "drained", "stranded", "well")
+    centre.check_in("drained", state="drained")
+    centre.check_in("stranded", state="drained", gateways=[{"job": "fleet", "backlog_updates": 3}])
+
+    def alerts() -> dict[str, str]:
+        centre.listed()
+        items = centre.admin.get(f"{API}/alerts").json()["items"]
+        return {each["name"]: each["text"] for each in items if each["code"] == "cell_lost"}
+
+    for _ in range(7):
+        assert alerts() == {}
+        bench.clock.move(seconds=20)
+        centre.check_in("well")
+    assert alerts() == {
+        "killed": "The cell killed does not check in.",
+        "stranded": "The cell stranded does not check in, and holds 3 acknowledged updates.",
+    }
+    centre.check_in("killed")
+    assert list(alerts()) == ["stranded"]
+
+
 def test_only_a_drained_cell_is_removed_and_its_name_enrols_again(any_bench: Bench) -> None:
     centre = Centre(any_bench)
     centre.start_job()

@@ -20,6 +20,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.core.turns import FLEET_SECONDS
+from hetertrain_cloud.control import cells
 from hetertrain_cloud.control.events import OFFLINE
 from hetertrain_cloud.control.fleet import EXPIRING, Counts, NodeFilter
 from hetertrain_cloud.control.job_state import job_state
@@ -29,7 +30,7 @@ from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import many, time_text
 from hetertrain_cloud.control.shared.placement import SILENT
 from hetertrain_cloud.control.shared.tables import Supervisor
-from hetertrain_cloud.control.tables import Claim, Job, Node, Release, Token
+from hetertrain_cloud.control.tables import Cell, Claim, Job, Node, Release, Token
 from hetertrain_cloud.refusal_help import explanation
 from hetertrain_cloud.store.history import JobHistory
 
@@ -172,6 +173,12 @@ KNOWN: dict[str, tuple[str, Severity, str]] = {
         "info",
         "Sign it with hetertrain release sign NAME, or let somebody else approve it.",
     ),
+    "cell_lost": (
+        "cell",
+        "warning",
+        "Start it again with its volume, which may hold acknowledged updates. If the volume is "
+        "lost, use hetertrain cell remove NAME --force. Its vehicles use other cells meanwhile.",
+    ),
     "nodes_pending": (
         "node",
         "warning",
@@ -306,6 +313,7 @@ def alerts(plane: ControlPlane) -> list[Alert]:
             *_standing_secrets(transaction, now),
             *_releases(transaction, now),
             *_volumes(transaction, now),
+            *_cells(transaction, now),
             *(
                 _alert(code, text, name=name)
                 for code, name, text in release_alerts(transaction, plane.live.states(), now)
@@ -558,6 +566,16 @@ def certificate_alerts(
         yield _alert("authority_expiring", text, severity=severity)
     for name, at in servers.items():
         yield from _expiring("server_certificate_expiring", name, at, now)
+
+
+def _cells(transaction: Transaction, now: datetime) -> Iterator[Alert]:
+    """Find cells that fell silent while they served, or that ended a drain with a backlog."""
+    for cell in transaction.scalars(select(Cell).where(Cell.seen_at < now - cells.LOST)):
+        backlog = cells.total(cell, "backlog_updates")
+        if cell.state == "lost" or (cell.state == "drained" and backlog):
+            holds = f", and holds {many(backlog, 'acknowledged update')}" if backlog else ""
+            text = f"The cell {cell.name} does not check in{holds}."
+            yield _alert("cell_lost", text, name=cell.name, since=cell.seen_at)
 
 
 def _volumes(transaction: Transaction, now: datetime) -> Iterator[Alert]:

@@ -29,6 +29,7 @@ PLACES = {
     "certificates_expiring": "/claims",
     "claim_expiring": "/claims",
     "token_expiring": "/tokens",
+    "cell_lost": "/gateways",
     "no_job": "/new-job",
     "no_admin": "/users",
 }
