@@ -193,9 +193,11 @@ def test_only_a_drained_cell_is_removed_and_its_name_enrols_again(any_bench: Ben
     assert centre.admin.post(f"{API}/cells/a/drain").is_success
     assert centre.listed() == {"a": True}
     held = [{"job": "fleet", "backlog_updates": 1}]
-    for said in ({}, {"state": "drained", "gateways": held}):
-        assert centre.check_in("a", **said).json()["is_to_drain"]
-        assert code(centre.admin.delete(f"{API}/cells/a")) == "cell_not_drained"
+    for said, why in (({}, "still draining"), ({"state": "drained"}, "1 update of job fleet")):
+        assert centre.check_in("a", gateways=held, **said).json()["is_to_drain"]
+        refusal = centre.admin.delete(f"{API}/cells/a")
+        assert code(refusal) == "cell_not_drained"
+        assert why in refusal.text
     centre.check_in("a", state="drained")
     assert centre.admin.delete(f"{API}/cells/a").is_success
     assert centre.node("a_fleet")["state"] == "decommissioned"

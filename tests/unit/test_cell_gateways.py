@@ -37,10 +37,12 @@ class Cell:
         self.gateways.look(CellPresence(), now)
         return set(self.gateways.processes) - {"none"}
 
-    def says(self, job: str, backlog: int = 0, *, is_draining: bool = False) -> None:
+    def says(
+        self, job: str, backlog: int = 0, *, is_draining: bool = False, now: float = 0.0
+    ) -> None:
         figures = GatewayFigures(job=job, is_up=True, backlog_updates=backlog)
         said = bytes([is_draining]) + figures.model_dump_json().encode()
-        self.gateways.processes[job]._take(said, 0.0)
+        self.gateways.processes[job]._take(said, now)
 
     def folder(self, job: str) -> Path:
         (folder := self.settings.gateways_directory / f"c_{job}").mkdir(parents=True)
@@ -78,6 +80,20 @@ def test_a_drain_waits_for_running_jobs_and_names_what_stays(cell: Cell) -> None
         assert cell.gateways.have_forwarded is is_done
     (runs / EMPTY_FILE).touch()
     assert cell.gateways.kept() == ["3 of job paused, which does not run"]
+
+
+def test_a_finished_jobs_backlog_costs_no_process_and_is_still_reported(cell: Cell) -> None:
+    cell.folder("done")
+    assert cell.tell(done=False) == cell.tell(IDLE_SECONDS + 1, done=False) == {"done"}
+    assert cell.gateways.backlogs() == {"done": None}
+    for now in (IDLE_SECONDS + 2, IDLE_SECONDS + 3):
+        if "done" in cell.gateways.processes:
+            cell.says("done", 3, now=now)
+        assert cell.tell(now, done=False) == set()
+    assert {each.job: each.backlog_updates for each in cell.gateways.figures}["done"] == 3
+    assert cell.gateways.kept() == ["3 of job done, which does not run"]
+    assert cell.tell(IDLE_SECONDS + 4, done=True) == {"done"}
+    assert len(cell.gateways.figures) == 2
 
 
 def test_a_broken_job_does_not_keep_a_cell_from_serving(cell: Cell) -> None:

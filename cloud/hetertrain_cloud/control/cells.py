@@ -247,16 +247,28 @@ def remove(change: Change, name: str, *, is_forced: bool) -> list[Node]:
         ProblemError: 404; 409, it may hold updates that would be lost.
     """
     cell = change.find(Cell, name)
-    backlog = total(cell, "backlog_updates")
-    if not is_forced and (cell.state != "drained" or backlog):
-        holds = f"holds {many(backlog, 'update', 'updates')}" if backlog else "is not drained"
-        text = f"{name} {holds}: drain it first, or use --force and lose what it has not forwarded"
+    if not is_forced and (obstacle := _obstacle(cell, change.now)):
+        text = f"{name} {obstacle}, or use --force and lose what it has not forwarded"
         raise conflict("cell_not_drained", text)
     nodes = [_expel(change, name, "decommissioned")]
     nodes += _expel_gateways(change, cell, "decommissioned")
     change.note("cell_removed", cell, before=cell.audited())
     change.transaction.delete(cell)
     return nodes
+
+
+def _obstacle(cell: Cell, now: datetime) -> str:
+    """Say why a cell cannot be removed without loss, and what helps; empty: it can."""
+    if cell.state != "drained":
+        if not is_up(cell, now):
+            return "is down, and was not drained: start it and drain it"
+        return "is still draining: wait" if cell.is_to_drain else "is not drained: drain it first"
+    held = [
+        f"{many(each['backlog_updates'], 'update')} of job {each['job']}"
+        for each in cell.gateways
+        if each["backlog_updates"]
+    ]
+    return f"holds {', '.join(held)}: let the cell and the job run" if held else ""
 
 
 def due_cells(transaction: Transaction, lost_before: datetime | None) -> Sequence[str]:

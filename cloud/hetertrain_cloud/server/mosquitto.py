@@ -10,7 +10,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from hetertrain.errors import HetertrainError
 from hetertrain.identity.acl_folder import AclFolder
-from hetertrain.transport.mosquitto import LIMIT_OPTIONS, TLS_OPTIONS, Mosquitto
+from hetertrain.transport.mosquitto import LIMIT_OPTIONS, PLUGIN_OPTIONS, TLS_OPTIONS, Mosquitto
 from hetertrain.transport.mosquitto import raise_open_files_limit as raise_open_files_limit
 from hetertrain_cloud.control.authority import Authority, write_broker_files, write_server
 from hetertrain_cloud.control.broker.acl_source import AclSource
@@ -26,9 +26,7 @@ certfile broker.crt
 keyfile broker.key
 crlfile revocations.pem
 {TLS_OPTIONS}acl_file acl
-plugin mosquitto_dynamic_security.so
-plugin_opt_config_file sessions.json
-{LIMIT_OPTIONS}"""
+{PLUGIN_OPTIONS}{LIMIT_OPTIONS}"""
 """Those of broker_cfg/mosquitto.conf, which gives the reasons."""
 
 

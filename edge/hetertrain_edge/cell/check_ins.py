@@ -28,6 +28,7 @@ from hetertrain.identity.security import Signer, rewrite
 from hetertrain.logging import Logger
 from hetertrain.wire import topics
 from hetertrain.wire.cells import gateway_name
+from hetertrain_edge.cell.revocations import newly_locked_out, with_plugin_right
 from hetertrain_edge.cell.settings import CellSettings
 
 FILE = "instructions.json"
@@ -48,6 +49,8 @@ class Instructed:
 
     instructions: Instructions
     must_reload: bool
+    locked_out: tuple[str, ...] = ()
+    """The nodes that have lost all rights with these files."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,8 +181,10 @@ class CheckIns(threading.Thread):
     def _install(self, told: Instructions) -> None:
         settings = self._settings
         must_reload = rewrite(settings.broker_directory / BROKER_CERTIFICATE_FILE, told.certificate)
+        locked_out: tuple[str, ...] = ()
         if told.rights is not None and time.monotonic() >= self._rights.urgent_at:
-            self._rights.install(told.rights, time.monotonic())
+            locked_out = newly_locked_out(settings.broker_directory, told.rights)
+            self._rights.install(with_plugin_right(told.rights, settings.node), time.monotonic())
             must_reload = True
         try:
             for job in told.jobs:
@@ -190,4 +195,4 @@ class CheckIns(threading.Thread):
             rewrite(settings.directory / FILE, told.model_dump_json())  # Last: all else is there.
         finally:  # On a full disk too, the broker must learn of a revocation.
             if settings.certificate_of(gateway_name(settings.node, topics.NO_JOB)).exists():
-                self._put(Instructed(told, must_reload))
+                self._put(Instructed(told, must_reload, locked_out))

@@ -20,6 +20,7 @@ from hetertrain.errors import FrameError, HetertrainError
 from hetertrain.identity.check_in import GatewayFigures
 from hetertrain.logging import configure, get_logger
 from hetertrain.service import end_with_parent
+from hetertrain.storage.inbox import Inbox
 from hetertrain.transport import mqtt
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire import topics
@@ -68,8 +69,8 @@ class CellGateway(EdgeService):
         self._has_reached_cloud = self._is_south_up = False
         self._asked: dict[str, None] = {}
         """The topics on which vehicles owe their logs."""
-        self._began_empty = self._empty.exists() or not self._empty.parent.exists()
         super().__init__(settings, south_will=self._absence)
+        self._began_empty = Inbox(self._driver.store).began_empty
         self._empty.unlink(missing_ok=True)
 
     def _open_orders(self, directory: Path) -> CellOrders:

@@ -31,7 +31,7 @@ class GatewayProcess:
         self.is_draining = False
         """It has confirmed that it takes no more updates."""
         self.wanted_at = self.busy_at = now
-        """Since when there is to be one, and when it last had a vehicle or a backlog."""
+        """Since when there is to be one, and when it last had a vehicle."""
         self._run, self._log = run, log.bind(job=job)
         self._child: tuple[BaseProcess, Connection] | None = None
         self._told: CellPresence | None = None
@@ -91,7 +91,7 @@ class GatewayProcess:
     def _take(self, said: bytes, now: float) -> None:
         self.figures = GatewayFigures.model_validate_json(said[1:])
         self.has_reported, self.is_draining = True, bool(said[0])
-        if self.figures.sessions or self.figures.backlog_updates:
+        if self.figures.sessions:
             self.busy_at = now
         if not self.is_stopping:
             self._kill_at = now + HUNG_SECONDS

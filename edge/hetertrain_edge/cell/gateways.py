@@ -1,7 +1,8 @@
 """Which gateways a cell runs.
 
 One serves the vehicles that have no job, and one each running job. A job that does not run has one
-only while vehicles wait here for its start, or its backlog waits for its aggregator.
+only while vehicles wait here for its start, or to count its backlog: nobody would take that, and a
+process for each finished job would fill the cell's memory.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from hetertrain_edge.cell.settings import CellSettings
 
 STARTING_SECONDS = 30.0
 IDLE_SECONDS = 60.0
-"""A gateway of a job that does not run ends after so long without vehicles and backlog."""
+"""A gateway of a job that does not run ends after so long without vehicles."""
 
 
 class Gateways:
@@ -37,11 +38,14 @@ class Gateways:
         self._jobs: dict[str, CellJob] = {}
         self.processes: dict[str, GatewayProcess] = {}
         """By job."""
+        self._waiting: dict[str, GatewayFigures] = {}
+        """The last figures of those that have ended with a backlog, by job."""
 
     @property
     def figures(self) -> list[GatewayFigures]:
-        """How each is."""
-        return [process.figures for process in self.processes.values()]
+        """How each is that runs, or has left a backlog."""
+        running = (process.figures for process in self.processes.values())
+        return [*running, *self._waiting.values()][: GATEWAYS_MAX + 1]
 
     @property
     def dormant(self) -> list[str]:
@@ -68,12 +72,17 @@ class Gateways:
             if process.has_reported or self._may_have_backlog(job)
         )
 
+    def backlogs(self) -> dict[str, int | None]:
+        """Return how many updates stay on the volume, by job, once all have ended; None: its
+        gateway could not count them.
+        """
+        counts = {each.job: each.backlog_updates for each in self.figures}
+        return {job: counts.get(job) or None for job in self._jobs if self._may_have_backlog(job)}
+
     def kept(self) -> list[str]:
         """Say what stays on the volume; call it when all have ended."""
         found = []
-        for job in filter(self._may_have_backlog, self._jobs):
-            process = self.processes.get(job)
-            count = process.figures.backlog_updates if process else 0
+        for job, count in self.backlogs().items():
             why = "" if self._runs(job) else ", which does not run"
             found.append(f"{count or 'an unknown number'} of job {job}{why}")
         return found
@@ -82,29 +91,33 @@ class Gateways:
         """Follow the control plane's list of jobs."""
         self._jobs = {job.name: job for job in told.jobs}
         for job in self._jobs:
-            if self._runs(job) or self._may_have_backlog(job):
+            if self._runs(job) or (job not in self._waiting and self._may_have_backlog(job)):
                 self.want(job, now)
 
     def want(self, job: str, now: float) -> None:
         """Have a gateway for a job, once the control plane has sent its certificate."""
         if job not in self.processes and len(self.processes) <= GATEWAYS_MAX:
             self.processes[job] = GatewayProcess(job, self._run, self._log, now)
+            self._waiting.pop(job, None)
 
     def look(self, presence: CellPresence, now: float) -> None:
         """Start, restart and stop what is due."""
         for job, process in list(self.processes.items()):
             known = self._jobs.get(job)
             is_idle = not self._runs(job) and now > process.busy_at + IDLE_SECONDS
-            if known is None or is_idle:
+            is_counted = process.has_reported or not self._may_have_backlog(job)
+            if known is None or (is_idle and is_counted):
                 process.stop(now)
             elif known.certificate is not None:
                 process.start(self._settings_of(job), now)
             process.look(presence, now)
             if process.has_ended:
                 del self.processes[job]
-                if known is None and process.figures.backlog_updates:
-                    count = process.figures.backlog_updates
-                    self._log.warning("updates_orphaned", job=job, updates=count)
+                if process.figures.backlog_updates:
+                    self._waiting[job] = process.figures
+        for job in self._waiting.keys() - self._jobs.keys():
+            count = self._waiting.pop(job).backlog_updates
+            self._log.warning("updates_orphaned", job=job, updates=count)
         self._delete_unknown()
 
     def stop(self, presence: CellPresence, now: float) -> bool:

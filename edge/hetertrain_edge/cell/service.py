@@ -32,7 +32,13 @@ from hetertrain.logging import get_logger
 from hetertrain.service import Mailbox, Stop
 from hetertrain.storage.database import own_directory
 from hetertrain.transport import mqtt
-from hetertrain.transport.mosquitto import LIMIT_OPTIONS, TLS_OPTIONS, Mosquitto, local_host
+from hetertrain.transport.mosquitto import (
+    LIMIT_OPTIONS,
+    PLUGIN_OPTIONS,
+    TLS_OPTIONS,
+    Mosquitto,
+    local_host,
+)
 from hetertrain.wire import topics
 from hetertrain.wire.cells import CellList, CellPresence, gateway_name
 from hetertrain.wire.events import Outgoing
@@ -41,6 +47,7 @@ from hetertrain_edge.cell.check_ins import CheckIns, Instructed, Refused, saved_
 from hetertrain_edge.cell.gateway import GatewaySettings, run_gateway
 from hetertrain_edge.cell.gateways import Gateways
 from hetertrain_edge.cell.probes import Probes
+from hetertrain_edge.cell.revocations import disconnect
 from hetertrain_edge.cell.settings import CellSettings
 
 LOOK_SECONDS = 0.5
@@ -54,7 +61,7 @@ keyfile ../{KEY_FILE}
 certfile {CERTIFICATE_FILE}
 crlfile {REVOCATIONS_FILE}
 {TLS_OPTIONS}acl_file {ACL_FILE}
-{LIMIT_OPTIONS}"""
+{PLUGIN_OPTIONS}{LIMIT_OPTIONS}"""
 Input = tuple[Literal["north", "south"], mqtt.Event] | Instructed | Refused
 
 
@@ -145,7 +152,8 @@ class CellService:
             self._broker.start(now)
             self._connect()
         elif event.must_reload:
-            self._broker.reload()
+            self._broker.reload()  # First, so that the revocation list refuses their return.
+            self._links["south"].publish(tuple(map(disconnect, event.locked_out)))
         self._gateways.take(self._told, now)
 
     def _gateway_settings(self, job: str) -> dict[str, Any]:
@@ -272,6 +280,7 @@ class CellService:
             link.stop()
         self._broker.stop()
         if self._check_ins.is_alive() and self._told is not None:
-            if self._ends_at < inf:  # Whatever it still holds, it is gone on purpose.
+            # It is gone on purpose. But with updates that nobody counted it would pass for empty.
+            if self._ends_at < inf and None not in self._gateways.backlogs().values():
                 self._check_ins.report("drained", self._gateways.figures)
             self._check_ins.stop()

@@ -23,6 +23,7 @@ class Inbox:
         self._store = store
         ((newest,),) = store.read("SELECT coalesce(max(id), 0) FROM records")
         self._newest_id = int(newest)
+        self.began_empty = not newest
 
     def append(self, contents: Sequence[bytes | memoryview], version: int = 0) -> range:
         """Add records, which an aggregator accepted into a version; return their ids. They are

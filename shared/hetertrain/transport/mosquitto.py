@@ -37,6 +37,12 @@ persistent_client_expiration 1d
 persistence false
 """
 """Both are those of broker_cfg/mosquitto.conf, which gives the reasons."""
+PLUGIN_OPTIONS = """\
+plugin mosquitto_dynamic_security.so
+plugin_opt_config_file sessions.json
+"""
+"""The dynamic security plugin beside an ACL file: only to end sessions, which an ACL cannot."""
+PLUGIN_TOPIC = "$CONTROL/dynamic-security/v1"
 _LOGGING = "log_timestamp false\nlog_type error\nlog_type warning\nlog_type information\n"
 _SET_PARENT_DEATH_SIGNAL = 1
 _HARMLESS = "Warning: ACL pattern"

@@ -25,10 +25,11 @@ from typing import Any
 
 from hetertrain.errors import TransportError
 from hetertrain.transport import mqtt
+from hetertrain.transport.mosquitto import PLUGIN_TOPIC
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.broker.access import CONTROL, ORDERS, WATCHED, Rights
 
-TOPIC = "$CONTROL/dynamic-security/v1"
+TOPIC = PLUGIN_TOPIC
 RESPONSE_TOPIC = f"{TOPIC}/response"
 PAGE = 50
 ANSWER_SECONDS = 20.0
