@@ -13,12 +13,13 @@ from hetertrain.core.tiers import TIERS
 from hetertrain.identity.security import Signer, utc_now
 from hetertrain.logging import silent_logger
 from hetertrain.transport import mqtt
+from hetertrain.transport.link_error import revoked
 from hetertrain.wire import topics
 from hetertrain.wire.cells import CellAddress, CellList, CellPresence, gateway_name, ranked
 from hetertrain.wire.signing import signed
 from hetertrain.wire.uplink import Uplink
 from hetertrain_cloud.control.authority import Authority, write_own
-from hetertrain_vehicle.listed_cells import ListedCells
+from hetertrain_vehicle.listed_cells import FILE, ListedCells
 from hetertrain_vehicle.roaming import Roaming
 from hetertrain_vehicle.settings import VehicleSettings
 
@@ -126,6 +127,25 @@ def test_after_a_tunnel_a_vehicle_is_in_its_favourite_cell(seconds: int) -> None
     car.run(seconds)
     car.has_link = True
     assert car.run(5) == car.ranks[0]
+
+
+@pytest.mark.parametrize("cells_refuse", [True, False])
+def test_a_vehicle_that_is_refused_everywhere_stops_moving_so_that_it_backs_off(
+    tmp_path: Path, cells_refuse: bool
+) -> None:
+    settings = VehicleSettings(node="car", state_directory=tmp_path)
+    settings.directory.mkdir()
+    (settings.directory / FILE).write_bytes(pack(listing(4)))
+    listed = ListedCells(settings, lambda do: do(), silent_logger())
+    uplink, first, num_moves = Uplink(settings.state(), TIERS["t2"]), listed.roaming.cell, 0
+    for now in range(2400):
+        is_refused = cells_refuse or listed.roaming.address is None
+        listed.take(mqtt.Disconnected("", error=revoked() if is_refused else None), uplink, now)
+        listed.wanted(uplink, now, is_open=True, rests=False)
+        num_moves += listed.take_move()
+    assert num_moves == 3 if cells_refuse else num_moves > 30
+    listed.take(mqtt.Connected(), uplink, 2400)
+    assert listed.wanted(uplink, 2400, is_open=True, rests=False) == first
 
 
 def test_workers_leave_a_draining_cell_at_once_and_the_others_spread_out() -> None:

@@ -50,8 +50,8 @@ class ListedCells:
         match event:
             case mqtt.Connected():
                 self.roaming.connected(now)
-            case mqtt.Disconnected():
-                self.roaming.disconnected()
+            case mqtt.Disconnected(error=error):
+                self.roaming.disconnected(is_refusal=error is not None and error.is_refusal)
             case mqtt.Received(topic) if topic == topics.inbox(state.node):
                 self.roaming.heard()
             case mqtt.Received(topic, frame) if topic in (

@@ -41,6 +41,8 @@ class Roaming:
         self._turn = int.from_bytes(hashlib.sha256(node.encode()).digest()[:4]) / (1 << 32)
         """When this vehicle acts within a spread, from 0 to 1."""
         self._given_up: set[CellAddress] = set()
+        self._refusers: set[tuple[str, str, int] | None] = set()
+        """The brokers that have refused our credential since the last connection."""
         self._num_outages = self._num_fallbacks = 0
         self._retry_at = inf
         self.address: CellAddress | None = None
@@ -79,14 +81,26 @@ class Roaming:
     def connected(self, now: float) -> None:
         """The link stands."""
         self._connected_at, self._is_present = now, False
-        if self._num_outages and self._given_up:  # The fault was our own link's.
+        if (self._num_outages or self._is_barred) and self._given_up:  # The fault was our own.
             self._given_up.clear()
             self._review_at = now
+        if self._num_outages:  # The cell's presence is still to come.
+            self._troubled_at = inf
         self._num_outages = 0
+        self._refusers.clear()
 
-    def disconnected(self) -> None:
-        """The link broke, or was closed."""
+    def disconnected(self, *, is_refusal: bool = False) -> None:
+        """The link broke, or was closed; ``is_refusal``: the broker refuses our credential."""
         self._connected_at, self._is_present = None, False
+        if is_refusal:
+            self._refusers.add(place_of(self.address))
+
+    @property
+    def _is_barred(self) -> bool:
+        """Whether a cell and the cloud's broker refuse us, as after a revocation. One connection
+        then backs off to hours; each move would begin with new handshakes.
+        """
+        return self.address is None and None in self._refusers and len(self._refusers) > 1
 
     def heard(self) -> None:
         """The gateway has said something to this vehicle."""
@@ -123,6 +137,8 @@ class Roaming:
         """Move if that is due. ``is_open``: the link may be used; ``airtime_seconds``: of the
         update that awaits its verdict, None: there is none.
         """
+        if self._is_barred:
+            return
         is_served = self._connected_at is not None and (self._is_present or self.address is None)
         self._was_served |= is_served
         self._troubled_at = inf if is_served or not is_open else min(self._troubled_at, now)
