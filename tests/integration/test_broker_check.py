@@ -95,6 +95,10 @@ def test_it_names_what_a_broker_lacks(
     assert set(missing) <= with_outcome(report, "lacking")
 
 
+def test_a_broker_without_qos_1_lacks_that_and_no_right(start: Start, capsys: Capture) -> None:
+    assert check(capsys, start("max_qos 0"))["outcomes"]["qos1"] == "lacking"
+
+
 def test_it_works_with_a_vehicles_rights_in_a_cell_or_says_which_it_needs(
     start: Start, capsys: Capture
 ) -> None:

@@ -168,6 +168,8 @@ class BrokerCheck:
 
     def _deliver(self) -> Results:
         with self._client(self._topic) as client:
+            if not client.connection.has_qos1:
+                return {"qos1": Result(Outcome.LACKING, "it announces a Maximum QoS of 0")}
             if not self._echo(client):  # Some brokers check the right to read on delivery.
                 raise LinkError("acl", "acknowledged, but not delivered", "")
         return {"qos1": Result(Outcome.PRESENT, "acknowledged and delivered")}

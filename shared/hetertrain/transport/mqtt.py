@@ -163,6 +163,8 @@ class Connection(threading.Thread):
         self._claim = claim
         self.packet_bytes_max: int | None = None
         """The largest packet that the broker takes; None: it does not say, or was not reached."""
+        self.has_qos1 = True
+        """False: the broker announces QoS 0 as its maximum."""
         self.dialect = STANDARD
         """Of the broker that answered last."""
         self._subscriptions = subscriptions
@@ -458,6 +460,7 @@ class Connection(threading.Thread):
             return
         self._backoff.accepted()
         self.packet_bytes_max = getattr(properties, "MaximumPacketSize", None)
+        self.has_qos1 = getattr(properties, "MaximumQoS", 1) > 0
         self._window = min(INFLIGHT_MAX, getattr(properties, "ReceiveMaximum", INFLIGHT_MAX))
         with self._lock:
             wanted, self._added = self._subscriptions, ()
