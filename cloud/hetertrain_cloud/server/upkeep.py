@@ -177,6 +177,8 @@ class Upkeep:
         if isinstance(access := self._plane.access, AclAccess):
             self._reconcile()
             self.orders.forget_jobs(access.take_widened())
+            if access.take_opened():
+                self.orders.forget()
 
     def _reconcile(self) -> None:
         if self._plane.access is None or self._live.broker_error:

@@ -59,6 +59,8 @@ class AclAccess:
         self._wanted_at = self._urgent_at = inf
         """Since when the newest rights, and urgent ones, have been waited for."""
         self._widened: set[str] = set()
+        self._was_closed = False
+        """The broker may have run with its first ACL file, which gives no node any rights."""
 
     def hear(self, event: mqtt.Event) -> bool:
         """Take an event of the connection; True: it concerns nobody else. Never blocks."""
@@ -115,12 +117,21 @@ class AclAccess:
         widened, self._widened = self._widened, set()
         return widened
 
+    def take_opened(self) -> bool:
+        """Tell once that the broker has loaded rights after it may have had none: the nodes that
+        were connected meanwhile have missed their assignments too.
+        """
+        is_opened = self._was_closed and self._urgent_at == inf
+        self._was_closed &= not is_opened
+        return is_opened
+
     def _note_late(self, wanted: FleetRights, now: float) -> None:
         # While nodes keep enrolling, the broker loads files that are never the newest.
         if now >= self._widen_at:
             self._widen_at = now + WIDEN_SECONDS
             self._widened |= wanted.widened_since(self._confirmed or FleetRights())
         has_urgent = self._is_loaded(wanted.urgent_digest)
+        self._was_closed |= self._confirmed is None and not has_urgent
         self._urgent_at = inf if has_urgent else min(self._urgent_at, now)
         if now >= min(self._urgent_at + CONFIRM_SECONDS, self._wanted_at + LATE_SECONDS):
             raise TransportError(NOT_LOADED)
