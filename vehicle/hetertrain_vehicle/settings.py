@@ -30,6 +30,8 @@ Rules = Annotated[tuple[str, ...], AfterValidator(check_rules)]
 def _check_listed(pattern: str) -> str:
     if {"", ".", ".."} & set(pattern.split("/")):
         raise ValueError(f"{pattern!r} must be relative to the data folder, as trips.csv is")
+    if "**" in pattern:
+        raise ValueError(f"{pattern!r} cannot have **: list each depth, as in logs/*/*.csv")
     return pattern
 
 
@@ -190,8 +192,8 @@ class VehicleSettings(BrokerSettings):
     )
     statistics_files: tuple[Annotated[str, AfterValidator(_check_listed)], ...] = Field(
         (),
-        description="files of the data folder that fleet statistics may ask about, as patterns "
-        "with * and ?; none: every question is refused",
+        description="files of the data folder that fleet statistics may ask about, as shell "
+        "patterns, whose * and ? do not match /; none: every question is refused",
     )
     statistics_seconds: float = Field(
         20.0,

@@ -26,7 +26,16 @@ MEMORY_BYTES_MAX = 512 << 20
 
 def is_listed(name: str, patterns: Sequence[str]) -> bool:
     """Tell whether the owner lets a file be asked about. The disk is not looked at."""
-    return any(fnmatchcase(name, pattern) for pattern in patterns)
+    return any(_matches(name.split("/"), pattern.split("/")) for pattern in patterns)
+
+
+def _matches(parts: Sequence[str], patterns: Sequence[str]) -> bool:
+    """Match as a shell does: no wildcard stands for a slash or a leading dot, and [^ negates."""
+    return len(parts) == len(patterns) and all(
+        fnmatchcase(part, pattern.replace("[^", "[!"))
+        and part.startswith(".") == pattern.startswith(".")
+        for part, pattern in zip(parts, patterns, strict=True)
+    )
 
 
 def locate(directory: Path, name: str, patterns: Sequence[str]) -> Path:
