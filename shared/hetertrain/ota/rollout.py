@@ -10,7 +10,8 @@ driver stores what ``hear`` and ``step`` return before it sends what ``order_for
 
 A stage is a share of the vehicles, always the same ones of a release and more with each stage. It
 ends when enough of them have found the release good. When too many have not, at any time, the
-release goes back everywhere.
+release goes back everywhere. Vehicles that disclose no verdict are not waited for, and never count
+as good.
 """
 
 from __future__ import annotations
@@ -38,6 +39,8 @@ OFFERED = ("rolling_out", "complete")
 PRESENT = ("in_use", "waiting", "damaged")
 """States in which a vehicle may be using a release."""
 GONE = ("taken_back", "replaced")
+UNDISCLOSED = "undisclosed"
+UNSTAGE = "undisclosed vehicles give no verdict: take it back, and release without --share"
 Labels = Mapping[str, str]
 Fleet = Mapping[str, Labels]
 """The active vehicles."""
@@ -222,13 +225,27 @@ def step(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: flo
         return Step(rollout)
     if not rollout.num_vehicles:
         return Step(rollout, reason="no active vehicle has its labels", is_stalled=True)
-    needed = max(math.ceil(GOOD_SHARE * rollout.num_vehicles), quorum - len(against)) - num_good
+    needed = _good_needed(rollout, records, quorum, len(against)) - num_good
     if needed > 0:
         return _wait(rollout, fleet, records, needed, now)
     rollout = replace(rollout, since=now, num_judged=num_judged)
     if rollout.stage + 1 == len(rollout.shares):
         return Step(replace(rollout, state="complete"), True)
     return Step(fill_stage(replace(rollout, stage=rollout.stage + 1), fleet), True)
+
+
+def _good_needed(rollout: Rollout, records: Mapping[str, Record], quorum: int, against: int) -> int:
+    """Return how many good verdicts end a stage: a share of its vehicles that disclose theirs.
+    Those not heard yet are taken to disclose as often as the others.
+    """
+    states = [record.state for record in records.values() if record.state != "refused"]
+    num_open, needed = len(states) - states.count(UNDISCLOSED), GOOD_SHARE * rollout.num_vehicles
+    if num_open < len(states):
+        # The last stage guards no further vehicles, and would only block the job's next release.
+        if rollout.stage + 1 == len(rollout.shares) and len(states) >= needed:
+            quorum = min(quorum, num_open)
+        needed = needed * num_open / len(states)
+    return max(math.ceil(needed), quorum - against)
 
 
 def _wait(
@@ -244,8 +261,10 @@ def _wait(
             kind = "failing" if record.is_failing else record.state.replace("_", " ")
             counts[kind] += 1
             examples.setdefault(kind, f" ({node}: {record.why or kind})")
-            num_able += kind not in ("failing", "refused", "undisclosed")
+            num_able += kind not in ("failing", "refused", UNDISCLOSED)
     others = ", ".join(f"{n} {kind}{examples.get(kind, '')}" for kind, n in counts.most_common())
+    if UNDISCLOSED in counts and num_able < needed and rollout.stage + 1 < len(rollout.shares):
+        others += f"; {UNSTAGE}"
     moved_at = max([rollout.since, *(record.progress_at for record in records.values())])
     return Step(
         rollout,

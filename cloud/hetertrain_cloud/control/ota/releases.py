@@ -24,7 +24,7 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain.core.frames import pack
 from hetertrain.ota.messages import Release as SignedRelease
 from hetertrain.ota.release import check_watch
-from hetertrain.ota.rollout import OFFERED, Fleet, Rollout, Step, fill_stage, step
+from hetertrain.ota.rollout import OFFERED, UNDISCLOSED, Fleet, Rollout, Step, fill_stage, step
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.fields import Body, Labels, Name, like
 from hetertrain_cloud.control.groups import WORST_PATTERN
@@ -230,15 +230,31 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
     """Say where a release is less protected than its creator may think."""
     found = [UNWATCHED] if not release.watch and release.state in (*UNDER_WAY, *OFFERED) else []
     if release.state in UNDER_WAY:
-        num = sum(map(rollout_of(release).fits, active_vehicles(transaction).values()))
-        if not num:
+        fits = rollout_of(release).fits
+        nodes = {node for node, labels in active_vehicles(transaction).items() if fits(labels)}
+        if not (num := len(nodes)):
             found.append("no active vehicle has its labels, so it waits for one")
         elif num < release.vehicles_min:
             found.append(
                 f"--vehicles is {release.vehicles_min}, but it is for {many(num, 'vehicle')}: "
                 "each stage waits for all of them instead"
             )
+        if release.stage + 1 < len(release.shares) and (who := _mute(transaction, release, nodes)):
+            found.append(
+                f"{who}: a stage stalls if too few of its vehicles give one. If most are pinned, "
+                "release without --share"
+            )
     return found
+
+
+def _mute(transaction: Transaction, release: Release, nodes: set[str]) -> str:
+    """Say which of these vehicles give no verdict. Only a release shows who has a pin."""
+    query = select(ReleaseVerdict.node).where(ReleaseVerdict.state == UNDISCLOSED).distinct()
+    if num := len(nodes.intersection(transaction.scalars(query))):
+        return f"{num} of its {many(len(nodes), 'vehicle')} disclosed no verdict on a release"
+    if release.origin.get("privacy"):
+        return "vehicles that have pinned a key holder disclose no verdict without share_verdicts"
+    return ""
 
 
 def files_in_use(releases: Iterable[Release]) -> set[str]:
