@@ -359,8 +359,8 @@ class AggregatorService:
         """Tell whether the job is to end by itself."""
         last, self.outcome = self._settings.max_versions, self._evaluation.standing.outcome
         if not isinstance(self._driver, JobDriver):
-            self.outcome = self.outcome or self._driver.outcome
-        if last is not None and self.version >= last and self._driver.finish():
+            self.outcome = self._driver.outcome  # It ends its plan first.
+        elif last is not None and self.version >= last and self._driver.finish():
             self.outcome = self.outcome or f"version {last} is there"
         if self.outcome:
             self._log.info("job_completed", reason=self.outcome)

@@ -269,6 +269,8 @@ WITHOUT_NODES = {
     "members": KNOWN["job_without_nodes"][2],
     "fleet_small": "Bring more vehicles online, or create a private job with a smaller batch.",
     "reports_spent": "Enrol more vehicles, or stop the job and use the versions that it has.",
+    "reports_overdue": "The page of each vehicle says whether it is offline, or why it does not "
+    "report. If too few will return, enrol more, or stop the job and use the versions that it has.",
 }
 """What to do about a job that no node works on, by what it waits for."""
 
@@ -406,7 +408,9 @@ def _progress(
             limit = max(STALL_FACTOR * usual, STALL_SECONDS_MIN)
             rate = f" (usually one every {usual:.3g} s)"
         since = max(newest or job.state_at, job.state_at)
-        if min((now - since).total_seconds(), live.listens_seconds) > limit:
+        # One break in the broker's connection must not start a wait of days again.
+        has_listened = live.listens_seconds > min(limit, FIRST_VERSION_SECONDS)
+        if has_listened and (now - since).total_seconds() > limit:
             stalled = f"{name} has made no version since {time_text(since)}{rate}. "
             stalled += f"It waits for: {text}."
             yield _alert("job_stalled", stalled, name=name, since=since)

@@ -39,7 +39,10 @@ FILE_OPTIONS = ("package", "initial_model")
 """Options that name a file."""
 Action = Literal["start", "pause", "stop"]
 WANTED_BY_ACTION = {"start": "running", "pause": "paused", "stop": "stopped"}
-OWN_REASONS = ("turns", "reports", "fleet_small", "reports_spent", "key_holder", "opening")
+OWN_REASONS = (
+    *("turns", "reports", "key_holder", "opening"),
+    *("fleet_small", "reports_spent", "reports_overdue"),
+)
 """What an aggregator may wait for while no node trains."""
 DELETED_PREFIX = ".deleted-"
 """Begins the names of folders that are being deleted; no job's name begins like this."""
@@ -263,9 +266,7 @@ def why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
     if job.wanted != "running":
         return f"job_{job.wanted}", f"the job is {job.wanted}: {_next_start(job)}"
     if job.state == "completed":
-        is_at_limit = job.reason == f"version {job.specification.get('max_versions')} is there"
-        advice = f"{'raise max_versions and ' * is_at_limit}{_next_start(job)}"
-        return "job_completed", f"the job has completed: {job.reason}; {advice}"
+        return "job_completed", f"the job has completed: {job.reason}; {_after_completion(job)}"
     if job.state not in ("running", "starting"):
         return f"job_{job.state}", f"the job {job.state}: {job.reason}"
     if live.broker_error:
@@ -289,6 +290,13 @@ def why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
     other = max(others, key=lambda name: others[name])
     num = many(others[other], "node is", "nodes are")
     return "nodes_elsewhere", f"{text}; {num} online, but set to job {other}"
+
+
+def _after_completion(job: Job) -> str:
+    if job.specification.get("privacy") is not None:
+        return "its plan's key is deleted, so further training needs another job"
+    is_at_limit = job.reason == f"version {job.specification.get('max_versions')} is there"
+    return f"{'raise max_versions and ' * is_at_limit}{_next_start(job)}"
 
 
 def _next_start(job: Job) -> str:

@@ -104,6 +104,8 @@ def privacy_warnings(job: Job, num_eligible: int, key_holders: KeyHolders) -> li
             f"thousand weights needs about {least:,}. Measure yours with hetertrain try "
             f"--vehicles {vehicles} --epsilon {privacy.epsilon:g}"
         )
+    if rules := [name for name in ("max_versions", "stop_when") if job.specification.get(name)]:
+        found.append(f"once {' or '.join(rules)} has ended the job, it cannot be continued")
     if not _is_independent(key_holders, privacy.key_holder):
         found.append("the cloud is trusted: the job has no independent key holder")
     return [*found, POISONING]

@@ -274,7 +274,7 @@ def _wait_for_end(client: Any, name: str, seconds: float) -> None:
         job = client.get(f"/jobs/{name}")
         if job["state"] == "completed" or job["state"] == job["wanted"] == "stopped":
             return
-        if not any(job["specification"].get(rule) for rule in ("stop_when", "max_versions")):
+        if not any(map(job["specification"].get, ("stop_when", "max_versions", "privacy"))):
             raise SettingsError(
                 f"{name} has neither stop_when nor max_versions, so it does not end: leave out "
                 "--wait-seconds to release its best version so far"

@@ -26,6 +26,8 @@ from hetertrain.privacy.plan import Plan
 from hetertrain.privacy.reports import REASONS, Report
 
 NEVER = 1 << 61
+OVERDUE_SECONDS = 86_400.0
+"""Only time tells a parked vehicle from one that has left, or that refuses the plan."""
 TAG_BYTES = 4
 """A tag only tells a retry from another report under the same number; neither counts."""
 
@@ -81,7 +83,7 @@ class Batches:
     most_reports: int = 0
     """Of any one vehicle, by the key holder's ledger."""
     is_ended: bool = False
-    """The key holder opens no more, though the plan has further batches."""
+    """No more are opened, though the plan has further batches."""
     waiting: dict[Key, Held] = field(default_factory=dict)
     chosen: tuple[Key, ...] = ()
     _accounts: dict[str, _Account] = field(default_factory=dict)
@@ -181,16 +183,18 @@ class Batches:
             if self._accounts[key[0]].earliest <= self.opened + 1:
                 self._eligible.setdefault(key[0], key)
 
-    def waiting_for(self, under_way: int, others: Collection[str]) -> Waiting:
-        """Say what the next batch waits for. ``others``: vehicles that are known, by name."""
+    def waiting_for(
+        self, under_way: int, others: Collection[str], planned: int, idle_seconds: float
+    ) -> Waiting:
+        """Say what the next batch waits for. ``others``: vehicles that are known, by name.
+        ``planned``: the size of the fleet. ``idle_seconds``: since the last report.
+        """
         batch, count = self.opened + 1, min(len(self._eligible), self.size)
         text = f"batch {batch} of {self.total} has {count} of its {self.size} reports"
-        if under_way:
+        is_overdue = idle_seconds >= OVERDUE_SECONDS
+        if under_way and not is_overdue:
             return Waiting("reports", f"{text}; {under_way} more under way")
         fleet = {*self._accounts, *others}
-        out = [n for n in self._accounts if n not in self._eligible and self.earliest(n) > batch]
-        if len(fleet) - len(out) >= self.size:
-            return Waiting("reports", f"{text}; no vehicle that is online can report now")
         if len(fleet) < self.size:
             advice = (
                 "add vehicles, or create a job with fewer privacy.vehicles or a lower batch_min"
@@ -198,9 +202,18 @@ class Batches:
             return Waiting(
                 "fleet_small", f"{text}, and the job knows only {len(fleet)} vehicles: {advice}"
             )
+        out = [n for n in self._accounts if n not in self._eligible and self.earliest(n) > batch]
         spent = sum(self.earliest(node) == NEVER for node in out)
         why = f"{spent} have sent all {self.plan.terms.reports} reports"
         if spent < len(out):
             why += f" and {len(out) - spent} must sit this batch out"
-        advice = "add vehicles, or stop the job and use its versions"
-        return Waiting("reports_spent", f"{text}; of {len(fleet)} vehicles, {why}: {advice}")
+        if (absent := planned - len(self._accounts)) > 0:
+            why += f"; {absent} of the {planned} planned vehicles have never reported"
+        why, stop = f"of {len(fleet)} vehicles, {why}", "or stop the job and use its versions"
+        if len(fleet) - len(out) < self.size:
+            return Waiting("reports_spent", f"{text}; {why}: add vehicles, {stop}")
+        if is_overdue:
+            text += f", and none has come for {idle_seconds // 3600:.0f} hours"
+            advice = f"see why the others do not report, add vehicles, {stop}"
+            return Waiting("reports_overdue", f"{text}; {why}: {advice}")
+        return Waiting("reports", f"{text}; no vehicle that is online can report now; {why}")

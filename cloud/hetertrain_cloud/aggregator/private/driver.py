@@ -141,7 +141,11 @@ class PrivateJobDriver:
         self._sums: dict[int, int] = {}
         """The versions of the journal's sums, by the ids of their records."""
         self._is_confirmed = self._is_finished = self._is_cutting = False
-        """The key holder knows the plan; no more versions are wanted; one is not durable yet."""
+        """The key holder knows the plan; the driver is closed; a version is not durable yet."""
+        self._rule_met = ""
+        """Which of the job's own rules has ended the plan early; empty: none."""
+        self._progress, self._progress_at = (-1, 0), inf
+        """The counts of opened batches and waiting reports, and when they last changed."""
         self._diagnosis = -inf, Waiting("reports", "")
         self.outcome = ""
         """Why the job is complete; empty: it is not."""
@@ -279,14 +283,11 @@ class PrivateJobDriver:
             self.cell.tick(now)
         if now >= self.evaluation.wakes_at:
             self.evaluation.tick(now)
+        if self.evaluation.standing.outcome and not self._rule_met and self.batches is not None:
+            self._go_on(now)
         self._refusals.flush(now)
         self.store.commit(now)
         self._limit()
-
-    def finish(self) -> bool:
-        """Make no more versions, and leave the plan open; return whether the last is durable."""
-        self._is_finished = True
-        return not self._is_cutting
 
     def write_final(self, path: Path) -> None:
         """After ``close``: write the best model, or the newest if there is no best.
@@ -352,6 +353,12 @@ class PrivateJobDriver:
         """Have the next batch opened if it is full, end the plan if it is over, or invite."""
         batches = self.batches
         assert batches is not None, "there is a plan"
+        if (progress := (batches.opened, len(batches.waiting))) != self._progress:
+            self._progress, self._progress_at = progress, now
+        self._rule_met = self._rule_met or self.evaluation.standing.outcome
+        if (last := self._options.max_versions) and self.versions.checkpoint.version >= last:
+            self._rule_met = self._rule_met or f"version {last} is there"
+        batches.is_ended |= bool(self._rule_met)
         is_held = self._is_cutting or self._is_finished or self._opener.is_busy or self.outcome
         if self._is_confirmed and not is_held:
             if batches.is_over:
@@ -486,8 +493,6 @@ class PrivateJobDriver:
             if not self._options.keep_journal:
                 oldest = self.versions.checkpoints.oldest_version()
                 self._forget_sums([r for r, version in self._sums.items() if version <= oldest])
-            last = self._options.max_versions
-            self._is_finished |= last is not None and self.versions.checkpoint.version >= last
             self._go_on(now)
 
         if new is None:
@@ -509,7 +514,8 @@ class PrivateJobDriver:
         batches.close(tuple(batches.waiting))
         terms = batches.plan.terms
         if batches.opened < batches.total:
-            self.outcome = f"the key holder has ended its plan, after {batches.opened} batches here"
+            ended = f"the key holder has ended its plan, after {batches.opened} batches here"
+            self.outcome = self._rule_met or ended
         elif terms.noise_multiplier:
             epsilon = terms.epsilon(batches.most_reports)
             self.outcome = (
@@ -533,7 +539,9 @@ class PrivateJobDriver:
             online = (
                 n for n, each in self.cell.downlink.nodes.items() if each.role != GATEWAY_ROLE
             )
-            found = batches.waiting_for(self._selection.under_way(now), {*online, *self._parked})
+            known, planned = {*online, *self._parked}, self._privacy.vehicles or 0
+            under_way, idle_seconds = self._selection.under_way(now), now - self._progress_at
+            found = batches.waiting_for(under_way, known, planned, idle_seconds)
             self._diagnosis = now + DIAGNOSIS_SECONDS, found
         return self._diagnosis[1]
 

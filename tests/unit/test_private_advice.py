@@ -1,0 +1,48 @@
+"""What operators are told about a private job that waits or has ended."""
+
+from unittest.mock import MagicMock
+
+import pytest
+
+from hetertrain_cloud.control.fleet import Counts
+from hetertrain_cloud.control.jobs import why_waiting
+from hetertrain_cloud.control.tables import Job
+from hetertrain_cloud.operator import publishing
+from tests.builders import make_status
+from tests.unit.test_alerts import LONG_AGO, ago, of_job
+from tests.unit.test_first_steps import job
+
+WEEK = 7 * 86_400
+
+
+def test_overdue_reports_raise_an_alert_that_says_what_to_do():
+    status = make_status(active=0, waiting_code="reports_overdue", waiting_for="batch 3")
+    census, live = MagicMock(), MagicMock(broker_error="", **{"status.return_value": status})
+    census.job.return_value = Counts()
+    code, _ = why_waiting(Job(name="co2", wanted="running", state="running"), census, live)
+    (alert,) = of_job(code)
+    assert (code, alert.code) == ("reports_overdue", "job_without_nodes")
+    assert "stop the job" in alert.advice
+
+
+@pytest.mark.parametrize("waiting", ["reports", "turns"])
+def test_a_week_without_a_version_is_a_stall_although_the_broker_was_away_once(waiting):
+    given = {"listens_seconds": 3600.0, "state_at": LONG_AGO.replace(year=2024)}
+    assert of_job(waiting, ago(WEEK - 60), **given) == []
+    assert [alert.code for alert in of_job(waiting, ago(WEEK), **given)] == ["job_stalled"]
+
+
+def test_a_completed_private_job_is_not_said_to_continue():
+    options = {"privacy": {}, "max_versions": 3}
+    ended = Job(
+        wanted="running", state="completed", reason="version 3 is there", specification=options
+    )
+    assert why_waiting(ended, MagicMock(), MagicMock())[1].endswith("needs another job")
+
+
+def test_a_release_can_wait_for_the_end_of_a_budget(monkeypatch):
+    monkeypatch.setattr(publishing, "POLL_SECONDS", 0)
+    answers = [job("running", privacy={"epsilon": 4}), job("completed")]
+    client = MagicMock(**{"get.side_effect": answers})
+    publishing._wait_for_end(client, "co2", 1e6)
+    assert client.get.call_count == 2
