@@ -60,6 +60,7 @@ from hetertrain_cloud.store.history import LADDER, NEWEST_FILE, RESTORED_FILE, n
 INITIAL_FILE = "initial.safetensors"
 """In a job's folder: its initial model, so that an aggregator starts without the bucket."""
 _STAYING = (LOCK_FILE, MARK_FILE, INITIAL_FILE, FILE, f"{FILE}-wal")
+_ARRIVING = ".arriving-"
 
 
 def settle(objects: Objects, job: str, directory: Path) -> None:
@@ -133,7 +134,7 @@ def arrive(objects: Objects, placement: Placement, directory: Path, initial: str
     """
     job, noted = placement.job, dict[str, object]()
     if read_mark(directory)[:1] != [placement.folder]:
-        staging = directory.with_name(f".arriving-{job}")
+        staging = directory.with_name(_ARRIVING + job)
         with store_errors(f"write in {directory.parent}"):
             shutil.rmtree(staging, ignore_errors=True)
             staging.mkdir(parents=True)
@@ -149,6 +150,12 @@ def arrive(objects: Objects, placement: Placement, directory: Path, initial: str
     with lease.begin(has_arrived=True, **noted) as transaction:
         transaction.execute(delete(StoredName).where(*_handover_of(job)))
     get_logger().info("job_arrived", job=job)
+
+
+def forget_arrivals(jobs_directory: Path) -> None:
+    """Delete the folders that a killed supervisor was filling; their jobs may be elsewhere now."""
+    for staging in jobs_directory.glob(f"{_ARRIVING}*"):
+        shutil.rmtree(staging, ignore_errors=True)
 
 
 def _handover_of(job: str) -> tuple[ColumnElement[bool], ...]:

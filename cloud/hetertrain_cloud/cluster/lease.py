@@ -58,8 +58,7 @@ class Lease:
         placement to set with it.
         """
         with self.database.begin() as transaction:
-            if transaction.connection().dialect.name == "postgresql":
-                transaction.execute(text(_LIMITS), {"name": session_name(self.folder)})
+            _limit(transaction, self.folder)
             yield transaction
             transaction.flush()
             # Last, so that the row is locked only for the commit.
@@ -90,12 +89,19 @@ def take_lease(database: Database, job: str, directory: Path) -> Lease:
     write_mark(directory, placement.folder, *claims[-CLAIMS_KEPT:], claim)
     with database.begin() as transaction:
         end_sessions(transaction, placement.folder)
+        _limit(transaction, placement.folder)
         same = update(Placement).filter_by(job=job, claim=placement.claim)
         taken = same.values(claim=claim, epoch=Placement.epoch + 1, is_published=False, problem="")
         epoch = transaction.connection().scalar(taken.returning(Placement.epoch))
     if epoch is None:
         raise LeaseError(f"another process has just taken the lease of {job}")
     return Lease(database, job, placement.folder, epoch)
+
+
+def _limit(transaction: Transaction, folder: str) -> None:
+    """Give a transaction deadlines, and the name by which a takeover ends it."""
+    if transaction.connection().dialect.name == "postgresql":
+        transaction.execute(text(_LIMITS), {"name": session_name(folder)})
 
 
 def read_mark(directory: Path) -> list[str]:

@@ -81,6 +81,7 @@ class Member:
             if not (path := jobs_directory / VOLUME_FILE).exists():
                 write_whole(path, (secrets.token_hex(16).encode(),))
             self._volume = path.read_text(encoding="ascii", errors="replace").strip()[:32]
+        handover.forget_arrivals(jobs_directory)
         self._chores: defaultdict[str, _Chore] = defaultdict(_Chore)
         self._placed: dict[str, Placement] = {}
         self._reported_at = self._tidied_at = -inf

@@ -150,7 +150,8 @@ class Database:
 
     @property
     def _name(self) -> str:
-        return f"the database {self.url.difference_update_query(['password']).render_as_string()}"
+        url = self.url.difference_update_query(["password", "sslpassword"])
+        return f"the database {url.render_as_string()}"
 
     def _has_schema(self, connection: Connection, scripts: ScriptDirectory) -> bool:
         """Tell whether there is a schema to migrate; raise ``FormatError`` for an unknown one."""

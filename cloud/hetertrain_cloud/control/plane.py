@@ -77,6 +77,8 @@ class ControlPlane:
     now: Callable[[], datetime]
     access_changed: threading.Event = field(default_factory=threading.Event)
     """Set: rights at the broker must be brought up to date."""
+    stopping: threading.Event = field(default_factory=threading.Event)
+    """Set: the process is shutting down, so upkeep, long polls and streams end."""
     access: BrokerAccess | None = None
     """How the broker is told its rules; None: it knows none."""
     broker_kind: str = "embedded"

@@ -8,7 +8,6 @@ no memory of an earlier one.
 from __future__ import annotations
 
 import ssl
-import threading
 import time
 
 from sqlalchemy.exc import SQLAlchemyError
@@ -53,7 +52,7 @@ class Upkeep:
         self._settings, self._plane, self._live = settings, plane, plane.live
         self._listener = listener
         self._log = get_logger(part="control")
-        self._stopping = threading.Event()
+        self._stopping = plane.stopping
         self._certificates = OwnCertificates(settings, plane)
         self._connection, self._signer = connection, signer
         self._follower = Follower(plane)
@@ -66,7 +65,7 @@ class Upkeep:
         self._num_losses = 0
 
     def stop(self) -> None:
-        """End ``run`` and ``export``."""
+        """End ``run`` and ``export``, and the API's long polls and streams."""
         self._stopping.set()
         self._plane.access_changed.set()
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import ssl
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 SESSION_EXPIRY_SECONDS = 3600
+TRANSIENT_SESSION_SECONDS = 30
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +34,12 @@ class Endpoint:
     """False: any certificate of the CA will do, as for a broker that we run on this machine."""
     is_prompt: bool = False
     """A whole job waits for this connection: try often while the broker is away."""
+
+    def transient(self) -> Endpoint:
+        """Return it for a client id that no later process uses. Its session ends with the process,
+        or soon after a kill: until then, the broker queues every message for it.
+        """
+        return replace(self, keeps_session=False, session_seconds=TRANSIENT_SESSION_SECONDS)
 
 
 def tls_context(endpoint: Endpoint) -> ssl.SSLContext | None:

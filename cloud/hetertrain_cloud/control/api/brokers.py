@@ -98,7 +98,7 @@ async def fetch_broker_rights(body: BrokerRightsRequest, plane: Plane) -> Broker
     deadline = time.monotonic() + body.wait_seconds
     while True:
         files = await run_in_threadpool(plane.acl.files, body.known, body.gateways)
-        if files is not None or time.monotonic() >= deadline:
+        if files is not None or time.monotonic() >= deadline or plane.stopping.is_set():
             return BrokerRights(files=None if files is None else BrokerFiles.of(files))
         await asyncio.sleep(LOOK_SECONDS)
 

@@ -246,7 +246,7 @@ async def stream_events(
 
     change, ends_at = 0, plane.live.clock() + seconds
     yield ServerSentEvent(comment="the fleet, live")
-    while (left := ends_at - plane.live.clock()) > 0:
+    while (left := ends_at - plane.live.clock()) > 0 and not plane.stopping.is_set():
         change, nodes, jobs = plane.live.since(change)
         # Checked after reading: nothing that was said after the credential's end is sent.
         if not await run_in_threadpool(is_still_in):

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
+FILES, MODELS = "files", "models"
+"""Its folders: for the control plane's files, and for the jobs' models."""
 IN_USE_SECONDS = 60.0
 """A file that was handed out this recently may not have been opened yet."""
 ABANDONED_SECONDS = 86_400.0
@@ -35,7 +37,7 @@ class Cache:
         self.find(draft, written_at)
         draft.replace(path)
         now, found = time.time(), []
-        for each in self.directory.glob("*/*"):
+        for each in (*self.directory.glob(f"{FILES}/*"), *self.directory.glob(f"{MODELS}/*")):
             with suppress(FileNotFoundError):  # Another process was first.
                 status = each.stat()
                 if each.suffix != ".tmp":

@@ -33,7 +33,7 @@ from hetertrain.storage.database import store_errors
 from hetertrain.storage.files import sha256_of, sync
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.problems import not_found
-from hetertrain_cloud.control.shared.cache import Cache
+from hetertrain_cloud.control.shared.cache import FILES, MODELS, Cache
 from hetertrain_cloud.control.shared.tables import SharedStore, StoredName, StoredObject, upsert
 from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.store.bucket import BLOCK_BYTES, Bucket
@@ -186,7 +186,7 @@ class BucketStore:
     @property
     def directory(self) -> Path:
         """Where fetched files are, by SHA-256. Nodes may ask for any of the control plane's."""
-        return self.objects.cache.directory / ("models" if self.owner else "files")
+        return self.objects.cache.directory / (MODELS if self.owner else FILES)
 
     def names(self, *folders: str) -> dict[str, float]:
         """List folders, from the database."""
