@@ -48,8 +48,6 @@ STATUS_SECONDS = 0.5
 STORE_RETRY_SECONDS = 2.0
 CLAIM_STATUSES = 3
 """A new aggregator listens for as long as another one would take to publish this many statuses."""
-FENCED_SESSION_SECONDS = 30
-"""No later aggregator takes up the session of one with a fence."""
 
 
 class AggregatorSettings(JobOptions, BrokerSettings):
@@ -184,10 +182,7 @@ class AggregatorService:
                 is_repeated=True,
             )
         else:  # The lease decides: an earlier holder must neither keep us out nor end our session.
-            endpoint = self._settings.endpoint(f"{job}-aggregator-{self._fence.epoch}")
-            endpoint = replace(
-                endpoint, keeps_session=False, session_seconds=FENCED_SESSION_SECONDS
-            )
+            endpoint = self._settings.endpoint(f"{job}-aggregator-{self._fence.epoch}").transient()
         outdated = topics.first_state(topics.ANY)
         subscriptions = (*Downlink(job, topics.CLOUD_CELL).subscriptions, outdated)
         return mqtt.Connection(endpoint, subscriptions, self._mailbox.put, claim=claim)

@@ -54,7 +54,7 @@ def run_migrate(arguments: argparse.Namespace) -> int:
         sys.stdout.writelines(f"warning: {warning}\n" for warning in done.warnings)
         sys.stdout.write(
             f"copied and verified the database, {many(len(done.jobs), 'job')} and "
-            f"{many(done.files, 'file')}, {done.bytes / 1e6:,.1f} MB\n"
+            f"{many(done.files, 'file')}, {done.bytes / 1e6:,.1f} MB, to {objects.bucket.url}\n"
             f"Give the new cloud the authority in {source.authority}. Do not start the old one.\n"
         )
     return HAS_WARNINGS if done.warnings else 0

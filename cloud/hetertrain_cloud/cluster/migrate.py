@@ -39,6 +39,7 @@ from hetertrain_cloud.cluster.handover import publish_folder, publish_journal
 from hetertrain_cloud.cluster.lease import Lease
 from hetertrain_cloud.cluster.publisher import models_in
 from hetertrain_cloud.control.audit import Change
+from hetertrain_cloud.control.authority import CERTIFICATE_FILE
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.jobs import unknown_folders
 from hetertrain_cloud.control.settings import CloudSettings
@@ -46,6 +47,7 @@ from hetertrain_cloud.control.shared.objects import CONTROL, Objects, set_names
 from hetertrain_cloud.control.shared.opening import begin_sharing
 from hetertrain_cloud.control.shared.placement import place
 from hetertrain_cloud.control.shared.tables import HISTORY, Placement, SharedStore, StoredObject
+from hetertrain_cloud.control.shared_authority import bind_certificate
 from hetertrain_cloud.control.tables import AuditEntry, AuditHead, Job
 from hetertrain_cloud.store.checkpoints import EXPORTS, PROMOTED
 from hetertrain_cloud.store.history import LADDER, RESTORED_FILE
@@ -127,6 +129,7 @@ class _Migration:
             result.was_complete = transaction.get_one(SharedStore, 1).is_complete
             result.jobs = sorted(transaction.scalars(select(Job.name)))
         if result.was_complete:  # Its cloud may be running by now.
+            self._target.verify()
             return result
         self._copy_files()
         for job in result.jobs:
@@ -137,12 +140,15 @@ class _Migration:
         if (ledger := self._source.state_directory / LEDGER_DIRECTORY).exists():
             result.warnings.append(
                 f"{ledger} was left out, and its private jobs and questions need it: run "
-                f"hetertrain key-holder --state-directory {ledger.parent}, and list that as "
-                "[cloud] in key_holders_file"
+                f"hetertrain key-holder --state-directory {ledger.parent} --batch-min 2, and list "
+                "that as [cloud] in key_holders_file"
             )
         if self._state() != state:
             raise _changed()
+        authority = (self._source.authority / CERTIFICATE_FILE).read_text("ascii")
         with target.begin() as transaction:
+            # Else the first process would bind its own, which no node may trust.
+            bind_certificate(transaction, authority, may_replace=True)
             transaction.execute(update(SharedStore).values(is_complete=True))
         return result
 

@@ -53,7 +53,12 @@ def bind(transaction: Transaction, authority: Authority, *, may_replace: bool = 
     Raises:
         CredentialError: the database belongs to another authority.
     """
-    key = x509.load_pem_x509_certificate(authority.pem.encode()).public_key()
+    bind_certificate(transaction, authority.pem, may_replace=may_replace)
+
+
+def bind_certificate(transaction: Transaction, pem: str, *, may_replace: bool) -> None:
+    """As ``bind``, by the authority's certificate alone."""
+    key = x509.load_pem_x509_certificate(pem.encode()).public_key()
     der = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     own = hashlib.sha256(der).hexdigest()
     if transaction.scalar(select(Installation.authority_key)) == own:

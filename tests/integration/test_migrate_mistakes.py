@@ -1,0 +1,43 @@
+"""An operator's slips around a migration are refused, not passed over."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from hetertrain.errors import CredentialError, StoreError
+from hetertrain.identity.security import utc_now
+from hetertrain_cloud.control.authority import Authority
+from hetertrain_cloud.control.database import Database
+from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.control.shared_authority import bind
+from tests.control import control_plane
+from tests.integration.cluster import MemoryBucket
+from tests.integration.test_migrate import DIGEST, NAMES, PACKAGE, move
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def migrated(postgres, tmp_path):
+    source, url = CloudSettings(state_directory=tmp_path), postgres.database(next(NAMES))
+    source.files_directory.mkdir(parents=True)
+    (source.files_directory / DIGEST).write_bytes(PACKAGE)
+    with control_plane(source.directory):
+        move(source, url, MemoryBucket())
+    return source, url
+
+
+def test_a_repetition_with_another_bucket_is_not_reported_as_complete(migrated):
+    with pytest.raises(StoreError, match="not the store of this database"):
+        move(*migrated, MemoryBucket())
+
+
+def test_the_new_database_takes_only_the_authority_that_its_nodes_trust(migrated, tmp_path):
+    source, url = migrated
+    with closing(Database(url)) as database:
+        with pytest.raises(CredentialError, match="belongs to"), database.begin() as transaction:
+            bind(transaction, Authority(tmp_path / "new", utc_now()))
+        with database.begin() as transaction:
+            bind(transaction, Authority(source.authority, utc_now()))
