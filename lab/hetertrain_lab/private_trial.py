@@ -153,6 +153,7 @@ class PrivateTrial:
         return PrivateRun(
             label=label,
             server_rate=rate,
+            clip=options.clip,
             summary=summaries[last.version],
             curve={v: each.metrics[name] for v, each in summaries.items() if name in each.metrics},
             versions=last.version,
@@ -188,7 +189,8 @@ class PrivateTrial:
         if not self._has_cloud_data:
             found.append(
                 "these figures are from the vehicles' held-out data. A private job gets no metrics "
-                "from vehicles: to see its progress, give evaluate(model, None) data in the cloud"
+                "from vehicles: to see its progress, install the task in the cloud, and give "
+                "evaluate(model, None) data there"
             )
         if self.task.layout.buffers().any():
             found.append(

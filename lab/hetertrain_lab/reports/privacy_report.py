@@ -38,8 +38,9 @@ from hetertrain_lab.reports.report import (
 LOST_SHARE = 0.2
 """Of the gain over the untrained model; noise that costs more is worth a warning."""
 NOTES = (
-    "Both jobs clip and mask the same number of reports; only the noise differs. A plain job is "
-    "not limited in reports: run try without --epsilon to see it.",
+    "Both jobs clip and mask the same number of reports. The one with noise may get a lower clip, "
+    "which means less noise but a slower start. A plain job is not limited in reports: run try "
+    "without --epsilon to see it.",
     "Each figure is of the last version, at the best server rate tried. The held-out data also "
     "selects that rate. Tuning is not charged to ε, so use data that need no protection.",
     "Vehicles are invited at random, and 30 % of the reports are one version stale.",
@@ -52,6 +53,7 @@ class PrivateRun:
 
     label: str
     server_rate: float
+    clip: float
     summary: Summary
     """Of the last version."""
     curve: Mapping[int, float]
@@ -194,7 +196,10 @@ def _outcome(report: PrivacyReport) -> Rows:
     summaries = (*(run.summary for run in runs), report.untrained)
     rows.append(("basis", *(each.basis(headline.name) for each in summaries)))
     rows.append(("server rate", *(f"{run.server_rate:g}" for run in runs), ""))
-    title = f"After {report.noisy.versions} versions of {report.options.schedule().batch} vehicles"
+    rows.append(("clip", *(f"{run.clip:g}" for run in runs), ""))
+    options = report.options
+    batch = f"{options.schedule().batch:,} of the {options.vehicles:,} vehicles"
+    title = f"After {report.noisy.versions} versions, each from {batch} (δ = {options.delta:g})"
     where = "cloud's data" if report.has_cloud_data else "held out"
     return title, (where, *report.values(headline.name)), rows
 
