@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 import tomllib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
@@ -45,13 +45,14 @@ SECTIONS = (
     ),
     (
         "When the job ends",
-        "Leave both empty to train until you stop the job.",
+        "Leave both empty to train until you stop the job, or a private job's budget is spent.",
         ("max_versions", "stop_when"),
     ),
     (
         "Privacy",
         "Vehicles mask their updates, so that the cloud sees only sums. With epsilon, a key holder "
-        "also adds noise. You can't change this later.",
+        "also adds noise. You can't change this later. Of the merging options, only server rate "
+        "and pace steps apply.",
         ("privacy",),
     ),
     (
@@ -221,12 +222,13 @@ def line_of(text: str, name: str) -> int | None:
     return None
 
 
-def refusals(errors: Sequence[tuple[str, str]]) -> dict[str, str]:
-    """Return the API's errors by option."""
+def refusals(errors: Sequence[tuple[str, str]], fields: Container[str] = ()) -> dict[str, str]:
+    """Return the API's errors by option; by a table's key, if that is one of ``fields``."""
     found: dict[str, str] = {}
     for where, message in errors:
         parts = [part for part in where.split(".") if part not in ("body", "specification")]
-        name = parts[0] if parts else ""
+        key = ".".join(parts[:2])
+        name = key if key in fields else key.partition(".")[0]
         found[name] = f"{found[name]}; {message}" if name in found else message
     return found
 

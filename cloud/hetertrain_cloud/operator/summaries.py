@@ -39,6 +39,8 @@ def _job_lines(job: Row) -> Iterator[Line]:
     yield "Nodes", f"{job['nodes_online']:,} online, {job['nodes_eligible']:,} eligible"
     yield "Activity", _counts(job["nodes_by_doing"])
     yield "Version", "none yet" if job["version"] is None else str(job["version"])
+    yield "ε spent", figure_text.epsilon(job.get("privacy"))
+    yield "Key holder", figure_text.key_holder(job.get("privacy"))
     if job["rollback_to"] is not None:
         yield "Rollback", f"to version {job['rollback_to']}, pending"
     yield "Promoted", ", ".join(map(str, job["promoted"]))

@@ -43,6 +43,11 @@ from hetertrain_cloud.console.view import Screen, View, crumbs, to
 CURVE_POINTS = 500
 CURVE_SECONDS = 6.0
 LAGS_SHOWN = 12
+UNEVALUATED = (
+    "No measurement",
+    "Vehicles send no metrics in a private job. Only a task that is installed in the cloud, with "
+    "data there, is evaluated.",
+)
 ON_NODES = (
     Column("Metric", "title"),
     Column("Version", "version", "number"),
@@ -124,7 +129,7 @@ class Curves:
                 with tag("div", "", "row row-end"):
                     self._metric = Field("Metric", kind="select", on_value=self._redraw)
                     self._across = axis_field(self._redraw)
-            self._plot = Plot(UNMEASURED)
+            self._plot = Plot(UNEVALUATED if job["specification"]["privacy"] else UNMEASURED)
             self._note = Region(lambda text: text and tag("p", text, "note"), "stack")
 
     async def refresh(self) -> None:
@@ -201,8 +206,9 @@ async def build(view: View) -> None:
     with tag("div", "", "grid"):
         with card("Nodes"):
             work = Region(partial(show_work, name))
-        with card("Lag of updates"):
+        with card("Lag of updates") as lag_card:
             lags = Plot(("No updates counted", "Updates are counted here while the job runs."))
+    lag_card.set_visibility(not first["specification"]["privacy"])  # Nothing counts it there.
     own_data = card("Latest evaluation on the nodes' own data", "card-flush")
     with own_data:
         on_nodes = Table("What nodes measured on their own data", ON_NODES, key="metric")

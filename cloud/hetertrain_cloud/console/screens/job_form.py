@@ -39,6 +39,19 @@ AT_ONCE = {
     "send_when": "Takes effect when a vehicle hears of it, within seconds.",
 }
 """Changes that a running job takes at once; all others take effect at its next start."""
+ABOUT = {
+    "task_fixed": "task",
+    "privacy_fixed": "privacy",
+    "privacy_invalid": "privacy",
+    "key_holder_unusable": "privacy.key_holder",
+}
+"""The option that a refusal's code is about."""
+
+
+def errors_of(problem: ProblemAnswer, form: Form) -> dict[str, str]:
+    """Return why the API refused, by option."""
+    about = {ABOUT[problem.code]: problem.detail} if problem.code in ABOUT else {}
+    return refusals(problem.errors, form.options) | about
 
 
 def hint_of(option: Option, *, is_running: bool = False) -> str:
@@ -53,9 +66,15 @@ class SpecificationForm:
     """A specification that is being written, in fields or as TOML."""
 
     def __init__(
-        self, form: Form, specification: Specification, *, is_running: bool = False
+        self,
+        form: Form,
+        specification: Specification,
+        *,
+        is_running: bool = False,
+        is_new: bool = True,
     ) -> None:
         self._form, self._is_running, self._is_toml = form, is_running, False
+        self._is_new = is_new
         self._fields: dict[str, Field] = {}
         entries = entries_of(specification, form.options)
         placed = {name for _, _, names in SECTIONS for name in names_in(names, form.options)}
@@ -143,6 +162,8 @@ class SpecificationForm:
             more["inputmode"] = "decimal"
         if option.name == "policy":
             more["on_value"] = lambda _: self._suggest()
+        if is_fixed := not self._is_new and option.name.partition(".")[0] == "privacy":
+            more["disabled"] = option.kind != "table"  # A disabled tick is too faint to read.
         is_long = option.kind in ("lines", "pairs")
         if is_long:
             more["rows"] = 3
@@ -150,7 +171,7 @@ class SpecificationForm:
             option.label,
             entry,
             kind=KINDS.get(option.kind, "text"),
-            hint=hint_of(option, is_running=self._is_running),
+            hint=hint_of(option, is_running=self._is_running and not is_fixed),
             example=option.example,
             **more,
         )
@@ -193,7 +214,7 @@ async def build_new(view: View) -> None:
         try:
             await view.api.send("POST", "/jobs", body)
         except ProblemAnswer as problem:
-            found = {} if "" in errors else refusals(problem.errors)
+            found = {} if "" in errors else errors_of(problem, form)
             if errors:
                 found.pop("name", None)
             if problem.code == "job_exists":
@@ -226,7 +247,7 @@ async def build_edit(view: View) -> None:
         text = "Labels and rules take effect within seconds, all else at the next start."
         callout("This job is running.", text)
     kept = without_defaults(job["specification"], form.options)
-    written = SpecificationForm(form, kept, is_running=is_running)
+    written = SpecificationForm(form, kept, is_running=is_running, is_new=False)
 
     async def save() -> None:
         specification, errors = written.read()
@@ -236,8 +257,7 @@ async def build_edit(view: View) -> None:
         try:
             await view.api.send("PUT", path, specification, if_match=job["revision"])
         except ProblemAnswer as problem:
-            fixed = {"task": problem.detail} if problem.code == "task_fixed" else {}
-            refuse(view, written, refusals(problem.errors) | fixed, problem)
+            refuse(view, written, errors_of(problem, form), problem)
             return
         view.go(path)
 

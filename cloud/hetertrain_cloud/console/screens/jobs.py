@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
+from hetertrain_cloud import figure_text
 from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.elements import Stat, Tone, callout, card, link, pill, tag
 from hetertrain_cloud.console.list_screen import Action, Column, List
@@ -135,6 +136,10 @@ def figures(job: Job) -> list[Stat]:
     num, eligible = online(job)
     found = [("Version", "none yet" if job["version"] is None else f"{job['version']:,}", "")]
     found += evaluations.headline_stats(job)
+    if privacy := job.get("privacy"):
+        spent, _, rest = figure_text.epsilon(privacy).replace(":", "").partition(" ")
+        note = f"{rest}; key holder: {figure_text.key_holder(privacy)}"
+        found.append(("Epsilon spent", spent, note))
     found.append(("Nodes online", f"{num:,}", f"of {eligible:,} that may take part"))
     seconds = live.get("sync_in_seconds")
     if live.get("is_syncing") or seconds is not None:

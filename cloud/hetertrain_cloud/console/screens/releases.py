@@ -277,7 +277,7 @@ async def build_one(view: View) -> None:
         news.show({key: now[key] for key in NEWS})
         standing.show({"vehicles": now["vehicles"]})
         stages.show(now["stages"])
-        stages.set_visibility(bool(now["stages"]))
+        ended.set_visibility(bool(now["stages"]))
         about.show({key: now[key] for key in FACTS})
         await vehicles.refresh()
 
@@ -289,7 +289,7 @@ async def build_one(view: View) -> None:
 
     with view.head(name):
         head = Region(show_head, "row")
-    news = Region(show_news)
+    news = Region(show_news, "stack")
     with card():
         show_quality(origin)
         if origin["caveat"]:
@@ -305,7 +305,7 @@ async def build_one(view: View) -> None:
             VEHICLES,
             nothing=("Nothing heard yet", "Vehicles say here how the release is getting on."),
         )
-    with card("Stages", "card-flush"):
+    with card("Stages", "card-flush") as ended:
         stages = Table("Stages that have ended", STAGES, key="ended_at")
     with card("What it is"):
         about = Region(show_facts)

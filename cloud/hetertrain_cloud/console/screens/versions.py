@@ -243,9 +243,9 @@ CONTRIBUTIONS = (
     Column("Share of the version", share, "bar"),
     Column("Lag", "lag", "number"),
     Column("Base version", "base_version", "number"),
-    Column("Examples", "examples", "number"),
-    Column("Steps", "steps", "number"),
 )
+WORK = (Column("Examples", "examples", "number"), Column("Steps", "steps", "number"))
+"""A private job's reports do not tell these."""
 
 
 def show_quality(shown: Mapping[str, Any]) -> None:
@@ -372,7 +372,7 @@ async def build_one(view: View) -> None:
             view,
             "Contributions by weight",
             read,
-            CONTRIBUTIONS,
+            CONTRIBUTIONS if version["privacy"] else CONTRIBUTIONS + WORK,
             key=lambda each: f"{each['node']} {each['seq']}",
             nothing=nothing,
         )

@@ -52,6 +52,7 @@ from hetertrain_cloud.refusal_help import explanation
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.privacy_record import plan_of
+from hetertrain_cloud.store.privacy_record import privacy_of as costs_of
 
 RATE_SECONDS, RATE_SECONDS_MIN = 3600.0, 5.0
 RATE_VERSIONS = 50
@@ -146,6 +147,27 @@ class OnNodes(Body):
     nodes: int = Field(description="how many have a value")
 
 
+class PrivacyShown(Body):
+    """What a private job's version, together with all before it, has cost."""
+
+    epsilon: float | None = Field(
+        description="spent by the vehicle with the most reports; null: no noise, so no bound",
+        examples=[3.1],
+    )
+    epsilon_max: float | None = Field(description="the job's budget", examples=[4.0])
+    delta: float = Field(description="the δ at which both hold", examples=[1e-6])
+    batch_size: int = Field(
+        description="vehicles in its batch; 0: the first version, or a rollback"
+    )
+    batch: int = Field(description="how many batches had been opened")
+    batches: int = Field(description="how many the budget allows")
+    key_holder: str = Field(
+        description="its name, and whether the cloud is trusted", examples=["trustee"]
+    )
+    fingerprint: str = Field(description="the key holder's")
+    plan: str = Field(description="digest of the plan that the key holder has signed")
+
+
 class JobShown(Body):
     """A job."""
 
@@ -189,6 +211,7 @@ class JobShown(Body):
     node_evaluation: EvaluationShown | None = Field(description="the newest complete one on nodes")
     candidate: EvaluationShown | None = Field(description="the one that waits for more answers")
     warnings: list[str] = Field(description="why the job's figures or its end may mislead")
+    privacy: PrivacyShown | None = Field(None, description="of a private job's newest version")
     promoted: list[int]
     rollback_to: int | None = Field(
         description="a rollback that is not carried out yet: a job that does not run continues "
@@ -429,11 +452,15 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     rounds = history.newest_evaluations("nodes", 3)
     on_nodes = next((each for each in rounds if each.is_complete), None)
     version, num_eligible = history.newest(), census.num_eligible(job)
+    cost = None
+    if version is not None and job.specification.get("privacy") is not None:
+        cost = costs_of(history, [version]).get(version)
     return JobShown.of(
         job,
         state=standing.state,
         supervisor=standing.supervisor,
         version=version,
+        privacy=None if cost is None else PrivacyShown.of(cost),
         best=top,
         headline=None if headline is None else HeadlineShown.of(headline),
         best_metrics={} if top is None else history.measured(top),

@@ -31,7 +31,7 @@ from hetertrain_cloud.control.api.evaluations import (
     HeadlineShown,
     evaluation_shown,
 )
-from hetertrain_cloud.control.api.versions import PrivacyShown
+from hetertrain_cloud.control.api.jobs import PrivacyShown
 from hetertrain_cloud.control.database import find
 from hetertrain_cloud.control.fields import Body, LongLine, Name, like
 from hetertrain_cloud.control.groups import check_worst

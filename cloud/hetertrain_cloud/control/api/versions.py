@@ -30,6 +30,7 @@ from hetertrain_cloud.control.api.jobs import (
     JobName,
     JobShown,
     Measurement,
+    PrivacyShown,
     job_shown,
     measurements,
     time_of,
@@ -67,27 +68,6 @@ class Contribution(Body):
     share: float = Field(
         description="its weight as a share of the whole version's", examples=[0.04]
     )
-
-
-class PrivacyShown(Body):
-    """What a private job's version, together with all before it, has cost."""
-
-    epsilon: float | None = Field(
-        description="spent by the vehicle with the most reports; null: no noise, so no bound",
-        examples=[3.1],
-    )
-    epsilon_max: float | None = Field(description="the job's budget", examples=[4.0])
-    delta: float = Field(description="the δ at which both hold", examples=[1e-6])
-    batch_size: int = Field(
-        description="vehicles in its batch; 0: the first version, or a rollback"
-    )
-    batch: int = Field(description="how many batches had been opened")
-    batches: int = Field(description="how many the budget allows")
-    key_holder: str = Field(
-        description="its name, and whether the cloud is trusted", examples=["trustee"]
-    )
-    fingerprint: str = Field(description="the key holder's")
-    plan: str = Field(description="digest of the plan that the key holder has signed")
 
 
 class VersionShown(Body):
