@@ -19,7 +19,6 @@ section 7.6).
 
 from __future__ import annotations
 
-import threading
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -130,16 +129,6 @@ def _pack_halves(base: Levels) -> NDArray[np.uint8]:
     return shifted[:half] << np.uint8(4) | shifted[half:]
 
 
-class _PerThread(threading.local):
-    """A decompressor is not thread-safe, and making one takes as long as reading a small block."""
-
-    def __init__(self) -> None:
-        self.decompressor = zstandard.ZstdDecompressor()
-
-
-_per_thread = _PerThread()
-
-
 class Reader:
     """Takes blocks from bytes that it does not trust."""
 
@@ -246,7 +235,7 @@ class Reader:
             # Before anything is allocated: a frame is believed when it says how long it is.
             if zstandard.frame_content_size(frame.data) != num_bytes:
                 raise PayloadError(f"a base is not of {num_bytes} bytes")
-            code = _per_thread.decompressor.decompress(frame.data, allow_extra_data=False)
+            code = zstandard.ZstdDecompressor().decompress(frame.data, allow_extra_data=False)
         except zstandard.ZstdError as error:
             raise PayloadError(f"a base is malformed: {error}") from error
         packed = np.frombuffer(code, np.uint8)
