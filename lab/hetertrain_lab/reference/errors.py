@@ -9,7 +9,7 @@ from pathlib import Path
 
 import hetertrain_cloud
 from hetertrain import errors
-from hetertrain.cli import INTERRUPTED
+from hetertrain.cli import INTERRUPTED, OUTPUT_CLOSED
 from hetertrain.doctor.run import EXIT_CODES
 from hetertrain_cloud.refusal_help import EXPLANATIONS
 from hetertrain_lab.reference.markdown import code, prose, table
@@ -21,8 +21,9 @@ INTRODUCTION = f"""# Errors and exit codes
 
 All are in `hetertrain.errors`: `from hetertrain.errors import TaskError`. A command that fails with
 one prints `error[CODE]: message` to standard error and exits with the class's exit code;
-`--log-level debug` adds the traceback. Success exits with 0, invalid arguments with 2, and a
-command that Ctrl-C interrupts with {INTERRUPTED}."""
+`--log-level debug` adds the traceback. Success exits with 0, invalid arguments with 2, a
+command that Ctrl-C interrupts with {INTERRUPTED}, and one whose output nobody reads any more
+with {OUTPUT_CLOSED}."""
 PROBLEMS = """## API problem codes
 
 The API refuses a request with `application/problem+json` (RFC 9457). Programs should act on its

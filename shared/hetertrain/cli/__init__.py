@@ -7,6 +7,8 @@ a command and a group (``vehicle``, ``vehicle enroll``).
 from __future__ import annotations
 
 import argparse
+import os
+import select
 import sys
 import traceback
 from collections.abc import Mapping, Sequence
@@ -22,11 +24,35 @@ from hetertrain.errors import HetertrainError
 __all__ = ["PARAMETERS", "Command", "KeyValues", "enrol_command", "installed_commands", "main"]
 
 INTERRUPTED = 130
+OUTPUT_CLOSED = 141
+"""As a shell reports SIGPIPE."""
+_STDOUT = 1
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command and return its exit code; typed errors become one line and their exit code."""
-    words = list(sys.argv[1:] if argv is None else argv)
+    try:
+        try:
+            return _run(list(sys.argv[1:] if argv is None else argv))
+        finally:
+            if sys.stdout is not None:
+                sys.stdout.flush()
+    except BrokenPipeError:
+        if not _has_lost_reader():
+            raise
+        # Else the interpreter's last flush fails too.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), _STDOUT)
+        return OUTPUT_CLOSED
+
+
+def _has_lost_reader() -> bool:
+    """Tell whether standard output is a pipe that nobody reads any more, as after ``head``."""
+    poll = select.poll()
+    poll.register(_STDOUT, select.POLLERR)
+    return bool(poll.poll(0))
+
+
+def _run(words: list[str]) -> int:
     commands = _commands_for(words)
     namespace = argparse.Namespace(log_level="info")
     try:
