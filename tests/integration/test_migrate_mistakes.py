@@ -6,11 +6,13 @@ from contextlib import closing
 
 import pytest
 
-from hetertrain.errors import CredentialError, StoreError
+from hetertrain.errors import BackupError, CredentialError, StoreError
 from hetertrain.identity.security import utc_now
+from hetertrain_cloud.cluster import database_copy
 from hetertrain_cloud.control.authority import Authority
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.control.shared.opening import check_store
 from hetertrain_cloud.control.shared_authority import bind
 from tests.control import control_plane
 from tests.integration.cluster import MemoryBucket
@@ -41,3 +43,22 @@ def test_the_new_database_takes_only_the_authority_that_its_nodes_trust(migrated
             bind(transaction, Authority(tmp_path / "new", utc_now()))
         with database.begin() as transaction:
             bind(transaction, Authority(source.authority, utc_now()))
+
+
+def test_a_cloud_that_starts_during_the_copy_does_not_pass_for_a_finished_migration(
+    postgres, tmp_path, monkeypatch
+):
+    source, url = CloudSettings(state_directory=tmp_path), postgres.database(next(NAMES))
+    source.directory.mkdir(parents=True)
+    copy_rows = database_copy._copy_rows
+
+    def copy_and_start_a_cloud(*connections):
+        copy_rows(*connections)
+        with closing(Database(url)) as database:
+            check_store(database, is_shared=True)
+
+    monkeypatch.setattr(database_copy, "_copy_rows", copy_and_start_a_cloud)
+    with control_plane(source.directory):
+        for cause in ("a cloud has started", "is in use"):
+            with pytest.raises(BackupError, match=cause):
+                move(source, url, MemoryBucket())

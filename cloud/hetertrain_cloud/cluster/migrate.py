@@ -19,6 +19,7 @@ import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from sqlalchemy import inspect, select, update
@@ -116,13 +117,9 @@ class _Migration:
     def run(self) -> Migrated:
         result, target, state = self._result, self._target.database, self._state()
 
-        def note(transaction: Transaction) -> None:
-            change = Change(transaction, "migrate", self._target.now())
-            change.record("installation_migrated", _AUDIT_KIND, state)
-
         if not self._has_begun(state):
             self._progress("the database")
-            copy_database(self._database, target, self._scratch, note)
+            copy_database(self._database, target, self._scratch, partial(self._note, state))
         target.migrate()
         with target.begin() as transaction:
             begin_sharing(transaction, is_complete=False)
@@ -151,6 +148,16 @@ class _Migration:
             bind_certificate(transaction, authority, may_replace=True)
             transaction.execute(update(SharedStore).values(is_complete=True))
         return result
+
+    def _note(self, state: str, transaction: Transaction) -> None:
+        """Record the source's state, in the transaction that copies its database."""
+        if not self._database.is_shared:  # The target's empty schema was open to a cloud so far.
+            begin_sharing(transaction, is_complete=False)
+            if transaction.get_one(SharedStore, 1).is_complete:
+                text = "a cloud has started on the target: stop it, and name a new, empty database"
+                raise BackupError("not_empty", text)
+        change = Change(transaction, "migrate", self._target.now())
+        change.record("installation_migrated", _AUDIT_KIND, state)
 
     def _state(self) -> str:
         """Return a digest of the source that changes whenever its cloud does something."""
