@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from hetertrain.core.metrics import EXAMPLES
+from hetertrain.text import epsilon_text
 
 Evaluation = Mapping[str, Any] | None
 """None: metrics that an earlier release stored or serves have no evaluation record."""
@@ -115,8 +115,8 @@ def epsilon(privacy: Mapping[str, Any] | None) -> str:
         return ""
     if privacy["epsilon"] is None:
         return "unbounded: masks without noise"
-    spent = math.ceil(100 * privacy["epsilon"]) / 100  # Never less than it is.
-    return f"{spent:.2f} of {privacy['epsilon_max']:.4g} (δ = {privacy['delta']:g})"
+    spent = epsilon_text(privacy["epsilon"])
+    return f"{spent} of {privacy['epsilon_max']:.4g} (δ = {privacy['delta']:g})"
 
 
 def key_holder(privacy: Mapping[str, Any] | None) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import difflib
+import math
 from collections.abc import Iterable
 
 
@@ -35,3 +36,9 @@ def suggestion(name: str, known: Iterable[str]) -> str:
 def printable(text: str) -> str:
     """Escape the characters that a terminal would interpret or hide."""
     return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
+
+
+def epsilon_text(epsilon: float) -> str:
+    """Write a privacy loss with two decimals, rounded up so that it is never understated."""
+    # Rounded first: in binary, 100 times 1.1 is more than 110.
+    return f"{math.ceil(round(100 * epsilon, 6)) / 100 if math.isfinite(epsilon) else epsilon:.2f}"

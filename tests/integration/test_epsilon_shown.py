@@ -4,6 +4,7 @@ from hetertrain_cloud import figure_text
 from hetertrain_cloud.console.screens import versions
 from hetertrain_cloud.store.history import open_store
 from hetertrain_cloud.store.privacy_record import VersionPrivacy, note_privacy
+from hetertrain_vehicle.cli import _show_privacy
 from tests.control import JOB
 from tests.integration.test_releases_api import create, keep_versions
 from tests.unit.test_console_figures import printed as printed
@@ -42,3 +43,13 @@ def test_a_version_and_its_release_say_what_was_spent_and_who_holds_the_key(benc
 
 def test_masks_without_noise_show_no_finite_epsilon():
     assert figure_text.epsilon({"epsilon": None}).startswith("unbounded")
+
+
+def test_the_owner_sees_epsilon_rounded_up(capsys):
+    privacy = {"max_epsilon": 4, "key_holder_fingerprint": "", "delta": 1e-6}
+    plan = {"purpose": "job", "subject": "j", "plan": "0" * 8, "reports": 1, "is_pending": False}
+    _show_privacy(privacy | {"epsilon_spent": 2.051, "plans": [plan | {"epsilon": 1.1}]})
+
+    shown = capsys.readouterr().out
+    assert "2.06 of 4" in shown
+    assert "ε 1.10," in shown

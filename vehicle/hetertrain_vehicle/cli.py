@@ -17,6 +17,7 @@ from hetertrain.config import Settings
 from hetertrain.doctor.run import Check, doctor_command
 from hetertrain.errors import SettingsError, install_advice
 from hetertrain.storage.outputs import check_file
+from hetertrain.text import epsilon_text
 
 if TYPE_CHECKING:
     from hetertrain_vehicle.agent import Agent
@@ -249,10 +250,10 @@ def _show_privacy(privacy: dict[str, Any]) -> None:
     limit = "" if privacy["max_epsilon"] is None else f" of {privacy['max_epsilon']:g}"
     rows = {
         "key holder": privacy["key_holder_fingerprint"] or "not pinned",
-        f"ε spent (δ={privacy['delta']:g})": f"{float(privacy['epsilon_spent']):.2f}{limit}",
+        f"ε spent (δ={privacy['delta']:g})": epsilon_text(float(privacy["epsilon_spent"])) + limit,
     }
     for row in privacy["plans"]:
-        spent = f"ε {float(row['epsilon']):.2f}, reports: {row['reports']}"
+        spent = f"ε {epsilon_text(float(row['epsilon']))}, reports: {row['reports']}"
         name = f"{row['purpose']} {row['subject']} ({row['plan'][:8]})"
         rows[name] = spent + (", one not yet delivered" if row["is_pending"] else "")
     _print(Console(), "Privacy", rows)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from hetertrain.cli.command import Command
 from hetertrain.config import Settings
 from hetertrain.errors import SettingsError
-from hetertrain.text import printable
+from hetertrain.text import epsilon_text, printable
 
 if TYPE_CHECKING:
     from hetertrain.key_holder.settings import KeyHolderSettings
@@ -40,7 +40,7 @@ def run_ledger(arguments: argparse.Namespace) -> int:
     table.add_column(f"ε spent (δ={ledger['delta']:g})")
     for row in ledger["plans"]:
         counts = (str(row[key]) for key in ("subject", "state", "noise", "batches", "vehicles"))
-        spent = f"{float(row['epsilon_spent']):.2f} of {float(row['epsilon']):.2f}"
+        spent = " of ".join(epsilon_text(float(row[key])) for key in ("epsilon_spent", "epsilon"))
         table.add_row(row["plan"][:DIGEST_SHOWN], *counts, spent)
     sys.stdout.write(f"fingerprint {ledger['fingerprint']}\n")
     Console().print(table if ledger["plans"] else "no plans yet")

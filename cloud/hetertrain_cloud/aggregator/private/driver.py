@@ -38,6 +38,7 @@ from hetertrain.privacy.plan import Plan, read_plan
 from hetertrain.privacy.reports import Refusal
 from hetertrain.storage.inbox import Inbox
 from hetertrain.storage.writer import Done, Writer
+from hetertrain.text import epsilon_text
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
@@ -519,7 +520,8 @@ class PrivateJobDriver:
         elif terms.noise_multiplier:
             epsilon = terms.epsilon(batches.most_reports)
             self.outcome = (
-                f"its privacy budget is spent: ε = {epsilon:.2f} in {batches.total} batches"
+                f"its privacy budget is spent: ε = {epsilon_text(epsilon)} "
+                f"in {batches.total} batches"
             )
         else:
             self.outcome = f"its plan's {batches.total} batches are opened"
