@@ -139,8 +139,11 @@ def delete(change: Change, name: str, jobs_directory: Path | None) -> None:
     if job.wanted == "running" and job.state != "completed":
         raise conflict("job_running", f"{name} is running: stop it first")
     if job.state in ("starting", "running"):
-        advice = "try again in a few seconds; if its supervisor is lost, use job move --force"
-        raise conflict("job_running", f"{name} is still stopping: {advice}")
+        raise conflict(
+            "job_running",
+            f"{name} is still stopping: try again in a few seconds; if its supervisor is lost, "
+            "use job move --force",
+        )
     placement.forget(change.transaction, name)
     change.note("job_deleted", job, before=job.audited())
     change.transaction.delete(job)
