@@ -59,7 +59,7 @@ BUGS = [
     (rollout, "hear", "dict(records)", "dict(records) if is_online else {}", "durable", 0),
     (rollout, "step", "not in OFFERED", "!= 'rolling_out'", "after completion", 0),
     (rollout, "step", "bool(each.is_good)", "True", "silence completes", 0),
-    (rollout, "step", "quorum - len(against)", "rollout.vehicles_min", "release completes", 0),
+    (rollout, "_good_needed", "quorum - against", "rollout.vehicles_min", "release completes", 0),
     (rollout, "_wait", "is_stalled=", "is_stalled=False if True else ", "raises an alert", 4),
     (
         rollout,
