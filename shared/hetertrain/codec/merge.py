@@ -42,8 +42,8 @@ def add_into(sums: NDArray[np.int64], decoded: Decoded, weight: float) -> None:
         if places is None:
             sums[run] += terms
         else:
-            # Each place is a cache miss. A loop that only gathers overlaps the most of them, and
-            # the block's places are still in the cache for the scatter.
+            # Each place is a cache miss. A separate gather lets the CPU overlap the misses, and
+            # leaves the block's places in the cache for the scatter.
             block, indices = sums[run], places.astype(np.intp)
             terms += block.take(indices, mode="wrap")
             block.put(indices, terms)

@@ -163,7 +163,7 @@ class SpecificationForm:
         if option.name == "policy":
             more["on_value"] = lambda _: self._suggest()
         if is_fixed := not self._is_new and option.name.partition(".")[0] == "privacy":
-            more["disabled"] = option.kind != "table"  # A disabled tick is too faint to read.
+            more["disabled"] = option.kind != "table"  # A disabled checkbox is too faint.
         is_long = option.kind in ("lines", "pairs")
         if is_long:
             more["rows"] = 3

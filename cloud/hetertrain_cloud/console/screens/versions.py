@@ -245,7 +245,7 @@ CONTRIBUTIONS = (
     Column("Base version", "base_version", "number"),
 )
 WORK = (Column("Examples", "examples", "number"), Column("Steps", "steps", "number"))
-"""A private job's reports do not tell these."""
+"""A private job's reports do not include these."""
 
 
 def show_quality(shown: Mapping[str, Any]) -> None:

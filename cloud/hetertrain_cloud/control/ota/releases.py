@@ -239,7 +239,8 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
                 f"--vehicles is {release.vehicles_min}, but it is for {many(num, 'vehicle')}: "
                 "each stage waits for all of them instead"
             )
-        if release.stage + 1 < len(release.shares) and (who := _mute(transaction, release, nodes)):
+        is_staged = release.stage + 1 < len(release.shares)
+        if is_staged and (who := _undisclosed(transaction, release, nodes)):
             found.append(
                 f"{who}: a stage stalls if too few of its vehicles give one. If most are pinned, "
                 "release without --share"
@@ -247,8 +248,11 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
     return found
 
 
-def _mute(transaction: Transaction, release: Release, nodes: set[str]) -> str:
-    """Say which of these vehicles give no verdict. Only a release shows who has a pin."""
+def _undisclosed(transaction: Transaction, release: Release, nodes: set[str]) -> str:
+    """Describe the vehicles that may withhold their verdicts; empty: none is expected to.
+
+    Heartbeats do not show a pinned key holder, so the count comes from past verdict records.
+    """
     query = select(ReleaseVerdict.node).where(ReleaseVerdict.state == UNDISCLOSED).distinct()
     if num := len(nodes.intersection(transaction.scalars(query))):
         return f"{num} of its {many(len(nodes), 'vehicle')} disclosed no verdict on a release"
