@@ -33,7 +33,7 @@ __all__ = [
     "release",
     "save_initial",
 ]
-__version__ = "0.1.0"
+__version__ = "0.4.0.dev0"
 
 _LATER = {
     "Checkpoint": "hetertrain.client",

@@ -34,7 +34,7 @@ class OldFleet(Production):
         with mock.patch.dict(os.environ, release.environment()):
             self.start()
         self.create_job(task=TASK, sync_seconds=8.0, keep_journal=True)
-        self.has_releases = (release.tree / "shared/hetertrain/released.py").exists()
+        self.has_releases = any(release.tree.glob("shared/hetertrain/**/released.py"))
         if self.has_releases:
             self.run("publisher", "create", "anna")
         self.claim = self.run("claim", "create", "--label", "region=north", "--uses", "9").strip()

@@ -10,7 +10,7 @@ from contextlib import closing
 from pathlib import Path
 
 FIXTURES = Path(__file__).with_name("fixtures")
-RELEASES = OLDEST, _ = ("9092b99", "9600e20")
+RELEASES = OLDEST, *_ = ("9092b99", "9600e20", "2f97f46")
 
 
 def unpacked(commit: str, directory: Path) -> Path:

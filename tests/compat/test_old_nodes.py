@@ -6,10 +6,11 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,7 @@ from hetertrain_cloud.control.alerts import refusal_alerts
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.sim.scenario import load_scenario
 from tests.compat.releases import ROOT, Release, extract
+from tests.compat.stored import RELEASES
 from tests.integration.mosquitto import Mosquitto
 from tests.integration.production import Production
 from tests.integration.test_over_the_air import TASK, create, fleet_of, write_data
@@ -94,13 +96,19 @@ def fleet(tmp_path: Path) -> Iterator[Production]:
 
 
 @pytest.fixture(scope="module")
-def first(tmp_path_factory: pytest.TempPathFactory) -> Release:
-    return extract("9092b99", tmp_path_factory.mktemp("release"))
+def release_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Release]:
+    """Returns a commit's release, which is extracted once."""
+    return cache(lambda commit: extract(commit, tmp_path_factory.mktemp("release")))
 
 
 @pytest.fixture(scope="module")
-def second(tmp_path_factory: pytest.TempPathFactory) -> Release:
-    return extract("9600e20", tmp_path_factory.mktemp("release"))
+def first(release_of: Callable[[str], Release]) -> Release:
+    return release_of("9092b99")
+
+
+@pytest.fixture(scope="module")
+def second(release_of: Callable[[str], Release]) -> Release:
+    return release_of("9600e20")
 
 
 def wait_for_release(directory: Path, cars: dict[str, Release], number: int) -> None:
@@ -114,18 +122,28 @@ def wait_for_release(directory: Path, cars: dict[str, Release], number: int) -> 
 
 
 @needs_sandbox
-def test_nodes_of_9600e20_train_and_take_releases_and_their_take_backs(
-    second: Release, fleet: Production, processes: Processes
+@pytest.mark.parametrize(
+    ("commit", "has_upgraded_vehicle"), [("9600e20", False), ("2f97f46", True)]
+)
+def test_old_nodes_train_and_take_releases_and_their_take_backs(
+    commit: str,
+    has_upgraded_vehicle: bool,
+    release_of: Callable[[str], Release],
+    fleet: Production,
+    processes: Processes,
 ) -> None:
+    old = release_of(commit)
+    behind = {"behind": old} | ({"upgraded": TODAY} if has_upgraded_vehicle else {})
+    cars = {"direct": old} | behind
     fleet.run("publisher", "create", "anna")
     write_data(fleet.directory / "sample")
     create(fleet, "slope", TASK)
-    processes.enrolled(fleet, second, "edge", "edge-1")
-    processes.enrolled(fleet, second, "vehicle", "direct")
-    behind = ("--cell", "edge-1", "--cell-patience-seconds", str(WAIT_SECONDS))
-    processes.enrolled(fleet, second, "vehicle", "behind", *behind)
-    cars = {"direct": second, "behind": second}
-    wait_until(lambda: cars.keys() <= fleet_of(fleet, "slope"), "updates of both")
+    processes.enrolled(fleet, old, "edge", "edge-1")
+    processes.enrolled(fleet, old, "vehicle", "direct")
+    cell = ("--cell", "edge-1", "--cell-patience-seconds", str(WAIT_SECONDS))
+    for car, release in behind.items():
+        processes.enrolled(fleet, release, "vehicle", car, *cell)
+    wait_until(lambda: cars.keys() <= fleet_of(fleet, "slope"), "updates of all")
     wait_until(lambda: fleet.json("job", "status", "slope")["best"], "a best version")
     fleet.run("job", "stop", "slope")
 
@@ -141,7 +159,8 @@ def test_nodes_of_9600e20_train_and_take_releases_and_their_take_backs(
         fleet.run("release", "take-back", f"slope-{number}", "too slow")
         wait_for_release(fleet.directory, cars, number - 1)
 
-    assert fleet.json("node", "show", "behind")["live"]["cell"] == "edge-1"
+    for car in behind:
+        assert fleet.json("node", "show", car)["live"]["cell"] == "edge-1"
     for node in processes.started:
         assert "frame_refused" not in processes.log(node)
         assert "access_denied" not in processes.log(node)
@@ -198,10 +217,10 @@ def test_the_examples_of_9092b99_train_under_its_policies(
     wait_until(lambda: fewest_updates() > 5, "updates of both")
 
 
-def test_the_scenarios_of_every_release_load(first: Release, second: Release) -> None:
-    paths = [path for each in (first, second) for path in each.tree.glob("scenarios/*.toml")]
+def test_the_scenarios_of_every_release_load(release_of: Callable[[str], Release]) -> None:
+    paths = [path for each in RELEASES for path in release_of(each).tree.glob("scenarios/*.toml")]
 
-    assert {load_scenario(path).name for path in paths} == {"digits", "tunnel"}
+    assert {load_scenario(path).name for path in paths} >= {"digits", "tunnel"}
 
 
 def test_a_node_of_9092b99_and_its_operator_are_told_to_upgrade_it(

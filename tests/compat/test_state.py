@@ -21,6 +21,7 @@ from hetertrain.core.messages import Outcome, Verdict
 from hetertrain.errors import FormatError, StoreError
 from hetertrain.logging import silent_logger
 from hetertrain.storage.inbox import Inbox
+from hetertrain.storage.model_cache import ModelCache
 from hetertrain.storage.notes import seal
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.store import Store
@@ -77,6 +78,12 @@ def aggregator(root):
 
 def lines(path):
     return [json.loads(line) for line in path.read_text().splitlines()]
+
+
+def read_digests(job):
+    """Return the digest of each version; the history has no row for the initial one."""
+    initial = read_model(job / "checkpoints/version-00000000.safetensors", layout())
+    return {0: initial.digest()} | {r["version"]: r["digest"] for r in JobHistory(job).after(0)}
 
 
 def queued(folder, table):
@@ -192,6 +199,19 @@ def test_a_gateway_keeps_its_updates_its_residual_and_its_traffic(root):
     _, vector = VectorFile(folder / "residual.frame", SavedResidual, LOG).load()
     assert residual.endswith(vector.tobytes())
     assert MonthTraffic(folder, LOG).num_bytes == num_bytes > 0
+
+
+@pytest.mark.parametrize("commit", RELEASES[2:])
+@pytest.mark.parametrize("folder", ["edge-1", f"car-1/{JOB}", f"car-2/{JOB}"])
+def test_a_node_keeps_the_version_that_it_was_given(commit, folder, tmp_path):
+    root = unpacked(commit, tmp_path)
+    prepare_gateway(root / "edge-1", 4096)
+    for car in ("car-1", "car-2"):
+        prepare_vehicle(root / car, "fleet", 4096)
+
+    kept = ModelCache(root / folder / "model.frame", pytest.fail, LOG).load().checkpoint
+
+    assert kept.digest() == read_digests(root / JOB)[kept.version]
 
 
 def test_an_old_copy_in_the_brokers_queue_does_not_settle_the_converted_update(oldest):

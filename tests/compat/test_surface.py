@@ -21,6 +21,7 @@ ACCEPTED = {
         "required: hetertrain.Task .model node",
     ],
     "9600e20": [],
+    "2f97f46": [],
 }
 
 

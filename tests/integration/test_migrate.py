@@ -25,7 +25,7 @@ from hetertrain_cloud.control.shared.cache import Cache
 from hetertrain_cloud.control.shared.objects import Objects
 from hetertrain_cloud.control.shared.opening import check_store
 from hetertrain_cloud.store.history import JobHistory
-from tests.compat.stored import unpacked
+from tests.compat.stored import RELEASES, unpacked
 from tests.compat.test_state import aggregator
 from tests.control import control_plane
 from tests.integration.cluster import Cluster, MemoryBucket
@@ -61,7 +61,8 @@ def move(source: CloudSettings, url: str, bucket: MemoryBucket):
 
 
 @pytest.mark.parametrize(
-    ("commit", "kind"), [("9600e20", "sqlite"), ("9600e20", "postgresql"), ("9092b99", "sqlite")]
+    ("commit", "kind"),
+    [*((commit, "sqlite") for commit in RELEASES), *((c, "postgresql") for c in RELEASES[1:])],
 )
 def test_an_interrupted_migration_is_repeated_and_the_job_goes_on(
     commit, kind, postgres, tmp_path, monkeypatch
@@ -86,7 +87,8 @@ def test_an_interrupted_migration_is_repeated_and_the_job_goes_on(
     assert content(tmp_path / "old") == before
     if old_url is not None:
         with psycopg.connect(old_url.replace("+psycopg", "")) as connection:
-            assert connection.execute("TABLE alembic_version").fetchall() == [("0001",)]
+            revisions = connection.execute("TABLE alembic_version").fetchall()
+        assert revisions == [({"9600e20": "0001", "2f97f46": "0012"}[commit],)]
     with control_plane(tmp_path / "new", url) as bench:
         bench.clock.at = datetime.fromtimestamp(old["at"], UTC)
         cluster = Cluster(bench, bucket)

@@ -63,6 +63,7 @@ class Upkeep:
         self._rollouts = Rollouts(plane)
         self.orders = Orders(plane, connection, signer, self._rollouts)
         self._num_losses = 0
+        self._has_reconciled = False
 
     def stop(self) -> None:
         """End ``run`` and ``export``, and the API's long polls and streams."""
@@ -193,5 +194,6 @@ class Upkeep:
             self._plane.access_failed_at = self._plane.access_failed_at or self._plane.now()
             return
         self._plane.access_error, self._plane.access_failed_at = "", None
-        if changed:
+        if changed or not self._has_reconciled:  # Whoever upgrades the cloud waits for this line.
+            self._has_reconciled = True
             self._log.info("access_reconciled", changed=changed)

@@ -3,7 +3,7 @@
 Numbers only grow, and none is used twice. These are taken:
 
 =================  ==========  ==========  ==========
-what               9092b99     9600e20     since
+what               9092b99     9600e20     2f97f46
 =================  ==========  ==========  ==========
 folder             1 (no file) 2 (no file) 3
 model file         2           1           3
