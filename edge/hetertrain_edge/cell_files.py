@@ -8,7 +8,7 @@ from pathlib import Path
 from hetertrain.errors import FrameError
 from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
-from hetertrain.ota.downloads import Downloads
+from hetertrain.ota.downloads import Downloads, is_file_name
 from hetertrain.ota.file_server import FileServer
 from hetertrain.storage.stored_files import DAMAGED
 from hetertrain.transport import mqtt
@@ -31,7 +31,7 @@ class CellFiles:
         self._downloads = Downloads(folder, log)
         self._server = FileServer(folder, south.publish, log)
         kept = sorted(folder.glob("*"), key=lambda path: path.stat().st_mtime)
-        self._asked = [path.name for path in kept if not path.suffix][-KEPT:]
+        self._asked = [path.name for path in kept if is_file_name(path.name)][-KEPT:]
         """The newest last."""
         self._unanswered = 0
 

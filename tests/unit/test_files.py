@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import NodeState
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import FrameError
@@ -127,9 +129,9 @@ def test_nobody_reads_other_files_or_asks_in_another_nodes_name(store: Path) -> 
     (asked,) = made.tick(node, 0.0)
     with pytest.raises(FrameError, match="identity"):
         server.receive(topics.files("other", "cloud"), asked.frame)
-    made.want(["../../etc/passwd"])
+    outside = replace(unpack(asked.frame), file="../../etc/passwd")
     with pytest.raises(FrameError, match="header"):
-        server.receive(asked.topic, made.tick(node, 0.0)[0].frame)
+        server.receive(asked.topic, pack(outside))
     assert not wire.frames
 
 

@@ -57,6 +57,7 @@ ALIASES = {
     "short text": messages.ShortText,
     "digest": messages.Digest,
     "sha256": FileName,
+    "sha256 or empty": messages.PackageName,
     "seconds": messages.Seconds,
     "finite": messages.Number,
     "rules": messages.Rules,

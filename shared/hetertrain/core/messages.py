@@ -37,6 +37,8 @@ Name = Annotated[str, Field(pattern=f"^{NAME_PATTERN}$")]
 Text = Annotated[str, Field(max_length=DETAIL_CHARACTERS_MAX)]
 ShortText = Annotated[str, Field(max_length=128)]
 Digest = Annotated[str, Field(max_length=64)]
+PackageName = Annotated[str, Field(pattern="^([0-9a-f]{64})?$")]
+"""A SHA-256, or empty. Unlike a ``Digest``, which is only compared, it becomes a file's name."""
 Count = Annotated[int, Field(ge=0, lt=1 << 62)]
 Integer = Annotated[int, Field(ge=-(1 << 63), lt=1 << 63)]
 Seconds = Annotated[float, Field(ge=0, allow_inf_nan=False)]
@@ -362,7 +364,7 @@ class WantedJob(Message):
     job: Name
     task: Text = ""
     """As module:Class; empty: its nodes train in loops of their own."""
-    package: Digest = ""
+    package: PackageName = ""
     """The package that has its code; empty: it is installed on the vehicle."""
     needs: Rules = ()
     """What a machine must have (``core.eligibility``)."""

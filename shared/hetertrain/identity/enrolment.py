@@ -34,6 +34,7 @@ from hetertrain.identity.security import (
 )
 from hetertrain.logging import get_logger
 from hetertrain.storage.outputs import set_aside
+from hetertrain.wire.topics import is_name
 
 if TYPE_CHECKING:
     from tomlkit import TOMLDocument
@@ -128,8 +129,11 @@ def write_enrolment(
     only what the fleet decides is replaced: rules, budgets and comments are the owner's.
 
     Raises:
+        CredentialError: the answer's node has no valid name.
         SettingsError: that file cannot be read.
     """
+    if not is_name(node := str(answer["node"])):  # It becomes the folder of the node's state.
+        raise CredentialError(f"the control plane calls this node {node[:128]!r}, which is no name")
     jobs = tuple(str(each) for each in answer["jobs"])
     # A vehicle works on what the control plane says.
     is_clear = len(jobs) == 1 and answer["role"] == GATEWAY_ROLE

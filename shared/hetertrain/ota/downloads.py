@@ -4,8 +4,10 @@ What has come of a file stays over a restart.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import filterfalse
 from pathlib import Path
 
 from hetertrain.core.frames import carries, pack, unpack_as
@@ -22,6 +24,14 @@ RETRY_SECONDS = 60.0
 """After a failure of the disk."""
 RETRY_SECONDS_MAX = 3600.0
 """A source that is damaged itself must not use up the month's traffic."""
+_FILE_NAME = re.compile("[0-9a-f]{64}")
+
+
+def is_file_name(name: str) -> bool:
+    """Tell whether ``name`` is a SHA-256. Anything else might lead out of a folder, to a file that
+    would then be deleted as damaged.
+    """
+    return _FILE_NAME.fullmatch(name) is not None
 
 
 class Downloads:
@@ -43,6 +53,8 @@ class Downloads:
             return
         self._wanted, self._download = tuple(files), None
         self.failure, self._damaged_seconds = "", 0.0
+        for file in filterfalse(is_file_name, files):
+            self._log.error("file_name_refused", file=repr(file[:128]))
         for path in self.folder.glob("*"):
             if path.name.removesuffix(PART) not in files:
                 with suppress(OSError):
@@ -52,6 +64,8 @@ class Downloads:
         """Tell whether a fetched file is still intact; if not, delete it to be fetched again. Any
         thread may call this.
         """
+        if not is_file_name(file):
+            return False
         if sha256_of(self.folder / file) == file:
             return True
         self._log.warning("file_damaged", file=file)
@@ -62,7 +76,7 @@ class Downloads:
     def find(self, file: str) -> Path | None:
         """Return where a file is; None: not all of it has come."""
         path = self.folder / file
-        return path if path.exists() else None
+        return path if is_file_name(file) and path.exists() else None
 
     def share(self, file: str) -> float:
         """Return how much of a file has come, from 0 to 1."""
@@ -89,7 +103,7 @@ class Downloads:
 
     def _begin(self) -> Download | None:
         """Go on with the first file that is not whole."""
-        for file in self._wanted or ():
+        for file in filter(is_file_name, self._wanted or ()):
             if self.find(file) is None:
                 return self._resume(file, 0.0)
         return None

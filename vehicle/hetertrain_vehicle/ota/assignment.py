@@ -7,6 +7,7 @@ start without a link, and takes no old order that is sent again.
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections import Counter
 from contextlib import suppress
@@ -36,6 +37,7 @@ REASON_CHARACTERS_MAX = 128
 SCRATCH_BYTES_MAX = 1 << 30
 REPAIRS_MAX = 3
 """Of one package, until the next order or start: a broken disk must not use up the data plan."""
+_TASK = re.compile(r"[A-Za-z_][\w.]*:\w+")
 
 
 class Choice:
@@ -169,7 +171,10 @@ class Choice:
     def _choose(self) -> None:
         self.job, self.refused = None, {}
         for wanted in self._order.jobs:
-            reason = self._refusal(wanted)
+            try:
+                reason = self._refusal(wanted)
+            except ValueError as error:  # The order is kept, so this would end every start.
+                reason = f"its order is malformed: {error}"
             if reason:
                 self.refused[wanted.job] = reason[:REASON_CHARACTERS_MAX]
             elif self.job is None:
@@ -190,6 +195,8 @@ class Choice:
         task = settings.task or wanted.task
         if not task:
             return "its nodes train in loops of their own: hetertrain.join"
+        if not settings.task and (reason := _against_task(wanted, settings.directory)):
+            return f"task_unsupported: {reason}"
         if wanted.package and not settings.task:
             return self._failed.get(wanted.job, "") or against_packages(settings)
         module = task.partition(":")[0].partition(".")[0]
@@ -230,6 +237,25 @@ class Choice:
 
 def _accepts(patterns: tuple[str, ...], name: str) -> bool:
     return any(fnmatch(name, pattern) for pattern in patterns)
+
+
+def _against_task(wanted: WantedJob, directory: Path) -> str:
+    """Say why the control plane may not name a task; empty: it may. To import is to run, and
+    without a package that needs no signature and has no sandbox.
+    """
+    module = wanted.task.partition(":")[0]
+    top, *below = parts = module.split(".")
+    if not _TASK.fullmatch(wanted.task) or module.endswith(".py") or "__main__" in parts:
+        return "a job names module:Class; only the vehicle's own settings name a file or a program"
+    if wanted.package or (found := find_spec(top)) is None:
+        return ""
+    # Any folder counts as a package, so all below the working directory may be in reach.
+    places = [Path(each, *below) for each in found.submodule_search_locations or ()]
+    places += [Path(found.origin)] if found.origin else []
+    confined = [(directory / name).resolve() for name in ("packages", "scratch")]
+    if any(place.resolve().is_relative_to(folder) for place in places for folder in confined):
+        return "code that came over the air runs only in the sandbox"
+    return ""
 
 
 def against_packages(settings: VehicleSettings) -> str:

@@ -76,6 +76,9 @@ class ModelSlot:
             OSError: the disk is full or broken.
             PayloadError: a file is not what the manifest says.
         """
+        if MANIFEST in wanted.offer.manifest.files:
+            # The manifest would be written through a hard link, into a file of the release in use.
+            raise PayloadError(f"a release's own file cannot be called {MANIFEST}")
         final = self.folder / wanted.offer.name
         target, reports = final.with_suffix(TEMPORARY), self.folder / REPORTS
         shutil.rmtree(target, ignore_errors=True)

@@ -1,0 +1,55 @@
+"""A real agent, and a cloud that orders what no control plane would."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from paho.mqtt.publish import single
+
+from hetertrain.core.frames import pack
+from hetertrain.core.messages import Assignment
+from hetertrain.wire import topics
+from hetertrain_vehicle.ota.assignment import FILE
+from tests.compat.stored import files
+from tests.integration.mosquitto import Mosquitto
+from tests.integration.waiting import WAIT_SECONDS, wait_until
+from tests.unit.test_assignment import order
+from tests.unit.test_packages import FINGERPRINT
+from tests.unit.test_received_names import OWNERS_FILES, furnish
+
+pytestmark = [pytest.mark.broker, pytest.mark.slow]
+
+
+def test_no_order_deletes_a_vehicles_privacy_ledger_or_data(
+    broker: Mosquitto, tmp_path: Path
+) -> None:
+    folder, log = tmp_path / "state" / "car-1", tmp_path / "agent.log"
+    before = furnish(folder)
+
+    def send(wanted: Assignment) -> None:
+        where = {"hostname": broker.host, "port": broker.port}
+        single(topics.jobs("car-1"), pack(wanted), qos=1, retain=True, **where)
+
+    def has_answered(num_orders: int) -> bool:
+        assert agent.poll() is None, log.read_text()
+        assert all((folder / name).exists() for name in before)
+        return log.read_text().count("frame_refused") >= num_orders
+
+    command = [sys.executable, "-P", "-m", "hetertrain", "vehicle", "--node", "car-1"]
+    command += ["--broker-host", broker.host, "--broker-port", str(broker.port)]
+    command += ["--fleet-key", FINGERPRINT, "--allow-weak-sandbox"]
+    with log.open("wb") as output:
+        agent = subprocess.Popen(command, cwd=tmp_path, stdout=output, stderr=output)
+    try:
+        for number, package in enumerate(OWNERS_FILES, 1):
+            send(order(number, "air", package=package))
+            wait_until(lambda number=number: has_answered(number), f"the refusal of {package}")
+        send(order(9))
+        wait_until((folder / FILE).exists, "the next good order")
+    finally:
+        agent.kill()
+        agent.wait(WAIT_SECONDS)
+    assert before.items() <= files(folder).items()
