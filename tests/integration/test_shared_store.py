@@ -60,7 +60,7 @@ def answers(of):
         *(of.contributors(3), of.parameters(40), of.headline(), of.thinned_metrics(4)),
         *(of.evaluations([]), of.evaluations([38, 39]), of.newest_evaluations("cloud", 2)),
         *(of.results(40), of.refusals(ALL, node="n1"), of.refused_by_reason(None, "norm")),
-        of.refusals_since(),
+        *(of.refusals_since(), of.evaluations_at("cloud", [0, 38, 99]), of.judged_from()),
     ]
 
 

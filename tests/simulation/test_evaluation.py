@@ -11,6 +11,7 @@ from hetertrain.core.frames import pack
 from hetertrain.core.messages import Trained
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
+from hetertrain_cloud.control.divergence import judge
 from hetertrain_cloud.control.models import best, model_file
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.history import JobHistory
@@ -110,6 +111,23 @@ def test_a_candidate_waits_for_cars_that_are_never_online_together(make):
 
     assert_true_figure(fleet, waiting.version, cars=(1, 2))
     assert_true_figure(fleet, best(fleet.folder), cars=answered(fleet, best(fleet.folder)))
+
+
+def test_a_hard_car_that_joins_is_no_divergence_but_a_model_that_fails_on_all_is(make, monkeypatch):
+    fleet = make({"evaluation_seconds": 10})
+    easy, *harder = fleet.vehicles
+
+    def verdict():
+        return judge(fleet.history, fleet.history.headline(), best(fleet.folder))
+
+    run(fleet, 40, fleet.cloud, easy)
+    run(fleet, 40, *harder)
+    assert verdict() is None
+
+    failed = Trained(steps=0, seconds=0, metrics={"mse": float("nan")}, evaluated_examples=10)
+    monkeypatch.setattr(Car, "evaluate", lambda *_: failed)
+    run(fleet, 30)
+    assert (verdict().best_version, verdict().value) == (best(fleet.folder), None)
 
 
 def answered(fleet, version):

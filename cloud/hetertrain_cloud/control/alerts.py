@@ -21,13 +21,14 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.core.turns import FLEET_SECONDS
 from hetertrain_cloud.control import cells
+from hetertrain_cloud.control.divergence import diverging
 from hetertrain_cloud.control.events import OFFLINE
 from hetertrain_cloud.control.fleet import EXPIRING, Counts, NodeFilter
 from hetertrain_cloud.control.job_state import job_state
 from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.ota.release_alerts import release_alerts
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.problems import many, time_text
+from hetertrain_cloud.control.problems import many, some_names, time_text
 from hetertrain_cloud.control.shared.placement import SILENT
 from hetertrain_cloud.control.shared.tables import Supervisor
 from hetertrain_cloud.control.tables import Cell, Claim, Job, Node, Release, Token
@@ -36,7 +37,6 @@ from hetertrain_cloud.store.history import JobHistory
 
 Severity = Literal["critical", "warning", "info"]
 SEVERITIES: tuple[Severity, ...] = ("critical", "warning", "info")
-NAMES_SHOWN = 5
 JOBS_MAX = 500
 CLAIMS_MAX = 50
 REFUSALS_MAX = 1000
@@ -51,6 +51,8 @@ FIRST_VERSION_SECONDS = 600.0
 RESTARTED_SECONDS = 600.0
 SILENT_SECONDS = 60.0
 REFUSED_SECONDS = 600.0
+COMPLETED = timedelta(hours=24)
+"""A job that has completed while it diverged cannot recover, so its alert ends after this."""
 SERVER_EXPIRY = timedelta(days=14)
 """Our own certificates are renewed with 30 days left."""
 AUTHORITY_EXPIRY = timedelta(days=365)
@@ -121,6 +123,13 @@ KNOWN: dict[str, tuple[str, Severity, str]] = {
         "job",
         "warning",
         "Check whether enough nodes are online and may train now, and whether updates are refused.",
+    ),
+    "job_diverging": (
+        "job",
+        "warning",
+        "Lower the learning rate or server_rate, upgrade older agents and gateways, check the "
+        "nodes' data, or undo a change of parameters. Then roll back to the best version, which is "
+        "kept.",
     ),
     "job_without_nodes": (
         "job",
@@ -328,6 +337,7 @@ def alerts(plane: ControlPlane) -> list[Alert]:
             found.append(_alert("store_behind", f"{job.name}: {standing.problem}.", name=job.name))
         times = plane.history(job.name).times(TIMES)
         found += job_alerts(job, waiting, times, plane.live, now)
+        found += _divergence(plane, job, now)
         found += refusal_alerts(job.name, plane.history(job.name), now)
     if not jobs:
         found.append(_alert("no_job", "There is no job yet."))
@@ -416,6 +426,17 @@ def _progress(
             yield _alert("job_stalled", stalled, name=name, since=since)
 
 
+def _divergence(plane: ControlPlane, job: Job, now: datetime) -> Iterator[Alert]:
+    # Whoever pauses or stops a job has seen to it; its status still says that it diverged.
+    if job.wanted != "running" or (job.state == "completed" and now - job.state_at > COMPLETED):
+        return
+    if (found := diverging(plane, job)) is not None:
+        verb = "diverged before it completed" if job.state == "completed" else "is diverging"
+        text = f"{job.name} {verb}: {found.text}."
+        advice = " ".join([*(cause.text for cause in found.causes), found.recovery])
+        yield _alert("job_diverging", text, name=job.name, advice=advice)
+
+
 def refusal_alerts(job: str, history: JobHistory, now: datetime) -> Iterator[Alert]:
     """Look at what a job refused lately; in a flood, at what the newest rows say of it."""
     counts: Counter[tuple[str, str]] = Counter()
@@ -431,7 +452,7 @@ def refusal_alerts(job: str, history: JobHistory, now: datetime) -> Iterator[Ale
         means = explanation(reason)
         if not means.is_usual:
             names = sorted(nodes[reason, detail])
-            of = f" of {_names(names)}" if names else ""
+            of = f" of {some_names(names)}" if names else ""
             text = f"{job} refused {many(count, 'message')}{of} in the last 10 minutes ({reason})."
             why = f"{detail.capitalize()}." if detail else means.text
             yield _alert("updates_refused", f"{text} {why}", name=job, advice=means.advice)
@@ -473,7 +494,7 @@ def _nodes(
     }
     for code, (names, one, more) in groups.items():
         if names:
-            text = f"{many(len(names), one, more)}: {_names(names)}."
+            text = f"{many(len(names), one, more)}: {some_names(names)}."
             yield _alert(code, text, name=names[0] if len(names) == 1 else "")
 
 
@@ -492,11 +513,6 @@ def _releases(transaction: Transaction, now: datetime) -> Iterator[Alert]:
             yield _alert(
                 "release_waiting", f"{release.name} waits for {waits}.", name=name, since=since
             )
-
-
-def _names(names: Sequence[str]) -> str:
-    more = len(names) - NAMES_SHOWN
-    return ", ".join(names[:NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
 
 
 def _claims(transaction: Transaction, now: datetime) -> Iterator[Alert]:

@@ -6,9 +6,12 @@ shows it in the viewer's time zone.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from hetertrain.errors import HetertrainError
+
+NAMES_SHOWN = 5
 
 
 class ProblemError(HetertrainError):
@@ -43,3 +46,9 @@ def many(count: int, one: str, more: str = "") -> str:
 def time_text(at: datetime) -> str:
     """Write a time."""
     return f"{at.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def some_names(names: Sequence[str]) -> str:
+    """List the first few names, and count the others."""
+    more = len(names) - NAMES_SHOWN
+    return ", ".join(names[:NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")

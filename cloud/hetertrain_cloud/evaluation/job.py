@@ -23,7 +23,7 @@ from hetertrain_cloud.evaluation.files import ModelFiles, Subject
 from hetertrain_cloud.evaluation.on_nodes import NodeEvaluation
 from hetertrain_cloud.evaluation.standing import Standing
 from hetertrain_cloud.options import JobOptions
-from hetertrain_cloud.store.evaluation_record import Record
+from hetertrain_cloud.store.evaluation_record import Record, Source
 from hetertrain_cloud.store.history import JobHistory
 
 TICK_SECONDS, TICK_NODES = 0.5, 1000
@@ -60,7 +60,14 @@ class JobEvaluation:
         options, self._history = setup.options, JobHistory(files.directory)
         self._log = log
         self._wanted = options.parameters_json()
-        self.standing = Standing(store, options, "cloud" if setup.in_cloud else "nodes", log)
+        newest = next(iter(self._history.page(None, 1)), None)
+        source: Source = "cloud" if setup.in_cloud else "nodes"
+        self.standing = Standing(
+            store, options, source, log, newest["version"] + 1 if newest else 0
+        )
+        if newest is not None and newest["rolled_back_to"] is not None:
+            # Noted, because the version's row is deleted in time, and costly to search for.
+            self.standing.judge_from(newest["version"])
         self.on_nodes: NodeEvaluation | None = None
         if options.evaluate_on_nodes:
             self.on_nodes = NodeEvaluation(cell, store, files, self.standing, options, elapsed)

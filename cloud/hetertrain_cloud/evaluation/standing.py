@@ -1,5 +1,5 @@
 """What follows from a job's evaluations, wherever they are made: its headline metric, its history
-of metrics, and whether ``stop_when`` holds.
+of metrics, whether ``stop_when`` holds, and from which version a divergence is judged.
 """
 
 from __future__ import annotations
@@ -13,13 +13,16 @@ from hetertrain.logging import Logger
 from hetertrain.storage.store import Store
 from hetertrain_cloud.options import JobOptions, StopRule
 from hetertrain_cloud.store.evaluation_record import Record, Source
-from hetertrain_cloud.store.history import HEADLINE_NOTE, add_evaluation, add_metrics
+from hetertrain_cloud.store.history import HEADLINE_NOTE, JUDGED_NOTE, add_evaluation, add_metrics
 
 
 class Standing:
     """Of one job; only evaluations from its ``source`` decide anything."""
 
-    def __init__(self, store: Store, options: JobOptions, source: Source, log: Logger) -> None:
+    def __init__(
+        self, store: Store, options: JobOptions, source: Source, log: Logger, first_version: int
+    ) -> None:
+        """Resume from the store. ``first_version``: the next version that the job will make."""
         self._store, self._options, self._log = store, options, log
         self.source = source
         self.metrics: dict[str, float] = {}
@@ -32,6 +35,8 @@ class Standing:
         self._name, direction = options.headline_metric, options.headline_direction
         if (noted := store.noted(HEADLINE_NOTE)) is not None:
             known = Headline(**json.loads(noted))
+            if self._name not in (None, known.name) or direction not in (None, known.direction):
+                self.judge_from(first_version)
             if self._name in (None, known.name):
                 self._name, self.headline = known.name, None if direction else known
         self.fix_headline(())
@@ -42,6 +47,11 @@ class Standing:
         if self._rule is None or self._held < self._rule.times:
             return ""
         return f"{self._options.stop_when} holds: {self.metrics[self._rule.metric]:g}"
+
+    def judge_from(self, version: int) -> None:
+        """Note that the versions before this one are no measure of whether the job diverges."""
+        if version > int(self._store.noted(JUDGED_NOTE) or 0):
+            self._store.note(JUDGED_NOTE, str(version))
 
     def fix_headline(self, results: Collection[Result]) -> None:
         """Fix the headline for the job's life, unless that is done or cannot be yet."""

@@ -46,6 +46,11 @@ def _job_lines(job: Row) -> Iterator[Line]:
     yield "Promoted", ", ".join(map(str, job["promoted"]))
     yield "Parameters", _pairs(job["specification"]["parameters"])
     yield from _job_figures(job)
+    if divergence := job.get("divergence"):
+        yield "Diverging" if state in ("running", "starting") else "Diverged", divergence["text"]
+        for cause in divergence["causes"]:
+            yield "Likely cause", cause["text"]
+        yield "Recovery", divergence["recovery"]
     yield "Refused", _pairs((job["live"] or {}).get("refused", {}))
     yield "Supervisor", job.get("supervisor") or ""
     yield "Restarts", str(job["restarts"] or "")

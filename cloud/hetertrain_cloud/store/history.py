@@ -68,7 +68,7 @@ _JSON = ("contributions", "metrics", "parameters", "record", "result", "traffic"
 """Columns that SQLite has no type for."""
 _LATEST = ALL
 T = TypeVar("T")
-HEADLINE_NOTE = "headline"
+HEADLINE_NOTE, JUDGED_NOTE = "headline", "judged from"
 _RECORD, _RESULT = TypeAdapter(Record), TypeAdapter(Result)
 
 
@@ -267,6 +267,19 @@ SELECT record FROM evaluations WHERE source IN (?, ?) AND version IN ({wanted}) 
         """Return the newest evaluations, complete or not, newest first."""
         query = "SELECT record FROM evaluations WHERE source = ? ORDER BY version DESC LIMIT ?"
         return list(_parsed(_RECORD, self._read(query, source, limit)))
+
+    def evaluations_at(self, source: Source, places: Iterable[int]) -> list[Record]:
+        """Return the first evaluation at or after each of some versions, oldest first."""
+        first = "(SELECT min(version) FROM evaluations WHERE source = ?1 AND version >= {:d})"
+        wanted = ", ".join(map(first.format, places)) or "NULL"
+        query = f"""
+SELECT record FROM evaluations WHERE source = ?1 AND version IN ({wanted}) ORDER BY version
+"""  # noqa: S608  # integers
+        return list(_parsed(_RECORD, self._read(query, source)))
+
+    def judged_from(self) -> int:
+        """Return the first version since the last rollback or change of headline; 0: none was."""
+        return int(self.notes([JUDGED_NOTE]).get(JUDGED_NOTE, 0))
 
     def results(self, version: int, after: str = "", limit: int = ALL) -> list[Result]:
         """Return the nodes' results for a version whose model is kept, by name."""

@@ -7,6 +7,7 @@ from typing import Literal
 from pydantic import Field
 
 from hetertrain.core.evaluation import NAMED_MAX
+from hetertrain_cloud.control.divergence import Diverging
 from hetertrain_cloud.control.fields import Body
 from hetertrain_cloud.store.evaluation_record import Record
 
@@ -48,6 +49,50 @@ class EvaluationShown(Body):
         description=f"why, for the first {NAMED_MAX}", examples=[{"car-7": "auc is nan"}]
     )
     approximate: int = Field(description="older agents, which evaluated their own copy")
+
+
+class CauseShown(Body):
+    """A likely cause of a divergence."""
+
+    code: str = Field(
+        description="stable, for programs: parameters_changed, older_nodes, nodes_quarantined, "
+        "rate_too_high or faulty_data",
+        examples=["rate_too_high"],
+    )
+    text: str = Field(description="with the remedy")
+
+
+class DivergenceShown(Body):
+    """The evidence that a job's headline metric has become clearly worse, and what to do."""
+
+    metric: str = Field(examples=["r2"])
+    best_version: int | None = Field(
+        description="the best before `version`, since the last rollback or change of headline; "
+        "null: none has a value"
+    )
+    best: float | None = Field(description="its value", examples=[0.98])
+    version: int = Field(description="the newest that is clearly worse")
+    value: float | None = Field(
+        description="null: NaN, infinite or missing, on most nodes or all", examples=[0.3]
+    )
+    common_nodes: int | None = Field(
+        description="both values are over this many nodes that evaluated both; null: over all"
+    )
+    num_bad: int = Field(description="recent evaluations that are clearly worse")
+    num_judged: int = Field(description="recent evaluations that were judged")
+    text: str = Field(description="the same in words")
+    causes: list[CauseShown] = Field(description="those for which there is evidence first")
+    recovery: str = Field(description="how to get back to the job's best version")
+
+
+def divergence_shown(found: Diverging | None) -> DivergenceShown | None:
+    """Describe a job's divergence; None: there is none."""
+    if found is None:
+        return None
+    causes = [CauseShown.of(cause) for cause in found.causes]
+    return DivergenceShown.of(
+        found.evidence, metric=found.metric, text=found.text, causes=causes, recovery=found.recovery
+    )
 
 
 def evaluation_shown(record: Record | None) -> EvaluationShown | None:

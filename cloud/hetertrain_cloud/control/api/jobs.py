@@ -26,11 +26,14 @@ from hetertrain_cloud.control.api.convention import (
     set_etag,
 )
 from hetertrain_cloud.control.api.evaluations import (
+    DivergenceShown,
     EvaluationShown,
     HeadlineShown,
+    divergence_shown,
     evaluation_shown,
 )
 from hetertrain_cloud.control.database import find
+from hetertrain_cloud.control.divergence import diverging
 from hetertrain_cloud.control.fields import Body, Name, like
 from hetertrain_cloud.control.fleet import most, position_of
 from hetertrain_cloud.control.job_state import job_state
@@ -211,6 +214,9 @@ class JobShown(Body):
     node_evaluation: EvaluationShown | None = Field(description="the newest complete one on nodes")
     candidate: EvaluationShown | None = Field(description="the one that waits for more answers")
     warnings: list[str] = Field(description="why the job's figures or its end may mislead")
+    divergence: DivergenceShown | None = Field(
+        None, description="null: the headline metric has not become clearly worse"
+    )
     privacy: PrivacyShown | None = Field(None, description="of a private job's newest version")
     promoted: list[int]
     rollback_to: int | None = Field(
@@ -474,6 +480,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
             *_pending(job, history),
             *_warnings(job, headline, of_newest),
         ],
+        divergence=divergence_shown(diverging(plane, job)),
         versions_per_hour=_versions_per_hour(job, history, plane.now()),
         waiting_for=WaitingFor(code=code, text=text),
         nodes_eligible=num_eligible,

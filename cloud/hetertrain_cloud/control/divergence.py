@@ -1,0 +1,224 @@
+"""Whether a job diverges, and why it may: what the alert and the job's status both say.
+
+``evaluation.divergence`` decides. This reads a bounded part of the history for it, and looks for
+causes only once it has found something.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from hetertrain.core.evaluation import Headline
+from hetertrain_cloud.control.live import LiveFleet
+from hetertrain_cloud.control.models import best
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.problems import many, some_names
+from hetertrain_cloud.control.tables import Job
+from hetertrain_cloud.evaluation.divergence import WINDOW, Divergence, Point, find_divergence
+from hetertrain_cloud.evaluation.rounds import ENTRIES_KEPT
+from hetertrain_cloud.figure_text import number
+from hetertrain_cloud.store.evaluation_record import Record, Source
+from hetertrain_cloud.store.history import JobHistory
+
+IN_A_ROW: dict[Source, int] = {"cloud": 3, "nodes": 2}
+"""Rounds on nodes may be days apart, so fewer of them must do."""
+PLACES = 16
+"""At most this many older evaluations are read at even distances."""
+NODES_COMPARED = 200
+REFUSALS_READ = 200
+STABLE_RELEASE = (0, 4)
+"""Agents and gateways of earlier releases count work twice when a round trip is slow."""
+_RATES = ("server_learning_rate", "server_momentum", "eta")
+"""The strategies' options that lengthen the server's step."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cause:
+    """A likely cause, with its remedy."""
+
+    code: str
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class Diverging:
+    """A job's divergence, for people."""
+
+    metric: str
+    evidence: Divergence
+    text: str
+    causes: list[Cause]
+    """Those for which the cloud has evidence first."""
+    recovery: str
+    """How to get back to a good model."""
+
+
+def diverging(plane: ControlPlane, job: Job) -> Diverging | None:
+    """Judge a job in any state by its stored evaluations; None: it does not diverge."""
+    history = plane.history(job.name)
+    if (headline := history.headline()) is None:
+        return None
+    kept = best(plane.models(job.name))
+    if (found := judge(history, headline, kept)) is None:
+        return None
+    causes = [
+        *_changed_parameters(history, found),
+        *_older_nodes(plane.live, job.name),
+        *_suspect_nodes(history, found),
+        _rates(job),
+    ]
+    if all(cause.code != "nodes_quarantined" for cause in causes):
+        look = f"hetertrain version results {job.name} {found.version}"
+        if not history.results(found.version, limit=1):
+            look = f"hetertrain refusal list {job.name}"
+        text = f"A node may have faulty data: see `{look}`, and repair or revoke it."
+        causes.append(Cause("faulty_data", text))
+    text = _evidence(headline, found)
+    return Diverging(headline.name, found, text, causes, _recovery(job, kept))
+
+
+def judge(history: JobHistory, headline: Headline, kept: int | None) -> Divergence | None:
+    """Apply the rule to a job's history, of which it reads about a hundred evaluations.
+
+    Args:
+        history: the job's.
+        headline: its metric.
+        kept: its best version, which may be of an earlier run; None: it has none.
+    """
+    # Only the source that decides writes metrics.
+    deciding = history.evaluations(row["version"] for row in history.metrics(1))
+    if not deciding:
+        return None
+    ((newest, last),) = deciding.items()
+    source, first = last.source, history.judged_from()
+    places = {0, *_places(first, newest), *(() if kept is None else (kept,))}
+    # One more than the window, because a round may be open.
+    read = (
+        *history.evaluations_at(source, places),
+        *history.newest_evaluations(source, WINDOW + 1),
+    )
+    records = {each.version: each for each in read if each.is_complete}
+    versions = sorted(version for version in records if version >= first)
+    with_results = {*versions[-ENTRIES_KEPT:], kept} if source == "nodes" else set()
+    points = [
+        _point(records[v], headline, history if v in with_results else None) for v in versions
+    ]
+    return find_divergence(
+        headline,
+        points,
+        in_a_row=IN_A_ROW[source],
+        untrained=records[0].summary.metrics.get(headline.name) if 0 in records else None,
+        best_version=kept if source == "nodes" else None,
+    )
+
+
+def _places(first: int, newest: int) -> set[int]:
+    """Spread versions over a run, more densely at its start, where a model changes fastest. The
+    distances are powers of two, so that the next version does not bring another sample.
+    """
+    length = max(newest - first, 0)
+    stride = 1 << (length // PLACES).bit_length()
+    return {*range(first, newest, stride), *(first + (1 << n) for n in range(length.bit_length()))}
+
+
+def _point(record: Record, headline: Headline, results: JobHistory | None) -> Point:
+    """Describe an evaluation; ``results``: where to read the nodes' own, if they are kept."""
+    name, summary = headline.name, record.summary
+    if (figure := summary.figures.get(name)) is None:
+        said = {part for text in summary.problems.values() for part in text.split(", ")}
+        is_non_finite = any(f"{name} is {value}" in said for value in ("nan", "inf", "-inf"))
+        return Point(record.version, None, is_non_finite)
+    found = [] if results is None else results.results(record.version, limit=NODES_COMPARED)
+    return Point(
+        record.version,
+        figure.mean,
+        nodes=figure.nodes,
+        span=(figure.least, figure.most),
+        panel=(summary.answered, record.num_absent, record.absent),
+        by_node={each.node: (each.value(name), each.examples) for each in found},
+    )
+
+
+def _evidence(headline: Headline, found: Divergence) -> str:
+    now = "is NaN, infinite or missing" if found.value is None else f"is {number(found.value)}"
+    text = f"{headline.name} {now} at version {found.version}"
+    if found.best is not None:
+        text += f", and was {number(found.best)} at version {found.best_version}"
+    if found.common_nodes is not None:
+        text += f", on {many(found.common_nodes, 'node')} that evaluated both"
+    verdict = "have no value" if found.best is None else "are clearly worse"
+    return f"{text}; {found.num_bad} of the last {found.num_judged} evaluations {verdict}"
+
+
+def _changed_parameters(history: JobHistory, found: Divergence) -> Iterator[Cause]:
+    before = None if found.best_version is None else history.parameters(found.best_version)
+    after = history.parameters(found.version)
+    if before is None or after is None or before == after:
+        return
+    old, new = json.loads(before), json.loads(after)
+    changes = ", ".join(
+        f"{name} from {old.get(name, 'its default')} to {new.get(name, 'its default')}"
+        for name in sorted(old.keys() | new.keys())
+        if old.get(name) != new.get(name)
+    )
+    text = f"Parameters have changed since version {found.best_version} ({changes})"
+    yield Cause("parameters_changed", f"{text}: change them back.")
+
+
+def _older_nodes(live: LiveFleet, job: str) -> Iterator[Cause]:
+    names = sorted(state.node for state in live.states() if state.job == job)
+    # A gateway's report on its members leaves out their software's version.
+    heard = [seen.state for seen, _ in live.look(names) if seen is not None and not seen.via]
+    if older := [state.node for state in heard if is_older(state.agent)]:
+        release = ".".join(map(str, STABLE_RELEASE))
+        text = f"Agents and gateways before release {release} diverge on round trips of about a "
+        text += f"second or more: upgrade {some_names(older)}."
+        yield Cause("older_nodes", text)
+
+
+def is_older(agent: str) -> bool:
+    """Tell whether a heartbeat's software version is before ``STABLE_RELEASE``; none is."""
+    release = re.match(r"(\d+)\.(\d+)", agent)
+    return not agent if release is None else (int(release[1]), int(release[2])) < STABLE_RELEASE
+
+
+def _suspect_nodes(history: JobHistory, found: Divergence) -> Iterator[Cause]:
+    rows = history.page((found.best_version or 0) + 1, 1)
+    since = rows[0]["at"] if rows else 0.0
+    refused = (row for row in history.refusals(REFUSALS_READ) if row["at"] >= since)
+    if names := sorted({row["node"] for row in refused if row["outcome"] == "quarantined"} - {""}):
+        text = f"Updates of {some_names(names)} were quarantined, and other faulty ones may have "
+        text += "been merged: check the data there, and repair or revoke the node."
+        yield Cause("nodes_quarantined", text)
+
+
+def _rates(job: Job) -> Cause:
+    given = job.specification
+    rates = {
+        name: value
+        for name, value in given.get("parameters", {}).items()
+        if re.search(r"(^|_)(lr|learning_?rate)$", name)
+    }
+    rates |= {k: v for k, v in given.get("strategy_options", {}).items() if k in _RATES}
+    if given.get("server_rate") is not None:
+        rates["server_rate"] = given["server_rate"]
+    strategy = given.get("strategy", "fedavg")
+    server = "server_rate" if strategy == "fedavg" else f"the step of the strategy {strategy}"
+    now = ", ".join(f"{name}={value}" for name, value in rates.items())
+    text = f"The task's learning rate or {server} may be too high{f' ({now})' if now else ''}"
+    return Cause("rate_too_high", f"{text}: lower it with `hetertrain job change {job.name}`.")
+
+
+def _recovery(job: Job, kept: int | None) -> str:
+    if kept is None:
+        return "No version is known to be good: remove the cause, and create the job again."
+    text = f"The best version, {kept}, is kept."
+    if job.rollback_to is not None:
+        return f"{text} A rollback to version {job.rollback_to} is pending."
+    if job.state == "completed" and job.specification.get("privacy") is not None:
+        return f"{text} Further training needs another job."
+    command = f"hetertrain version rollback {job.name} {kept}"
+    return f"{text} Remove the cause, then continue from it: `{command}`."

@@ -1,0 +1,224 @@
+"""A job that diverges says so: from its aggregator's evaluations to the API and the commands."""
+
+from __future__ import annotations
+
+import json
+import math
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from hetertrain.cli import main
+from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.evaluation import Headline, Result, summarise
+from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
+from hetertrain.logging import silent_logger
+from hetertrain.storage.store import FILE
+from hetertrain.wire.downlink import Downlink
+from hetertrain_cloud.aggregator.driver import JobDriver
+from hetertrain_cloud.console.evaluations import job_notices
+from hetertrain_cloud.control.divergence import judge
+from hetertrain_cloud.control.models import order_rollback
+from hetertrain_cloud.control.tables import Job
+from hetertrain_cloud.evaluation.evaluator import Evaluated
+from hetertrain_cloud.evaluation.job import EvaluationSetup
+from hetertrain_cloud.operator import calls
+from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.store.checkpoints import BEST, checkpoint_path
+from hetertrain_cloud.store.evaluation_record import Record
+from hetertrain_cloud.store.history import JobHistory, add_evaluation
+from tests.builders import SilentLink, note_metrics, note_results, note_row, note_version
+from tests.control import TASK, Bench, control_plane, say
+from tests.unit.test_job_driver import LAYOUT, TENSORS, make_versions
+
+FALLING = (0.0, 0.9, 0.98, 0.4, 0.35, 0.3)
+"""Of versions 1 to 6."""
+
+
+@pytest.fixture
+def bench(tmp_path: Path) -> Iterator[Bench]:
+    with control_plane(tmp_path) as made:
+        client = made.client()
+        job = {"name": "fleet", "specification": {"task": TASK, "server_rate": 3.0}}
+        assert client.post("/api/v1/jobs", json=job).is_success
+        assert client.post("/api/v1/jobs/fleet/start").is_success
+        set_state(made, "running")
+        yield made
+
+
+def set_state(bench: Bench, state: str) -> None:
+    with bench.plane.database.begin() as transaction:
+        transaction.get_one(Job, "fleet").state = state
+
+
+def train(bench: Bench, *values: float, metric: str = "r2", direction: str = "max") -> None:
+    """Run the job's aggregator until the cloud has measured these values, one for each version."""
+    waiting: list[Checkpoint] = []
+    options = JobOptions.model_validate(
+        {"headline_metric": metric, "headline_direction": direction}
+    )
+    driver = JobDriver(
+        downlink=Downlink("fleet", "cloud"),
+        layout=LAYOUT,
+        initial=Checkpoint(0, *LAYOUT.flatten(TENSORS)),
+        policy=SYNC_PRESETS["fedasync"],
+        weights=WeightPolicy(),
+        run_id="run",
+        directory=bench.directory / "jobs" / "fleet",
+        evaluation=EvaluationSetup(options, in_cloud=waiting.append),
+        link=SilentLink(),
+        wall_seconds=lambda: 1e9,
+        log=silent_logger(),
+    )
+    driver.start(0.0)
+    assert driver.evaluation is not None
+    for value in values:
+        if not waiting:
+            make_versions(driver, 1)
+        model = waiting.pop(0)
+        result = Result(node="cloud", metrics={metric: value}, version=model.version)
+        driver.evaluation.take_cloud(Evaluated(model, model.digest(), result), 0.0)
+    driver.close(0.0)
+
+
+def shown(bench: Bench) -> Any:
+    return bench.client("viewer").get("/api/v1/jobs/fleet").json()["divergence"]
+
+
+def alerted(bench: Bench) -> list[dict[str, Any]]:
+    items = bench.client("viewer").get("/api/v1/alerts").json()["items"]
+    return [alert for alert in items if alert["code"] == "job_diverging"]
+
+
+def test_status_and_alert_give_the_evidence_the_causes_and_the_way_back(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    train(bench, *FALLING)
+    say(bench, "car-old", agent="0.1.0")
+    say(bench, "edge-old", role="edge")
+    say(bench, "car-new", agent="0.4.0.dev0")
+    say(bench, "car-elsewhere", agent="0.1.0", job="other")
+    client = bench.client("viewer")
+    api = SimpleNamespace(get=lambda path, **_: client.get(f"/api/v1{path}").json())
+    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(api))
+
+    assert main(["job", "status", "fleet"]) == 0
+    printed = capsys.readouterr().out
+    assert main(["job", "status", "fleet", "--json"]) == 0
+    job = json.loads(capsys.readouterr().out)
+
+    found, (alert,) = job["divergence"], alerted(bench)
+    evidence = [found[key] for key in ("metric", "best_version", "best", "version", "value")]
+    assert evidence == ["r2", 3, 0.98, 6, 0.3]
+    assert found["text"].startswith("r2 is 0.3000 at version 6, and was 0.9800 at version 3")
+    assert alert["text"] == f"fleet is diverging: {found['text']}."
+    assert found["text"] in printed
+    assert found["text"] in job_notices(job)[0][1]
+    for advice in ("upgrade car-old, edge-old.", "server_rate=3.0", "version rollback fleet 3"):
+        assert advice in printed
+        assert advice in alert["advice"]
+
+
+def test_both_clear_when_the_job_recovers_but_not_when_it_restarts(bench: Bench) -> None:
+    train(bench, *FALLING)
+    train(bench, math.nan)
+    assert "r2 is NaN, infinite or missing at version 7" in alerted(bench)[0]["text"]
+    train(bench, 0.96, 0.97, 0.96, 0.97)
+    assert (shown(bench), alerted(bench)) == (None, [])
+
+
+def test_after_a_rollback_only_the_new_run_is_judged(bench: Bench) -> None:
+    train(bench, *FALLING)
+    order_rollback(bench.directory / "jobs" / "fleet", 3)
+    train(bench)
+    assert shown(bench) is None
+    train(bench, 0.6, 0.6, 0.6, 0.6)
+    assert shown(bench) is None
+    train(bench, -1.0, -2.0, -3.0)
+    assert shown(bench)["best"] == 0.6
+
+
+@pytest.mark.parametrize(("metric", "direction"), [("mae", "min"), ("r2", "min")])
+def test_another_headline_is_not_judged_by_the_versions_before(
+    bench: Bench, metric: str, direction: str
+) -> None:
+    train(bench, *FALLING)
+    train(bench, 5.0, 5.0, 5.0, 5.0, metric=metric, direction=direction)
+    assert shown(bench) is None
+    train(bench, 50.0, 60.0, 70.0, metric=metric, direction=direction)
+    assert (shown(bench)["metric"], shown(bench)["best"]) == (metric, 5.0)
+
+
+def test_a_job_that_has_ended_keeps_its_status_line_and_loses_its_alert(bench: Bench) -> None:
+    train(bench, *FALLING)
+    set_state(bench, "completed")
+    assert "diverged before it completed" in alerted(bench)[0]["text"]
+    bench.clock.move(hours=25)
+    assert not alerted(bench)
+    for action, num_alerts in (("start", 1), ("stop", 0)):
+        assert bench.client().post(f"/api/v1/jobs/fleet/{action}").is_success
+        assert len(alerted(bench)) == num_alerts
+        assert shown(bench) is not None
+
+
+def note_round(directory: Path, version: int, rate: float = 0.1, **values: float) -> None:
+    note_version(directory, version, parameters={"learning_rate": rate})
+    note_metrics(directory, version)
+    results = [Result(node=node, metrics={"r2": value}) for node, value in values.items()]
+    note_results(directory, version, "digest", *results)
+
+
+def test_rounds_on_nodes_are_compared_on_common_nodes_and_causes_are_named(bench: Bench) -> None:
+    train(bench)
+    directory = bench.directory / "jobs" / "fleet"
+    note_round(directory, 0, a=0.0, b=0.0)
+    note_round(directory, 10, a=0.98, b=0.96)
+    (directory / BEST).mkdir(exist_ok=True)
+    checkpoint_path(directory / BEST, 10).touch()
+    for version in (20, 30):
+        note_round(directory, version, a=0.97, b=0.96, hard=-4.0)
+    assert shown(bench) is None
+
+    note_round(directory, 40, rate=5.0, a=0.3, b=0.2, hard=-9.0)
+    note_results(directory, 45, "open", Result(node="a", metrics={"r2": 0.1}), is_complete=False)
+    assert shown(bench) is None
+    note_round(directory, 50, rate=5.0, a=0.3, hard=-9.0)
+    refusal = {"at": 2.0, "count": 1, "node": "hard", "reason": "norm", "outcome": "quarantined"}
+    note_row(directory, "refusals", **refusal)
+
+    found = shown(bench)
+    assert (found["best"], found["value"], found["common_nodes"]) == (0.98, 0.3, 1)
+    causes = {cause["code"]: cause["text"] for cause in found["causes"]}
+    assert list(causes) == ["parameters_changed", "nodes_quarantined", "rate_too_high"]
+    assert "learning_rate from 0.1 to 5.0" in causes["parameters_changed"]
+    assert "Updates of hard" in causes["nodes_quarantined"]
+
+
+def test_a_long_history_is_sampled_and_its_early_best_is_found(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    note_metrics(tmp_path, 4999)
+    with closing(sqlite3.connect(tmp_path / FILE)) as database, database:
+        for version in range(5000):
+            r2 = min(version / 20, 0.98) if version < 100 else 0.3
+            summary = summarise([Result(node="cloud", metrics={"r2": r2})])
+            record = Record(version=version, source="cloud", digest="", summary=summary)
+            add_evaluation(database, record)
+    history, rows = JobHistory(tmp_path), list[object]()
+    read = history._read
+
+    def counted(query: str, *values: object) -> list[dict[str, Any]]:
+        rows.extend(found := read(query, *values))
+        return found
+
+    monkeypatch.setattr(history, "_read", counted)
+    found = judge(history, Headline("r2", "max"), None)
+
+    assert found is not None
+    assert (found.best, found.value) == (0.98, 0.3)
+    assert len(rows) < 120
