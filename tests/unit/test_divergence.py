@@ -9,9 +9,9 @@ from dataclasses import replace
 
 import pytest
 
+from hetertrain.core.divergence import Divergence, Point, find_divergence
 from hetertrain.core.evaluation import Headline
 from hetertrain_cloud.control.divergence import is_older
-from hetertrain_cloud.evaluation.divergence import Divergence, Point, find_divergence
 
 R2, MSE = Headline("r2", "max"), Headline("mse", "min")
 ACCURACY, LIKELIHOOD = Headline("accuracy", "max"), Headline("log_likelihood", "max")

@@ -1,6 +1,6 @@
 """Whether a job diverges, and why it may: what the alert and the job's status both say.
 
-``evaluation.divergence`` decides. This reads a bounded part of the history for it, and looks for
+``core.divergence`` decides. This reads a bounded part of the history for it, and looks for
 causes only once it has found something.
 """
 
@@ -11,16 +11,15 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from hetertrain.core.divergence import WINDOW, Divergence, Point, find_divergence
 from hetertrain.core.evaluation import Headline
 from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.models import best
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import many, some_names
 from hetertrain_cloud.control.tables import Job
-from hetertrain_cloud.evaluation.divergence import WINDOW, Divergence, Point, find_divergence
-from hetertrain_cloud.evaluation.rounds import ENTRIES_KEPT
 from hetertrain_cloud.figure_text import number
-from hetertrain_cloud.store.evaluation_record import Record, Source
+from hetertrain_cloud.store.evaluation_record import ENTRIES_KEPT, Record, Source
 from hetertrain_cloud.store.history import JobHistory
 
 IN_A_ROW: dict[Source, int] = {"cloud": 3, "nodes": 2}
@@ -206,7 +205,9 @@ def _rates(job: Job) -> Cause:
     if given.get("server_rate") is not None:
         rates["server_rate"] = given["server_rate"]
     strategy = given.get("strategy", "fedavg")
-    server = "server_rate" if strategy == "fedavg" else f"the step of the strategy {strategy}"
+    server = (
+        "server_rate" if strategy in ("auto", "fedavg") else f"the step of the strategy {strategy}"
+    )
     now = ", ".join(f"{name}={value}" for name, value in rates.items())
     text = f"The task's learning rate or {server} may be too high{f' ({now})' if now else ''}"
     return Cause("rate_too_high", f"{text}: lower it with `hetertrain job change {job.name}`.")

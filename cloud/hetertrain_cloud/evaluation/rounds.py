@@ -18,14 +18,13 @@ from dataclasses import dataclass, field, replace
 
 from hetertrain.core.evaluation import Headline, Result, is_better
 from hetertrain.wire.evaluation import Candidate
+from hetertrain_cloud.store.evaluation_record import ENTRIES_KEPT
 
 ROSTER_SECONDS = 7 * 86_400.0
 FRESH_SECONDS = 3600.0
 """Held-out data changes, so an incumbent with older results is evaluated again."""
 SPACING, LATER_SPACING, YOUNG_SECONDS = 0.1, 0.5, 60.0
 SPACING_SECONDS_MAX = 3 * 86_400.0
-ENTRIES_KEPT = 4
-"""The newest candidates keep their files and take late answers, beside the incumbent."""
 
 
 def spacing_seconds(age: float) -> float:

@@ -8,6 +8,8 @@ from typing import Literal
 from hetertrain.core.evaluation import Summary
 
 Source = Literal["cloud", "nodes"]
+ENTRIES_KEPT = 4
+"""The newest candidates keep their files and take late answers, beside the incumbent."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
