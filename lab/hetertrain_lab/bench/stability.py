@@ -1,0 +1,163 @@
+"""Does the default policy converge at every round trip, and keep up with tuned FedAvg there?
+
+Jobs have their defaults. FedAvg chooses its local work for each case on a seed of its own, and is
+scored by the better of its averaged and its newest model. Figures are medians over the other seeds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, replace
+from itertools import product
+from math import inf, isfinite
+from typing import Any
+
+import numpy as np
+
+from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.month_run import worst
+from hetertrain_lab.bench.stability_run import (
+    LARGE,
+    LEAST_SQUARES,
+    NEAR_SECONDS,
+    TASKS,
+    Case,
+    Outcome,
+    run_one,
+)
+
+TUNING_SEED, SEEDS = 30, (31, 32, 33)
+ERROR_RATIO_MAX = 2.0
+"""Of least squares, over the same fleet's error at the shortest round trip."""
+BEHIND_MAX = 0.02
+"""Of R² or accuracy, behind FedAvg."""
+SAP = "sap"
+FEDAVGS: dict[str, dict[str, Any]] = {
+    f"{steps} steps": {"policy": "fedavg", "sync": {"pace_steps": steps}}
+    for steps in (3, 10, 30, 100)
+}
+COMPRESSED_FEDAVGS: dict[str, dict[str, Any]] = {
+    f"{steps} steps, compressed to {seconds} s": {
+        "policy": "fedavg",
+        "compression": "on",
+        "sync": {"pace_steps": steps, "budget_seconds": seconds},
+    }
+    for steps, seconds in ((3, 1), (10, 1), (10, 4), (30, 1), (30, 4))
+}
+"""For ``large``, where dense rounds are too few."""
+
+Job = tuple[Case, str, int]
+"""A case, ``SAP`` or a setting of FedAvg, and a seed."""
+
+
+def cases(*, is_quick: bool) -> list[Case]:
+    """List what is run: for least squares every small fleet at four round trips, and for the
+    costlier tasks and fleets a selection in which each size, mix and round trip occurs.
+    """
+    if is_quick:
+        return [
+            *(Case(LEAST_SQUARES, 6, False, 0, trip) for trip in (NEAR_SECONDS, 1, 10)),
+            *(Case(LEAST_SQUARES, 3, True, 2, trip) for trip in (NEAR_SECONDS, 3)),
+            Case("driving", 6, False, 0, 1),
+            Case("digits", 3, True, 2, 3),
+            Case(LARGE, 3, False, 0, 1),
+        ]
+    small = [(1, False, 0), (1, False, 1), *product((3, 6), (False, True), (0, 2))]
+    found = [Case(LEAST_SQUARES, *each, t) for each in small for t in (NEAR_SECONDS, 1, 3, 10)]
+    found += [Case(LEAST_SQUARES, 32, False, 0, trip) for trip in (NEAR_SECONDS, 1)]
+    found += [Case(LEAST_SQUARES, 32, True, 2, trip) for trip in (NEAR_SECONDS, 10)]
+    selection = {
+        (1, False, 0): (3,),
+        (3, False, 2): (10,),
+        (3, True, 0): (0.3,),
+        (6, False, 0): (NEAR_SECONDS, 1, 3, 10),
+        (6, True, 2): (3,),
+        (32, True, 0): (1,),
+    }
+    for task in (name for name in TASKS if name != LEAST_SQUARES):
+        found += [Case(task, *each, t) for each, trips in selection.items() for t in trips]
+    return found
+
+
+def run(bench: Bench) -> Results:
+    """Run all cases; ``failures`` has a row for each target that one of them misses."""
+    all_cases, seeds = cases(is_quick=bench.is_quick), bench.choose(SEEDS, SEEDS[:1])
+    compared = [case for case in all_cases if case.task != LEAST_SQUARES]
+    jobs: list[Job] = [(case, name, TUNING_SEED) for case in compared for name in _fedavgs(case)]
+    jobs += [(case, SAP, seed) for case in all_cases for seed in seeds]
+    share = len(jobs) / (len(jobs) + len(compared) * len(seeds))
+    first = replace(bench, on_progress=lambda done: bench.on_progress(share * done))
+    found = dict(first.run_all(_measure, jobs))
+    chosen = {case: _tuned(case, found) for case in compared}
+    jobs = [(case, name, seed) for case, name in chosen.items() for seed in seeds]
+    last = replace(bench, on_progress=lambda done: bench.on_progress(share + (1 - share) * done))
+    found |= last.run_all(_measure, jobs)
+
+    def outcomes(case: Case, name: str = SAP) -> list[Outcome]:
+        return [found[case, name, seed] for seed in seeds]
+
+    exact = [
+        least_squares_row(c, outcomes(c), outcomes(replace(c, round_trip_seconds=NEAR_SECONDS)))
+        for c in all_cases
+        if c.task == LEAST_SQUARES
+    ]
+    others = [compared_row(c, outcomes(c), outcomes(c, name), name) for c, name in chosen.items()]
+    failed = [failure for row in (*exact, *others) for failure in failures(row)]
+    counts = {"cases": len(all_cases), "seeds": len(seeds), "failed": len(failed)}
+    return counts | {"least_squares": exact, "against_fedavg": others, "failures": failed}
+
+
+def _fedavgs(case: Case) -> dict[str, dict[str, Any]]:
+    return COMPRESSED_FEDAVGS if case.task == LARGE else FEDAVGS
+
+
+def _measure(case: Case, name: str, seed: int) -> tuple[Job, Outcome]:
+    changes = {} if name == SAP else _fedavgs(case)[name]
+    return (case, name, seed), run_one(case.scenario(changes), seed)
+
+
+def _tuned(case: Case, found: Mapping[Job, Outcome]) -> str:
+    return max(_fedavgs(case), key=lambda name: _score(found[case, name, TUNING_SEED]))
+
+
+def _score(fedavg: Outcome) -> float:
+    return max(filter(isfinite, (fedavg.final, fedavg.newest)), default=-inf)
+
+
+def least_squares_row(case: Case, runs: Sequence[Outcome], near: Sequence[Outcome]) -> Results:
+    """Sum up a case's seeds beside those of the same fleet at the shortest round trip."""
+    error, near_error = (float(np.median([run.final for run in each])) for each in (runs, near))
+    return _row(case, runs, -1.0) | {"error": error, "error_ratio": error / near_error}
+
+
+def compared_row(
+    case: Case, runs: Sequence[Outcome], fedavg: Sequence[Outcome], setting: str
+) -> Results:
+    """Sum up a case's seeds, whose headline is better where higher, beside FedAvg's."""
+    ours = float(np.median([run.final for run in runs]))
+    theirs = float(np.median([_score(run) for run in fedavg]))
+    figures = {"score": ours, "fedavg": theirs, "lead": ours - theirs, "fedavg_setting": setting}
+    return _row(case, runs, 1.0) | figures
+
+
+def _row(case: Case, runs: Sequence[Outcome], sign: float) -> Results:
+    """One seed without a value leaves a figure without one."""
+    return asdict(case) | {
+        "versions": round(np.median([run.versions for run in runs])),
+        "megabytes": float(np.median([run.megabytes for run in runs])),
+        "worst_over_version_0": worst([sign * (run.worst - run.first) for run in runs], 1.0),
+    }
+
+
+def failures(row: Results) -> Iterator[Results]:
+    """Yield the targets that a row misses; a figure that is not finite misses its target."""
+    targets = {
+        "error_ratio": (-inf, ERROR_RATIO_MAX),
+        "lead": (-BEHIND_MAX, inf),
+        "worst_over_version_0": (0.0, inf),
+    }
+    case = {name: row[name] for name in Case.__dataclass_fields__}
+    for name, (least, most) in targets.items():
+        if name in row and not (isfinite(row[name]) and least <= row[name] <= most):
+            limit = most if isfinite(most) else least
+            yield case | {"figure": name, "value": row[name], "limit": limit}
