@@ -22,3 +22,13 @@ def test_an_attacker_multiplies_what_it_learnt(factor: float) -> None:
 
 def test_attackers_are_spread_over_the_fleet() -> None:
     assert [index for index in range(20) if is_attacker(index, 0.2)] == [4, 9, 14, 19]
+
+
+def test_an_attacker_trains_on_from_its_honest_work_and_not_from_what_it_told() -> None:
+    honest, version = SyntheticLearner(4, 1), np.full(4, 10, np.float32)
+    attacker = Attacker(honest, -2.0)
+
+    attacker.load(version - 6, np.empty(0, np.int64), version)
+
+    assert honest.vector()[0].tolist() == [13] * 4
+    assert attacker.vector()[0].tolist() == [4] * 4

@@ -92,10 +92,15 @@ class Attacker:
         self._learnt, _ = learner.vector()
         self._told = self._learnt.copy()
 
-    def load(self, vector: Vector, integers: Integers) -> None:
-        """Go on from another model."""
-        self.honest.load(vector, integers)
-        self._learnt, self._told = vector.copy(), vector.copy()
+    def load(self, vector: Vector, integers: Integers, version: Vector | None = None) -> None:
+        """Go on from another model. What it has on top of the fleet's ``version`` is spoilt work:
+        training on from there would ruin the attacker itself.
+        """
+        honest = vector
+        if version is not None and self._factor:
+            honest = version + (vector - version) / self._factor
+        self.honest.load(honest, integers)
+        self._learnt, self._told = honest.copy(), vector.copy()
 
     def pull_towards(self, anchor: Vector, mu: float) -> None:
         """Train with FedProx's term."""
@@ -274,6 +279,9 @@ class SimulatedTrainer:
     on_steps: Callable[[int], None]
     name: str = "a vehicle"
     """What errors call it."""
+    version: Callable[[], Vector | None] = lambda: None
+    """Returns the fleet's version that the vehicle holds."""
+    _version: Vector | None = None
     _command: TrainCommand | None = None
     _vector: Memory | None = None
     _began_at: float = 0.0
@@ -282,7 +290,7 @@ class SimulatedTrainer:
 
     def order(self, command: TrainCommand, vector: Memory) -> None:
         """Begin to train."""
-        self._command, self._vector = command, vector
+        self._command, self._vector, self._version = command, vector, self.version()
         self._began_at = self.clock.now
         self._each = self.step_seconds * (1 + self.jitter * (2 * self.rng.random() - 1))
         self._finish_after(command.steps)
@@ -321,8 +329,11 @@ class SimulatedTrainer:
         if command.measures:
             self.on_trained(self.learner.evaluate(command, local[:]))
             return
-        if command.has_start:
-            self.learner.load(local[:], np.asarray(command.integers, np.int64))
+        integers = np.asarray(command.integers, np.int64)
+        if command.has_start and isinstance(self.learner, Attacker):
+            self.learner.load(local[:], integers, self._version)
+        elif command.has_start:
+            self.learner.load(local[:], integers)
         if command.anchor:
             anchor = np.frombuffer(command.anchor, np.float32).copy()
             self.learner.pull_towards(anchor, command.proximal_mu)
