@@ -18,7 +18,7 @@ from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.evaluation import summarise
 from hetertrain.core.layout import WHOLE, Range, Vector
-from hetertrain.core.messages import NodeState, Outcome, Trained, Update, Verdict
+from hetertrain.core.messages import NO_UPDATE, NodeState, Outcome, Trained, Update, Verdict
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.worker import Worker
 from hetertrain.storage.store import FILE, Write
@@ -158,7 +158,7 @@ def make_status(**said: Any) -> AggregatorStatus:
 
 def seen(node: str, active: int = 1) -> NodeState:
     """Return the heartbeat of a node; a gateway's stands for ``active`` nodes."""
-    return make_state(node, active=active)
+    return make_state(node, active=active, awaits=NO_UPDATE)
 
 
 def merged(node: str, seq: int) -> Verdict:

@@ -21,7 +21,7 @@ from pydantic import (
 
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain.core.private import STEPS_MAX
-from hetertrain.core.strategies import BUILT_IN, StrategyConfig
+from hetertrain.core.strategies import AUTO, BUILT_IN, FEDAVG, StrategyConfig
 from hetertrain.core.turns import TURN_STEPS
 from hetertrain.errors import SettingsError
 from hetertrain_cloud.privacy_options import PrivacyOptions
@@ -133,9 +133,10 @@ class JobOptions(BaseModel):
         description="server learning rate: the factor on the weighted mean of the updates",
     )
     strategy: str = Field(
-        "fedavg",
+        AUTO,
         max_length=200,
-        description=f"the optimisation method: {', '.join(BUILT_IN)}, or module:Class",
+        description=f"the optimisation method: {', '.join(BUILT_IN)}, or module:Class; auto: "
+        "momentum or an annealed rate with sap, unless server_rate is set, else fedavg",
     )
     strategy_options: dict[str, StrategyOption] = Field(
         {},
@@ -232,7 +233,10 @@ class JobOptions(BaseModel):
         if self.privacy is None:
             return self
         defaults = JobOptions.model_fields
-        if given := [n for n in PLAIN_OPTIONS if getattr(self, n) != defaults[n].default]:
+        given = [n for n in PLAIN_OPTIONS if getattr(self, n) != defaults[n].default]
+        if self.strategy == FEDAVG.name:  # It is what a private job does, and stored ones name it.
+            given.remove("strategy")
+        if given:
             raise ValueError(f"a private job cannot have {', '.join(given)}")
         if (self.pace_steps or 0) > STEPS_MAX:
             raise ValueError(f"a private job's pace_steps is {STEPS_MAX} at most")
@@ -266,7 +270,8 @@ class JobOptions(BaseModel):
 
     def strategy_config(self) -> StrategyConfig:
         """Return the strategy with all its options."""
-        return StrategyConfig.of(self.strategy, self.strategy_options)
+        is_plain = self.strategy == AUTO and (self.policy != "sap" or self.server_rate is not None)
+        return StrategyConfig.of(FEDAVG.name if is_plain else self.strategy, self.strategy_options)
 
     def weight_policy(self) -> WeightPolicy:
         """Return the scheme's weights with what was set beside it."""

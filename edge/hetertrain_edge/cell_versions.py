@@ -8,7 +8,6 @@ it is to the cloud as what starts from that (``core.aggregation.local_merge``).
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +15,7 @@ import numpy as np
 from hetertrain.core.aggregation.local_merge import LocalMerge
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.gateway import Gateway
+from hetertrain.core.messages import Receipt, Update
 from hetertrain.link.cell import Cell
 from hetertrain.logging import Logger
 from hetertrain.storage.model_cache import ModelCache
@@ -46,6 +46,8 @@ class CellVersions:
         self._kept = ModelCache(directory / "model.frame", backlog.store.write_file, log)
         self._local = LocalVersions(local_after_seconds)
         self._serves_local = False
+        self._unserved: dict[str, int] = {}
+        """By node, the number of its newest update that the next local version will hold."""
         self.newest: Model | None = None
         """The newest version of the cloud."""
 
@@ -92,9 +94,11 @@ class CellVersions:
         self._serves_local = False
         self._cell.announce(model, now)
 
-    def worked(self, nodes: Iterable[str], now: float) -> None:
-        """Note whose updates were collected."""
-        self._local.worked(nodes, now)
+    def accepted(self, update: Update, now: float) -> None:
+        """Note an update that was collected."""
+        self._local.worked((update.node,), now)
+        if self._local.number:
+            self._unserved[update.node] = update.seq
 
     def local_due_at(self, machine: Gateway | None, down_since: float | None) -> float:
         """Return when to make a version of the cell's own; infinite where there is no reason to."""
@@ -112,6 +116,7 @@ class CellVersions:
         if not machine.nodes():
             return
         merge, keys = machine.begin_local()
+        self._unserved = dict(sorted(keys))
 
         def take(updates: Loaded, is_last: bool, now: float) -> bool:
             if machine.local is not merge:
@@ -135,6 +140,11 @@ class CellVersions:
             self._log.error("local_version_not_finite", version=made.version, local=number)
             return
         self._serves_local = True
+        unserved, self._unserved = self._unserved, {}
+        place = {"version": made.version, "local": number}
+        self._cell.send_receipts(
+            (Receipt(node=n, seq=s, **place) for n, s in unserved.items()), now
+        )
         self._cell.announce(Model(made, model.config, local=number), now)
         self._log.info("local_version_made", version=made.version, local=number)
 

@@ -30,6 +30,7 @@ from hetertrain.core.events import Tick, Waiting
 from hetertrain.core.frames import pack
 from hetertrain.core.gateway import Batch, Event, Gateway, Ready, Rhythm
 from hetertrain.core.messages import (
+    NO_UPDATE,
     Assignment,
     Content,
     Invitation,
@@ -38,6 +39,7 @@ from hetertrain.core.messages import (
     Outcome,
     Pull,
     Reason,
+    Receipt,
     Update,
     Verdict,
 )
@@ -116,6 +118,8 @@ class GatewayDriver:
         self.offered: int | None = None
         """Number of the partial that is on its way."""
         self._written_at = 0.0
+        self._counted = (False, False)
+        """Whether any nodes, and any older ones, trained when the last batch left."""
         self._writer: Writer | None = None
         self._versions = CellVersions(
             self.cell, self._stores.backlog, directory, log, local_after_seconds
@@ -346,9 +350,8 @@ class GatewayDriver:
                 self.private.take_call(event, now)
                 self._report(now)
                 self._north.apply(self.uplink.beat(now), now)
-            case Verdict():
-                if not self.private.settle(event, now):
-                    self._settle(event, now)
+            case Verdict() | Receipt():
+                self._on_answer(event, now)
             case Fetched():
                 self._relay_plan(now)
             case Invitation():
@@ -357,6 +360,13 @@ class GatewayDriver:
                 pass  # A gateway's settings name its job.
             case _:
                 self._step(event, now)
+
+    def _on_answer(self, answer: Verdict | Receipt, now: float) -> None:
+        if isinstance(answer, Receipt):
+            if answer.seq == self.offered:
+                self._step(answer, now)
+        elif not self.private.settle(answer, now):
+            self._settle(answer, now)
 
     def _relay_plan(self, now: float) -> None:
         fetched = self.uplink.evaluation
@@ -415,12 +425,13 @@ class GatewayDriver:
             update = ready.persist
             self._stores.config.cover({update.base_version}, machine.statistics)
             self._stores.backlog.accept(update)
-            self._versions.worked((update.node,), now)
+            self._versions.accepted(update, now)
             self.cell.downlink.turns.worked((update.node,), now)
             self._updates_by_lag[machine.version - update.base_version] += 1
         if ready.verdict is not None:
             verdict = ready.verdict
             self.store.then(lambda now: self.cell.answer(verdict, now), now)
+        self.cell.send_receipts(ready.receipts, now)
         if ready.done:
             self._stores.backlog.forget(ready.done)
         if ready.forward is not None:
@@ -441,6 +452,11 @@ class GatewayDriver:
 
     def _forward(self, batch: Batch, machine: Gateway, now: float) -> None:
         """Put a batch together, and offer it."""
+        counted = (machine.members.num_active > 0, bool(machine.members.older))
+        if counted != self._counted:  # The cloud's step depends on who trains here.
+            self._counted = counted
+            self._report(now)
+            self._north.apply(self.uplink.beat(now), now)
         forwarding = self._stores.forwarding
         passage = forwarding.begin(batch, machine)
 
@@ -552,6 +568,8 @@ class GatewayDriver:
                     fetched.lacks or fetched.unsent or self.cell.downlink.evaluation.awaited()
                 ),
                 votes=(votes.able, votes.learning),
+                awaits=NO_UPDATE,
+                older=sum(each.num_older for each in self.cell.downlink.nodes.values()),
                 backlog_updates=backlog_updates,
                 backlog_bytes=backlog_bytes,
                 active=sum(each.active for each in self.cell.downlink.nodes.values()),

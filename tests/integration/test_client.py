@@ -9,7 +9,9 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,6 +26,7 @@ from hetertrain.core.messages import NodeState
 from hetertrain.errors import AgentError, LayoutError, TrainError
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain_lab.demo.monitor import Monitor
+from hetertrain_lab.demo.proxy import ShapingProxy
 from tests.integration.ports import reserve_port
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 
@@ -112,6 +115,44 @@ def test_a_loop_gets_the_global_model_for_fedprox_without_its_own_progress(tmp_p
 
     assert (checkpoint.proximal_mu, list(checkpoint.global_arrays)) == (0.5, ["w"])
     assert checkpoint.global_arrays["w"] == pytest.approx(10 * checkpoint.version, abs=0.01)
+
+
+@pytest.mark.slow
+def test_loops_converge_behind_a_round_trip_that_is_longer_than_their_pace(tmp_path: Path) -> None:
+    """Each solves the problem within one update, so work that counts twice would overshoot."""
+    initial, errors = {"w": np.zeros(4)}, {}
+
+    def is_settled() -> bool:
+        last = [error for _, error in sorted(errors.copy().items())][-6:]
+        return len(last) == 6 and max(last) < 0.1
+
+    def loop(node: str) -> None:
+        where = {"broker_port": proxy.port, "state_directory": tmp_path / "state"}
+        with hetertrain.join(
+            "fleet", initial, timeout_seconds=WAIT_SECONDS, node=node, **where
+        ) as session:
+            for checkpoint in session:
+                if is_over.is_set():
+                    break
+                weights = checkpoint.arrays["w"]
+                if checkpoint.is_new_version:
+                    errors[checkpoint.version] = np.abs(weights - 1).max()
+                time.sleep(0.1)
+                session.publish({"w": (weights + 1) / 2}, examples=10, steps=1)
+
+    is_over = threading.Event()
+    with (
+        job_of(tmp_path, lambda path: hetertrain.save_initial(initial, path)) as job,
+        ShapingProxy(job.broker.host, job.broker.port, round_trip_seconds=1.4) as proxy,
+        ThreadPoolExecutor() as pool,
+    ):
+        loops = [pool.submit(loop, f"car-{index}") for index in range(3)]
+        try:
+            wait_until(is_settled, "six versions in a row near the optimum")
+        finally:
+            is_over.set()
+        for each in loops:
+            each.result(WAIT_SECONDS)
 
 
 def agent_pid(session: Session) -> int:

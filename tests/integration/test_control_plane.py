@@ -48,6 +48,19 @@ def test_the_same_job_created_twice_is_one_job_and_another_is_a_conflict(any_ben
     assert [entry["action"] for entry in entries] == ["job_created"]
 
 
+def test_a_job_that_was_stored_with_the_former_default_strategy_is_still_the_same_job(
+    bench: Bench,
+) -> None:
+    def create(**options: str) -> Any:
+        body = JOB | {"specification": JOB["specification"] | options}
+        return bench.client().post("/api/v1/jobs", json=body)
+
+    first = create(strategy="fedavg")
+
+    assert create().json() == first.json()
+    assert code(create(strategy="auto")) == "job_exists"
+
+
 def test_pages_of_nodes_are_whole_though_nodes_come_meanwhile(any_bench: Bench) -> None:
     client = any_bench.client()
     secret = any_bench.claim(client, uses=100)

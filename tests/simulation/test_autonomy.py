@@ -120,7 +120,7 @@ def test_a_cell_learns_on_without_its_cloud_and_each_of_its_updates_is_counted_o
 @pytest.mark.slow
 def test_a_full_inbox_holds_back_the_cell_and_loses_nothing(tmp_path: Path) -> None:
     limit = 120_000  # One update of each vehicle, which an empty inbox takes at once.
-    run = LongOutage(tmp_path, None, inbox_bytes_max=limit)
+    run = LongOutage(tmp_path, 1.0, inbox_bytes_max=limit)  # Local versions keep the pace up.
     worker = run.fleet.vehicles[0].driver.worker
     assert max(run.inbox_bytes) <= limit
     assert "the inbox is full" in run.waiting[2]

@@ -9,11 +9,15 @@ from pathlib import Path
 
 import pytest
 
+from hetertrain.core.unmerged import PATIENCE_SECONDS
 from hetertrain_edge.forwarding import Form
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet
 
-CUT_OFF_AT, KILLED_AT, DRAINS_AT, DRAINED_AT, BACK_AT, ENDS_AT = 2.0, 5.0, 7.0, 10.0, 10.5, 16.0
+CUT_OFF_AT, MUTED_AT = 2.0, 5.0
+KILLED_AT = MUTED_AT + PATIENCE_SECONDS
+"""Without a version, a vehicle sends its next update only so much later."""
+DRAINS_AT, DRAINED_AT, BACK_AT, ENDS_AT = (KILLED_AT + after for after in (4.0, 8.0, 8.5, 14.0))
 
 
 @pytest.mark.parametrize(
@@ -59,7 +63,7 @@ def test_each_update_counts_once_when_a_lost_cell_returns_after_its_vehicles_mov
         move(lost.name)
 
     clock.at(CUT_OFF_AT, lambda: lost.lose_uplink(BACK_AT - CUT_OFF_AT))
-    clock.at(KILLED_AT - 1.5, withhold_verdicts)
+    clock.at(MUTED_AT, withhold_verdicts)
     clock.at(KILLED_AT, kill)
     clock.at(DRAINS_AT, drain)
     clock.at(DRAINED_AT, leave)

@@ -15,6 +15,7 @@ from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.events import Tick
 from hetertrain.core.local_model import LocalModel
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS
+from hetertrain.core.strategies import AUTO, StrategyConfig
 from hetertrain.core.tiers import TIERS
 from hetertrain_cloud.evaluation.evaluator import Average
 from tests.builders import SIZE, make_aggregator, make_update, seen
@@ -46,6 +47,11 @@ class Formulas:
     C: list[float] = field(default_factory=lambda: [2**16])
     M: list[float] = field(default_factory=lambda: [0.0])
     D: float = 1.0
+    N: int = 0
+    """The active nodes of a fleet that is together under ``sap``; 0: any other."""
+    u: np.ndarray | None = None
+    """The velocity; None: the strategy has none."""
+    R: float = 0.0
     samples: dict[str, tuple[int, Sent]] = field(default_factory=dict)
 
     def s(self, tau: int) -> float:
@@ -66,9 +72,30 @@ class Formulas:
             sums[b] = sums.get(b, 0) + np.round(2**32 * m / self.C[b] * c * d)
             masses[node] = max(m, masses.get(node, 0))
         fleet = sum(min(sample.n, self.C[v]) for _, sample in self.samples.values())
-        z = max(sum(masses.values()), self.phi * fleet)
+        z = max(own := sum(masses.values()), self.phi * fleet)
+        if self.N:
+            others = {k: s for k, s in self.samples.items() if k not in masses}
+            heard = own + sum(min(s.n, self.C[v]) for _, s in others.values())
+            w = heard * max(1, self.N / (len(masses) + len(others)))
+            is_first = len(masses.keys() - self.samples.keys()) >= (len(masses) + len(others)) / 5
+            missed = np.average(
+                [
+                    sum(min(s.n, self.C[v]) for at, s in others.values() if at >= u.b)
+                    for u in updates
+                ],
+                weights=[min(u.n, self.C[u.b]) for u in updates],
+            )
+            z = w if is_first else max(own + missed, self.phi * w)
         terms = (min(2, self.s(v - b) / self.D) * 2**-32 * self.C[b] * sums[b] for b in sums)
-        self.x = self.x + self.eta / z * sum(terms)
+        delta = self.eta / z * sum(terms)
+        self.x = self.x + delta
+        if self.u is not None and is_first:
+            self.R = np.linalg.norm(self.x)
+        elif self.u is not None:
+            self.u = (1 - 0.2 * own / w) * self.u + z / w * delta
+            self.x = (
+                self.x + 0.8 * own / w * min(1, 0.2 * self.R / np.linalg.norm(self.u)) ** 2 * self.u
+            )
 
         newest = {update.node: (v, update) for update in updates}
         self.D = 0.8 * self.D + 0.2 * np.mean([self.s(v - u.b) for _, u in newest.values()])
@@ -87,15 +114,24 @@ def test_the_table_of_presets_is_the_codes() -> None:
     assert found == PRESETS
 
 
-@pytest.mark.parametrize("preset", ["sap", "fedbuff", "fedasync", "asgd"])
-def test_versions_follow_the_formulas(preset: str) -> None:
+@pytest.mark.parametrize(
+    ("preset", "fleet"),
+    [
+        *(("sap", fleet) for fleet in ("together", "with momentum", "older")),
+        *((preset, "") for preset in ("fedbuff", "fedasync", "asgd")),
+    ],
+)
+def test_versions_follow_the_formulas(preset: str, fleet: str) -> None:
     """With stale, repeated, oversized and overweight updates, and nodes that fall silent."""
     rng = np.random.default_rng(0)
-    machine = make_aggregator(
-        replace(SYNC_PRESETS["sap"], sync_seconds=None), WEIGHT_PRESETS[preset]
-    )
-    machine.handle(seen("crowd", active=100), 0.0)  # So only the deadline makes a version.
-    formulas, seq = Formulas(*PRESETS[preset][:3]), 0
+    policy = replace(SYNC_PRESETS["sap"], name=preset, sync_seconds=None, cut_fraction=1.0)
+    machine = make_aggregator(policy, WEIGHT_PRESETS[preset])
+    crowd = seen("crowd", active=10)  # So only the deadline makes a version.
+    machine.handle(replace(crowd, older=int(fleet == "older")), 0.0)
+    formulas, seq = Formulas(*PRESETS[preset][:3], N=0 if fleet in ("", "older") else 10), 0
+    if fleet in ("with momentum", "older"):
+        machine.optimizer.adopt(StrategyConfig(AUTO))
+        formulas.u = np.zeros(SIZE) if formulas.N else None
     for v in range(90):
         updates = []
         for k in rng.integers(12 if v < 10 else 8, size=rng.integers(2, 6)):
@@ -116,11 +152,29 @@ def test_versions_follow_the_formulas(preset: str) -> None:
         np.testing.assert_allclose(made.checkpoint.vector, formulas.x, rtol=1e-5, atol=1e-4)
 
 
+def test_turns_follow_the_formulas() -> None:
+    rng, machine = np.random.default_rng(0), make_aggregator()
+    machine.optimizer.adopt(StrategyConfig(AUTO))
+    machine.is_apart, x, usual, rates = True, np.zeros(SIZE), 0.0, []
+    for k in range(1, 700):
+        d = rng.normal(size=SIZE).astype(np.float32)
+        made = machine.handle(make_update("n0", k, d, base_version=k - 1), k).new_version.model
+        usual = 0.9 * (usual or np.linalg.norm(d)) + 0.1 * np.linalg.norm(d)
+        if k <= 32:
+            early, rate = np.linalg.norm(x), 1.0
+        else:
+            rate = np.clip(0.5 * early / (usual * k**0.5), 1 / 8, 1)
+        x, rates = x + rate * d, [*rates, rate]
+        np.testing.assert_allclose(made.checkpoint.vector, x, atol=1e-3)
+    assert min(rates) == 1 / 8 < rates[40] < 1
+
+
 def test_a_node_follows_the_formulas() -> None:
     rng, size = np.random.default_rng(0), 5000
     node = LocalModel()
     node.rebase(np.zeros(size, np.float32))
     w, r, e = np.zeros((3, size))
+    unmerged: list[codec.Decoded] = []
     for _ in range(5):
         for has_version in (True, False):
             trained = rng.normal(size=size).astype(np.float32)
@@ -128,10 +182,12 @@ def test_a_node_follows_the_formulas() -> None:
             w = w + trained
             if has_version:
                 x = rng.normal(size=size).astype(np.float32)
-                node.rebase(x)
-                w, r = x + (w - r), x
+                node.rebase(x, unmerged=unmerged, carried=0.5)
+                start = x + sum(each.dense() for each in unmerged)
+                w, r = start + 0.5 * (w - r), start
         payload = codec.parse(node.make_update(1000, returns=True).payload, size)
 
+        unmerged = [*unmerged[-1:], payload]
         u = (w - r) + e
         k = np.floor(np.abs(u) / payload.step + 0.4)
         sigma = np.mean((np.abs(u) - k * payload.step)[k >= 1])

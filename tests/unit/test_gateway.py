@@ -195,7 +195,7 @@ def test_after_a_refusal_nothing_goes_up_until_a_version_came_or_a_while_has_pas
 
 
 def test_after_a_rollback_the_new_runs_work_goes_up_at_once() -> None:
-    gateway = make_gateway()
+    gateway = make_gateway(members=1)  # There is nobody else to wait for.
     gateway.handle(make_update("n0", 1), 1.0)
     gateway.handle(announced(1, 1, run_id="another"), 2.0)
     gateway.handle(Verdict(node="gateway", seq=1, outcome=Outcome.REJECTED), 3.0)

@@ -14,7 +14,7 @@ import pytest
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
+from hetertrain.core.policy import SYNC_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import SettingsError
@@ -51,12 +51,13 @@ def start(
     new_run: bool = False,
     log: Logger | None = None,
     strategy: StrategyConfig = FEDAVG,
+    policy: SyncPolicy = SYNC_PRESETS["fedasync"],
 ) -> JobDriver:
     return JobDriver(
         downlink=Downlink("fleet", "cloud"),
         layout=LAYOUT,
         initial=Checkpoint(0, *LAYOUT.flatten(TENSORS)),
-        policy=SYNC_PRESETS["fedasync"],
+        policy=policy,
         weights=WeightPolicy(),
         strategy=strategy,
         run_id=run_id,

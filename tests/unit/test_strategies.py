@@ -210,7 +210,8 @@ def test_a_trial_says_what_is_wrong_with_a_custom_strategy(name: str, text: str)
     ("options", "text"),
     [
         ({"strategy": "adam"}, "use one of"),
-        ({"strategy_options": {"eta": 1}}, "fedavg has no option eta"),
+        ({"strategy_options": {"eta": 1}}, "auto has no option eta"),
+        ({"strategy": "fedavg", "strategy_options": {"eta": 1}}, "fedavg has no option eta"),
         ({"strategy": "fedyogi", "strategy_options": {"beta1": 0.5}}, "did you mean beta_1"),
         ({"strategy": "fedyogi", "strategy_options": {"tau": 0}}, "tau must be"),
         ({"strategy": "fedavgm", "strategy_options": {"server_momentum": 1}}, "less than 1"),

@@ -12,7 +12,7 @@ from hetertrain import codec
 from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import Tick
 from hetertrain.core.layout import Vector
-from hetertrain.core.messages import Outcome, Pull, Reason, Sync, Trained, Verdict
+from hetertrain.core.messages import Outcome, Pull, Reason, Receipt, Sync, Trained, Verdict
 from hetertrain.core.policy import (
     BUDGET_SHARE,
     HOLD_SECONDS,
@@ -376,7 +376,9 @@ def test_a_node_needs_little_memory_beside_the_model_and_its_own_two_vectors() -
                 worker.local.vector[run] = rng.standard_normal(run.stop - run.start, np.float32)
             said = Trained(steps=5, seconds=0.1)
             assert worker.handle(said, 10.0 * version + 9.0).publish is not None
-            worker.in_flight = None
+            receipt = Receipt(node="n0", seq=worker.next_seq - 1, version=version + 1)
+            worker.handle(receipt, 10.0 * version + 9.1)
+            worker.handle(replace(settled(worker), has_receipt=True), 10.0 * version + 9.2)
         peak_bytes = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()

@@ -415,6 +415,7 @@ class VehicleDriver:
                 active=int(self._without is None and self._follows),
                 mode=self.participation.mode,
                 need=self._need(),
+                awaits=worker.unmerged.awaited,
                 doing=doing or doing_now,
                 waiting_for=waiting_for,
                 label=self._label if is_plain else "",

@@ -75,6 +75,7 @@ STALLED_SECONDS = 15.0
 """New parameters that no version has carried for so long go out with a synchronisation."""
 LAG_COUNTED_MAX = 1024
 """The status counts larger lags as this one: what a gateway has delayed can have any."""
+OLDER_NAMED_MAX = 8
 WAITING_BYTES_MAX = 64 << 20
 """Once this much waits for the disk, nodes keep their updates."""
 
@@ -161,7 +162,7 @@ class JobDriver:
         self.machine.adapts_pace = bool(downlink.turns.steps)
         self._first_version = self.machine.checkpoint.version
         self._must_sync |= self._parameters != policy.parameters
-        self._is_finished = False
+        self._is_finished = self._had_older = False
         self.evaluation = (
             None
             if evaluation is None
@@ -441,6 +442,8 @@ class JobDriver:
         self._machine_wakes_at = ready.wake_at if ready.wake_at is not None else now + IDLE_SECONDS
         if ready.persist:
             self._inbox.append([write_record(each) for each in ready.persist], accepted_into)
+        if ready.receipt is not None:
+            self.cell.send_receipts((ready.receipt,), now)
         if ready.verdict is not None:
             verdict = ready.verdict
             self.store.then(lambda now: self.cell.answer(verdict, now), now)
@@ -455,7 +458,8 @@ class JobDriver:
 
     def _adapt_weights(self) -> None:
         machine, weights = self.machine, self._weights
-        if self.cell.downlink.turns.is_apart:
+        machine.is_apart = self.cell.downlink.turns.is_apart
+        if machine.is_apart:
             weights = machine.turn_weights(weights)
         if weights != machine.weights and (
             config := machine.adopt(machine.policy, weights, machine.gate.run_id)
@@ -535,6 +539,12 @@ class JobDriver:
         version, items = new_version.model.version, new_version.contributions
         lags = (version - 1 - item.base_version for item in items)
         self.updates_by_lag.update(min(lag, LAG_COUNTED_MAX) for lag in lags)
+        has_older = new_version.attendance is not None and new_version.attendance.has_older
+        if has_older and not self._had_older:
+            advice = "versions have no momentum while they train: upgrade them"
+            nodes = sorted(self.machine.members.older)[:OLDER_NAMED_MAX]
+            self._log.warning("older_nodes_train", nodes=nodes, advice=advice)
+        self._had_older = has_older
         # One whose norm was refused is named, and changes nothing.
         num_merged = sum(weight > 0 for weight in new_version.weights)
         self._log.info(

@@ -56,7 +56,7 @@ def prepare_job(directory: Path, layout: ParameterLayout) -> None:
     if (directory / formats.OLD_INBOX).exists() or formats.OLD_MODEL_FORMAT in found.values():
         with store_errors(f"convert {directory}"):
             _convert(directory, checkpoints)
-    formats.stamp_folder(directory)
+    formats.stamp_folder(directory, formats.JOB_FOLDER_FORMAT)
 
 
 def _convert(directory: Path, checkpoints: CheckpointStore) -> None:

@@ -14,7 +14,7 @@ from dataclasses import asdict
 from hetertrain.core.aggregation.gate import Gate
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.aggregator import Aggregator, NewVersion
-from hetertrain.core.events import ConfigRecord, CutRecord, Record, SkipRecord
+from hetertrain.core.events import Attendance, ConfigRecord, CutRecord, Record, SkipRecord
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Content
@@ -25,7 +25,8 @@ from hetertrain.storage.notes import seal, unseal
 from hetertrain_cloud.store.checkpoints import Stored
 
 _CUT = b"cut "
-"""How the mark of a cut begins; the synchronisation that it ended follows, if any, sealed."""
+"""How the mark of a cut begins; the synchronisation that it ended follows, if any, and after a
+space the attendance as JSON, if any; both in one seal."""
 _CONFIG = b"config "
 """How a new configuration begins; JSON follows, sealed."""
 _SKIP = b"skip "
@@ -35,8 +36,10 @@ _SKIP = b"skip "
 def write_record(record: Record) -> bytes | memoryview:
     """Write a record; an update as it came."""
     match record:
-        case CutRecord(_, sync):
-            return _CUT + seal("" if sync is None else str(sync)).encode()
+        case CutRecord(_, sync, attendance):
+            text = "" if sync is None else str(sync)
+            text += "" if attendance is None else f" {json.dumps(asdict(attendance))}"
+            return _CUT + seal(text).encode()
         case ConfigRecord():
             return _CONFIG + seal(json.dumps(asdict(record))).encode()
         case SkipRecord(version):
@@ -52,8 +55,9 @@ def read_record(content: bytes, version: int) -> Record:
         FrameError: the record is damaged.
     """
     if content.startswith(_CUT):
-        sync = _unsealed(content.removeprefix(_CUT))
-        return CutRecord(version + 1, int(sync) if sync else None)
+        sync, _, plain = _unsealed(content.removeprefix(_CUT)).partition(" ")
+        attendance = Attendance(**json.loads(plain)) if plain else None
+        return CutRecord(version + 1, int(sync) if sync else None, attendance)
     if content.startswith(_CONFIG):
         return ConfigRecord.from_plain(json.loads(_unsealed(content.removeprefix(_CONFIG))))
     if content.startswith(_SKIP):

@@ -32,7 +32,7 @@ from hetertrain.storage.database import LOCK_FILE, log_of, own_directory
 from hetertrain.storage.files import reserved_temporary, sync, write_whole
 from hetertrain.storage.notes import unseal
 from hetertrain.storage.store import FILE
-from hetertrain.upgrade.formats import FOLDER_FILE, FOLDER_FORMAT
+from hetertrain.upgrade.formats import FOLDER_FILE, JOB_FOLDER_FORMAT
 from hetertrain.wire.topics import is_name
 from hetertrain_cloud import control
 from hetertrain_cloud.backup import postgres
@@ -99,7 +99,8 @@ def verify(archive: ArchiveReader, folder: Path | None = None) -> Summary:
         raise archive.newer(f"database schema {header.schema_revision}")
     if max(store_schemas) > len(LADDER):
         raise archive.newer(f"job schema {max(store_schemas)}")
-    if (stamp := max(stamps | {FOLDER_FORMAT}, key=lambda s: (len(s), s))) != FOLDER_FORMAT:
+    stamp = max(stamps | {JOB_FOLDER_FORMAT}, key=lambda name: (len(name), name))
+    if stamp != JOB_FOLDER_FORMAT:
         raise archive.newer(f"job format {stamp}")
     return summary
 

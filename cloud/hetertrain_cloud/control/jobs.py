@@ -23,6 +23,7 @@ from sqlalchemy import ColumnElement, and_, case
 from hetertrain.core.messages import ASSIGNED_MAX, JobOrder, WantedJob
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS
 from hetertrain.core.private import PRIVATE_NEED
+from hetertrain.core.strategies import FEDAVG
 from hetertrain.wire import topics
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.fields import Body, Name
@@ -75,7 +76,11 @@ def create(change: Change, wanted: NewJob) -> Job:
     specification = completed(change.transaction, wanted.name, wanted.specification)
     known = change.transaction.get(Job, wanted.name)
     if known is not None:
-        if JobSpecification(**known.specification) == specification:
+        stored = JobSpecification(**known.specification)
+        if "strategy" not in specification.model_fields_set and stored.strategy == FEDAVG.name:
+            # The same request stored this default under earlier releases.
+            specification = specification.model_copy(update={"strategy": FEDAVG.name})
+        if stored == specification:
             return known
         text = f"there is a job {wanted.name} with other options: change it, or use another name"
         raise conflict("job_exists", text)

@@ -19,6 +19,7 @@ from hetertrain.core.aggregation.server_step import ServerOptimizer
 from hetertrain.core.aggregation.statistics import FleetStatistics
 from hetertrain.core.aggregation.update import Checkpoint, Partial, cut
 from hetertrain.core.aggregator import Aggregator
+from hetertrain.core.events import Attendance
 from hetertrain.core.layout import VARIANCE, Marks
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import Statistics, SyncPolicy, WeightPolicy
@@ -56,6 +57,7 @@ class Ledger:
     optimizer: ServerOptimizer = field(init=False)
     stored: dict[Key, Update] = field(default_factory=dict)
     weights_of: dict[int, WeightPolicy] = field(default_factory=dict)
+    attendance_of: dict[int, Attendance | None] = field(default_factory=dict)
     """By version, what the cloud cut it with."""
     steps: Counter[Key] = field(default_factory=Counter)
     steps_unsent: Counter[str] = field(default_factory=Counter)
@@ -107,15 +109,21 @@ class Ledger:
             partial.add(update, delta, statistics)
         self.weights = self.weights_of.pop(version, self.weights)
         before = self.checkpoint
+        cap, attendance = (
+            self.statistics[before.version].examples_cap,
+            self.attendance_of.pop(version, None),
+        )
+        terms = self.fleet.terms(partial, self.weights, cap, attendance)
         self.checkpoint = cut(
             before,
             partial,
-            self.weights,
+            terms.weights,
             mean_discount=self.fleet.mean_discount,
             max_lag=self.policy.max_lag,
-            fleet_mass=self.fleet.mass(self.statistics[before.version].examples_cap),
+            fleet_mass=terms.fleet_mass,
             variances=np.flatnonzero(self.buffers == VARIANCE),
             optimizer=self.optimizer,
+            phase=terms.phase,
         )
         self.statistics[version] = self.fleet.learn(
             partial,

@@ -309,13 +309,14 @@ def between(rng: random.Random, bounds: Range) -> float:
 
 
 class WatchedJobDriver(JobDriver):
-    """Tells the ledger each cut's weights, also of a version that a crash keeps from going out."""
+    """Tells the ledger each cut's terms, also of a version that a crash keeps from going out."""
 
     ledger: Ledger
 
     def _release_version(self, new_version: NewVersion, now: float) -> None:
         if new_version.contributions:
             self.ledger.weights_of[new_version.model.version] = new_version.model.config.weights
+            self.ledger.attendance_of[new_version.model.version] = new_version.attendance
         super()._release_version(new_version, now)
 
 
@@ -550,6 +551,7 @@ class VehicleProcess(Process):
             self._trained,
             lambda steps: fleet.stepped(self.name, steps),
             fleet.scenario.learning.names.get(self.name, self.name),
+            lambda: worker.local.model,
         )
         self.driver = VehicleDriver(worker, uplink, outbox, link, self.trainer, fleet.log)
         self.driver.recover(fleet.clock.now, self.writer)

@@ -176,7 +176,7 @@ class Scenario(_Part):
 
     name: str
     policy: str = "sap"
-    strategy: str = "fedavg"
+    strategy: str = "auto"
     strategy_options: dict[str, float] = {}
     pacing: str = "auto"
     compression: str = "auto"

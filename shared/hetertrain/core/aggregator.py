@@ -40,6 +40,7 @@ from hetertrain.core.aggregation.update import (
 )
 from hetertrain.core.collector import Collector
 from hetertrain.core.events import (
+    Attendance,
     ConfigRecord,
     CutRecord,
     NodeGone,
@@ -52,6 +53,7 @@ from hetertrain.core.events import (
 )
 from hetertrain.core.layout import VARIANCE, Marks
 from hetertrain.core.messages import (
+    NO_UPDATE,
     Bundle,
     Content,
     Flushed,
@@ -59,6 +61,7 @@ from hetertrain.core.messages import (
     Outcome,
     PartialSums,
     Reason,
+    Receipt,
     Sync,
     Update,
     Verdict,
@@ -83,6 +86,7 @@ class NewVersion:
     """What the version was made of."""
     weights: tuple[float, ...] = ()
     """What each of them counted for, in examples."""
+    attendance: Attendance | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +107,8 @@ class Ready:
     """Nodes to ask for what they have."""
     wake_at: float | None = None
     """When to send a Tick; None: nothing is pending."""
+    receipt: Receipt | None = None
+    """Goes out at once, ahead of the disk and of the version that it names."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -116,6 +122,8 @@ class Aggregator(Collector):
     last_sync: int = 0
     adapts_pace: bool = False
     """Announce a slower pace to many nodes: those that take no turns obey nothing else."""
+    is_apart: bool = False
+    """All work comes in turns; the driver, which knows the schedule, sets it."""
     open: Partial = field(default_factory=Partial)
     optimizer: ServerOptimizer = field(init=False)
     _variances: NDArray[np.intp] = field(init=False)
@@ -144,11 +152,16 @@ class Aggregator(Collector):
         """
         persist: list[Record] = []
         verdict: Verdict | None = None
+        receipt: Receipt | None = None
         match event:
             case Content():
                 verdict = self._accept(event)
                 if verdict.outcome is Outcome.MERGED:
                     persist.append(event)
+                    receipt = self._receipt(event.node, event.seq, is_open=True)
+            case NodeState(node=node, awaits=int(seq)) if seq != NO_UPDATE:
+                self._take_member(event)
+                receipt = self._receipt(node, seq, is_open=(node, seq) in self.open.contributions)
             case NodeState() | NodeGone() | Flushed():
                 self._take_member(event)
             case SyncOrdered():
@@ -162,9 +175,14 @@ class Aggregator(Collector):
         if new_version is not None:
             self._newest_at = now
         if new_version is not None and new_version.contributions:
-            persist.append(CutRecord(new_version.model.version, new_version.model.sync))
+            model = new_version.model
+            persist.append(CutRecord(model.version, model.sync, new_version.attendance))
             pulls = self.laggards(self.checkpoint.version)
-        return Ready(tuple(persist), verdict, refused, sync, new_version, pulls, self._wake_at())
+        wake_at = self._wake_at()
+        return Ready(tuple(persist), verdict, refused, sync, new_version, pulls, wake_at, receipt)
+
+    def _receipt(self, node: str, seq: int, *, is_open: bool) -> Receipt:
+        return Receipt(node=node, seq=seq, version=self.checkpoint.version + is_open)
 
     def _take_member(self, event: NodeState | NodeGone | Flushed) -> None:
         members, before = self.members, self.members.num_active
@@ -233,8 +251,8 @@ class Aggregator(Collector):
             case SkipRecord(version):
                 self._skip_to(version)
                 return None
-            case CutRecord(version, sync):
-                new_version = self._cut(sync)
+            case CutRecord(version, sync, attendance):
+                new_version = self._cut(sync, attendance)
                 assert self.checkpoint.version == version, "the journal repeats what happened"
                 self.last_sync = max(self.last_sync, sync or 0)
                 return new_version
@@ -367,12 +385,12 @@ class Aggregator(Collector):
             if self.policy.sync_seconds and self.members.num_active:
                 self._sync_due_at = now + self.policy.sync_seconds
             if self.open.contributions:
-                return self._cut(sync)
+                return self._cut(sync, self._attendance())
             return NewVersion(self.model(sync), ())
         if not self.open.contributions:
             return None
         self._cut_due_at = self._next_cut_at(now)
-        return self._cut(None) if now >= self._cut_due_at else None
+        return self._cut(None, self._attendance()) if now >= self._cut_due_at else None
 
     def _next_cut_at(self, now: float) -> float:
         """Return when the open version, which has updates, will be cut if no more come."""
@@ -384,9 +402,14 @@ class Aggregator(Collector):
         if num_nodes < self.nodes_for_cut:
             return due_at
         seconds = 0.0 if self._newest_at is None else now - self._newest_at
-        return min(due_at, now + self.policy.cut_gather * seconds)
+        return min(due_at, now + self.gather_share * seconds)
 
-    def _cut(self, sync: int | None) -> NewVersion:
+    def _attendance(self) -> Attendance | None:
+        if not self.policy.awaits_merge:
+            return None
+        return Attendance(self.members.num_active, self.is_apart, bool(self.members.older))
+
+    def _cut(self, sync: int | None, attendance: Attendance | None) -> NewVersion:
         """Make the next version of all that is open; ``sync`` is the synchronisation that ends."""
         closed, version = self.open, self.checkpoint.version
         counted = contribution_weights(
@@ -397,15 +420,18 @@ class Aggregator(Collector):
             mean_discount=self.fleet.mean_discount,
             max_lag=self.policy.max_lag,
         )
+        cap = self.statistics[version].examples_cap
+        terms = self.fleet.terms(closed, self.weights, cap, attendance)
         self.checkpoint = cut(
             self.checkpoint,
             closed,
-            self.weights,
+            terms.weights,
             mean_discount=self.fleet.mean_discount,
             max_lag=self.policy.max_lag,
-            fleet_mass=self.fleet.mass(self.statistics[version].examples_cap),
+            fleet_mass=terms.fleet_mass,
             variances=self._variances,
             optimizer=self.optimizer,
+            phase=terms.phase,
         )
         self.statistics[version + 1] = self.fleet.learn(
             closed, self.weights, self.statistics[version], version, self.policy.max_lag
@@ -415,7 +441,7 @@ class Aggregator(Collector):
         self.norm_budget.renew()
         self._cut_due_at = None
         contributions = tuple(closed.in_order())
-        return NewVersion(self.model(sync), contributions, counted)
+        return NewVersion(self.model(sync), contributions, counted, attendance)
 
     def _wake_at(self) -> float | None:
         if self._sync_closes_at is not None:

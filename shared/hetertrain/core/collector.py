@@ -11,7 +11,7 @@ from hetertrain.core.aggregation.gate import Gate, Seen
 from hetertrain.core.aggregation.norm_budget import NormBudget
 from hetertrain.core.members import Members
 from hetertrain.core.messages import Content, Outcome, Update, Verdict
-from hetertrain.core.policy import Statistics, SyncPolicy, WeightPolicy
+from hetertrain.core.policy import OLDER_GATHER_MAX, Statistics, SyncPolicy, WeightPolicy
 
 
 @dataclass(slots=True, kw_only=True)
@@ -26,6 +26,12 @@ class Collector:
     seen: Seen = field(default_factory=Seen)
     members: Members = field(default_factory=Members)
     norm_budget: NormBudget = field(default_factory=NormBudget)
+
+    @property
+    def gather_share(self) -> float:
+        """The policy's ``cut_gather``, as far as the present nodes can bear it."""
+        share = self.policy.cut_gather
+        return min(share, OLDER_GATHER_MAX) if self.members.older else share
 
     def admit(self, update: Update, version: int) -> codec.Decoded | Verdict:
         """Return the delta of an update that its node sent here and that can be merged now, or the

@@ -45,12 +45,25 @@ def waiting_for_updates(need: int, have: int) -> Waiting:
 
 
 @dataclass(frozen=True, slots=True)
+class Attendance:
+    """Who was there at a cut. Heartbeats are not journalled, so the cut's record says it."""
+
+    num_active: int
+    is_apart: bool = False
+    """All work comes in turns (``core.turns``)."""
+    has_older: bool = False
+    """Some nodes get no receipts, and so send work twice on slow links."""
+
+
+@dataclass(frozen=True, slots=True)
 class CutRecord:
     """The journal's mark that all accepted before it became ``version``."""
 
     version: int
     sync: int | None = None
     """The synchronisation that this cut ended."""
+    attendance: Attendance | None = None
+    """None: the step does not depend on it, as in other schemes than ``sap``."""
 
 
 @dataclass(frozen=True, slots=True)

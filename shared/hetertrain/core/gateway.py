@@ -33,11 +33,13 @@ from hetertrain.core.aggregation.update import Model, Partial
 from hetertrain.core.collector import Collector
 from hetertrain.core.events import NodeGone, Tick, Waiting, waiting_for_updates
 from hetertrain.core.messages import (
+    NO_UPDATE,
     Flushed,
     NodeState,
     Outcome,
     Pull,
     Reason,
+    Receipt,
     Sync,
     Update,
     Verdict,
@@ -55,7 +57,7 @@ WAITING_MAX = 1 << 18
 """Updates that wait, some 50 MiB of memory beside their contents on the disk."""
 
 
-Event = Update | NodeState | NodeGone | Flushed | Model | Sync | Pull | Verdict | Tick
+Event = Update | NodeState | NodeGone | Flushed | Model | Sync | Pull | Receipt | Verdict | Tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +103,8 @@ class Ready:
     wake_at: float | None = None
     pulls: tuple[str, ...] = ()
     """Nodes to ask for what they have."""
+    receipts: tuple[Receipt, ...] = ()
+    """For the cell, at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,9 +134,14 @@ class Gateway(Collector):
     sets this back."""
     local: LocalMerge | None = None
     """None: there is none, or what it was made of has changed."""
+    _flying: frozenset[Key] = frozenset()
+    """The updates in flight whose nodes have had no receipt."""
     _norm_budget_until: float = -math.inf
     _not_before: float = -math.inf
     """The cloud refused a batch: the next one waits until then, or for a version."""
+    _left_at: float = math.inf
+    _flight_seconds: float = 0.0
+    """From the last batch's departure to its verdict."""
     _first_at: float | None = None
     """Since when updates wait; None: there are none."""
     _sync_closes_at: float | None = None
@@ -144,6 +153,7 @@ class Gateway(Collector):
         done: tuple[Key, ...] = ()
         sync: Sync | None = None
         pulls: tuple[str, ...] = ()
+        receipts = self._receipts(event)
         match event:
             case NodeState() | NodeGone() | Flushed():
                 self.members.take(event)
@@ -162,10 +172,29 @@ class Gateway(Collector):
                 done = self._settle(event, now)
             case Pull():
                 self._first_at = None if self._first_at is None else -math.inf
-            case Tick():
+            case Receipt() | Tick():
                 pass
         forward, flushed = self._forward(now)
-        return Ready(persist, verdict, done, forward, flushed, sync, self._wake_at(), pulls)
+        return Ready(
+            persist, verdict, done, forward, flushed, sync, self._wake_at(), pulls, receipts
+        )
+
+    def _receipts(self, event: Event) -> tuple[Receipt, ...]:
+        """Pass the cloud's receipt for the batch in flight on to its nodes. Where one was lost, or
+        an update is not here at all, its node is told not to wait for more than it has.
+        """
+        keys: Iterable[Key] = ()
+        version = max(self.version, 0)
+        match event:
+            case Receipt():
+                keys, self._flying, version = self._flying, frozenset(), event.version
+            case Verdict():
+                keys, self._flying = () if event.is_refusal else self._flying, frozenset()
+            case NodeState(node=node, awaits=int(seq)) if seq != NO_UPDATE:
+                is_here = (node, seq) in self.waiting.updates or (node, seq) in self._flying
+                keys = () if is_here else ((node, seq),)
+        newest = dict(sorted(keys))
+        return tuple(Receipt(node=node, seq=seq, version=version) for node, seq in newest.items())
 
     @property
     def limits(self) -> Limits:
@@ -191,6 +220,7 @@ class Gateway(Collector):
         batch = [queued for key in keys if (queued := self.waiting.updates.get(key)) is not None]
         self.waiting.remove(batch)
         self.in_flight = Batch(tuple(batch), self.gate.run_id)
+        self._flying = frozenset(self.in_flight.keys)
 
     def add_to(self, partial: Partial, update: Update) -> None:
         """Add an update that was accepted to a partial, unless the model has changed its size."""
@@ -262,6 +292,7 @@ class Gateway(Collector):
         again.
         """
         batch, self.in_flight, self.local = self.in_flight, None, None
+        self._flight_seconds = max(0.0, now - self._left_at)
         assert batch is not None, "the verdict is on a batch in flight"
         if verdict.outcome is not Outcome.REJECTED:
             return batch.keys
@@ -329,7 +360,9 @@ class Gateway(Collector):
         return (self._take_batch(None, now) if due_at is not None and now >= due_at else None), None
 
     def _take_batch(self, sync: int | None, now: float) -> Batch:
+        self._left_at = now
         self.in_flight = Batch(self.waiting.take(self.limits), self.gate.run_id, sync)
+        self._flying = frozenset(self.in_flight.keys)
         self._not_before = -math.inf
         self._first_at = now if self.waiting else None
         return self.in_flight
@@ -342,6 +375,9 @@ class Gateway(Collector):
             seconds = self.policy.cut_seconds * CELL_SHARE
             need = self.policy.nodes_for_cut(self.members.num_active)
             is_enough = len(self.waiting.nodes) >= need
+            if is_enough and len(self.waiting.nodes) < self.members.num_active:
+                # One batch flies at a time, so whoever just misses it waits for a whole flight.
+                return self._first_at + min(seconds, self.gather_share * self._flight_seconds)
         else:
             seconds = self.rhythm.seconds
             is_enough = self.waiting.num_bytes >= self.rhythm.num_bytes

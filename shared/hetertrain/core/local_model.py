@@ -1,6 +1,6 @@
 """What a node has made of the model that it holds, and what of that is in no update yet::
 
-    reference = model + Σ sent                    what the fleet will know of the node's work
+    reference = model + Σ unmerged                what the fleet will know of the node's work
     unsent    = (vector - reference) + residual
 
 What a codec left out is the *residual*; it goes with the next update (error feedback: Seide et al.
@@ -14,7 +14,7 @@ vectors that belong to the node alone may stand outside this process's own memor
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Protocol
 
@@ -68,14 +68,23 @@ class LocalModel:
         self.model = model
         self._send(difference.scaled(-1.0))
 
-    def rebase(self, model: Vector, share: float = 1.0) -> None:
-        """Move onto another version, with this ``share`` of what is unsent."""
+    def rebase(
+        self,
+        model: Vector,
+        share: float = 1.0,
+        unmerged: Sequence[codec.Decoded] = (),
+        carried: float = 1.0,
+    ) -> None:
+        """Move onto a version, with this ``share`` of what is unsent, and with the updates that are
+        ``unmerged`` in it. ``carried`` scales the progress once more, and not the residual.
+        """
         self._make_room(model.size)
-        for run, reference in self._references():
-            self.vector[run] = model[run] + np.float32(share) * (self.vector[run] - reference)
+        after = _sums(model, unmerged)
+        for (run, reference), (_, start) in zip(self._references(), after, strict=True):
+            self.vector[run] = start + np.float32(share * carried) * (self.vector[run] - reference)
             if share < 1:
                 self._residual[run] = np.float32(share) * self._residual[run]
-        self.model, self._sent = model, []
+        self.model, self._sent = model, list(unmerged)
 
     def make_update(
         self,
@@ -137,10 +146,15 @@ class LocalModel:
 
     def _references(self) -> Iterator[tuple[slice, Vector]]:
         """Return the reference a block at a time; a block is the caller's own."""
-        sent = [each.parts() for each in self._sent]
-        for run in codec.runs(self.size):
-            reference = self.model[run].copy()
-            for parts in sent:
-                for _, places, values in islice(parts, 1):
-                    reference[... if places is None else places] += values
-            yield run, reference
+        return _sums(self.model, self._sent)
+
+
+def _sums(model: Vector, deltas: Sequence[codec.Decoded]) -> Iterator[tuple[slice, Vector]]:
+    """Yield ``model + Σ deltas`` a block at a time."""
+    sent = [each.parts() for each in deltas]
+    for run in codec.runs(model.size):
+        block = model[run].copy()
+        for parts in sent:
+            for _, places, values in islice(parts, 1):
+                block[... if places is None else places] += values
+        yield run, block

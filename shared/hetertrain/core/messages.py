@@ -28,6 +28,8 @@ STANDBY = "standby"
 """What a node does that rests until its next turn."""
 GATEWAY_ROLE = "edge"
 """What a gateway's certificate says of it, and its heartbeat."""
+NO_UPDATE = -1
+"""In place of an update's number."""
 DETAIL_CHARACTERS_MAX = 512
 ASSIGNED_MAX = 16
 """The jobs that a vehicle may choose among."""
@@ -176,6 +178,16 @@ class NodeState(Message):
     """A ``Need``; None: it takes no turns."""
     votes: tuple[Count, Count] | None = None
     """Of a gateway: how many nodes of its cell can train, and how many of them still improve."""
+    awaits: Annotated[int, Field(ge=NO_UPDATE, lt=1 << 62)] | None = None
+    """Number of its oldest acknowledged update without a ``Receipt``, or ``NO_UPDATE``; None: it is
+    too old to know receipts."""
+    older: Count = 0
+    """Of a gateway: how many of its active nodes are too old to know receipts."""
+
+    @property
+    def num_older(self) -> int:
+        """How many of the training nodes that it stands for get no receipts."""
+        return self.active if self.awaits is None else min(self.older, self.active)
 
     @property
     def evaluates(self) -> bool:
@@ -299,11 +311,26 @@ class Verdict(Message):
     measured: float | None = None
     """What was over a limit; None: nothing was."""
     limit: float | None = None
+    has_receipt: bool = False
+    """This aggregator also says which version holds what it accepts."""
 
     @property
     def is_refusal(self) -> bool:
         """Whether it was not merged, now or before."""
         return self.outcome not in (Outcome.MERGED, Outcome.DUPLICATE)
+
+
+@message(30)
+class Receipt(Message):
+    """Tells a node the first version that holds its contents up to ``seq``. It goes out before that
+    version, so it cannot wait for the disk as a verdict does, and acknowledges nothing.
+    """
+
+    node: Name
+    seq: Count
+    version: Count
+    local: Count = 0
+    """As in ``ModelContent``."""
 
 
 @message(6)

@@ -52,6 +52,8 @@ LATE_DAMPING = 0.5
 HOLD_SECONDS = 3600.0
 """The longest that a node waits for a version, whatever happens to its aggregator."""
 SSP_CLOCK_BOUND = 3
+OLDER_GATHER_MAX = 0.2
+"""Bounds ``cut_gather`` while nodes without receipts train: each delay makes them repeat work."""
 
 HEARTBEATS_PER_SECOND, HEARTBEAT_SECONDS_MAX = 1000, 600.0
 """A large fleet speaks less often: so many heartbeats are what one listener can take beside other
@@ -72,10 +74,10 @@ class SyncPolicy:
     name: str = "sap"
     cut_fraction: float = 0.25
     """A cut needs updates from this share of the active nodes (at least one)."""
-    cut_gather: float = 0.2
+    cut_gather: float = 0.5
     """A cut that has enough waits for this share of the time since the last one, or for all active
-    nodes. Nodes that are alike report at about the same time: one after another, their updates
-    would move the model too far."""
+    nodes. Nodes pace themselves by the versions, so those that are alike fall into step, and fewer
+    versions are broadcast. A gateway waits for this share of its last batch's flight."""
     cut_seconds: float = 2.0
     """A cut comes at the latest this long after the first update of a version."""
     sync_seconds: float | None = 20.0
@@ -124,6 +126,13 @@ class SyncPolicy:
         It is no field, because older nodes could not verify a signed model with one more.
         """
         return SSP_CLOCK_BOUND if self.name == "ssp" else None
+
+    @property
+    def awaits_merge(self) -> bool:
+        """Whether a node keeps its unmerged updates and paces itself by them (``unmerged``). The
+        other schemes stay as they were published. No field either, for the same reason.
+        """
+        return self.name == "sap" and not self.hold_after_update
 
     def period_seconds(self, bits_per_second: float, size: int) -> float:
         """Return the least time between two messages of a model of ``size`` on such a link.

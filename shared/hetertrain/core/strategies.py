@@ -18,6 +18,8 @@ from hetertrain.core.layout import Vector
 from hetertrain.text import printable, suggestion
 
 State = dict[str, NDArray[Any]]
+AUTO = "auto"
+"""The default, which depends on how the fleet attends (``aggregation.fleet_step``)."""
 PROXIMAL_MU = 0.1
 """FedProx's default."""
 
@@ -92,13 +94,14 @@ class FedYogi(FedAdam):
 
 
 BUILT_IN: dict[str, type[FedAvgM | FedAdam] | None] = {
+    AUTO: None,
     "fedavg": None,
     "fedavgm": FedAvgM,
     "fedadam": FedAdam,
     "fedyogi": FedYogi,
     "fedprox": None,
 }
-"""The server optimiser of each strategy; None: the mean is applied as it is."""
+"""The server optimiser of each strategy; None: it has no class, and no options of its own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +144,7 @@ class StrategyConfig:
     @property
     def has_optimizer(self) -> bool:
         """Whether the server does more than apply the mean."""
-        return self.is_custom or BUILT_IN[self.name] is not None
+        return self.name == AUTO or self.is_custom or BUILT_IN[self.name] is not None
 
     def build(self) -> Strategy:
         """Build the server optimiser. A custom one is imported, and may raise anything."""

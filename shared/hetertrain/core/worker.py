@@ -12,14 +12,16 @@ sends itself.
                        FLUSHING --flush published, or nothing to flush--> HOLDING
 
 When a version arrives, the node rebases at its next step boundary: unsent progress survives
-(``local_model``). A node that is dismissed, or has taken its turn, publishes what it has and trains
-no more until it is invited (``turns``).
+(``local_model``), and so do updates that the version lacks, which also set the pace (``unmerged``).
+A node that is dismissed, or has taken its turn, publishes what it has and trains no more until it
+is invited (``turns``).
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from math import ceil, inf
 
 import numpy as np
 
@@ -33,6 +35,7 @@ from hetertrain.core.messages import (
     Outcome,
     Pull,
     Reason,
+    Receipt,
     Sync,
     TrainCommand,
     Trained,
@@ -40,6 +43,7 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.core.policy import (
+    BUDGET_SHARE,
     HOLD_SECONDS,
     LATE_DAMPING,
     PERIODS_MAX,
@@ -48,6 +52,8 @@ from hetertrain.core.policy import (
 )
 from hetertrain.core.retry import RetryDelay
 from hetertrain.core.tiers import Tier
+from hetertrain.core.turns import TURN_STEPS
+from hetertrain.core.unmerged import Unmerged
 
 SLICE_SECONDS = 0.25
 """How much training is ordered at a time; a step boundary is at most one step away in any case."""
@@ -57,6 +63,11 @@ UNSENT_SECONDS_MAX = 300.0
 """Training pauses when so much of it waits for the link."""
 FRESH_LAG = 16
 """Unsent progress that is further behind is discounted by its staleness."""
+SETTLE_PERIODS = 0.6
+"""A node trains on the version with its last update for this share of its period at least."""
+CARRIED_PERIODS = 1.5
+"""Of what a node learns while it waits for that version, so many periods' worth is kept. The rest
+is mostly drift towards its own data."""
 
 
 class State(StrEnum):
@@ -92,7 +103,7 @@ class Dismissed:
     """Publish what there is, and rest."""
 
 
-Notice = Sync | Pull | Invited | Dismissed
+Notice = Sync | Pull | Receipt | Invited | Dismissed
 Event = Model | Trained | TrainerReplaced | Verdict | NotStored | Notice | Tick
 
 
@@ -140,7 +151,11 @@ class Worker:
     num_updates: int = 0
     num_steps: int = 0
     local: LocalModel = field(default_factory=LocalModel)
+    unmerged: Unmerged = field(default_factory=Unmerged)
     is_dismissed: bool = False
+    _fills_link: bool = False
+    """The last update was cut to the link's budget. What follows is mostly the rest of the same
+    work, so it does not wait for a version."""
     _invited: Invited = field(default_factory=Invited)
     _weights: WeightPolicy = field(default_factory=WeightPolicy)
     _learnt_on: int = -1
@@ -180,6 +195,7 @@ class Worker:
         match event:
             case Model():
                 self._note_model(event)
+                self.unmerged.on_model(event, now)
             case Trained():
                 self._take_progress(event)
             case TrainerReplaced():
@@ -189,7 +205,7 @@ class Worker:
                 self._settle(event, now)
             case NotStored():
                 self._take_back(now)
-            case Sync() if self.is_dismissed or self._invited.steps is not None:
+            case Sync() if self._sits_out(event):
                 return Ready(flushed=event.sync)
             case Tick():
                 pass
@@ -201,8 +217,17 @@ class Worker:
             return Ready(interrupt=interrupt)
         return self._at_boundary(now)
 
+    def _sits_out(self, sync: Sync) -> bool:
+        """Tell whether the node only answers a synchronisation: it takes turns, or its flush would
+        miss the deadline.
+        """
+        is_far = self.unmerged.delay_seconds > sync.deadline_seconds
+        return self.is_dismissed or self._invited.steps is not None or is_far
+
     def _take_notice(self, notice: Notice, now: float) -> None:
         match notice:
+            case Receipt():
+                self.unmerged.on_receipt(notice, now)
             case Sync():
                 self._begin_flush(notice, now)
             case Pull():
@@ -257,7 +282,7 @@ class Worker:
     def _should_interrupt(self, now: float) -> bool:
         if self.is_dismissed:
             return True
-        is_pulled = self._is_pulled and self._invited.steps is None
+        is_pulled = self._is_pulled and self._invited.steps is None and now >= self._ready_at()
         is_asked = self.state is State.FLUSHING or is_pulled
         can_answer = is_asked and self.in_flight is None
         must_hold = self.state is State.FLUSHING and self.policy.hold_at_sync
@@ -295,6 +320,7 @@ class Worker:
         """
         update, self.in_flight = self.in_flight, None
         self._store_delay = RetryDelay()
+        self.unmerged.on_verdict(verdict)
         if verdict.is_refusal and self.state is State.HOLDING and self._sync is None:
             self._resume()
         if verdict.outcome is not Outcome.REJECTED:
@@ -325,6 +351,7 @@ class Worker:
         update, self.in_flight = self.in_flight, None
         assert update is not None, "it was just made"
         self.next_seq = update.seq
+        self.unmerged.drop(update.seq)
         self.num_updates -= 1
         self._steps_unsent += update.steps
         self.local.learn(codec.parse(update.payload, self.local.size))
@@ -357,7 +384,7 @@ class Worker:
         if self._pauses or (self.state is not State.TRAINING and not trains_on):
             retry_at = self._store_at if now < self._store_at else None
             return Ready(publish, flushed, wake_at=self._hold_until or retry_at)
-        return Ready(publish, flushed, self._train())
+        return Ready(publish, flushed, self._train(now))
 
     @property
     def _pauses(self) -> bool:
@@ -370,7 +397,11 @@ class Worker:
     def _rebase(self, now: float) -> None:
         """Move onto the pending model, carrying the unsent progress."""
         model, self._pending = self._pending, None
+        is_merged = self.unmerged.forget_merged(now)
         if model is None:
+            if is_merged:  # The receipt came after its version.
+                self.local.rebase(self.local.model, unmerged=self.unmerged.deltas)
+                self._must_restart = True
             return
         checkpoint = model.checkpoint
         ends_hold = self._sync is None or model.sync == self._sync
@@ -378,7 +409,8 @@ class Worker:
         before = self._discount(self._learnt_on)
         self.version, self.run_id = model.version, model.config.run_id
         share = min(1.0, self._discount(self._learnt_on) / before) if self._steps_unsent else 1.0
-        self.local.rebase(checkpoint.vector, share)
+        carried = self._carried_share() if is_merged else 1.0
+        self.local.rebase(checkpoint.vector, share, self.unmerged.deltas, carried)
         self._has_sent, self._refused_until = False, 0.0
         is_first = self._integers.shape != checkpoint.integers.shape
         integers = checkpoint.integers
@@ -396,6 +428,15 @@ class Worker:
         if self.state is State.JOINING or (self.state is State.HOLDING and ends_hold):
             self._resume()
 
+    def _carried_share(self) -> float:
+        """Return what is kept of the progress made while the last update was on its way; a turn's
+        worth of steps at least, which is too little to drift.
+        """
+        delay, seconds = self.unmerged.delay_seconds, CARRIED_PERIODS * self._period_seconds()
+        if self._fills_link or delay <= seconds or self._steps_unsent <= TURN_STEPS:
+            return 1.0
+        return max(seconds / delay, TURN_STEPS / self._steps_unsent)
+
     def _resume(self) -> None:
         self.state = State.TRAINING
         self._sync = None
@@ -409,14 +450,27 @@ class Worker:
             return False
         if self.is_dismissed or self._invited.steps is not None:
             return self.is_dismissed and not self._is_late
+        if now < self._ready_at():
+            return False
         if self._is_pulled:
             return True
         policy = self.policy
         if policy.pace_steps is not None and self._steps_unsent >= policy.pace_steps:
             return True
-        if policy.pace_seconds is None:
-            return False
-        return now >= self._published_at + self._period_seconds()
+        return now >= self._paced_at()
+
+    def _paced_at(self) -> float:
+        """Return when the policy's pace in seconds asks for the next update."""
+        if self.policy.pace_seconds is None:
+            return inf
+        return self._published_at + self._period_seconds()
+
+    def _ready_at(self) -> float:
+        """Return when the earlier updates allow the next. A pace in steps may be far shorter than
+        the period, so only the delay then says how long to train on the new version.
+        """
+        seconds = 0.0 if self.policy.pace_steps else SETTLE_PERIODS * self._period_seconds()
+        return self.unmerged.ready_at(seconds, waits=not self._fills_link)
 
     def _may_publish(self, now: float) -> bool:
         """Tell whether there is progress, all that it is weighed by, room to store it, and an
@@ -461,6 +515,10 @@ class Worker:
             covers=self._covers,
             payload=encoded.payload,
         )
+        if self.policy.awaits_merge:
+            self.unmerged.add(update, encoded.decoded, now, is_timed=not self.is_dismissed)
+            airtime = self.tier.seconds_for(len(update.payload))
+            self._fills_link = restarts and 2 * airtime > BUDGET_SHARE * self._period_seconds()
         self.next_seq += 1
         self.num_updates += 1
         self.in_flight, self._has_sent = update, True
@@ -469,12 +527,19 @@ class Worker:
         self._is_pulled = False
         return update
 
-    def _train(self) -> TrainCommand:
-        steps = max(1, round(SLICE_SECONDS / max(self._step_seconds, 1e-6)))
+    def _train(self, now: float) -> TrainCommand:
+        seconds, left = SLICE_SECONDS, max(self._ready_at(), self._paced_at()) - now
+        if 0 < left < seconds:  # Nodes that are alike then stay in step.
+            seconds = left + self._step_seconds / 2
+        steps = max(1, round(seconds / max(self._step_seconds, 1e-6)))
         if self._invited.steps is not None:
             steps = max(1, min(steps, self._invited.steps - self._turn_steps))
-        elif self.policy.pace_steps is not None:
+        elif self.policy.pace_steps is not None and now >= self._ready_at():
             steps = max(1, min(steps, self.policy.pace_steps - self._steps_unsent))
+        elif self.policy.pace_steps is not None:
+            # No update can leave for now, so single steps would only keep the agent busy.
+            waiting = ceil(min(steps, (self._ready_at() - now) / max(self._step_seconds, 1e-6)))
+            steps = max(waiting, min(steps, self.policy.pace_steps - self._steps_unsent))
         command = TrainCommand(
             steps=steps,
             is_fresh=self._is_fresh,

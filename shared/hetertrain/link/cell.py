@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.events import NodeGone
-from hetertrain.core.messages import Content, Flushed, NodeState, Sync, Verdict
+from hetertrain.core.messages import Content, Flushed, NodeState, Receipt, Sync, Verdict
 from hetertrain.errors import TransportError
 from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
@@ -89,6 +89,11 @@ class Cell:
         """Acknowledge a content; what the verdict says is durable by now."""
         self.note(verdict)
         self._apply(self.downlink.answer(verdict, now), now)
+
+    def send_receipts(self, receipts: Iterable[Receipt], now: float) -> None:
+        """Tell nodes which version holds their work."""
+        for receipt in receipts:
+            self._apply(self.downlink.send_receipt(receipt, now), now)
 
     def acknowledge(self, report: EvaluationReport, now: float) -> None:
         """Acknowledge results of an evaluation."""

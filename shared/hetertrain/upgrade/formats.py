@@ -2,17 +2,18 @@
 
 Numbers only grow, and none is used twice. These are taken:
 
-=================  ==========  ==========  ==========
-what               9092b99     9600e20     2f97f46
-=================  ==========  ==========  ==========
-folder             1 (no file) 2 (no file) 3
-model file         2           1           3
-codec              1 and 2     1           1; next: 3
-control database   0006        0001        from 0007
-=================  ==========  ==========  ==========
+=================  ==========  ==========  ==========  ==========
+what               9092b99     9600e20     2f97f46     since
+=================  ==========  ==========  ==========  ==========
+node's folder      1 (no file) 2 (no file) 3           3; next: 5
+job's folder       1 (no file) 2 (no file) 3           4
+model file         2           1           3           3
+codec              1 and 2     1           1           1; next: 3
+control database   0006        0001        0012        from 0012
+=================  ==========  ==========  ==========  ==========
 
-Raise ``FOLDER_FORMAT`` whenever a file without a number of its own changes in a way that the
-release before would take for damage.
+Raise a folder's format whenever a file without a number of its own changes in a way that the
+release before would take for damage. A job's format 4 has the attendance in its journal's cuts.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from hetertrain.storage.files import write_whole
 from hetertrain.storage.notes import seal, unseal
 
 FOLDER_FILE, FOLDER_FORMAT = "format", "hetertrain-state-3"
+JOB_FOLDER_FORMAT = "hetertrain-state-4"
 MODEL_FORMAT, OLD_MODEL_FORMAT = "hetertrain-3", "hetertrain-2"
 MODEL_FORMATS = ("hetertrain-1", OLD_MODEL_FORMAT, MODEL_FORMAT)
 OLD_INBOX, OLD_OUTBOX, OLD_CODEC = "inbox.db", "outbox.db", 2
@@ -37,15 +39,15 @@ _VECTOR_KINDS = {"model.frame": (18,), "progress.frame": (54,), "residual.frame"
 
 def check_folder(directory: Path) -> None:
     """Raise ``FormatError`` if a folder of state says that it has another format."""
-    if (found := _stamp_of(directory)) not in (None, FOLDER_FORMAT):
+    if (found := _stamp_of(directory)) not in (None, FOLDER_FORMAT, JOB_FOLDER_FORMAT):
         raise FormatError.of(directory, f"format {found}")
 
 
-def stamp_folder(directory: Path) -> None:
+def stamp_folder(directory: Path, name: str = FOLDER_FORMAT) -> None:
     """Note a folder's format. A full disk keeps no part from starting: the next start notes it."""
-    if _stamp_of(directory) != FOLDER_FORMAT:
+    if _stamp_of(directory) != name:
         with suppress(StoreError):
-            write_whole(directory / FOLDER_FILE, (seal(FOLDER_FORMAT).encode(),))
+            write_whole(directory / FOLDER_FILE, (seal(name).encode(),))
 
 
 def _stamp_of(directory: Path) -> str | None:

@@ -27,6 +27,7 @@ from hetertrain.core.messages import (
     PartialSums,
     Pull,
     Reason,
+    Receipt,
     Sync,
     Update,
     Verdict,
@@ -216,6 +217,13 @@ class Downlink:
         self._publish(topics.inbox(node), Pull())
         return self.tick(now)
 
+    def send_receipt(self, receipt: Receipt, now: float) -> DownlinkReady:
+        """Tell a node which version holds its work, unless it is too old to know such messages."""
+        state = self.nodes.get(receipt.node)
+        if state is not None and state.awaits is not None:
+            self._publish(topics.inbox(receipt.node), receipt)
+        return self.tick(now)
+
     def answer(self, verdict: Verdict, now: float) -> DownlinkReady:
         """Acknowledge a content; call it only when what the verdict says is durable."""
         self._verdicts[verdict.node] = verdict
@@ -233,7 +241,7 @@ class Downlink:
             room_bytes = (self.broadcaster.packet_bytes_max or PACKET_BYTES) // 2
             longest = max(len(node) + SEQ_BYTES for node, _ in verdict.known)
             verdict = replace(verdict, known=verdict.known[: room_bytes // longest])
-        self._publish(topics.inbox(verdict.node), verdict)
+        self._publish(topics.inbox(verdict.node), replace(verdict, has_receipt=True))
 
     def received(self, topic: str, frame: bytes, now: float) -> DownlinkReady:
         """A frame arrived; a bad one becomes a ``FrameRefused``."""

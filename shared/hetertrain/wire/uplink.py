@@ -31,6 +31,7 @@ from hetertrain.core.messages import (
     ModelContent,
     NodeState,
     Pull,
+    Receipt,
     Sync,
     TierConfirmed,
     Verdict,
@@ -56,7 +57,9 @@ from hetertrain.wire.transfer import Sender, chunk_bytes_for
 HEARTBEAT_SECONDS = 2.0
 EARLY_MAX = 6
 """So many differences wait for the model that they apply to: they take less than a model does."""
-Heard = Model | Sync | Pull | JobOrder | Assignment | Verdict | Tier | Fetched | Invitation | Call
+Heard = (
+    Model | Sync | Pull | JobOrder | Assignment | Verdict | Tier | Fetched | Invitation | Call
+) | Receipt
 """What concerns the node. A tier: the one that it is in now, whose updates have another byte
 budget.
 """
@@ -428,8 +431,10 @@ class Uplink:
                     self._heartbeat.answered()
                     self._note_return()
                     self._events.append(message)
-            case Sync() | Assignment() | Pull() | Call():
-                if not isinstance(message, Pull):
+            case Receipt() if message.node != self.state.node:
+                raise FrameError("identity", f"it is for {message.node}")
+            case Sync() | Assignment() | Pull() | Call() | Receipt():
+                if not isinstance(message, Pull | Receipt):
                     self._check(message)
                 self._events.append(message)
             case _:
@@ -532,7 +537,8 @@ class Uplink:
             if len(self._early) < EARLY_MAX:
                 self._early[head.base] = content
             return
-        is_newer = self.model is None or head.version > self.model.version
+        held = self.model
+        is_newer = held is None or (head.version, head.local) > (held.version, held.local)
         if head.model == self._digest and head.sync is None and not is_newer:
             return  # Sent again for somebody else of this tier.
         vector, integers, difference = read_model(head, self._model)

@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
+from hetertrain.core.aggregation.fleet_step import Phase, fleet_step, without_momentum
 from hetertrain.core.layout import Marks, Vector
-from hetertrain.core.strategies import FEDAVG, State, StrategyConfig
+from hetertrain.core.strategies import AUTO, FEDAVG, State, StrategyConfig
 from hetertrain.errors import StrategyError
 
 TRIAL_SIZE = 16
@@ -33,12 +34,16 @@ class ServerOptimizer:
             self.state = {}
         self.config = config
 
-    def step(self, before: Vector, delta: Vector, into: Vector) -> None:
-        """Write the next parameters ``into`` a model, and leave its buffers alone.
+    def step(self, before: Vector, delta: Vector, into: Vector, phase: Phase = None) -> None:
+        """Write the next parameters ``into`` a model, and leave its buffers alone. Only the
+        strategy ``auto`` reads the ``phase``; without one, ``into`` keeps the plain step.
 
         Raises:
             StrategyError: the strategy failed, or its result is unusable; nothing has changed.
         """
+        if self.config.name == AUTO:
+            self._fleet_step(before, delta, into, phase)
+            return
         where = np.ones(before.size, np.bool_) if self.buffers is None else self.buffers == 0
         weights = before[where]
         # Sorted, so that the order is the same after a restart.
@@ -53,6 +58,20 @@ class ServerOptimizer:
             raise _failed(self.config, error) from error
         into[where], self.state = result, state
 
+    def _fleet_step(self, before: Vector, delta: Vector, into: Vector, phase: Phase) -> None:
+        """Work in ``into`` and ``delta`` themselves: every job runs this, with the largest models
+        too. Buffers stand there as zeros meanwhile, so that no norm has them.
+        """
+        if phase is None:
+            self.state = without_momentum(self.state)
+            return
+        buffers = np.flatnonzero(() if self.buffers is None else self.buffers)
+        moved = into[buffers]
+        into[:] = before
+        into[buffers] = delta[buffers] = 0
+        self.state = fleet_step(into, delta, self.state, phase)
+        into[buffers] = moved
+
 
 def server_step(
     before: Vector,
@@ -61,9 +80,10 @@ def server_step(
     *,
     variances: NDArray[np.intp] | None = None,
     optimizer: ServerOptimizer | None = None,
+    phase: Phase = None,
 ) -> Vector:
     """Return ``before + server_rate · mean``, with ``variances`` at zero or above. With an
-    ``optimizer``, the parameters are what it makes of the same delta.
+    ``optimizer``, the parameters are what it makes of the same delta in this ``phase``.
 
     Raises:
         StrategyError: as ``ServerOptimizer.step``.
@@ -76,7 +96,7 @@ def server_step(
             delta[run] = server_rate * block
         del block  # Freed before the next one is computed.
     if optimizer is not None and delta is not None:
-        optimizer.step(before, delta, vector)
+        optimizer.step(before, delta, vector, phase)
     if variances is not None:
         vector[variances] = np.maximum(vector[variances], 0.0)
     return vector

@@ -12,15 +12,29 @@ manifest, so gateways need no samples.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
 from typing import Any
 
+from hetertrain.core.aggregation.fleet_step import Apart, Phase, Together
 from hetertrain.core.aggregation.update import Mass, Partial
+from hetertrain.core.events import Attendance
 from hetertrain.core.layout import WHOLE, Range
 from hetertrain.core.policy import EXAMPLES_CAP_MEDIANS, Statistics, WeightPolicy
 
 SMOOTHING = 0.8
+NEWCOMERS_SHARE = 0.2
+"""A cut is part of a first pass if this share of the nodes heard so far is new in it."""
+
+
+@dataclass(frozen=True, slots=True)
+class CutTerms:
+    """What a cut's step depends on, beside its updates: the arguments of ``update.cut``."""
+
+    weights: WeightPolicy
+    fleet_mass: Mass
+    phase: Phase = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +92,47 @@ class FleetStatistics:
         """Return the fleet's examples, of each node ``cap`` at most."""
         samples = self.samples.items()
         return Mass({node: (min(each.examples, cap), each.covers) for node, each in samples})
+
+    def terms(
+        self, partial: Partial, weights: WeightPolicy, cap: int, attendance: Attendance | None
+    ) -> CutTerms:
+        """Return how to cut ``partial``, before it is learnt from; ``cap`` is as for ``mass``.
+
+        Nodes that work without seeing each other's updates correct the same error. So the divisor
+        of a fleet that is together covers, beside the cut's own mass, what its updates have missed.
+        In a first pass all nodes start from the same model, and it covers those still to come too.
+        """
+        fleet = self.mass(cap)
+        if attendance is not None and attendance.is_apart:
+            return CutTerms(weights, fleet, Apart())
+        if attendance is None or attendance.has_older:
+            return CutTerms(weights, fleet)
+        heard, own = Mass(fleet.nodes | partial.mass.nodes), partial.mass.total
+        num_heard, known = len(heard.nodes), heard.total
+        whole = known * max(1.0, attendance.num_active / num_heard)
+        is_first_pass = num_heard - len(fleet.nodes) >= NEWCOMERS_SHARE * num_heard
+        concurrent = whole if is_first_pass else own + self._missed(partial, fleet)
+        least = max(weights.fleet_share * whole, concurrent) if weights.fleet_share else own
+        phase = Together(own / whole, least / whole, is_first_pass)
+        return CutTerms(replace(weights, fleet_share=least / known), heard, phase)
+
+    def _missed(self, partial: Partial, fleet: Mass) -> float:
+        """Return the mass of the other nodes that were merged since an update's base version, as
+        the weighted mean over a partial's updates. Integers add up alike in any order.
+        """
+        merged_at, started_at = Counter[int](), Counter[int]()
+        for node, (mass, _) in fleet.nodes.items():
+            if node not in partial.mass.nodes:
+                merged_at[self.samples[node].version] += mass
+        for item in partial.contributions.values():
+            started_at[item.base_version] += item.mass
+        missed = sum(
+            own * mass
+            for base, own in started_at.items()
+            for version, mass in merged_at.items()
+            if version >= base
+        )
+        return missed / started_at.total()
 
     def skip_to(self, version: int) -> None:
         """Keep all samples where versions were skipped."""

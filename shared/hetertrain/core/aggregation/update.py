@@ -22,6 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain import codec
+from hetertrain.core.aggregation.fleet_step import Phase
 from hetertrain.core.aggregation.server_step import MeanDelta, ServerOptimizer, server_step
 from hetertrain.core.layout import WHOLE, Integers, Range, Vector
 from hetertrain.core.messages import Update
@@ -258,6 +259,7 @@ def cut(
     fleet_mass: Mass | None = None,
     variances: NDArray[np.intp] | None = None,
     optimizer: ServerOptimizer | None = None,
+    phase: Phase = None,
 ) -> Checkpoint:
     """Merge ``partial`` into the next version: ``checkpoint + η · Σ w·delta / Σ mass``.
 
@@ -293,7 +295,12 @@ def cut(
             yield run, step
 
     vector = server_step(
-        checkpoint.vector, mean(), weights.server_rate, variances=variances, optimizer=optimizer
+        checkpoint.vector,
+        mean(),
+        weights.server_rate,
+        variances=variances,
+        optimizer=optimizer,
+        phase=phase,
     )
     integers = checkpoint.integers
     if partial.integers is not None and partial.integers.size:

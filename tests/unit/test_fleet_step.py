@@ -1,0 +1,127 @@
+"""The default strategy: when it applies, and its state through a job's life."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from hetertrain.core.aggregation.fleet_step import EARLY_TURNS, TURNS, VELOCITY, Apart, Together
+from hetertrain.core.aggregation.server_step import ServerOptimizer, server_step
+from hetertrain.core.events import Attendance, CutRecord
+from hetertrain.core.layout import VARIANCE
+from hetertrain.core.policy import SYNC_PRESETS
+from hetertrain.core.strategies import StrategyConfig
+from hetertrain_cloud.aggregator.driver import JobDriver
+from hetertrain_cloud.aggregator.journal import read_record, write_record
+from hetertrain_cloud.aggregator.replay import replay
+from hetertrain_cloud.aggregator.run_id import run_id_at
+from hetertrain_cloud.control.models import order_rollback
+from hetertrain_cloud.options import JobOptions
+from tests.unit.test_job_driver import LAYOUT, NOW, make_versions, start
+
+AUTO = JobOptions().strategy_config()
+SAP = replace(SYNC_PRESETS["sap"], sync_seconds=None)
+
+
+def live(
+    directory: Path, num_versions: int, strategy: StrategyConfig = AUTO, *, is_apart: bool = False
+) -> JobDriver:
+    """Start the job, make versions, and be killed."""
+    driver = start(directory, strategy=strategy, policy=SAP, run_id=run_id_at(NOW, 0))
+    driver.cell.downlink.turns.steps = 8 * is_apart
+    try:
+        make_versions(driver, num_versions)
+        driver.tick(1000.0)
+    finally:
+        driver.store.abandon()
+    return driver
+
+
+def bits(driver: JobDriver) -> tuple[str, dict[str, bytes]]:
+    state = driver.machine.optimizer.state
+    return driver.machine.checkpoint.digest(), {name: state[name].tobytes() for name in state}
+
+
+@pytest.mark.parametrize("is_apart", [False, True])
+def test_crashes_and_a_replay_give_the_same_bits(is_apart: bool, tmp_path: Path) -> None:
+    *_, killed = (live(tmp_path / "killed", num, is_apart=is_apart) for num in (3, 34, 18))
+    whole = live(tmp_path / "whole", 55, is_apart=is_apart)
+    found = replay(tmp_path / "killed", LAYOUT)
+
+    assert bits(killed) == bits(whole)
+    assert (TURNS if is_apart else VELOCITY) in bits(whole)[1]
+    assert (found.is_clean, found.last_version) == (True, 55)
+
+
+@pytest.mark.parametrize("is_apart", [False, True])
+def test_a_rollback_restores_the_state_of_its_version(is_apart: bool, tmp_path: Path) -> None:
+    expected = bits(live(tmp_path, 40, is_apart=is_apart))
+    live(tmp_path, 12, is_apart=is_apart)
+    order_rollback(tmp_path, 40)
+
+    assert expected[1]
+    assert bits(live(tmp_path, 0)) == expected
+    live(tmp_path, 5, is_apart=is_apart)
+    assert replay(tmp_path, LAYOUT).is_clean
+
+
+@pytest.mark.parametrize(
+    ("options", "name"),
+    [
+        ({}, "auto"),
+        ({"strategy_options": {"proximal_mu": 0.1}}, "auto"),
+        ({"strategy": "fedavg"}, "fedavg"),
+        ({"server_rate": 1.0}, "fedavg"),
+        ({"policy": "fedbuff"}, "fedavg"),
+        ({"strategy": "fedprox"}, "fedprox"),
+    ],
+)
+def test_what_a_user_has_chosen_gets_no_momentum_on_top(options: dict, name: str) -> None:
+    assert JobOptions(**options).strategy_config().name == name
+
+
+def test_a_private_job_that_was_stored_with_the_former_default_loads() -> None:
+    assert JobOptions(privacy={"epsilon": 4}, strategy="fedavg").privacy is not None
+    with pytest.raises(ValueError, match="cannot have strategy"):
+        JobOptions(privacy={"epsilon": 4}, strategy="fedadam")
+
+
+@pytest.mark.parametrize("sync", [None, 3])
+@pytest.mark.parametrize("attendance", [None, Attendance(7, is_apart=True)])
+def test_a_cut_is_journalled_with_its_attendance(sync: int | None, attendance: Attendance) -> None:
+    record = CutRecord(5, sync, attendance)
+    assert read_record(bytes(write_record(record)), 4) == record
+
+
+@pytest.mark.parametrize("phase", [Together(1.0, 1.0, is_first_pass=False), Apart()])
+def test_buffers_move_by_the_mean_and_count_in_no_norm(phase: Together | Apart) -> None:
+    def stepped(buffer: float) -> np.ndarray:
+        optimizer = ServerOptimizer(AUTO, np.array([0, 1, VARIANCE], np.uint8))
+        vector, mean = np.array([1, buffer, buffer], np.float32), np.array([0.5, buffer, buffer])
+        for _ in range(EARLY_TURNS + 9):
+            mean[0] *= -1
+            pieces = [(slice(0, 3), mean)]
+            vector = server_step(vector, pieces, 1.0, optimizer=optimizer, phase=phase)
+        return vector
+
+    small, large = stepped(1.0), stepped(512.0)
+
+    assert small[0] == large[0] != 0.5
+    assert large[1:].tolist() == [512 * (EARLY_TURNS + 10)] * 2
+
+
+@pytest.mark.parametrize("phase", [None, Apart()])
+def test_the_velocity_ends_when_the_fleet_parts_or_older_nodes_join(phase: Apart | None) -> None:
+    optimizer, vector = ServerOptimizer(AUTO), np.ones(3, np.float32)
+    together, mean = Together(1.0, 1.0, is_first_pass=False), [(slice(0, 3), np.ones(3))]
+    for _ in range(3):
+        vector = server_step(vector, mean, 1.0, optimizer=optimizer, phase=together)
+    assert VELOCITY in optimizer.state
+
+    after = server_step(vector, mean, 1.0, optimizer=optimizer, phase=phase)
+
+    assert VELOCITY not in optimizer.state
+    assert after.tolist() == (vector + 1).tolist()
