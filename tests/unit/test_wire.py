@@ -457,6 +457,31 @@ def test_a_gateways_own_versions_reach_its_nodes_though_the_number_stays() -> No
     assert talk.node.state.model == talk.aggregator.broadcaster.feeds["t1"].digest
 
 
+@pytest.mark.parametrize("role", ["vehicle", "edge"])
+def test_a_node_that_misses_a_version_with_the_same_values_still_gets_its_number(role: str) -> None:
+    """A loop takes no turns, nor does a gateway. In rounds, all others would wait for it."""
+    talk = Conversation(seed=1, loss=0.0)
+    talk.node.state = replace(talk.node.state, role=role)
+    talk.run(10.0)
+    talk.loss, talk.version = 1.0, 1
+    talk.announce(None)
+    talk.run(2.0)
+    talk.loss = 0.0
+    talk.run(10.0)
+
+    assert [each.version for each in talk.of(Model)] == [0, 1]
+
+
+def test_a_gateways_own_version_arrives_though_its_values_are_the_same() -> None:
+    talk = Conversation(seed=1, loss=0.0)
+    talk.run(10.0)
+    checkpoint = Checkpoint(0, talk.vector.copy(), np.empty(0, np.int64))
+    talk.down(talk.aggregator.announce(Model(checkpoint, CONFIG, local=1), talk.now))
+    talk.run(10.0)
+
+    assert [each.local for each in talk.of(Model)] == [0, 1]
+
+
 def test_a_pull_reaches_its_node() -> None:
     talk = Conversation(seed=1, loss=0.0)
     talk.down(talk.aggregator.pull("n0", talk.now))

@@ -170,8 +170,10 @@ class Broadcaster:
             self._queued[state.node] = None
 
     def _confirm_model(self, feed: TierFeed, state: NodeState, now: float) -> None:
-        """Send a signed head alone to a node that has the right values, but not their version."""
-        if state.need is not None and feed.held is not None and state.version < feed.held.version:
+        """Send a signed head alone to a node that has the right values, but not their version: a
+        node that waits for the next version would wait for ever.
+        """
+        if feed.held is not None and state.version < feed.held.version:
             nothing = payload_head(codec.Decoded(feed.held.vector.size))
             head = self._head(feed.held, feed.digest, None, feed.digest)
             content = SplitBytes(pack_head(head, nothing), memoryview(nothing))
