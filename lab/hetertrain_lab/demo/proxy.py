@@ -15,8 +15,9 @@ PIECE_SECONDS = 0.01
 PIECE_BYTES_MIN, PIECE_BYTES_MAX = 1 << 10, 1 << 16
 BUFFER_BYTES = 16 * 1024
 """Small, so that what is written is soon as slow as the link."""
-CATCH_UP_SECONDS = 0.01
-"""A thread that wakes up to this much too late makes up for it; else each piece would lose rate."""
+CATCH_UP_SECONDS, CATCH_UP_SECONDS_BUSY = 0.01, 0.25
+"""A thread that wakes up to this much too late makes up for it; else each piece would lose rate.
+The second holds after a full piece: more was waiting then, so the link has not been idle."""
 DELAYED_PIECES_MAX = 8192
 """Pieces under way in one direction: over a minute of a full link. Beyond it the sender waits."""
 
@@ -95,12 +96,14 @@ class ShapingProxy:
             else:
                 self.bytes_down += len(piece)
 
-        free_at = time.monotonic()
+        free_at, catch_up_seconds = time.monotonic(), CATCH_UP_SECONDS
         line: _DelayLine | None = None
         try:
-            while piece := source.recv(self._piece_bytes()):
-                if (now := time.monotonic()) > free_at + CATCH_UP_SECONDS:
+            while piece := source.recv(wanted := self._piece_bytes()):
+                if (now := time.monotonic()) > free_at + catch_up_seconds:
                     free_at = now
+                is_full = len(piece) == wanted
+                catch_up_seconds = CATCH_UP_SECONDS_BUSY if is_full else CATCH_UP_SECONDS
                 free_at += 8 * len(piece) / self.bits_per_second
                 time.sleep(max(0.0, free_at - time.monotonic()))
                 if line is None and self.round_trip_seconds > 0:
