@@ -10,57 +10,221 @@ import numpy as np
 import pytest
 
 from hetertrain.errors import HetertrainError, StoreError
-from hetertrain_lab.bench.harness import Bench
-from hetertrain_lab.bench.rivals import Contest, _winners, compare
-from hetertrain_lab.rivals import virtual
-from hetertrain_lab.rivals.course import Course, Finish, Node, Referee, Work
-from hetertrain_lab.rivals.learner import initial_weights
+from hetertrain_lab.bench import rivals
+from hetertrain_lab.bench.harness import Bench, tables
+from hetertrain_lab.bench.rivals import Contest, compare
+from hetertrain_lab.rivals import simulated, tuning, virtual
+from hetertrain_lab.rivals.course import FLEETS, Course, Finish, Node, Referee, Setting
+from hetertrain_lab.rivals.learner import initial_weights, is_right
 from hetertrain_lab.rivals.race import Race
 from hetertrain_lab.rivals.records import recorded
+from hetertrain_lab.rivals.search import Found, search
 
 LABELS = np.arange(400) % 10
 DATA = (255 * np.eye(10, dtype=np.uint8)[LABELS], LABELS)
-COURSE = Course((Node(0.02, 1e6), Node(0.04, 1e7)), DATA, DATA, 0.9)
+COURSE = Course((Node(0.02, 1e6), Node(0.04, 1e7, 0.5)), DATA, DATA, 0.9)
 MODEL_BYTES = COURSE.initial(1).nbytes
+FEDAVG = Setting("FedAvg", {"learning_rate": 0.2, "round_steps": 50})
+SAP = Setting("sap", {"learning_rate": 0.2})
+FEDBUFF = Setting("fedbuff", tuning.FEDBUFF)
+SIDES = {
+    "hetertrain": [Finish(10, 2)],
+    "FedAvg": [Finish(60, 200)],
+    "FedAvgM": [Finish(30, 100, round_slowdown=1.2)],
+    "FedAdam": [Finish()],
+    "leanest": [Finish(90, 8)],
+    "fedbuff": [Finish(20, 4)],
+}
+
+
+def ratios(**changes: list[Finish]) -> dict[str, float | None]:
+    return {k: v for k, v in compare(SIDES | changes).items() if k.startswith("times_")}
 
 
 def test_the_model_has_the_documented_size() -> None:
     assert initial_weights(784, 0).size == 101_770
 
 
-def test_each_ratio_is_against_flowers_best_for_it() -> None:
-    found = compare(Finish(10, 2), [Finish(30, 100), Finish(90, 8), Finish()])
-    assert (found["times_sooner"], found["times_fewer_bytes"]) == (3, 4)
+def test_far_is_mixed_with_round_trips_that_follow_neither_processors_nor_links() -> None:
+    far = FLEETS["far"]
+    assert tuple(replace(node, round_trip_seconds=0.0) for node in far) == FLEETS["mixed"]
+    values = np.array([(n.round_trip_seconds, n.step_seconds, n.bits_per_second) for n in far])
+    assert (values[:, 0].min(), values[:, 0].max()) == pytest.approx((0.1, 1.5))
+    assert np.abs(np.corrcoef(np.log(values).T)[0, 1:]).max() < 0.3
 
 
-@pytest.mark.parametrize(("ours", "theirs"), [(Finish(), Finish(1, 1)), (Finish(1, 1), Finish())])
-def test_a_missed_target_gives_no_ratio(ours, theirs) -> None:
-    found = compare(ours, [theirs])
-    assert found["times_sooner"] is found["times_fewer_bytes"] is None
+def test_each_ratio_is_against_the_baseline_that_it_names() -> None:
+    assert ratios() == {
+        "times_sooner": 3,
+        "times_sooner_than_planned": 2.5,
+        "times_sooner_than_fedavg": 6,
+        "times_sooner_than_fedbuff": 2,
+        "times_fewer_bytes": 4,
+        "times_fewer_bytes_than_soonest": 50,
+    }
+
+
+def test_our_unfinished_runs_count_against_us() -> None:
+    assert ratios(hetertrain=[Finish(1, 1), Finish(), Finish(30, 8)])["times_sooner"] == 1
+    assert set(ratios(hetertrain=[Finish(1, 1), Finish(), Finish()]).values()) == {None}
+
+
+def test_an_unfinished_baseline_gives_no_ratio_and_is_counted() -> None:
+    found = compare(SIDES | {"leanest": [Finish()], "FedAvg": [Finish()]})
+    assert found["times_fewer_bytes"] is found["times_sooner_than_fedavg"] is None
+    assert found["unfinished_runs"] == 3
 
 
 def test_a_diverged_model_reaches_no_target() -> None:
     assert not Referee(replace(COURSE, target=0.01)).is_finish(COURSE.initial(1) * np.nan, 1.0)
 
 
-def test_a_virtual_round_waits_for_its_slowest_node_and_counts_both_ways() -> None:
-    easy = replace(COURSE, target=0.0)
-    finish = virtual.fedavg(easy, Work("steps", 50), 0.2, 1, seconds_max=60, best=Finish())
-    assert finish.seconds == pytest.approx(50 * 0.04 + 8 * MODEL_BYTES / 1e7)
-    assert finish.megabytes == pytest.approx(4 * MODEL_BYTES / 1e6)
+def test_the_referee_stops_early_without_changing_a_verdict(monkeypatch) -> None:
+    monkeypatch.setattr("hetertrain_lab.rivals.course.SCORED_IMAGES", 7)
+    weights = COURSE.initial(1)
+    accuracy = is_right(weights, COURSE.test_pixels, LABELS).mean()
+    assert Referee(replace(COURSE, target=accuracy)).is_finish(weights, 1.0)
+    assert not Referee(replace(COURSE, target=accuracy + 0.001)).is_finish(weights, 1.0)
 
 
-def test_flower_is_tuned_for_time_and_for_bytes_apart() -> None:
-    short, middle, long, longer = ((Work("steps", steps), 0.1) for steps in (1, 2, 3, 4))
-    found = {longer: Finish(9, 2), middle: Finish(), long: Finish(8, 2), short: Finish(3, 50)}
-    assert _winners(found) == [short, long]
+def test_a_virtual_round_waits_for_its_slowest_node_and_its_round_trip() -> None:
+    one_way = 8 * MODEL_BYTES / 1e7 + 0.25
+    finish = virtual.flower(COURSE, FEDAVG.changed(round_steps=1), 1, 60)
+    rounds = round(finish.megabytes * 1e6 / (4 * MODEL_BYTES), 6)
+    assert rounds > 1
+    assert rounds.is_integer()
+    # The clock starts after the first download.
+    assert finish.seconds == pytest.approx(rounds * (0.04 + 2 * one_way) - one_way)
 
 
-def test_what_is_chosen_for_flower_reaches_the_target(tmp_path) -> None:
-    contest = Contest(Bench(directory=tmp_path, is_quick=True), "equal", COURSE)
-    work, rate = contest.choose_for_flower()[0]
-    assert isfinite(virtual.fedavg(COURSE, work, rate, 1, seconds_max=60, best=Finish()).seconds)
-    assert isfinite(contest.shared_model_seconds())
+def test_a_deadline_leaves_room_for_transfers_and_the_round_trip() -> None:
+    setting = Setting("FedAvg", {"deadline_seconds": 5})
+    assert setting.round_steps(Node(0.1, 8e6, 1.0), 1_000_000) == 20
+    assert setting.round_steps(Node(0.1, 1e6), 1_000_000) == 1
+
+
+def test_a_search_for_bytes_counts_a_share_of_the_last_round() -> None:
+    setting = FEDAVG.changed(round_steps=1)
+    course = replace(COURSE, nodes=(Node(0.02, 1e6, 1.0),) * 2)  # Each round is scored.
+    whole = virtual.flower(course, setting, 1, 60).megabytes
+    share = virtual.flower_bytes(course, setting, 1, 60, inf).megabytes
+    assert whole - 4 * MODEL_BYTES / 1e6 < share <= whole
+    assert virtual.flower_bytes(course, setting, 1, 60, 0.0) == Finish()
+
+
+@pytest.mark.parametrize(
+    ("setting", "expected"),
+    [
+        (Setting("FedAvg", {}), [0.8, -0.2]),
+        (Setting("FedAvgM", {"server_momentum": 0.7, "server_learning_rate": 2.0}), [0.902, -0.25]),
+        (
+            Setting("FedAvgM", {"server_momentum": 0.0, "server_learning_rate": 1.4}),
+            [0.8656, 0.008],
+        ),
+        (
+            Setting("FedAdam", {"eta": 0.05, "tau": 0.001, "beta_1": 0.7, "beta_2": 0.99}),
+            [0.873444, -0.864617],
+        ),
+    ],
+    ids=repr,
+)
+def test_a_virtual_server_computes_what_flower_does(setting, expected) -> None:
+    """The expected values are from ``aggregate_fit`` of Flower 1.42.0."""
+    server = virtual.Server(setting, np.float32([1.0, -1.0]))
+    models = [server.step(np.float32(mean)) for mean in ([0.9, -0.5], [0.7, -0.6], [0.8, -0.2])]
+    assert models[-1].dtype == np.float32
+    assert models[-1] == pytest.approx(expected, abs=1e-5)
+
+
+def test_a_search_climbs_each_ladder_and_names_an_edge() -> None:
+    def cost(setting: Setting, _seed: int, _limit: float) -> float:
+        return 10 + (setting.values["a"] - 2) ** 2 - setting.values["b"]
+
+    found = search(Setting("", {"a": 4, "b": 0}), {"a": range(6), "b": range(3)}, (1, 2), cost)
+    assert (found.setting.values, found.cost, found.edges) == ({"a": 2, "b": 2}, 8, ("b",))
+
+
+@pytest.mark.parametrize("start", [0, 1])
+def test_a_setting_that_misses_the_target_on_one_seed_never_wins(start) -> None:
+    def cost(setting: Setting, seed: int, _limit: float) -> float:
+        return 100 if setting.values["a"] else (1, inf)[seed - 1]
+
+    found = search(Setting("", {"a": start}), {"a": (0, 1)}, (1, 2), cost)
+    assert found.setting.values == {"a": 1}
+
+
+def test_a_candidate_that_is_behind_on_one_seed_gets_no_other() -> None:
+    calls = []
+
+    def cost(setting: Setting, seed: int, limit: float) -> float:
+        calls.append((setting.values["a"], seed, limit))
+        return 10 + 10 * setting.values["a"]
+
+    search(Setting("", {"a": 0}), {"a": (0, 1)}, (1, 2), cost)
+    assert calls[2:] == [(1, 1, pytest.approx(10.5))]
+
+
+@pytest.mark.parametrize("setting", [SAP, FEDBUFF], ids=repr)
+def test_the_simulator_trains_the_learner_until_the_target_or_the_limit(setting) -> None:
+    finish = simulated.policy(COURSE, setting, 1, 60)
+    assert finish.seconds < 60
+    assert simulated.policy(COURSE, setting, 1, finish.seconds / 2) == Finish()
+
+
+def test_a_second_benchmark_repeats_only_our_side(tmp_path, monkeypatch) -> None:
+    ran: list[tuple[str, int]] = []
+
+    def trial(_course: Course, setting: Setting, seed: int, *_limits: float) -> Finish:
+        ran.append((setting.scheme, seed))
+        return Finish(10.0, 5.0)
+
+    def race(self: Race, *_: object) -> Finish:
+        return trial(COURSE, self._setting, self._seed)
+
+    def flower(self: Race, _python: Path, _seconds: float, await_start) -> Finish:
+        await_start()
+        return race(self)
+
+    for name in ("flower", "flower_bytes", "shared_model"):
+        monkeypatch.setattr(virtual, name, trial)
+    monkeypatch.setattr(simulated, "policy", trial)
+    monkeypatch.setattr(Race, "flower", flower)
+    monkeypatch.setattr(rivals, "STAGGER_SECONDS", 0.0)
+    monkeypatch.setattr(Race, "hetertrain", race)
+    monkeypatch.setattr(rivals, "flower_python", Path)
+    monkeypatch.setattr(rivals, "fashion", lambda _part: DATA)
+    bench = Bench(directory=tmp_path)
+
+    assert rivals.baselines(bench)["mixed"]["times_sooner"] is None
+    assert {scheme for scheme, _ in ran} == {*tuning.STRATEGIES, "fedbuff", "shared"}
+    ran.clear()
+    results = rivals.run(bench)
+
+    assert {scheme for scheme, _ in ran} == {"sap"}
+    assert {row["seed"] for row in results["runs"]}.isdisjoint(tuning.SEEDS)
+    assert all(row["reused"] == (row["side"] != "hetertrain") for row in results["runs"])
+    assert [results[fleet]["times_sooner"] for fleet in FLEETS] == [1, 1, 1]
+    assert tables("rivals", results)
+
+
+def test_a_race_that_fails_ends_those_that_wait_for_it(tmp_path, monkeypatch) -> None:
+    def flower(self: Race, _python: Path, _seconds: float, await_start) -> Finish:
+        if self._seed == rivals.SEEDS[-1]:
+            raise HetertrainError("server ended")
+        await_start()
+        return Finish(1.0, 1.0)
+
+    monkeypatch.setattr(Race, "flower", flower)
+    monkeypatch.setattr(rivals, "flower_python", Path)
+    side = rivals.Side("mixed", "FedAvg", Found(FEDAVG.changed(round_steps=500), (1.0,), 1, ()))
+    with pytest.raises(HetertrainError, match="server ended"):
+        Contest(Bench(directory=tmp_path), {"mixed": COURSE}).race_baselines([side])
+    assert not list(tmp_path.rglob("*.json"))
+
+
+def test_a_shared_model_reaches_the_target(tmp_path) -> None:
+    contest = Contest(Bench(directory=tmp_path, is_quick=True), {"equal": COURSE})
+    assert isfinite(contest.shared_model_seconds("equal"))
 
 
 @pytest.mark.parametrize("finish", [Finish(1.0, 2.0, 1.1, 0.9), Finish()])
@@ -79,12 +243,15 @@ def test_a_damaged_record_is_named(tmp_path) -> None:
 
 def test_a_rival_that_crashes_is_an_error_and_no_defeat(tmp_path) -> None:
     with pytest.raises(HetertrainError, match="server ended"):
-        Race(COURSE, 0.2, 1, tmp_path).flower(Path("false"), Work("steps", 1), 60.0)
+        Race(COURSE, FEDAVG, 1, tmp_path).flower(Path("false"), 60.0)
 
 
 @pytest.mark.slow
 @pytest.mark.broker
-def test_our_side_finishes_in_real_processes_with_the_first_model_counted(tmp_path) -> None:
-    finish = Race(COURSE, 0.2, 1, tmp_path).hetertrain(300.0)
+@pytest.mark.parametrize("setting", [SAP, FEDBUFF], ids=repr)
+def test_our_policies_finish_in_real_processes_with_the_first_model_counted(
+    tmp_path, setting
+) -> None:
+    finish = Race(COURSE, setting, 1, tmp_path).hetertrain(300.0)
     assert 2 * MODEL_BYTES / 1e6 < finish.megabytes < inf
     assert not list(tmp_path.rglob("*.np?"))

@@ -1,34 +1,54 @@
-"""Flower's side: FedAvg over gRPC. It runs in Flower's own environment."""
+"""Flower's side: a strategy over gRPC. It runs in Flower's own environment."""
 
 from __future__ import annotations
+
+from typing import Any
 
 import numpy as np
 
 from hetertrain_lab.rivals.learner import Floats
-from hetertrain_lab.rivals.runner import NodeOrder, PacedLearner, hand_in, main
+from hetertrain_lab.rivals.runner import NodeOrder, PacedLearner, ServerOrder, hand_in, main
 
 ROUNDS_MAX = 1_000_000
 
 
-def serve(port: int, num_nodes: int) -> None:
-    """Run rounds of all nodes, without evaluation on them, which would double the downloads."""
+def make_strategy(order: ServerOrder, initial: Floats) -> Any:
+    """Return Flower's strategy for rounds of all nodes, without evaluation on them, which would
+    double the downloads.
+    """
     from flwr import common, server
+
+    class Float32(getattr(server.strategy, order.scheme)):  # type: ignore[misc]  # as below
+        """FedAdam returns float64 with numpy 2, which would double the downloads too."""
+
+        def aggregate_fit(self, *arguments: object) -> tuple[object, object]:
+            parameters, metrics = super().aggregate_fit(*arguments)
+            arrays = [each.astype(np.float32) for each in common.parameters_to_ndarrays(parameters)]
+            return common.ndarrays_to_parameters(arrays), metrics
 
     def evaluate(number: int, arrays: list[Floats], _config: object) -> None:
         if number:
             hand_in(arrays[0])
 
-    strategy = server.strategy.FedAvg(
+    return Float32(
         fraction_evaluate=0.0,
-        min_fit_clients=num_nodes,
-        min_available_clients=num_nodes,
+        min_fit_clients=order.num_nodes,
+        min_available_clients=order.num_nodes,
         evaluate_fn=evaluate,
-        initial_parameters=common.ndarrays_to_parameters([np.load("initial.npy")]),
+        initial_parameters=common.ndarrays_to_parameters([initial]),
+        **order.options,
     )
+
+
+def serve(order: ServerOrder) -> None:
+    """Run rounds until the race ends."""
+    from flwr import server
+
+    strategy = make_strategy(order, np.load("initial.npy"))
     rounds = server.Server(client_manager=server.SimpleClientManager(), strategy=strategy)
-    rounds.set_max_workers(num_nodes)  # On few cores, the default would make nodes take turns.
+    rounds.set_max_workers(order.num_nodes)  # On few cores, the default makes nodes take turns.
     config = server.ServerConfig(num_rounds=ROUNDS_MAX)
-    server.start_server(server_address=f"127.0.0.1:{port}", server=rounds, config=config)
+    server.start_server(server_address=f"127.0.0.1:{order.port}", server=rounds, config=config)
 
 
 def train(order: NodeOrder) -> None:

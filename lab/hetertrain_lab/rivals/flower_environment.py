@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import numpy as np
@@ -12,6 +13,8 @@ from hetertrain.errors import HetertrainError
 
 FLOWER_VERSION = "1.42.0"
 INSTALL_SECONDS_MAX = 900.0
+_INSTALLING = threading.Lock()
+"""Races that run side by side share one environment."""
 
 
 def flower_python(directory: Path) -> Path:
@@ -20,6 +23,11 @@ def flower_python(directory: Path) -> Path:
     Raises:
         HetertrainError: pip could not install Flower from its configured index.
     """
+    with _INSTALLING:
+        return _installed(directory)
+
+
+def _installed(directory: Path) -> Path:
     home = directory.absolute() / f"flower-{FLOWER_VERSION}-numpy-{np.__version__}"
     python, done = home / "bin" / "python", home / "installed"
     if done.exists():

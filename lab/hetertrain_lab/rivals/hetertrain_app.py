@@ -1,16 +1,17 @@
-"""Heter-Train's side: an aggregator, and loops that ``join`` it, all with default settings."""
+"""Heter-Train's side: an aggregator, and loops that ``join`` it with default settings."""
 
 from __future__ import annotations
 
 import signal
 import sys
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 import hetertrain
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
-from hetertrain_lab.rivals.runner import JOB, NodeOrder, PacedLearner, hand_in, main
+from hetertrain_lab.rivals.runner import JOB, NodeOrder, PacedLearner, ServerOrder, hand_in, main
 
 
 class _WatchedAggregator(AggregatorService):
@@ -23,16 +24,18 @@ class _WatchedAggregator(AggregatorService):
         return goes_on
 
 
-def serve(port: int, _num_nodes: int) -> None:
-    """Aggregate, through the broker at ``port``."""
+def serve(order: ServerOrder) -> None:
+    """Aggregate, through the broker at the order's port."""
     path = Path("initial.safetensors")
     hetertrain.save_initial({"weights": np.load("initial.npy")}, path)
+    chosen: dict[str, Any] = {"policy": order.scheme, **order.options}
     settings = AggregatorSettings(
         job=JOB,
         initial_model=path,
         broker_host="127.0.0.1",
-        broker_port=port,
+        broker_port=order.port,
         state_directory=Path("state"),
+        **chosen,
     )
     _WatchedAggregator(settings).run()
 

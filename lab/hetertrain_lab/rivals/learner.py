@@ -1,4 +1,4 @@
-"""The learner of both sides: a perceptron with one hidden layer, and plain SGD. It imports only
+"""The learner of all sides: a perceptron with one hidden layer, and plain SGD. It imports only
 numpy, so that it runs in Flower's environment too.
 """
 
@@ -24,11 +24,11 @@ def initial_weights(num_pixels: int, seed: int) -> Floats:
     return weights
 
 
-def accuracy(weights: Floats, pixels: Floats, labels: NDArray[np.int64]) -> float:
-    """Return the share of images, with pixels from 0 to 1, that get the right label."""
+def is_right(weights: Floats, pixels: Floats, labels: NDArray[np.int64]) -> NDArray[np.bool_]:
+    """Tell for each image, with pixels from 0 to 1, whether it gets the right label."""
     with np.errstate(all="ignore"):
         _, logits = _forward(weights, pixels)
-    return float(np.mean((logits.argmax(axis=1) == labels) & np.isfinite(logits).all(axis=1)))
+    return np.asarray((logits.argmax(axis=1) == labels) & np.isfinite(logits).all(axis=1))
 
 
 def _layers(weights: Floats) -> tuple[Floats, Floats]:

@@ -1,4 +1,4 @@
-"""One run of either side in real processes on loopback, each node behind a shaping proxy."""
+"""One run of any side in real processes on loopback, each node behind a shaping proxy."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from hetertrain.errors import HetertrainError
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain_lab.demo.monitor import Monitor, await_condition
 from hetertrain_lab.demo.proxy import ShapingProxy
-from hetertrain_lab.rivals.course import Course, Finish, Referee, Work
-from hetertrain_lab.rivals.runner import JOB, START_SECONDS_MAX, NodeOrder
+from hetertrain_lab.rivals.course import Course, Finish, Referee, Setting
+from hetertrain_lab.rivals.runner import JOB, START_SECONDS_MAX, NodeOrder, ServerOrder
 
 HOST = "127.0.0.1"
 SAMPLE_SECONDS, LOOK_SECONDS, STOP_SECONDS = 0.01, 0.2, 20.0
@@ -36,13 +36,15 @@ ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "OPENBLAS_NUM_THREADS": "1",
 }
+_STARTING = threading.Lock()
+"""Races that run side by side start one at a time, so that no two take the same free port."""
 
 
 class Race:
     """One run; of its files, only the logs stay in ``directory``."""
 
-    def __init__(self, course: Course, rate: float, seed: int, directory: Path) -> None:
-        self._course, self._rate, self._seed, self._logs = course, rate, seed, directory
+    def __init__(self, course: Course, setting: Setting, seed: int, directory: Path) -> None:
+        self._course, self._setting, self._seed, self._logs = course, setting, seed, directory
         self._initial = course.initial(seed)
         self._stack = ExitStack()
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
@@ -50,8 +52,15 @@ class Race:
         self._traffic: list[tuple[float, int]] = []
         """Monotonic seconds, and the bytes that had passed all proxies by then."""
 
-    def flower(self, python: Path, work: Work, seconds_max: float) -> Finish:
-        """Run Flower with the interpreter of its environment.
+    def flower(
+        self, python: Path, seconds_max: float, await_start: Callable[[], None] = lambda: None
+    ) -> Finish:
+        """Run Flower.
+
+        Args:
+            python: the interpreter of its environment.
+            seconds_max: when to give up.
+            await_start: called when all nodes are ready; the clock starts when it returns.
 
         Raises:
             HetertrainError: a process ended or did not start.
@@ -61,12 +70,14 @@ class Race:
             # A copy, so that none of our other packages gets onto Flower's path.
             shutil.copytree(Path(__file__).parent, self._folder / "hetertrain_lab" / "rivals")
             self._environment.pop("PYTHONPATH", None)
-            with socket.create_server((HOST, 0)) as free:
-                port = free.getsockname()[1]
-            self._start("server", "server", port, len(self._course.nodes))
-            self._await(lambda: _listens(port), "Flower's server")
-            self._start_nodes(port, work)
-            return self._watch(seconds_max)
+            with _STARTING:
+                with socket.create_server((HOST, 0)) as free:
+                    port = free.getsockname()[1]
+                self._start_server(port)
+                self._await(lambda: _listens(port), "Flower's server")
+                self._start_nodes(port)
+                self._await(lambda: all(p.bytes_up for p in self._proxies), "Flower's clients")
+            return self._watch(seconds_max, await_start)
 
     def hetertrain(self, seconds_max: float) -> Finish:
         """Run Heter-Train.
@@ -77,10 +88,10 @@ class Race:
         num_nodes = len(self._course.nodes)
         with EmbeddedBroker(self._logs / "broker") as broker, self._stack:
             self._prepare(Path(sys.executable), "hetertrain_app")
-            with Monitor(HOST, broker.port, JOB) as monitor:
-                self._start_nodes(broker.port, None)
+            with _STARTING, Monitor(HOST, broker.port, JOB) as monitor:
+                self._start_nodes(broker.port)
                 self._await(lambda: len(monitor.nodes()) == num_nodes, "all agents")
-            self._start("server", "server", broker.port, num_nodes)
+            self._start_server(broker.port)
             return self._watch(seconds_max)
 
     def _prepare(self, python: Path, module: str) -> None:
@@ -94,17 +105,29 @@ class Race:
         for index, (pixels, labels) in enumerate(self._course.shares(self._seed)):
             np.savez(self._folder / f"data-{index}.npz", pixels=pixels, labels=labels)
 
-    def _start_nodes(self, port: int, work: Work | None) -> None:
+    def _start_server(self, port: int) -> None:
+        order = ServerOrder(
+            port=port,
+            num_nodes=len(self._course.nodes),
+            scheme=self._setting.scheme,
+            options=self._setting.server_options,
+        )
+        self._start("server", "server", json.dumps(asdict(order)))
+
+    def _start_nodes(self, port: int) -> None:
+        setting, model_bytes = self._setting, self._initial.nbytes
         for index, node in enumerate(self._course.nodes):
-            proxy = self._links.enter_context(ShapingProxy(HOST, port, node.bits_per_second))
-            self._proxies.append(proxy)
+            proxy = ShapingProxy(
+                HOST, port, node.bits_per_second, round_trip_seconds=node.round_trip_seconds
+            )
+            self._proxies.append(self._links.enter_context(proxy))
             order = NodeOrder(
                 index=index,
                 port=proxy.port,
                 seed=self._seed,
-                learning_rate=self._rate,
+                learning_rate=setting.learning_rate,
                 step_seconds=node.step_seconds,
-                round_steps=0 if work is None else work.steps(node, self._initial.nbytes),
+                round_steps=setting.round_steps(node, model_bytes) if setting.is_flower else 0,
             )
             self._start(f"node-{index}", "node", json.dumps(asdict(order)))
 
@@ -145,14 +168,16 @@ class Race:
 
         await_condition(holds, START_SECONDS_MAX, what)
 
-    def _watch(self, seconds_max: float) -> Finish:
+    def _watch(self, seconds_max: float, await_start: Callable[[], None] = lambda: None) -> Finish:
         """Start the clock, and score models by when they were made, however late they are read."""
         folder, referee, ended = self._folder, Referee(self._course), threading.Event()
         self._stack.callback(ended.set)
         threading.Thread(target=self._count_bytes, args=(ended,), daemon=True).start()
         ready = [folder / f"ready-{index}" for index in range(len(self._proxies))]
         self._await(lambda: bool(self._traffic) and all(map(Path.exists, ready)), "the first model")
+        await_start()
         began = now = time.monotonic()
+        num_models = 0
         (folder / "go").touch()
         while now < began + seconds_max:
             time.sleep(LOOK_SECONDS)
@@ -160,9 +185,12 @@ class Race:
             now = time.monotonic()
             for path in sorted(folder.glob("model-*.npy")):
                 made_at = int(path.stem.removeprefix("model-")) / 1e9
+                num_models += 1
                 if referee.is_finish(np.load(path), made_at - began):
                     num_bytes = max(count for at, count in self._traffic if at <= made_at)
-                    return Finish(made_at - began, num_bytes / 1e6, *self._pace(began, made_at))
+                    seconds, pace = made_at - began, self._pace(began, made_at)
+                    slowdown = self._round_slowdown(seconds, num_models)
+                    return Finish(seconds, num_bytes / 1e6, *pace, slowdown)
                 path.unlink()
         return Finish()
 
@@ -170,6 +198,12 @@ class Race:
         while not ended.wait(SAMPLE_SECONDS):
             num_bytes = sum(proxy.bytes_up + proxy.bytes_down for proxy in self._proxies)
             self._traffic.append((time.monotonic(), num_bytes))
+
+    def _round_slowdown(self, seconds: float, rounds: int) -> float | None:
+        setting, nodes = self._setting, self._course.nodes
+        if not setting.is_flower:
+            return None
+        return seconds / setting.planned_seconds(nodes, self._initial.nbytes, rounds)
 
     def _pace(self, began: float, ended: float) -> tuple[float, float]:
         """Return ``step_slowdown`` and ``training_share``."""

@@ -1,4 +1,4 @@
-"""Finished runs that do not depend on Heter-Train's code, kept for the next benchmark."""
+"""Finished runs of the baselines, kept for the next benchmark."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from hetertrain.errors import StoreError
 from hetertrain.storage.files import write_whole
 from hetertrain_lab.rivals.course import Finish
 
-RULES = 1
-"""Raise it when the learner, the scoring or Flower's set-up changes: older records then lapse."""
+RULES = 2
+"""Raise it when the learner, the scoring or a baseline changes: older records then lapse."""
 
 
 def recorded(directory: Path, key: object, run: Callable[[], Finish]) -> tuple[Finish, bool]:

@@ -35,8 +35,19 @@ class NodeOrder:
     """For Flower only."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServerOrder:
+    """What the server's process is told, as JSON."""
+
+    port: int
+    num_nodes: int
+    scheme: str
+    """Flower's strategy, or our policy."""
+    options: dict[str, float]
+
+
 class PacedLearner:
-    """Sleeps after each step to be as slow as its node, and logs how long its steps took."""
+    """Sleeps to be as slow as its node, and logs how long its steps took."""
 
     def __init__(self, order: NodeOrder) -> None:
         with np.load(f"data-{order.index}.npz") as data:
@@ -46,14 +57,19 @@ class PacedLearner:
         self._ready = Path(f"ready-{order.index}")
         self._log = Path(f"steps-{order.index}.jsonl")
 
-    def train(self, weights: Floats, steps: int, is_due: Callable[[], bool] = lambda: False) -> int:
-        """Train in place for ``steps``, or until something ``is_due``; return the steps made."""
+    def train(self, weights: Floats, steps: int, is_due: Callable[[], bool] | None = None) -> int:
+        """Train in place for ``steps``, or until something ``is_due``; return the steps made.
+
+        Steps that nothing can interrupt are made at once and followed by one sleep. That takes
+        the same time, and much less of the processor.
+        """
         self._await_start()
         began, made = time.monotonic(), 0
-        while made < steps and not (made and is_due()):
+        while made < steps and not (made and is_due and is_due()):
             self.learner.step(weights)
             made += 1
-            time.sleep(max(0.0, began + made * self._step_seconds - time.monotonic()))
+            if is_due or made == steps:
+                time.sleep(max(0.0, began + made * self._step_seconds - time.monotonic()))
         with self._log.open("a", encoding="utf-8") as log:
             log.write(json.dumps([began, time.monotonic(), made]) + "\n")
         return made
@@ -62,7 +78,8 @@ class PacedLearner:
         """Make no step before all nodes hold the first model, which starts the clock."""
         deadline = time.monotonic() + START_SECONDS_MAX
         while not Path("go").exists():
-            self._ready.touch()
+            if not self._ready.exists():
+                self._ready.touch()
             if time.monotonic() > deadline:
                 raise TimeoutError("the race did not start")
             time.sleep(0.02)
@@ -75,8 +92,8 @@ def hand_in(weights: Floats) -> None:
     Path("next.npy").rename(name)
 
 
-def main(serve: Callable[[int, int], None], train: Callable[[NodeOrder], None]) -> None:
-    """Be ``server PORT NODES`` or ``node ORDER``, until standard input closes."""
+def main(serve: Callable[[ServerOrder], None], train: Callable[[NodeOrder], None]) -> None:
+    """Be ``server ORDER`` or ``node ORDER``, until standard input closes."""
 
     def end_with_race() -> None:
         os.read(sys.stdin.fileno(), 1)
@@ -84,6 +101,6 @@ def main(serve: Callable[[int, int], None], train: Callable[[NodeOrder], None]) 
 
     threading.Thread(target=end_with_race, daemon=True).start()
     if sys.argv[1] == "server":
-        serve(int(sys.argv[2]), int(sys.argv[3]))
+        serve(ServerOrder(**json.loads(sys.argv[2])))
     else:
         train(NodeOrder(**json.loads(sys.argv[2])))
