@@ -29,7 +29,7 @@ LADDERS: dict[str, Sequence[float]] = {
     "cut_fraction": (0.125, 0.25, 0.5, 0.75, 1.0),
     "server_rate": (0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 3.0),
 }
-OUR_RATES = (0.02, 0.05, 0.1, 0.2, 0.3, 0.4)
+OUR_RATES = (0.02, 0.05, 0.1, 0.15, 0.2, 0.3, 0.4)
 STRATEGIES = ("FedAvg", "FedAvgM", "FedAdam")
 _MOMENTUM = {"learning_rate": 0.1, "server_momentum": 0.7, "server_learning_rate": 1.0}
 _ADAM = {"eta": 0.05, "tau": 1e-3, "beta_1": 0.7, "beta_2": 0.99, "learning_rate": 0.15}
