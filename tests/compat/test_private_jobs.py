@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tests.compat.test_old_nodes import TODAY, Processes, processes, second, start_job
+from tests.compat.test_old_nodes import TODAY, Processes, processes, release_of, second, start_job
 from tests.integration.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
-__all__ = ["processes", "second"]
+__all__ = ["processes", "release_of", "second"]
 
 
 def test_nodes_of_9600e20_and_own_loops_are_told_that_the_job_is_private(

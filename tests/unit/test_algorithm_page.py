@@ -152,21 +152,24 @@ def test_versions_follow_the_formulas(preset: str, fleet: str) -> None:
         np.testing.assert_allclose(made.checkpoint.vector, formulas.x, rtol=1e-5, atol=1e-4)
 
 
-def test_turns_follow_the_formulas() -> None:
+@pytest.mark.parametrize(("nodes", "floor"), [(6, 1), (16, 0.5), (40, 0.25)])
+def test_turns_follow_the_formulas(nodes: int, floor: float) -> None:
     rng, machine = np.random.default_rng(0), make_aggregator()
     machine.optimizer.adopt(StrategyConfig(AUTO))
+    machine.weights = replace(machine.weights, fleet_share=0.0)  # So each turn is its own mean.
     machine.is_apart, x, usual, rates = True, np.zeros(SIZE), 0.0, []
-    for k in range(1, 700):
+    for k in range(1, 300):
         d = rng.normal(size=SIZE).astype(np.float32)
-        made = machine.handle(make_update("n0", k, d, base_version=k - 1), k).new_version.model
+        update = make_update(f"n{k % nodes}", k, d, base_version=k - 1)
+        made = machine.handle(update, k).new_version.model
         usual = 0.9 * (usual or np.linalg.norm(d)) + 0.1 * np.linalg.norm(d)
         if k <= 32:
             early, rate = np.linalg.norm(x), 1.0
         else:
-            rate = np.clip(0.5 * early / (usual * k**0.5), 1 / 8, 1)
+            rate = min(1, max(0.5 * early / (usual * k**0.5), 8 / min(k, nodes), 1 / 4))
         x, rates = x + rate * d, [*rates, rate]
         np.testing.assert_allclose(made.checkpoint.vector, x, atol=1e-3)
-    assert min(rates) == 1 / 8 < rates[40] < 1
+    assert min(rates) == floor
 
 
 def test_a_node_follows_the_formulas() -> None:

@@ -96,7 +96,7 @@ def test_a_cut_is_journalled_with_its_attendance(sync: int | None, attendance: A
     assert read_record(bytes(write_record(record)), 4) == record
 
 
-@pytest.mark.parametrize("phase", [Together(1.0, 1.0, is_first_pass=False), Apart()])
+@pytest.mark.parametrize("phase", [Together(1.0, 1.0, is_first_pass=False), Apart(50)])
 def test_buffers_move_by_the_mean_and_count_in_no_norm(phase: Together | Apart) -> None:
     def stepped(buffer: float) -> np.ndarray:
         optimizer = ServerOptimizer(AUTO, np.array([0, 1, VARIANCE], np.uint8))
@@ -113,7 +113,7 @@ def test_buffers_move_by_the_mean_and_count_in_no_norm(phase: Together | Apart) 
     assert large[1:].tolist() == [512 * (EARLY_TURNS + 10)] * 2
 
 
-@pytest.mark.parametrize("phase", [None, Apart()])
+@pytest.mark.parametrize("phase", [None, Apart(50)])
 def test_the_velocity_ends_when_the_fleet_parts_or_older_nodes_join(phase: Apart | None) -> None:
     optimizer, vector = ServerOptimizer(AUTO), np.ones(3, np.float32)
     together, mean = Together(1.0, 1.0, is_first_pass=False), [(slice(0, 3), np.ones(3))]

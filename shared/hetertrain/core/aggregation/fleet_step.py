@@ -9,10 +9,12 @@ small cuts act like a few large ones::
 *Apart*, each step is one vehicle's turn, and mostly noise. The rate falls so that a random walk of
 all turns stays within the model's early norm::
 
-    x ← x + η Δ                         η = clamp(REACH R / (L √k), RATE_MIN, 1)
+    x ← x + η Δ                         η = min(1, max(REACH R / (L √k), PASS_TURNS / n, RATE_MIN))
 
-``k`` counts turns, and ``L`` is the running mean of ‖Δ‖. Journals name this strategy and not its
-constants: other numbers need another name, or a replay would give other models.
+``k`` counts turns, ``L`` is the running mean of ‖Δ‖, and ``n`` the nodes heard lately.
+
+Journals name this strategy and not its constants: other numbers need another name, or a replay
+would give other models.
 """
 
 from __future__ import annotations
@@ -29,7 +31,10 @@ from hetertrain.core.strategies import State
 FADE, PUSH = 0.2, 0.8
 BRAKE = 0.2
 """A velocity beyond this share of the model's norm means that the learning rate is high already."""
-REACH, RATE_MIN = 0.5, 0.125
+REACH, RATE_MIN = 0.5, 0.25
+PASS_TURNS = 8
+"""A pass over the fleet counts as so many whole turns at least: a small fleet has few turns a day,
+and needs them all to learn."""
 EARLY_TURNS = 32
 """So many turns count in full, and give the model its early norm."""
 SMOOTHING = 0.9
@@ -53,6 +58,9 @@ class Together:
 class Apart:
     """A cut of turns."""
 
+    num_nodes: int
+    """Those heard within ``max_lag`` versions, this cut's included."""
+
 
 Phase = Together | Apart | None
 """None: the plain step, as with nodes that send work twice, whose overshoot momentum multiplies."""
@@ -72,7 +80,7 @@ def fleet_step(weights: Vector, delta: Vector, state: State, phase: Together | A
     """
     if isinstance(phase, Together):
         return state | _push(weights, delta, state, phase)
-    return _anneal(weights, delta, state)
+    return _anneal(weights, delta, state, phase)
 
 
 def without_momentum(state: State) -> State:
@@ -97,7 +105,7 @@ def _push(weights: Vector, delta: Vector, state: State, cut: Together) -> State:
     return {VELOCITY: velocity}
 
 
-def _anneal(weights: Vector, delta: Vector, state: State) -> State:
+def _anneal(weights: Vector, delta: Vector, state: State, cut: Apart) -> State:
     norm = _norm(delta)
     count, usual, early_norm = map(float, state.get(TURNS, (0.0, norm, 0.0)))
     count, usual = count + 1, SMOOTHING * usual + (1 - SMOOTHING) * norm
@@ -105,7 +113,8 @@ def _anneal(weights: Vector, delta: Vector, state: State) -> State:
     if count <= EARLY_TURNS:
         early_norm = _norm(weights)
     elif usual:
-        rate = min(max(REACH * early_norm / (usual * sqrt(count)), RATE_MIN), 1.0)
+        wanted = REACH * early_norm / (usual * sqrt(count))
+        rate = min(max(wanted, PASS_TURNS / cut.num_nodes, RATE_MIN), 1.0)
     for run in codec.runs(delta.size):
         weights[run] += np.float32(rate) * delta[run]
     return {TURNS: np.array([count, usual, early_norm])}

@@ -104,7 +104,7 @@ class FleetStatistics:
         """
         fleet = self.mass(cap)
         if attendance is not None and attendance.is_apart:
-            return CutTerms(weights, fleet, Apart())
+            return CutTerms(weights, fleet, Apart(len(fleet.nodes.keys() | partial.mass.nodes)))
         if attendance is None or attendance.has_older:
             return CutTerms(weights, fleet)
         heard, own = Mass(fleet.nodes | partial.mass.nodes), partial.mass.total
