@@ -111,7 +111,9 @@ def test_each_update_counts_once_though_a_cell_is_killed_and_the_other_drained(
         return {node["live"]["via"]: node["name"] for node in nodes if node["live"]}
 
     wait_until(lambda: seen() == CARS, "each vehicle in its cell")
-    centre.create_job(pacing="fixed")
+    # Under sap a vehicle waits for its version, so a backlog would grow more slowly than the
+    # supervisor replaces a stopped aggregator.
+    centre.create_job(policy="fedbuff", pace_steps=10)
     for cell, car in CARS.items():
         centre.works_in(car, f"{cell}_fleet")
     assert any("agent_started" in line or "update_" in line for line in centre.node_log(first))
