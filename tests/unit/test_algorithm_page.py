@@ -152,7 +152,7 @@ def test_versions_follow_the_formulas(preset: str, fleet: str) -> None:
         np.testing.assert_allclose(made.checkpoint.vector, formulas.x, rtol=1e-5, atol=1e-4)
 
 
-@pytest.mark.parametrize(("nodes", "floor"), [(6, 1), (16, 0.5), (40, 0.25)])
+@pytest.mark.parametrize(("nodes", "floor"), [(6, 1), (20, 0.5), (50, 0.25)])
 def test_turns_follow_the_formulas(nodes: int, floor: float) -> None:
     rng, machine = np.random.default_rng(0), make_aggregator()
     machine.optimizer.adopt(StrategyConfig(AUTO))
@@ -166,7 +166,7 @@ def test_turns_follow_the_formulas(nodes: int, floor: float) -> None:
         if k <= 32:
             early, rate = np.linalg.norm(x), 1.0
         else:
-            rate = min(1, max(0.5 * early / (usual * k**0.5), 8 / min(k, nodes), 1 / 4))
+            rate = min(1, max(0.5 * early / (usual * k**0.5), 10 / min(k, nodes), 1 / 4))
         x, rates = x + rate * d, [*rates, rate]
         np.testing.assert_allclose(made.checkpoint.vector, x, atol=1e-3)
     assert min(rates) == floor

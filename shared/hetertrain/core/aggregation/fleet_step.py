@@ -32,7 +32,7 @@ FADE, PUSH = 0.2, 0.8
 BRAKE = 0.2
 """A velocity beyond this share of the model's norm means that the learning rate is high already."""
 REACH, RATE_MIN = 0.5, 0.25
-PASS_TURNS = 8
+PASS_TURNS = 10
 """A pass over the fleet counts as so many whole turns at least: a small fleet has few turns a day,
 and needs them all to learn."""
 EARLY_TURNS = 32
