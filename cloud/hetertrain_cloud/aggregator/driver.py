@@ -10,11 +10,11 @@ the same sums.
 
 from __future__ import annotations
 
-import json
 import sqlite3
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import asdict
+from functools import partial
 from math import inf
 from pathlib import Path
 
@@ -27,12 +27,11 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, Bundle, Content, NodeState, PartialSums
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
-from hetertrain.errors import FrameError, SettingsError, StoreError
+from hetertrain.errors import FrameError, SettingsError
 from hetertrain.link.cell import Cell, Refusal
 from hetertrain.link.cell import Event as CellEvent
 from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
-from hetertrain.storage.database import store_errors
 from hetertrain.storage.inbox import Inbox, forget_before
 from hetertrain.storage.writer import Done, Writer
 from hetertrain.transport import mqtt
@@ -44,26 +43,10 @@ from hetertrain.wire.reports import AggregatorStatus
 from hetertrain_cloud.aggregator.journal import new_machine, repeat, restored, write_record
 from hetertrain_cloud.aggregator.refusals import RefusalLog
 from hetertrain_cloud.aggregator.run_id import is_plausible, later_run_id
-from hetertrain_cloud.evaluation.files import ModelFiles
+from hetertrain_cloud.aggregator.versions import JobVersions
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
-from hetertrain_cloud.store.checkpoints import (
-    BEST,
-    EVALUATED,
-    ROLLBACK_FILE,
-    CheckpointStore,
-    kept_versions,
-    read_model,
-    write_model,
-)
-from hetertrain_cloud.store.history import (
-    RESTORED_FILE,
-    JobHistory,
-    add_version,
-    forget_versions,
-    note_newest,
-    noted_newest,
-    open_store,
-)
+from hetertrain_cloud.store.checkpoints import BEST, EVALUATED, PROMOTED, kept_versions
+from hetertrain_cloud.store.history import forget_versions
 from hetertrain_cloud.store.thinning import Thinning
 
 CHECKPOINT_CUTS = 10
@@ -121,7 +104,6 @@ class JobDriver:
         self._layout = layout
         self._directory = directory
         self._keep_journal = keep_journal
-        self._package = package
         self._compared: set[str] = set()
         """Nodes whose run was compared with ours."""
         self._run_id = run_id
@@ -129,36 +111,30 @@ class JobDriver:
         self._wall_seconds = wall_seconds
         self._log = log
         self.updates_by_lag: Counter[int] = Counter()
-        self._began_at: float | None = None
         self._machine_wakes_at = 0.0
-        self._checkpoints = CheckpointStore(
-            directory / "checkpoints", layout, keep_first=keep_journal
+        frozen = {} if evaluation is None else evaluation.frozen
+        self.versions = versions = JobVersions(
+            directory,
+            ModelDescription(layout, frozen, strategy.proximal_mu),
+            downlink,
+            run_id=run_id,
+            keep_journal=keep_journal,
+            package=package,
+            wall_seconds=wall_seconds,
+            log=log,
         )
-        self.store = open_store(directory)
+        self.store = versions.store
         self._inbox = Inbox(self.store)
         self._thinning = Thinning(self.store)
         self._refusals = RefusalLog(self.store)
         self.cell = Cell(downlink, link, self._take_cell, log, self._note_refusal)
-        newest = next(iter(JobHistory(directory).page(None, 1)), {})
-        downlink.traffic.resume(newest.get("traffic") or {})
-        self._earlier_seconds = float(newest.get("elapsed_seconds") or 0.0)
-        """How long the job ran in earlier lives."""
-        self._noted_run_id, self._noted_version = noted_newest(directory)
-        """The newest version of earlier lives."""
-        self._is_restored = (directory / RESTORED_FILE).exists()
-        self._may_begin = new_run or self._is_restored or bool(self._noted_version)
+        self._may_begin = new_run or versions.is_restored or bool(versions.noted_version)
         """Whatever runs nodes know: a job that had versions has had others."""
-        frozen = {} if evaluation is None else evaluation.frozen
-        self._files = ModelFiles(
-            directory, ModelDescription(layout, frozen, strategy.proximal_mu), log
-        )
-        trained_with = JobHistory(directory).parameters(newest.get("version") or -1)
+        trained_with = versions.history.parameters(versions.history.newest() or -1)
         self._parameters = trained_with or policy.parameters
         """Those in effect: new ones only once a version has work that was done with them."""
         self._must_sync, self._stalled_at = False, inf
         self.machine = self._recover(initial, policy, weights)
-        if self._is_restored:
-            self._end_restore()
         self.machine.adapts_pace = bool(downlink.turns.steps)
         self._first_version = self.machine.checkpoint.version
         self._must_sync |= self._parameters != policy.parameters
@@ -167,7 +143,7 @@ class JobDriver:
             None
             if evaluation is None
             else JobEvaluation(
-                evaluation, self.cell, self.store, self._files, self._elapsed_seconds, log
+                evaluation, self.cell, self.store, versions.files, versions.elapsed_seconds, log
             )
         )
         self._saved_version = self.machine.checkpoint.version
@@ -181,13 +157,11 @@ class JobDriver:
         self, initial: Checkpoint, policy: SyncPolicy, weights: WeightPolicy
     ) -> Aggregator:
         """Restore the machine from checkpoint and journal; then apply our configuration."""
-        stored, layout = self._checkpoints.load(), self._layout
-        if stored is None:
-            run_id = self._later_run_id()
+        versions, layout = self.versions, self._layout
+        if (stored := versions.checkpoints.load()) is None:
+            run_id = versions.new_run_id()
             machine = new_machine(layout, initial, policy, weights, run_id, self._strategy)
-            self._checkpoints.save(
-                initial, machine.snapshot(), self._files.metadata(self._parameters)
-            )
+            versions.save(machine.model(), machine.snapshot(), self._parameters)
         elif "privacy" in stored.snapshot:
             raise SettingsError(f"the job in {self._directory} is private: give its [privacy]")
         else:
@@ -196,79 +170,33 @@ class JobDriver:
         for _ in repeat(machine, self._inbox.since(machine.checkpoint.version), damaged.append):
             pass
         if machine.optimizer.config.is_custom:
-            row = JobHistory(self._directory).row(machine.checkpoint.version)
+            row = versions.history.row(machine.checkpoint.version)
             if row and row["digest"] != machine.checkpoint.digest():
                 damaged.append(FrameError("digest", "the strategy gives other models than before"))
-        is_cut_short = machine.checkpoint.version < self._noted_version and not self._is_restored
-        is_whole = not self.store.damage and not damaged and not is_cut_short
-        if not is_whole:
-            # Versions of these numbers may have been others: nodes must not take one for the other.
-            reasons = [str(error) for error in damaged[:3]]
-            self._log.error(
-                "journal_damaged",
-                damage=self.store.damage,
-                records=len(damaged),
-                reasons=reasons,
-                version=machine.checkpoint.version,
-                version_before=self._noted_version,
-            )
-        if (self._directory / ROLLBACK_FILE).exists():
-            return self._roll_back(machine, policy, weights)
-        if self.store.lost_power:
-            skip = SkipRecord(machine.checkpoint.version + VERSIONS_AHEAD_MAX)
-            self._inbox.append([write_record(skip)], machine.checkpoint.version)
-            machine.replay(skip)
-        run_id = machine.gate.run_id
-        run_id = run_id if is_whole and not self._is_restored else self._later_run_id(run_id)
-        self._must_sync = machine.policy.parameters != policy.parameters
-        config = machine.adopt(policy, weights, run_id, self._strategy)
-        if config is not None:
-            self._inbox.append([write_record(config)], machine.checkpoint.version)
-        self.store.commit(0.0)
-        what = "job_began" if stored is None else "aggregator_recovered"
-        self._log.info(what, version=machine.checkpoint.version)
+        checkpoint, run_id = versions.recover(machine.checkpoint, machine.gate.run_id, damaged)
+        if versions.rollback is not None:
+            machine = new_machine(layout, checkpoint, policy, weights, run_id, self._strategy)
+            self._roll_back(machine, versions.rollback)
+        else:
+            if self.store.lost_power:
+                skip = SkipRecord(machine.checkpoint.version + VERSIONS_AHEAD_MAX)
+                self._inbox.append([write_record(skip)], machine.checkpoint.version)
+                machine.replay(skip)
+            self._must_sync = machine.policy.parameters != policy.parameters
+            if (config := machine.adopt(policy, weights, run_id, self._strategy)) is not None:
+                self._inbox.append([write_record(config)], machine.checkpoint.version)
+        versions.end_recovery(machine.model(), is_new=stored is None)
         return machine
 
-    def _end_restore(self) -> None:
-        """Remove a restore's mark, now that the new run is durable. Without a version it stays: the
-        next start, too, must accept that nodes hold versions of the lost run.
-        """
-        version = self.machine.checkpoint.version
-        self._log.warning("job_restored", version=version)
-        with store_errors(f"write in {self._directory}"):
-            note_newest(self._directory, self.machine.gate.run_id, version)
-            if version:
-                (self._directory / RESTORED_FILE).unlink()
-
-    def _later_run_id(self, *before: str) -> str:
-        """Name a run that begins now, after those ``before`` and the newest that was noted."""
-        return later_run_id(self._run_id, self._noted_run_id, *before)
-
-    def _roll_back(
-        self, machine: Aggregator, policy: SyncPolicy, weights: WeightPolicy
-    ) -> Aggregator:
-        """Go on from an older model, as the next version of another run: what nodes made of the
-        versions between has no place in it, and is refused.
-        """
-        layout, path = self._layout, self._directory / ROLLBACK_FILE
-        older = read_model(path, layout)
-        version = max(machine.checkpoint.version, self._noted_version) + 1
-        checkpoint = Checkpoint(version, older.vector, older.integers)
-        run_id = self._later_run_id(machine.gate.run_id)
-        machine = new_machine(layout, checkpoint, policy, weights, run_id, self._strategy)
-        state = machine.optimizer.state = self._checkpoints.state_of(older, self._strategy.name)
+    def _roll_back(self, machine: Aggregator, older: Checkpoint) -> None:
+        """Give a new machine the optimiser state and the parameters of an ``older`` version."""
+        versions = self.versions
+        state = machine.optimizer.state = versions.checkpoints.state_of(older, self._strategy.name)
         if self._strategy.has_optimizer and not state:
             self._log.warning("strategy_state_reset", version=older.version)
-        self._parameters = JobHistory(self._directory).parameters(older.version) or self._parameters
-        self._checkpoints.save(
-            checkpoint, machine.snapshot(), self._files.metadata(self._parameters), state
-        )
-        self._note_version(NewVersion(machine.model(), ()), 0.0, older.version)
-        self.store.commit(0.0)
-        note_newest(self._directory, run_id, version)
-        path.unlink()
-        self._log.warning("rolled_back", version=version, rolled_back_to=older.version)
-        return machine
+        self._parameters = versions.history.parameters(older.version) or self._parameters
+        versions.save(machine.model(), machine.snapshot(), self._parameters, state)
+        self._add_version(NewVersion(machine.model(), ()), 0.0)
 
     @property
     def newest(self) -> tuple[str, Checkpoint]:
@@ -288,7 +216,7 @@ class JobDriver:
         does.
         """
         self.store.start(writer, now)
-        for node, at in JobHistory(self._directory).contributors(FLEET_VERSIONS).items():
+        for node, at in self.versions.history.contributors(FLEET_VERSIONS).items():
             self.cell.downlink.turns.worked((node,), now - max(0.0, self._wall_seconds() - at))
         self.cell.announce(self.machine.model(), now)
 
@@ -356,15 +284,8 @@ class JobDriver:
         return on_nodes is None or (is_durable and on_nodes.finish())
 
     def write_final(self, path: Path) -> None:
-        """After ``close``: write the best model, or the newest if there is no best.
-
-        Raises:
-            StoreError: the disk is full or broken.
-        """
-        best = self._files.best
-        model = (None if best is None else self._files.read(best)) or self.machine.checkpoint
-        parameters = JobHistory(self._directory).parameters(model.version) or self._parameters
-        write_model(path, self._layout, model, self._files.metadata(parameters))
+        """After ``close``: as ``JobVersions.write_final``."""
+        self.versions.write_final(path, self.machine.checkpoint, self._parameters)
 
     def close(self, now: float) -> None:
         """Write what is left, and close the journal.
@@ -388,9 +309,9 @@ class JobDriver:
         if isinstance(event, NodeState):
             if self.machine.checkpoint.version == 0:
                 self._compare_runs(event, now)
-            if self._began_at is None and (event.active or event.doing == STANDBY):
+            if self.versions.began_at is None and (event.active or event.doing == STANDBY):
                 self._begin(now)
-        elif self._began_at is None and isinstance(event, PartialSums | Bundle):
+        elif self.versions.began_at is None and isinstance(event, PartialSums | Bundle):
             self._begin(now)  # A gateway's first work may come before it says that it has nodes.
         self._step(event, now)
 
@@ -423,10 +344,10 @@ class JobDriver:
 
     def _begin(self, now: float) -> None:
         """Start the clock of the job's history with the first node."""
-        self._began_at = now
+        self.versions.began_at = now
         first = NewVersion(self.machine.model(), ())
         if first.model.version == 0:
-            self._note_version(first, now)
+            self._add_version(first, now)
         self._on_version(first)
         if self.evaluation is not None:
             self.evaluation.resume(first, self._parameters, now)
@@ -475,7 +396,7 @@ class JobDriver:
             self._parameters = model.config.policy.parameters
         parameters = self._parameters
         if new_version.contributions:
-            self._note_version(new_version, now)
+            self._add_version(new_version, now)
             self.cell.downlink.turns.worked((each.node for each in new_version.contributions), now)
         save = self._take_snapshot(model)
 
@@ -486,8 +407,7 @@ class JobDriver:
             self._durable_version = version
             if new_version.contributions:
                 self._count(new_version)
-                run_id = model.config.run_id
-                self.store.write(lambda _: note_newest(self._directory, run_id, version))
+                self.store.write(lambda _: self.versions.note_newest(model))
                 self._on_version(new_version)
                 if self.evaluation is not None:
                     self.evaluation.take_version(new_version, parameters, now, is_kept=bool(save))
@@ -506,7 +426,7 @@ class JobDriver:
         """Delete what the journal has from before the oldest checkpoint that is kept."""
         self._is_saving = False
         if not self._keep_journal:
-            oldest = self._checkpoints.oldest_version()
+            oldest = self.versions.checkpoints.oldest_version()
             self.store.write(lambda database: forget_before(database, oldest), can_wait=True)
 
     def _take_snapshot(self, model: Model) -> Callable[[], None] | None:
@@ -517,23 +437,15 @@ class JobDriver:
         if self._is_saving or not num_cuts or not (is_due or self._has_failed_to_save):
             return None
         self._is_saving = True
-        snapshot, metadata = machine.snapshot(), self._files.metadata(self._parameters)
-        state = machine.optimizer.state
+        snapshot, state = machine.snapshot(), machine.optimizer.state
+        write = partial(self.versions.save, model, snapshot, self._parameters, state)
         self._saved_version, self._has_failed_to_save = checkpoint.version, False
 
         def save() -> None:
-            try:
-                self._checkpoints.save(checkpoint, snapshot, metadata, state)
-            except StoreError as error:
-                # The journal goes on from the checkpoint before.
-                self._log.error("checkpoint_failed", version=checkpoint.version, error=str(error))
+            if not self.versions.try_save(checkpoint.version, write):
                 self._has_failed_to_save = True
 
         return save
-
-    def _elapsed_seconds(self, now: float) -> float:
-        ours = 0.0 if self._began_at is None else now - self._began_at
-        return self._earlier_seconds + ours
 
     def _count(self, new_version: NewVersion) -> None:
         version, items = new_version.model.version, new_version.contributions
@@ -551,31 +463,18 @@ class JobDriver:
             "version_cut", version=version, updates=num_merged, sync=new_version.model.sync
         )
 
-    def _note_version(
-        self, new_version: NewVersion, now: float, rolled_back_to: int | None = None
-    ) -> None:
-        """Add a version to the job's history, in the transaction that makes it durable.
-        ``rolled_back_to``: it is the model of this version again.
-        """
-        known = {
-            "package": self._package,
-            "parameters": json.loads(self._parameters),
-            "run_id": new_version.model.config.run_id,
-            "at": round(self._wall_seconds(), 3),
-            "elapsed_seconds": round(self._elapsed_seconds(now), 3),
-            "traffic": asdict(self.cell.downlink.traffic),
-            "rolled_back_to": rolled_back_to,
-        }
+    def _add_version(self, new_version: NewVersion, now: float) -> None:
+        """Add a version to the job's history, and keep that within its bounds."""
 
-        def write(database: sqlite3.Connection) -> None:
-            add_version(database, new_version, known)
-            if not self._keep_journal:
-                folders = (self._directory / name for name in ("promoted", BEST, EVALUATED))
-                kept = [version for each in folders for version in kept_versions(each)]
-                forget_versions(database, kept)
-                self._thinning.thin(database, new_version.model.version, kept)
+        def prune(database: sqlite3.Connection) -> None:
+            folders = (self._directory / name for name in (PROMOTED, BEST, EVALUATED))
+            kept = [version for each in folders for version in kept_versions(each)]
+            forget_versions(database, kept)
+            self._thinning.thin(database, new_version.model.version, kept)
 
-        self.store.write(write)
+        self.versions.add(new_version, self._parameters, now)
+        if not self._keep_journal:
+            self.store.write(prune)
 
     def status(self, now: float, metrics: dict[str, float]) -> AggregatorStatus:
         """Say what the aggregator does right now."""
@@ -587,7 +486,7 @@ class JobDriver:
             job=self.cell.downlink.job,
             cell=topics.CLOUD_CELL,
             version=machine.checkpoint.version,
-            elapsed_seconds=self._elapsed_seconds(now),
+            elapsed_seconds=self.versions.elapsed_seconds(now),
             sync=machine.last_sync,
             sync_in_seconds=machine.seconds_to_sync(now),
             is_syncing=machine.members.sync is not None,

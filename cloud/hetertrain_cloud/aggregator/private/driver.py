@@ -11,22 +11,24 @@ import json
 import secrets
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from math import inf, isfinite
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain.core.aggregation.gate import accept, quarantine
-from hetertrain.core.aggregation.update import Checkpoint, Contribution
+from hetertrain.core.aggregation.update import Checkpoint, Contribution, Model
 from hetertrain.core.aggregator import NewVersion
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.events import Waiting
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import GATEWAY_ROLE, Content, NodeState, Outcome, Reason, Verdict
-from hetertrain.core.private import Call, MaskedReport, ReportBundle
+from hetertrain.core.policy import JobConfig, SyncPolicy, WeightPolicy
+from hetertrain.core.private import PRIVATE, Call, MaskedReport, ReportBundle
 from hetertrain.core.selection import Selection
 from hetertrain.errors import FrameError, PrivacyError, SettingsError
 from hetertrain.key_holder.interface import Opened, open_batch
@@ -54,19 +56,18 @@ from hetertrain_cloud.aggregator.private.journal import (
     OpenedSum,
     apply_sum,
     read_journal,
+    repeat,
 )
 from hetertrain_cloud.aggregator.private.opener import Opener
-from hetertrain_cloud.aggregator.private.versions import Versions
 from hetertrain_cloud.aggregator.refusals import RefusalLog
-from hetertrain_cloud.evaluation.files import ModelFiles
+from hetertrain_cloud.aggregator.versions import JobVersions
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
 from hetertrain_cloud.key_holders import NamedKeyHolder
+from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.privacy_options import STEPS
-from hetertrain_cloud.store.checkpoints import write_model
-from hetertrain_cloud.store.history import JobHistory, open_store
-from hetertrain_cloud.store.privacy_record import VersionPrivacy, note_plan, plan_of
+from hetertrain_cloud.store.privacy_record import VersionPrivacy, note_plan, note_privacy, plan_of
 
-SPENT_NOTE, INSTANCE_NOTE = "privacy spent", "privacy instance"
+SPENT_NOTE, INSTANCE_NOTE, RUN_NOTE = "privacy spent", "privacy instance", "run"
 BATCH_BYTES_MAX = 2 << 30
 """A batch's reports are in memory until it is opened."""
 DIAGNOSIS_SECONDS = 2.0
@@ -107,7 +108,7 @@ class PrivateJobDriver:
         self._options = options = evaluation.options
         assert options.privacy is not None, "the job is private"
         self._privacy, self._layout, self._key_holder = options.privacy, layout, key_holder
-        self._package, self._parked = package, parked
+        self._parked, self._parameters = parked, options.parameters_json()
         self._wall_seconds, self._log = wall_seconds, log
         self._batch_size = self._privacy.schedule().batch
         if 4 * layout.size * self._batch_size > BATCH_BYTES_MAX:
@@ -115,7 +116,17 @@ class PrivateJobDriver:
                 f"a batch of {self._batch_size} reports would exceed {BATCH_BYTES_MAX >> 30} "
                 "GiB: share fewer values, or lower privacy.vehicles"
             )
-        self.store, history = open_store(directory), JobHistory(directory)
+        self.versions = versions = JobVersions(
+            directory,
+            ModelDescription(layout, evaluation.frozen),
+            downlink,
+            run_id=run_id,
+            keep_journal=options.keep_journal,
+            package=package,
+            wall_seconds=wall_seconds,
+            log=log,
+        )
+        self.store = versions.store
         self._inbox, self._refusals = Inbox(self.store), RefusalLog(self.store)
         self._opener = Opener(key_holder.port, caller, self._take_end, log)
         self._selection = downlink.selection = Selection(
@@ -127,14 +138,6 @@ class PrivateJobDriver:
             self._take_cell,
             log,
             lambda refusal: self._refusals.note(refusal, wall_seconds()),
-        )
-        newest = next(iter(history.page(None, 1)), {})
-        downlink.traffic.resume(newest.get("traffic") or {})
-        self._earlier_seconds = float(newest.get("elapsed_seconds") or 0.0)
-        self._began_at: float | None = None
-        self._files = ModelFiles(directory, ModelDescription(layout, evaluation.frozen), log)
-        self.versions = Versions(
-            directory, layout, options, self.store, self._files, log, initial, run_id
         )
         self.batches: Batches | None = None
         """None: there is no plan yet."""
@@ -150,24 +153,39 @@ class PrivateJobDriver:
         self._diagnosis = -inf, Waiting("reports", "")
         self.outcome = ""
         """Why the job is complete; empty: it is not."""
-        self._recover(plan_of(history), instance)
+        self._recover(initial, instance)
         self.evaluation = JobEvaluation(
-            evaluation, self.cell, self.store, self._files, self._elapsed_seconds, log
+            evaluation, self.cell, self.store, versions.files, versions.elapsed_seconds, log
         )
 
-    def _recover(self, noted_plan: bytes, instance: str) -> None:
+    def _recover(self, initial: Checkpoint, instance: str) -> None:
+        """Go on from the newest checkpoint and the sums after it, or from an ordered rollback."""
         journal, versions = read_journal(self._inbox.all()), self.versions
-        plan = read_plan(noted_plan) if noted_plan else None
-        is_damaged = bool(self.store.damage or journal.damaged)
-        if is_damaged:
-            self._log.error(
-                "journal_damaged", damage=self.store.damage, records=len(journal.damaged)
+        plan = read_plan(noted) if (noted := plan_of(versions.history)) else None
+        stored, run_id = versions.checkpoints.load(), self.store.noted(RUN_NOTE) or ""
+        if stored is None:
+            found, run_id = initial, versions.new_run_id(run_id)
+        elif stored.snapshot.get("privacy") == self._snapshot("")["privacy"]:
+            found = stored.checkpoint
+            run_id = max(run_id, stored.snapshot["run_id"], versions.noted_run_id)
+            for each in (
+                repeat(found, journal.sums.values(), plan.terms, self._layout) if plan else ()
+            ):
+                found = each
+        else:
+            raise SettingsError(
+                f"the job in {versions.directory} has other privacy options, which cannot change: "
+                "create another job"
             )
-        terms = None if plan is None else plan.terms
-        versions.recover(list(journal.sums.values()), terms, is_damaged=is_damaged)
+        checkpoint, run_id = versions.recover(found, run_id, journal.damaged)
+        self.model = _model(checkpoint, run_id, self._layout, self._options)
+        """The newest version."""
+        self.store.note(RUN_NOTE, run_id)
+        if stored is None or stored.checkpoint is not checkpoint:
+            versions.save(self.model, self._snapshot(run_id), self._parameters)
         self._sums = {r: s.version for r, s in journal.sums.items()}
         # Sums after a missing one belong to versions that are no more.
-        lost = [r for r, version in self._sums.items() if version > versions.checkpoint.version]
+        lost = [r for r, version in self._sums.items() if version > self.model.version]
         self._forget_sums([*lost, *journal.damaged])
         if plan is None:
             instance = self.store.noted(INSTANCE_NOTE) or instance or secrets.token_hex(16)
@@ -177,10 +195,13 @@ class PrivateJobDriver:
         else:
             self._terms = plan.terms
             self._take_up(plan, journal)
-        if versions.rolled_back_to is not None:
+        if versions.rollback is not None:
             self._add_version((), 0.0)
-        self.store.commit(0.0)
-        versions.end_recovery()
+        versions.end_recovery(self.model, is_new=stored is None)
+
+    def _snapshot(self, run_id: str) -> dict[str, Any]:
+        privacy = self._privacy.model_dump(mode="json", exclude_defaults=True)
+        return {"privacy": privacy, "run_id": run_id}
 
     def _take_up(self, plan: Plan, journal: Journal) -> None:
         """Begin with a plan, and with what the journal has of it."""
@@ -209,7 +230,7 @@ class PrivateJobDriver:
     @property
     def newest(self) -> tuple[str, Checkpoint]:
         """The present run, and its newest version."""
-        return self.versions.run_id, self.versions.checkpoint
+        return self.model.config.run_id, self.model.checkpoint
 
     @property
     def wakes_at(self) -> float:
@@ -224,7 +245,7 @@ class PrivateJobDriver:
         """
         self.store.start(writer, now)
         self._limit()
-        self.cell.announce(self.versions.model(), now)
+        self.cell.announce(self.model, now)
         self._opener.ask(lambda port: port.make_plan(self._terms), self._take_plan)
         if self.batches is not None:
             self._resume(now)
@@ -233,7 +254,7 @@ class PrivateJobDriver:
         if self.batches is None:
             note_plan(self.store, plan.encoded)
             self._take_up(plan, self._journal)
-            if JobHistory(self.versions.directory).newest() in (None, 0):
+            if self.versions.history.newest() in (None, 0):
                 self._add_version((), now)
             self.store.then(self._resume, now)
         elif plan != self.batches.plan:
@@ -247,8 +268,8 @@ class PrivateJobDriver:
         self.store.then(self._go_on, now)
 
     def _resume(self, now: float) -> None:
-        first = NewVersion(self.versions.model(), ())
-        self.evaluation.resume(first, self.versions.parameters, now)
+        first = NewVersion(self.model, ())
+        self.evaluation.resume(first, self._parameters, now)
         self._invite(now)
 
     def _take_end(self, now: float) -> None:
@@ -291,14 +312,8 @@ class PrivateJobDriver:
         self._limit()
 
     def write_final(self, path: Path) -> None:
-        """After ``close``: write the best model, or the newest if there is no best.
-
-        Raises:
-            StoreError: the disk is full or broken.
-        """
-        best = self._files.best
-        model = (None if best is None else self._files.read(best)) or self.versions.checkpoint
-        write_model(path, self._layout, model, self._files.metadata(self.versions.parameters))
+        """After ``close``: as ``JobVersions.write_final``."""
+        self.versions.write_final(path, self.model.checkpoint, self._parameters)
 
     def close(self, now: float) -> None:
         """Write what is left, and close the journal.
@@ -323,8 +338,8 @@ class PrivateJobDriver:
         return 0 if self.batches is None else self.batches.earliest(node)
 
     def _take_cell(self, event: CellEvent, now: float) -> None:
-        if isinstance(event, NodeState) and self._began_at is None:
-            self._began_at = now
+        if isinstance(event, NodeState) and self.versions.began_at is None:
+            self.versions.began_at = now
         if not isinstance(event, MaskedReport | ReportBundle) or self.batches is None:
             return
         if isinstance(event, MaskedReport):
@@ -346,7 +361,7 @@ class PrivateJobDriver:
         verdict, report = batches.examine(content)
         if report is not None:
             (record,) = self._inbox.append([frame])
-            base_version = min(content.base_version, self.versions.checkpoint.version)
+            base_version = min(content.base_version, self.model.version)
             batches.add(Held(report, base_version, record))
         return verdict
 
@@ -357,7 +372,7 @@ class PrivateJobDriver:
         if (progress := (batches.opened, len(batches.waiting))) != self._progress:
             self._progress, self._progress_at = progress, now
         self._rule_met = self._rule_met or self.evaluation.standing.outcome
-        if (last := self._options.max_versions) and self.versions.checkpoint.version >= last:
+        if (last := self._options.max_versions) and self.model.version >= last:
             self._rule_met = self._rule_met or f"version {last} is there"
         batches.is_ended |= bool(self._rule_met)
         is_held = self._is_cutting or self._is_finished or self._opener.is_busy or self.outcome
@@ -380,8 +395,8 @@ class PrivateJobDriver:
             places=batches.lacking if is_open else 0,
             steps=self._options.pace_steps or STEPS,
             learning_rate=self._privacy.learning_rate,
-            run_id=self.versions.run_id,
-            version=self.versions.checkpoint.version,
+            run_id=self.model.config.run_id,
+            version=self.model.version,
         )
         self._selection.want(terms, now)
         self.cell.tick(now)
@@ -435,9 +450,9 @@ class PrivateJobDriver:
     def _cut(
         self, total: NDArray[np.float64], number: int, members: list[Held], now: float
     ) -> NewVersion | None:
-        versions, terms = self.versions, self._terms
+        terms = self._terms
         opened = OpenedSum(
-            version=versions.checkpoint.version + 1,
+            version=self.model.version + 1,
             number=number,
             count=self._batch_size,  # A refused report counts as zeros, so noise stays as planned.
             server_rate=self._privacy.step(
@@ -445,7 +460,7 @@ class PrivateJobDriver:
             ).server_rate,
             payload=total.astype("<f8").tobytes(),
         )
-        checkpoint = apply_sum(versions.checkpoint, opened, terms, self._layout)
+        checkpoint = apply_sum(self.model.checkpoint, opened, terms, self._layout)
         if checkpoint is None:
             names = ", ".join(sorted(each.key[0] for each in members))
             detail = (
@@ -453,7 +468,7 @@ class PrivateJobDriver:
             )
             self.cell.refuse(FrameRefused(Reason.BATCH_NORM.value, detail))
             return None
-        versions.checkpoint = checkpoint
+        self.model = replace(self.model, checkpoint=checkpoint)
         (record,) = self._inbox.append([pack(opened)])
         self._sums[record] = opened.version
         items = [
@@ -463,8 +478,9 @@ class PrivateJobDriver:
         return self._add_version(items, now)
 
     def _add_version(self, items: Sequence[Contribution], now: float) -> NewVersion:
-        batches, privacy = self.batches, None
-        if batches is not None:
+        new = NewVersion(self.model, tuple(items), (1.0,) * len(items))
+        self.versions.add(new, self._parameters, now)
+        if (batches := self.batches) is not None:
             terms = batches.plan.terms
             most = terms.epsilon()
             privacy = VersionPrivacy(
@@ -478,13 +494,8 @@ class PrivateJobDriver:
                 fingerprint=batches.plan.fingerprint,
                 plan=batches.plan.digest,
             )
-        known = {
-            "package": self._package,
-            "at": round(self._wall_seconds(), 3),
-            "elapsed_seconds": round(self._elapsed_seconds(now), 3),
-            "traffic": asdict(self.cell.downlink.traffic),
-        }
-        return self.versions.add(items, known, privacy)
+            note_privacy(self.store, self.model.version, privacy)
+        return new
 
     def _release(self, new: NewVersion | None, now: float) -> None:
         """Announce a version that is durable, and go on once its checkpoint is written."""
@@ -499,10 +510,15 @@ class PrivateJobDriver:
         if new is None:
             go_on(now)
             return
+
+        def save() -> None:
+            self.versions.note_newest(new.model)
+            self.versions.save(new.model, self._snapshot(self.newest[0]), self._parameters)
+
         self._log.info("version_cut", version=new.model.version, updates=len(new.contributions))
         self.cell.announce(new.model, now)
-        self.versions.keep(go_on, now)
-        self.evaluation.take_version(new, self.versions.parameters, now, is_kept=True)
+        self.store.write_file(lambda: self.versions.try_save(new.model.version, save), now, go_on)
+        self.evaluation.take_version(new, self._parameters, now, is_kept=True)
 
     def _forget_sums(self, records: list[int]) -> None:
         self._sums = {r: version for r, version in self._sums.items() if r not in records}
@@ -525,9 +541,6 @@ class PrivateJobDriver:
             )
         else:
             self.outcome = f"its plan's {batches.total} batches are opened"
-
-    def _elapsed_seconds(self, now: float) -> float:
-        return self._earlier_seconds + (0.0 if self._began_at is None else now - self._began_at)
 
     def _waiting_for(self, now: float) -> Waiting:
         batches, name = self.batches, self._key_holder.name
@@ -554,8 +567,8 @@ class PrivateJobDriver:
         return AggregatorStatus(
             job=self.cell.downlink.job,
             cell=topics.CLOUD_CELL,
-            version=self.versions.checkpoint.version,
-            elapsed_seconds=self._elapsed_seconds(now),
+            version=self.model.version,
+            elapsed_seconds=self.versions.elapsed_seconds(now),
             sync=0,
             sync_in_seconds=None,
             is_syncing=False,
@@ -571,6 +584,22 @@ class PrivateJobDriver:
             nodes_in_cut=min(count, self._batch_size),
             **asdict(self.cell.downlink.traffic),
         )
+
+
+def _model(
+    checkpoint: Checkpoint, run_id: str, layout: ParameterLayout, options: JobOptions
+) -> Model:
+    """Return a version as nodes get it: whole and exact."""
+    parameters = options.parameters_json()
+    policy = SyncPolicy(
+        name=PRIVATE, sync_seconds=None, pull_lag=None, is_dense=True, parameters=parameters
+    )
+    if options.pace_seconds is not None:  # See ``turn_seconds``.
+        policy = replace(policy, budget_seconds=options.pace_seconds)
+    config = JobConfig(
+        layout=layout.digest, run_id=run_id, policy=policy, weights=WeightPolicy(), statistics={}
+    )
+    return Model(checkpoint, config)
 
 
 def _verdict_on(refusal: Refusal) -> Verdict:

@@ -1,0 +1,159 @@
+"""The lifecycle of a job's versions, plain or private: recovery, rollback, restore, run ids,
+checkpoints and history.
+
+A driver repeats its own journal on the newest checkpoint and passes the result to ``recover``. It
+writes what that returns into its journal or a checkpoint, and then calls ``end_recovery``.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from hetertrain.core.aggregation.update import Checkpoint, Model
+from hetertrain.core.aggregator import NewVersion
+from hetertrain.core.description import ModelDescription
+from hetertrain.core.strategies import State
+from hetertrain.errors import StoreError
+from hetertrain.logging import Logger
+from hetertrain.storage.database import store_errors
+from hetertrain.wire.downlink import Downlink
+from hetertrain_cloud.aggregator.run_id import later_run_id
+from hetertrain_cloud.evaluation.files import ModelFiles
+from hetertrain_cloud.store import history
+from hetertrain_cloud.store.checkpoints import (
+    ROLLBACK_FILE,
+    CheckpointStore,
+    read_model,
+    write_model,
+)
+
+
+class JobVersions:
+    """One job's folder; the driver's thread owns it. Methods that touch the disk at once raise
+    ``StoreError`` if it is full or broken.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        description: ModelDescription,
+        downlink: Downlink,
+        *,
+        run_id: str,
+        keep_journal: bool,
+        package: str | None,
+        wall_seconds: Callable[[], float],
+        log: Logger,
+    ) -> None:
+        """The arguments are those of ``JobDriver``. The ``downlink``'s traffic counts go on."""
+        self.directory, self._layout, self._downlink = directory, description.layout, downlink
+        self._run_id, self._package = run_id, package
+        self._wall_seconds, self._log = wall_seconds, log
+        self.store, self.history = history.open_store(directory), history.JobHistory(directory)
+        self.files = ModelFiles(directory, description, log)
+        self.checkpoints = CheckpointStore(directory / "checkpoints", self._layout, keep_journal)
+        newest = next(iter(self.history.page(None, 1)), {})
+        downlink.traffic.resume(newest.get("traffic") or {})
+        self._earlier_seconds = float(newest.get("elapsed_seconds") or 0.0)
+        self.began_at: float | None = None
+        """When the first node came since this start; the history's clock runs from then."""
+        self.noted_run_id, self.noted_version = history.noted_newest(directory)
+        """The newest version before this start."""
+        self.is_restored = (directory / history.RESTORED_FILE).exists()
+        self.rollback: Checkpoint | None = None
+        """During recovery: the older version that the job goes on from."""
+
+    def new_run_id(self, *before: str) -> str:
+        """Name a run that begins now, after those ``before`` and the newest that was noted."""
+        return later_run_id(self._run_id, self.noted_run_id, *before)
+
+    def recover(
+        self, found: Checkpoint, run_id: str, damaged: Sequence[object]
+    ) -> tuple[Checkpoint, str]:
+        """Return the version and the run to go on with, given those that the journal leads to and
+        its ``damaged`` records. After a rollback, a restore or a loss, the run is a new one: nodes
+        may hold other versions of the same numbers.
+        """
+        is_cut_short = found.version < self.noted_version and not self.is_restored
+        if is_damaged := bool(self.store.damage or damaged or is_cut_short):
+            self._log.error(
+                "journal_damaged",
+                damage=self.store.damage,
+                records=len(damaged),
+                reasons=[str(each) for each in damaged[:3]],
+                version=found.version,
+                version_before=self.noted_version,
+            )
+        if (self.directory / ROLLBACK_FILE).exists():
+            older = self.rollback = read_model(self.directory / ROLLBACK_FILE, self._layout)
+            version = max(found.version, self.noted_version) + 1
+            return Checkpoint(version, older.vector, older.integers), self.new_run_id(run_id)
+        return found, self.new_run_id(run_id) if is_damaged or self.is_restored else run_id
+
+    def end_recovery(self, model: Model, *, is_new: bool) -> None:
+        """Make the run of ``model`` durable, and then remove the marks that ordered it."""
+        self.store.commit(0.0)
+        with store_errors(f"write in {self.directory}"):
+            if self.rollback is not None or self.is_restored:
+                self.note_newest(model)
+            if (older := self.rollback) is not None:
+                (self.directory / ROLLBACK_FILE).unlink()
+                self._log.warning(
+                    "rolled_back", version=model.version, rolled_back_to=older.version
+                )
+            if self.is_restored:
+                self._log.warning("job_restored", version=model.version)
+                if model.version:  # Else the next start, too, meets versions of the lost run.
+                    (self.directory / history.RESTORED_FILE).unlink()
+        self.rollback = None
+        self._log.info("job_began" if is_new else "aggregator_recovered", version=model.version)
+
+    def elapsed_seconds(self, now: float) -> float:
+        """Return how long the job has run, over all starts."""
+        return self._earlier_seconds + (0.0 if self.began_at is None else now - self.began_at)
+
+    def add(self, new: NewVersion, parameters: str, now: float) -> None:
+        """Add a version to the history, in the transaction that makes it durable. ``parameters``:
+        the task's, as JSON, with which it was trained.
+        """
+        known = {
+            "package": self._package,
+            "parameters": json.loads(parameters),
+            "run_id": new.model.config.run_id,
+            "at": round(self._wall_seconds(), 3),
+            "elapsed_seconds": round(self.elapsed_seconds(now), 3),
+            "traffic": asdict(self._downlink.traffic),
+            "rolled_back_to": None if self.rollback is None else self.rollback.version,
+        }
+        self.store.write(lambda database: history.add_version(database, new, known))
+
+    def note_newest(self, model: Model) -> None:
+        """Note beside the database that a version is durable in it."""
+        with store_errors(f"write in {self.directory}"):
+            history.note_newest(self.directory, model.config.run_id, model.version)
+
+    def save(
+        self, model: Model, snapshot: dict[str, Any], parameters: str, state: State | None = None
+    ) -> None:
+        """Write a checkpoint, with the driver's ``snapshot`` and the server optimiser's state."""
+        self.checkpoints.save(model.checkpoint, snapshot, self.files.metadata(parameters), state)
+
+    def try_save(self, version: int, save: Callable[[], None]) -> bool:
+        """Call ``save``; False: it failed, and the journal goes on from the checkpoint before."""
+        try:
+            save()
+        except StoreError as error:
+            self._log.error("checkpoint_failed", version=version, error=str(error))
+            return False
+        return True
+
+    def write_final(self, path: Path, newest: Checkpoint, parameters: str) -> None:
+        """After the store is closed: write the best model, or the newest if there is no best."""
+        best = self.files.best
+        model = (None if best is None else self.files.read(best)) or newest
+        parameters = self.history.parameters(model.version) or parameters
+        write_model(path, self._layout, model, self.files.metadata(parameters))
