@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from decimal import Decimal
 from typing import Any
+
+from hetertrain.privacy.plan import BATCH_MIN
 
 Json = Mapping[str, Any]
 FIGURES = {"vehicles": "vehicles", "rows": "rows", "mean": "mean", "std": "standard deviation"}
@@ -44,8 +47,11 @@ def span(start: float, end: float) -> str:
 
 
 def edge(value: float, width: float) -> str:
-    """Write the edge of a range of this width, without trailing zeros."""
-    text = rounded(value, min(width / 10, 10))
+    """Write the edge of a range of this width: exactly, unless its decimal does not end."""
+    is_short = float(f"{value:.12g}") == value
+    text = (
+        f"{Decimal(repr(value + 0.0)):,f}" if is_short else rounded(value, min(width, 100) / 1000)
+    )
     return text.rstrip("0").removesuffix(".") if "." in text else text
 
 
@@ -71,7 +77,17 @@ def caveats(question: Json) -> str:
     return (
         "Vehicles weigh equally, whatever their number of rows. Values are clamped to the bounds. "
         f"A vehicle counts as {question['rows_cap']:,} rows at most. The 95 % intervals cover the "
-        "privacy noise, not the vehicles that did not answer."
+        f"privacy noise, not the vehicles that did not answer. {few_vehicles(question)}"
+    ).rstrip()
+
+
+def few_vehicles(question: Json) -> str:
+    """Say what a small batch gives away; empty: it is not small."""
+    if question["vehicles_min"] >= BATCH_MIN:
+        return ""
+    return (
+        f"With as few as {question['vehicles_min']} answers, only the noise hides a vehicle's "
+        "data, and at a large ε it hides little."
     )
 
 

@@ -126,17 +126,31 @@ def read_table(path: Path | str) -> list[Row]:
     return list(iter_table(Path(path)))
 
 
-def iter_table(path: Path) -> Iterator[Row]:
-    """Yield the rows of ``read_table`` one by one; its error may follow some of them."""
+def iter_table(path: Path, *, as_decimals: bool = False) -> Iterator[Row]:
+    """Yield the rows of ``read_table`` one by one; its error may follow some of them.
+
+    ``as_decimals``: Parquet's narrow floats become their shortest decimals, 3.3 for 3.29999995.
+    """
     records: Iterable[tuple[int, Sequence[Any]]]
     if is_parquet(path):
         table = read_parquet(path)
         columns = Columns(path, table.column_names)
-        records = enumerate(zip(*(each.to_pylist() for each in table.columns), strict=True), 1)
+        cells = (_decimals(each) if as_decimals else each.to_pylist() for each in table.columns)
+        records = enumerate(zip(*cells, strict=True), 1)
     else:
         file = CsvFile(path)
         columns, records = Columns(path, file.columns), file.rows()
     return (Row(columns, line, cells) for line, cells in records)
+
+
+def _decimals(column: Any) -> Iterable[Any]:
+    values: list[Any] = column.to_pylist()
+    if str(column.type) not in ("float", "halffloat"):
+        return values
+    import numpy as np
+
+    narrow = np.dtype(f"float{column.type.bit_width}").type
+    return (None if value is None else float(str(narrow(value))) for value in values)
 
 
 def is_parquet(path: Path) -> bool:

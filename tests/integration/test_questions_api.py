@@ -19,20 +19,23 @@ from hetertrain.key_holder.holder import KeyHolder, describe_ledger
 from hetertrain.privacy.masking import make_report
 from hetertrain.privacy.plan import read_plan
 from hetertrain.privacy.reports import Report
-from hetertrain.storage.ledger import LedgerFolder
+from hetertrain.storage.ledger import LedgerFolder, MemoryLedger
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
+from hetertrain.wire.events import Outgoing
 from hetertrain.wire.questions import Question, Reply
 from hetertrain.wire.reports import CellMembers, Member
 from hetertrain.wire.signing import signed
+from hetertrain_cloud import question_text
 from hetertrain_cloud.control.authority import CERTIFICATE_FILE, OWN_LIFETIME
 from hetertrain_cloud.control.questions import opening, rules
 from hetertrain_cloud.control.questions.tables import Addressee
-from hetertrain_cloud.key_holders import KeyHolders
+from hetertrain_cloud.key_holders import KeyHolders, NamedKeyHolder
 from hetertrain_cloud.operator import calls, question_commands
 from hetertrain_cloud.server.asker import REPEAT_SECONDS, Asker
 from hetertrain_edge.cell_questions import CellQuestions
 from hetertrain_vehicle.settings import VehicleSettings
+from tests.compat.releases import extract
 from tests.control import code, control_plane, say
 from tests.questions import light_agent, vehicle
 
@@ -326,6 +329,9 @@ def test_what_cannot_be_asked_is_refused_with_its_cause(fleet, monkeypatch):
     column = ASKED["columns"][0]
     for changed, expected in (
         ({"file": "../node.key"}, "within the vehicles' data folder"),
+        ({"file": "logs/**/*.csv"}, "cannot have **"),
+        ({"file": "logs/*.mf4"}, "CSV and Parquet"),
+        ({"epsilon": 0.5}, "allow_swamped"),
         ({"columns": [column | {"low": 2000}]}, "must be below the upper"),
         ({"columns": [column, column | {"name": "Metres"}]}, "named twice"),
         ({"epsilon": 1e-9}, "raise epsilon"),
@@ -346,6 +352,79 @@ def test_what_cannot_be_asked_is_refused_with_its_cause(fleet, monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(rules, bound, 1)
             assert code(fleet.client.post(PATH, json=ASKED | {"name": "r"})) == "too_many_questions"
+
+
+def test_a_swamped_question_is_previewed_and_asked_only_on_request(fleet):
+    preview = fleet.client.post("/api/v1/question-previews", json=ASKED | {"epsilon": 0.5})
+    assert preview.json()["is_swamped"]
+    assert fleet.ask(epsilon=0.5, allow_swamped=True)["state"] == "planning"
+
+
+def test_three_vehicles_answer_about_a_file_for_each_trip(fleet):
+    for node in ("car-21", "car-22", "car-23"):
+        settings = fleet.settings[node].model_copy(update={"statistics_files": ("*.csv",)})
+        (settings.directory / "data" / "more.csv").write_text("metres\n1750\n1750\n")
+        fleet.agents[node] = light_agent(settings)
+    fleet.ask(file="*.csv", labels={"region": "south"}, vehicles_min=3, epsilon=100)
+
+    shown = fleet.run()
+
+    assert (shown["state"], shown["answered"]) == ("done", 3)
+    assert shown["result"][0]["vehicles"]["value"] > 1.5
+    assert "only the noise" in question_text.caveats(shown)
+
+
+def test_a_key_holder_that_needs_more_vehicles_refuses_before_any_is_asked(fleet, monkeypatch):
+    strict = NamedKeyHolder(name="trustee", port=KeyHolder(MemoryLedger()), is_independent=True)
+    monkeypatch.setattr(KeyHolders, "reach", lambda *_: strict)
+    fleet.ask(vehicles_min=3)
+    shown = fleet.run()
+    assert (shown["state"], fleet.asked) == ("failed", [])
+    assert "batches of 20 or more, not 3" in shown["problem"]
+
+
+def test_nobody_is_asked_once_refusals_leave_too_few_for_a_result(fleet):
+    fleet.online = {f"car-{number}" for number in range(5)}
+    for node in fleet.online:
+        fleet.agents[node] = light_agent(
+            fleet.settings[node].model_copy(update={"statistics_files": ()})
+        )
+    fleet.ask()
+    fleet.run()
+    fleet.online = set(fleet.agents)
+
+    shown = fleet.run()
+
+    assert (shown["state"], len(fleet.asked)) == ("failed", 5)
+    assert shown["problem"] == "5 vehicles of 24 refused, and a result needs 20 answers"
+
+
+@pytest.mark.slow
+def test_an_agent_of_2f97f46_answers_for_a_name_and_refuses_a_pattern_for_free(fleet, tmp_path):
+    old, frame_file = extract("2f97f46", tmp_path / "old"), tmp_path / "frame"
+    program = (
+        "import sys; from hetertrain.core.frames import pack, unpack\n"
+        "from hetertrain_vehicle.settings import VehicleSettings as S\n"
+        "from hetertrain_vehicle.statistics.answering import answer\n"
+        "own = S(node='car-0', state_directory=sys.argv[1], statistics_files=['*.csv'])\n"
+        "print(pack(answer(own, unpack(open(sys.argv[2], 'rb').read()), lambda *_: [0] * 8)).hex())"
+    )
+
+    def agent(frame):
+        if not isinstance(unpack(frame), Question):
+            return ()
+        frame_file.write_bytes(frame)
+        output = old.python("-c", program, tmp_path / "vehicles", frame_file)
+        reply = fleet.resigned(unpack(bytes.fromhex(output)))
+        return (Outgoing(topics.log("car-0"), pack(reply)),)
+
+    fleet.agents["car-0"], fleet.online = agent, {"car-0"}
+    fleet.ask(file="*.csv")
+    assert fleet.run()["refusals"] == {"its agent is too old for this question: upgrade it": 1}
+    assert fleet.accounts("car-0") == []
+    fleet.ask(name="plain")
+    fleet.run()
+    assert fleet.client.get(f"{PATH}/plain").json()["answered"] == 1
 
 
 class Client:
@@ -376,6 +455,8 @@ def test_the_commands_show_errors_first_and_then_progress_a_result_and_a_plot(
     words, plot = ["stats", "trips.csv", "--column", "metres=0:2000"], tmp_path / "plot.svg"
     assert main([*words, "--epsilon", "0.5", "--dry-run"]) == 0
     assert "noise will swamp some figures" in capsys.readouterr().out
+    assert main([*words, "--epsilon", "0.5", "--yes"]) != 0
+    assert "--allow-swamped" in capsys.readouterr().err
     plot.write_text("mine")
     words += ["--column", "<b>=0:1", "--epsilon", "50", "--name", "q", "--plot", str(plot)]
     assert main(words) != 0

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import gzip
 import json
+import os
 import queue
 import subprocess
 import sys
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -16,12 +18,14 @@ from hetertrain.cli import main
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.key_holder.holder import KeyHolder
 from hetertrain.logging import silent_logger
+from hetertrain.privacy.estimates import estimate
 from hetertrain.privacy.plan import Scope, make_terms
 from hetertrain.privacy.records import sha256
 from hetertrain.privacy.statistics import Column, Definition, answer_vector
 from hetertrain.storage.ledger import MemoryLedger
 from hetertrain.wire.questions import Question, Reply, ReplyTaken
-from hetertrain_vehicle.statistics import answering, reading
+from hetertrain_cloud import question_text
+from hetertrain_vehicle.statistics import answering, disclosure, reading
 from hetertrain_vehicle.statistics.questions import AnsweringProcess, Questions
 from tests.integration.waiting import WAIT_SECONDS
 from tests.questions import DEFINITION, METRES, light_agent, read_here, vehicle
@@ -37,6 +41,21 @@ def question(name="q", epsilon=1.0, definition=DEFINITION, **changed):
     terms = {"size": definition.size, "clip": definition.clip, "reports": 1} | changed
     plan = HOLDER.make_plan(make_terms(scope, epsilon=epsilon, instance=repr(changed), **terms))
     return Question(node="car", name=name, definition=definition.encode(), plan=plan.encoded)
+
+
+def about(file):
+    return DEFINITION.model_copy(update={"file": file})
+
+
+def logger(tmp_path, files, listed=("logs/*",)):
+    """Return a vehicle with these files, of which the first is the oldest."""
+    settings = vehicle(tmp_path, "car", None, statistics_files=listed)
+    for number, (name, text) in enumerate(files.items()):
+        path = settings.directory / "data" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+        os.utime(path, (number, number))
+    return settings
 
 
 def spent(settings):
@@ -113,6 +132,10 @@ def test_nothing_outside_the_mask_tells_what_a_vehicle_has(tmp_path):
             question(),
             "allows ε = 0.5",
         ),
+        ({}, question(definition=about("*.txt")), "lists no file that this pattern can match"),
+        ({"statistics_files": ("*",)}, question(definition=about("**")), "cannot have **"),
+        ({"statistics_files": ("*",)}, question(definition=about("a.MF4")), "CSV and Parquet"),
+        ({"statistics_files": ("*.xlsx",)}, question(definition=about("a*")), "CSV and Parquet"),
         ({}, question(size=3), "does not fit"),
         ({}, replace(question(), name="other"), "another purpose"),
         ({}, replace(question(), plan=b"junk"), "Signed"),
@@ -167,6 +190,7 @@ def test_the_reading_process_gives_zeros_beyond_its_limits_and_always_uses_its_t
     (data / "bomb.csv.gz").write_bytes(gzip.compress(b"1\n" * (1 << 22)) * 80)
     monkeypatch.setattr(answering.time, "sleep", slept.append)
     files = {"trips.csv": ANSWER, "trips.parquet": ANSWER, "bomb.csv.gz": ZEROS, "no.csv": ZEROS}
+    files["*.csv*"] = ANSWER
     for file, expected in files.items():
         slept.clear()
         definition = DEFINITION.model_copy(update={"file": file})
@@ -199,6 +223,127 @@ def test_inspect_shows_what_may_be_asked_about_and_why_a_file_gives_zeros(tmp_pa
     words += ["--statistics-files", "tr*.csv", "--statistics-files", "gone.csv", "--json"]
     assert main(words) == 0
 
-    gone, trips = json.loads(capsys.readouterr().out)["statistics"]["files"]
+    gone, together, trips = json.loads(capsys.readouterr().out)["statistics"]["files"]
+    assert together["columns"] == trips["columns"]
     assert gone["problem"].endswith("gone.csv is not a file")
     assert trips["columns"][1] == {"name": "load", "rows": 4, "mean": 2.5, "std": 1.25**0.5}
+
+
+TRIPS = {
+    "logs/1.csv": "metres\n500\n1500.5\n",
+    "logs/2.csv": "Load;Metres\n3;-7\n4;9000\n",
+    "logs/3.csv": 'metres,load\n1,1\n2,2\n"3,3\n',
+    "logs/4.csv": "load\n1\n",
+}
+
+
+def test_a_pattern_reads_each_listed_and_undamaged_file_once(tmp_path):
+    others = dict.fromkeys(("logs/secret.csv", "logs/.5.csv", "logs/old/6.csv", "7.csv"), TABLE)
+    settings = logger(tmp_path, TRIPS | others, ("logs/[0-9].csv", "logs/.*", "logs/*/*", "*"))
+    logs = settings.directory / "data" / "logs"
+    (logs / "8.csv").symlink_to("1.csv")
+    (logs / "9.csv").symlink_to("secret.csv")
+    assert read_here(settings, about("logs/*.csv")) == ANSWER
+
+
+def test_a_name_that_looks_like_a_pattern_still_finds_its_file(tmp_path):
+    settings = logger(tmp_path, {"logs/trip[1].csv": TABLE})
+    assert read_here(settings, about("logs/trip[1].csv")) == ANSWER
+
+
+def test_the_size_limit_holds_for_all_files_together_and_keeps_the_newest(tmp_path, monkeypatch):
+    files = {"logs/a.csv": "metres\n1\n", "logs/b.csv": TABLE, "logs/c.csv": TABLE * 2}
+    monkeypatch.setattr(reading, "FILE_BYTES_MAX", len(TABLE))
+    assert read_here(logger(tmp_path, files), about("logs/*")) == ANSWER
+
+
+def test_an_ambiguous_cell_in_one_file_empties_the_column_of_all(tmp_path):
+    files = TRIPS | {"logs/5.csv": 'metres,load\n"1,234",1\n', "logs/6.csv": TABLE}
+    assert read_here(logger(tmp_path, files), about("logs/*")) == ZEROS
+
+
+def test_inspect_shows_a_pattern_as_it_is_answered_and_the_files_left_out(tmp_path):
+    described = disclosure.describe(logger(tmp_path, TRIPS))
+    rows = disclosure.rows_of(described)
+    assert rows["logs/*: Metres"].startswith("4 rows, mean 2748.38")
+    assert rows["logs/*"] == "3 of 4 files are read together"
+    assert "unbalanced quotation marks" in rows["logs/*: without logs/3.csv"]
+
+
+@pytest.mark.parametrize(("listed", "file"), [("*", "*.parquet"), ("*.pq", "*"), ("*", "a.pq")])
+def test_without_pyarrow_parquet_is_refused_whether_or_not_there_is_a_file(
+    tmp_path, monkeypatch, listed, file
+):
+    monkeypatch.setitem(sys.modules, "pyarrow", None)
+    settings = vehicle(tmp_path, "car", None, statistics_files=(listed,))
+    reply = answering.answer(settings, question(definition=about(file)), read_here)
+    assert "needs pyarrow" in reply.refusal
+    assert spent(settings)["plans"] == []
+
+
+@pytest.mark.parametrize("kind", ["text", "computed", "float32", "float16"])
+@pytest.mark.parametrize(("low", "high", "bins"), [(3, 4.2, 12), (-1, 1, 20)])
+def test_a_value_on_an_edge_is_in_the_bin_that_starts_there(tmp_path, kind, low, high, bins):
+    from pyarrow import parquet, table
+
+    values = [low + n * 0.1 for n in range(bins)]
+    logged = [round(value, 1) for value in values]
+    text = "\n".join(map(str, ["v", *(values if kind == "computed" else logged)]))
+    settings, file = vehicle(tmp_path, "car", text, statistics_files=("*",)), "trips.csv"
+    if kind.startswith("float"):
+        file = "trips.parquet"
+        parquet.write_table(
+            table({"v": np.array(logged, kind)}), settings.directory / "data" / file
+        )
+    definition = Definition(file=file, columns=(Column(name="v", low=low, high=high),), bins=bins)
+
+    vector = read_here(settings, definition)
+
+    assert vector[4:] == [1 / bins] * bins
+    assert [each.start for each in estimate(definition, vector, 1, 0)[0].histogram] == logged
+
+
+def test_a_value_just_below_an_edge_stays_in_its_bin():
+    assert answer_vector(DEFINITION, [[499.9999]])[4:] == [1, 0, 0, 0]
+
+
+def test_an_edge_is_shown_as_it_is_used():
+    assert question_text.span(125.125, 250.25) == "125.125 to 250.25"
+    assert question_text.span(1000 / 3, 2000 / 3) == "333.33 to 666.67"
+    assert question_text.span(-0.0, 2000.0) == "0 to 2,000"
+
+
+@pytest.mark.parametrize(("lag_seconds", "reading_seconds"), [(0, 3), (0, 99), (0.5, 99), (99, 99)])
+def test_an_answer_is_on_time_however_long_its_reader_runs_or_takes_to_die(
+    tmp_path, monkeypatch, lag_seconds, reading_seconds
+):
+    now, kills = [0.0], []
+
+    def spend(seconds, timeout=None):
+        is_late = timeout is not None and seconds > timeout
+        now[0] += timeout if is_late else seconds
+        if is_late:
+            raise subprocess.TimeoutExpired("reader", timeout)
+
+    class Reader(subprocess.Popen):
+        args = returncode = stdin = stdout = stderr = None
+
+        def __init__(self, *_arguments, **_options):
+            pass
+
+        def communicate(self, _input, timeout):
+            spend(reading_seconds, timeout)
+            self.returncode = 0
+            return json.dumps(ZEROS).encode(), None
+
+        def kill(self):
+            kills.append(now[0])
+
+        def wait(self, timeout=None):
+            spend(lag_seconds, timeout)
+
+    monkeypatch.setattr(subprocess, "Popen", Reader)
+    monkeypatch.setattr(answering, "time", SimpleNamespace(monotonic=lambda: now[0], sleep=spend))
+    assert answering.read_apart(vehicle(tmp_path, "car", TABLE), DEFINITION) == ZEROS
+    assert now == [20]
+    assert max(kills, default=0) <= 19

@@ -45,6 +45,11 @@ def _ask(client: Any, a: argparse.Namespace) -> None:
     _show_preview(preview, sys.stdout if a.dry_run else sys.stderr)
     if a.dry_run:
         return
+    if a.allow_swamped:
+        body["allow_swamped"] = True
+    elif preview.get("is_swamped"):
+        text = "noise would swamp the whole result, so nothing was asked"
+        raise ControlError("result_swamped", f"{text}: to ask anyway, add --allow-swamped")
     if sys.stdin.isatty() and not a.yes:
         sys.stderr.write("Ask? Spent ε is never refunded. [y/N] ")
         sys.stderr.flush()
@@ -147,6 +152,8 @@ def _show_preview(preview: Row, stream: TextIO) -> None:
     if any(column["swamped"] for column in preview["expected"]):
         advice = "raise --epsilon, or ask more vehicles about fewer columns"
         _say(stream, f"warning: noise will swamp some figures: {advice}")
+    if caveat := words.few_vehicles(preview):
+        _say(stream, caveat)
 
 
 def _show_result(question: Row) -> None:
@@ -196,7 +203,7 @@ QUESTION_COMMANDS = (
         "stats",
         "ask for private statistics of a table in the vehicles",
         _ask,
-        argument("file", help="the table, in each vehicle's data folder"),
+        argument("file", help="the table in each vehicle's data folder, or a quoted pattern"),
         argument(
             "--column",
             dest="columns",
@@ -227,6 +234,9 @@ QUESTION_COMMANDS = (
         argument("--hours", type=float, help="how long it stays open at most (24)"),
         argument("--name", help="the question's name (a random one)"),
         argument("--dry-run", action="store_true", help="show the expected errors; ask nobody"),
+        argument(
+            "--allow-swamped", action="store_true", help="ask even if noise swamps the whole result"
+        ),
         argument("--yes", action="store_true", help="do not ask for confirmation in a terminal"),
         argument("--no-wait", action="store_true", help="return once the question is asked"),
         PLOT,

@@ -20,7 +20,7 @@ from hetertrain.core.frames import Message, pack
 from hetertrain.core.messages import NodeState
 from hetertrain.errors import FrameError
 from hetertrain.logging import get_logger
-from hetertrain.privacy.statistics import Definition
+from hetertrain.privacy.statistics import read_definition
 from hetertrain.wire import questions as wire
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
@@ -169,7 +169,7 @@ class Asker:
         room = math.ceil(1.1 * question.enough) - question.answered - num_busy
         due.sort(key=lambda each: each[1].patience_seconds)
         assert question.plan is not None, "it is open"
-        definition = Definition.model_validate(question.asked).encode()
+        definition = read_definition(question.asked).encode()
         for node, attempt in due[: max(0, min(room, ASKED_PER_LOOK))]:
             asked = wire.Question(
                 node=node, name=question.name, definition=definition, plan=question.plan

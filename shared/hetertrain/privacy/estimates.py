@@ -97,11 +97,16 @@ def expected_errors(
     return tuple(found)
 
 
+def is_wholly_swamped(expected: Sequence[ExpectedError]) -> bool:
+    """Tell whether a result would say nothing about the values of any column."""
+    return all({"mean", "std", "share"} <= set(column.swamped) for column in expected)
+
+
 def _column(
     column: Column, total: Sequence[float], answers: int, rows_cap: int, margin: float
 ) -> ColumnFigures:
     count, rows, first, second, *shares = map(float, total)
-    half, width = (column.high - column.low) / 2, (column.high - column.low) / len(shares)
+    half, edges = (column.high - column.low) / 2, column.edges(len(shares))
     mean = _within(_ratio(first, count, margin), -1.0, 1.0)
     x = mean[0] or 0.0
     centred = second - 2 * x * first + x * x * count
@@ -118,11 +123,7 @@ def _column(
         mean=_figure(mean, half, column.low + half, is_swamped=mean[2] - mean[1] > 1),
         std=_figure(std, half, is_swamped=least == 0),
         histogram=tuple(
-            Bin(
-                start=column.low + n * width,
-                end=column.low + (n + 1) * width,
-                share=_figure(share, 1, is_swamped=is_blurred),
-            )
+            Bin(start=edges[n], end=edges[n + 1], share=_figure(share, 1, is_swamped=is_blurred))
             for n, share in enumerate(bins)
         ),
     )

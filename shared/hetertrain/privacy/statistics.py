@@ -9,17 +9,27 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
-from typing import Annotated, Self
+from bisect import bisect_right
+from collections.abc import Mapping, Sequence
+from fractions import Fraction
+from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
+from hetertrain.errors import PrivacyError
 from hetertrain.privacy.records import Record
 
 HEAD = 4
 COLUMNS_MAX, BINS_MAX, ROWS_CAP_MAX = 32, 50, 1_000_000
 BINS, ROWS_CAP = 10, 1000
 BOUND_MAX = 1e15
+EDGE_TOLERANCE = 1e-9
+"""In widths of a bin. A value so close below an edge is on it, as 0.7 + 0.1 is on 0.8."""
+_NO_TABLE = re.compile(
+    r"\.(xls[xmb]?|ods|mf4|mdf|blf|mcap|bag|db3?|sqlite3?|jsonl?|ndjson|xml|np[yz]|h5|hdf5|mat"
+    r"|feather|arrow|avro|orc|pkl|pt|png|jpe?g|mp4|wav|(parquet|pq)(?=\.))(\.(gz|bz2|xz|zst|zip))?$"
+)
+"""Known other formats. Any other name may be a CSV file's, such as trips.log."""
 
 
 def check_file_name(name: str) -> str:
@@ -27,6 +37,20 @@ def check_file_name(name: str) -> str:
     if not name.isprintable() or "\\" in name or {"", ".", ".."} & set(name.split("/")):
         raise ValueError("name a file within the vehicles' data folder, such as trips.csv")
     return name
+
+
+def has_wildcards(name: str) -> bool:
+    """Tell whether a file's name is a shell pattern."""
+    return bool(re.search(r"[*?]|\[[^/]+\]", name))
+
+
+def why_unanswerable(name: str) -> str:
+    """Return why no vehicle can answer about a name or pattern, whatever its data; else empty."""
+    if "**" in name:
+        return "a pattern cannot have **: name one depth, as in logs/*/*.csv"
+    if found := _NO_TABLE.search(name.lower()):
+        return f"statistics read CSV and Parquet files, not {found[0]}"
+    return ""
 
 
 def parameter_stem(column: str) -> str:
@@ -52,6 +76,11 @@ class Column(Record):
         if not self.high - self.low >= 1 / BOUND_MAX:
             raise ValueError(f"the lower bound of {self.name} must be below the upper one")
         return self
+
+    def edges(self, bins: int) -> list[float]:
+        """Return the ``bins + 1`` edges of equal bins, each as its decimal would be read."""
+        low, high = Fraction(repr(self.low)), Fraction(repr(self.high))
+        return [float(low + (high - low) * n / bins) for n in range(bins + 1)]
 
 
 class Definition(Record):
@@ -81,15 +110,40 @@ class Definition(Record):
         return math.sqrt((HEAD + 1) * len(self.columns))
 
 
+class PatternDefinition(Definition):
+    """A question about all files that match ``file``.
+
+    Agents that would open a pattern as one name, and pay for zeros, refuse the further field.
+    """
+
+    is_pattern: Literal[True]
+
+
+def read_definition(source: bytes | Mapping[str, object]) -> Definition:
+    """Return a definition of the right kind, from its bytes or its stored fields.
+
+    Raises:
+        PrivacyError: ``malformed``, for bytes.
+    """
+    if not isinstance(source, bytes):
+        return (PatternDefinition if "is_pattern" in source else Definition).model_validate(source)
+    try:
+        return PatternDefinition.decode(source)
+    except PrivacyError:
+        return Definition.decode(source)
+
+
 def answer_vector(definition: Definition, columns: Sequence[Sequence[float]]) -> list[float]:
     """Return a vehicle's answer, from its finite values of each column; zeros where it has none."""
     vector: list[float] = []
     for column, values in zip(definition.columns, columns, strict=True):
         counts, total, squares = [0] * definition.bins, 0.0, 0.0
         width = column.high - column.low
+        slack = EDGE_TOLERANCE * width / definition.bins
+        starts = [edge - slack for edge in column.edges(definition.bins)[1:-1]]
         for value in values:
             offset = min(max(value, column.low), column.high) - column.low
-            counts[min(int(offset * definition.bins / width), definition.bins - 1)] += 1
+            counts[bisect_right(starts, value)] += 1
             x = 2 * offset / width - 1
             total, squares = total + x, squares + x * x
         divisor = max(1, len(values))

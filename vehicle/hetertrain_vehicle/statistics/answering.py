@@ -18,12 +18,14 @@ from hetertrain.core.frames import pack, unpack
 from hetertrain.errors import PrivacyError, StoreError
 from hetertrain.privacy.plan import Scope, read_plan
 from hetertrain.privacy.records import sha256
-from hetertrain.privacy.statistics import Definition
+from hetertrain.privacy.statistics import Definition, read_definition
 from hetertrain.wire.questions import Question, Reply, ReplyTaken
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.statistics import reading
 
 Read = Callable[[VehicleSettings, Definition], Sequence[float]]
+RESERVE_SECONDS = 2.0
+"""The reader is killed so long before the answer is due; at most a quarter of the time."""
 _LEAN = {"OMP_NUM_THREADS": "1", "ARROW_DEFAULT_MEMORY_POOL": "system"}
 """Else pyarrow reserves more memory than the reading process may have."""
 
@@ -39,19 +41,32 @@ def read_apart(settings: VehicleSettings, definition: Definition) -> Sequence[fl
         "seconds": seconds,
     }
     try:
-        done = subprocess.run(  # noqa: S603  # our own program
-            (sys.executable, "-P", "-m", reading.__name__),
-            input=json.dumps(asked).encode(),
-            capture_output=True,  # Its errors describe the data, and the log may be shared.
-            env=os.environ | _LEAN,
-            timeout=seconds,
-            check=True,
-        )
-        vector: list[float] = json.loads(done.stdout)
+        vector: list[float] = json.loads(_run_reader(json.dumps(asked).encode(), ends_at, seconds))
     except (subprocess.SubprocessError, OSError, ValueError):
         vector = [0.0] * definition.size
     time.sleep(max(0.0, ends_at - time.monotonic()))
     return vector
+
+
+def _run_reader(request: bytes, ends_at: float, seconds: float) -> bytes:
+    """Return the reader's output before ``ends_at``, even if it hangs or is slow to die."""
+    reserve_seconds = min(RESERVE_SECONDS, seconds / 4)
+    reader = subprocess.Popen(  # noqa: S603  # our own program
+        (sys.executable, "-P", "-m", reading.__name__),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,  # Its errors describe the data, and the log may be shared.
+        env=os.environ | _LEAN,
+    )
+    try:
+        return reader.communicate(request, ends_at - reserve_seconds - time.monotonic())[0]
+    except subprocess.TimeoutExpired:
+        reader.kill()
+        # Not ``with``, which waits without a limit: a reader in a stalled disk may never die.
+        for pipe in filter(None, (reader.stdin, reader.stdout)):
+            pipe.close()
+        reader.wait(max(0.0, ends_at - reserve_seconds / 2 - time.monotonic()))
+        raise
 
 
 def answer(settings: VehicleSettings, question: Question, read: Read = read_apart) -> Reply:
@@ -68,9 +83,9 @@ def answer(settings: VehicleSettings, question: Question, read: Read = read_apar
 
 
 def _report(settings: VehicleSettings, question: Question, read: Read) -> bytes:
-    definition, plan = Definition.decode(question.definition), read_plan(question.plan)
-    if not reading.is_listed(definition.file, settings.statistics_files):
-        raise PrivacyError("plan_refused", "its owner does not list this file in statistics_files")
+    definition, plan = read_definition(question.definition), read_plan(question.plan)
+    if reason := reading.refusal(definition.file, settings.statistics_files):
+        raise PrivacyError("plan_refused", reason)
     terms, budget = plan.terms, settings.privacy_budget()
     if (terms.size, terms.reports) != (definition.size, 1):
         raise PrivacyError("plan_refused", "the plan does not fit the question")

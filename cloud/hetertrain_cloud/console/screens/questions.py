@@ -28,6 +28,7 @@ from hetertrain_cloud.question_text import UNFINISHED, Json
 
 TONES: dict[str, Tone] = {"done": "good", "failed": "bad", "cancelled": "quiet"}
 NUMBERS = {"epsilon": float, "hours": float, "bins": int, "rows_cap": int, "enough": int}
+NUMBERS |= {"vehicles_min": int}
 ABOUT = {
     "terms_invalid": "epsilon",
     "key_holder_unknown": "key_holder",
@@ -104,6 +105,7 @@ def new_question(view: View) -> None:
             "rows_cap": Field("Rows counted in one vehicle", "1000", **number),
             "hours": Field("Hours open, at most", "24", **number),
             "enough": Field("Answers that are enough", hint="Empty: wait for all.", **number),
+            "vehicles_min": Field("Answers that a result needs", "20", **number),
             "key_holder": Field("Key holder", hint="Empty: the cloud's own, which is trusted."),
             "name": Field("Name", hint="Empty: a random one."),
         }
@@ -121,10 +123,11 @@ def new_question(view: View) -> None:
 
         async def ask() -> None:
             confirmation.close()
-            if made := await forms.send(view, fields, ("POST", "/questions"), body, about=ABOUT):
+            asked = body | {"allow_swamped": preview["is_swamped"]}
+            if made := await forms.send(view, fields, ("POST", "/questions"), asked, about=ABOUT):
                 view.go(f"/questions/{made['name']}")
 
-        confirmation.buttons("Ask, and spend ε", ask)
+        confirmation.buttons(f"Ask{' anyway' if preview['is_swamped'] else ''}, and spend ε", ask)
 
     dialog.buttons("Show the expected errors", review)
 
@@ -153,7 +156,10 @@ def _read(fields: dict[str, Field]) -> dict[str, Any] | None:
 def _expected(question: Json) -> None:
     if any(column["swamped"] for column in question["expected"]):
         advice = "Raise ε, or ask more vehicles about fewer columns."
-        callout("Noise will swamp some figures.", advice, "warning")
+        what = "the whole result" if question["is_swamped"] else "some figures"
+        callout(f"Noise will swamp {what}.", advice, "warning")
+    if caveat := question_text.few_vehicles(question):
+        callout(caveat, tone="warning")
     for column in question["expected"]:
         tag("h3", f"{column['name']}, with {question['enough']:,} answers")
         facts(question_text.expected(column))

@@ -9,9 +9,14 @@ from fastapi import APIRouter
 from pydantic import Field
 from sqlalchemy import and_, or_, select
 
-from hetertrain.privacy.estimates import ColumnFigures, ExpectedError, expected_errors
+from hetertrain.privacy.estimates import (
+    ColumnFigures,
+    ExpectedError,
+    expected_errors,
+    is_wholly_swamped,
+)
 from hetertrain.privacy.plan import Terms
-from hetertrain.privacy.statistics import Column, Definition
+from hetertrain.privacy.statistics import Column, Definition, read_definition
 from hetertrain_cloud.control.api.convention import (
     Caller,
     Limit,
@@ -47,6 +52,7 @@ class QuestionPreview(Body):
     enough: int = Field(description="it closes at so many answers")
     vehicles_min: int
     expected: list[ExpectedError] = Field(description="by column, with enough answers")
+    is_swamped: bool = Field(description="noise should swamp all means, deviations and histograms")
 
 
 class QuestionListed(Body):
@@ -76,18 +82,20 @@ class QuestionShown(QuestionListed, QuestionPreview):
 
 def _asked(question: Question) -> dict[str, object]:
     """Return the fields that are not stored as they are shown."""
-    definition, terms = Definition.model_validate(question.asked), Terms.decode(question.terms)
-    return dict(definition) | {
+    definition, terms = read_definition(question.asked), Terms.decode(question.terms)
+    expected = expected_errors(definition, question.enough, terms.noise_deviation)
+    return {name: getattr(definition, name) for name in Definition.model_fields} | {
         "columns": list(definition.columns),
         "key_holder": question.key_holder_label,
         "delta": terms.delta,
         "vehicles_min": terms.batch_min,
-        "expected": list(expected_errors(definition, question.enough, terms.noise_deviation)),
+        "expected": list(expected),
+        "is_swamped": is_wholly_swamped(expected),
     }
 
 
 def _listed(question: Question) -> QuestionListed:
-    definition, label = Definition.model_validate(question.asked), question.key_holder_label
+    definition, label = read_definition(question.asked), question.key_holder_label
     columns = list(definition.columns)
     return QuestionListed.of(question, file=definition.file, columns=columns, key_holder=label)
 
@@ -110,6 +118,7 @@ def create_question(body: NewQuestion, caller: Caller, plane: Plane) -> Question
     """Ask the fleet about a table. Each vehicle that answers spends ε for good."""
     with plane.database.read() as transaction:
         drafted = rules.draft(transaction, body, plane.key_holders)
+    rules.check_worthwhile(drafted, body)
     with plane.change(caller.name) as change:
         question = rules.create(change, drafted, body.hours)
     return _shown(question)

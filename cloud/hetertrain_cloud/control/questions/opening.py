@@ -17,7 +17,7 @@ from hetertrain.logging import get_logger
 from hetertrain.privacy.estimates import estimate
 from hetertrain.privacy.plan import Terms, read_plan
 from hetertrain.privacy.reports import REASONS, Report
-from hetertrain.privacy.statistics import Definition
+from hetertrain.privacy.statistics import read_definition
 from hetertrain.text import printable
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.plane import ControlPlane
@@ -62,6 +62,11 @@ class Opener:
                 rules.finish(change, question, "failed", f"its time ran out without a plan: {why}")
             elif question.answered >= (least := rules.vehicles_min(question)):
                 rules.move(change, question, "closing", "question_closed")
+            elif question.sampled - question.refused < least:
+                text = f"{many(question.refused, 'vehicle')} of {question.sampled:,} refused"
+                rules.finish(
+                    change, question, "failed", f"{text}, and a result needs {least} answers"
+                )
             else:
                 text = f"{many(question.answered, 'vehicle')} of {question.sampled:,} answered"
                 rules.finish(change, question, "failed", f"{text}, and a result needs {least}")
@@ -119,8 +124,12 @@ def _is_over(question: Question, now: datetime) -> bool:
     """Tell whether a question that still waits for its plan or for answers is to stop."""
     if question.state == "planning":
         return now >= question.closes_at
-    is_complete = question.answered >= min(question.enough, question.sampled - question.refused)
-    return question.state == "open" and (is_complete or now >= question.closes_at)
+    if question.state != "open":
+        return False
+    possible = question.sampled - question.refused
+    is_hopeless = possible < rules.vehicles_min(question)  # Further answers would be wasted.
+    is_complete = question.answered >= min(question.enough, possible)
+    return is_hopeless or is_complete or now >= question.closes_at
 
 
 def _unchanged(change: Change, seen: Question) -> Question | None:
@@ -142,7 +151,7 @@ def _conclude(change: Change, question: Question, opened: Opened) -> None:
         text = "the sum is impossibly large: a vehicle's report was damaged or dishonest"
         rules.finish(change, question, "failed", text)
     else:
-        definition, total = Definition.model_validate(question.asked), opened.total.tolist()
+        definition, total = read_definition(question.asked), opened.total.tolist()
         columns = estimate(definition, total, question.answered, terms.noise_deviation)
         question.result = [column.model_dump(mode="json") for column in columns]
         rules.finish(change, question, "done")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 from cryptography import x509
@@ -19,6 +20,7 @@ from hetertrain_cloud.control.questions.tables import Addressee, Question
 from hetertrain_cloud.control.tables import Node
 
 REASON_CHARACTERS_MAX = 200
+_UNKNOWN_FIELD = re.compile(r"Definition: \w+: Extra inputs are not permitted")
 
 
 def store(change: Change, name: str, replies: Sequence[Reply]) -> list[Reply]:
@@ -48,6 +50,8 @@ def store(change: Change, name: str, replies: Sequence[Reply]) -> list[Reply]:
             note_refusal(transaction, question, reply.node, "it is no longer in the fleet")
         elif reply.refusal and not reply.report:
             reason = printable(reply.refusal)[:REASON_CHARACTERS_MAX]
+            if _UNKNOWN_FIELD.fullmatch(reason):
+                reason = "its agent is too old for this question: upgrade it"
             note_refusal(transaction, question, reply.node, reason)
         elif report is None or not report.fits(plan) or report.envelope.node != reply.node:
             note_refusal(transaction, question, reply.node, "its report is malformed")

@@ -11,12 +11,13 @@ from datetime import timedelta
 from functools import cache
 from typing import Annotated, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 from sqlalchemy import Text, cast, delete, func, insert, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.errors import PrivacyError, SettingsError
 from hetertrain.privacy.accounting import DELTA, DELTA_MAX, DELTA_MIN
+from hetertrain.privacy.estimates import expected_errors, is_wholly_swamped
 from hetertrain.privacy.plan import BATCH_MAX, BATCH_MIN, Scope, Terms, make_terms
 from hetertrain.privacy.records import explain, sha256
 from hetertrain.privacy.statistics import (
@@ -28,6 +29,9 @@ from hetertrain.privacy.statistics import (
     Column,
     Definition,
     FileName,
+    PatternDefinition,
+    has_wildcards,
+    why_unanswerable,
 )
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.fields import Body, Labels, Name
@@ -39,14 +43,17 @@ from hetertrain_cloud.question_text import UNFINISHED
 
 UNFINISHED_MAX, QUESTIONS_MAX = 8, 1000
 REASONS_MAX, OTHER_REASONS = 8, "other reasons"
-Vehicles = Annotated[int, Field(ge=BATCH_MIN, le=BATCH_MAX)]
+Vehicles = Annotated[int, Field(ge=2, le=BATCH_MAX)]
 
 
 class NewQuestion(Body):
     """What to ask, of whom, and at what cost."""
 
     name: Name | None = Field(None, description="unset: a random one")
-    file: FileName = Field(description="in each vehicle's data folder", examples=["trips.csv"])
+    file: FileName = Field(
+        description="in each vehicle's data folder; the files of a shell pattern are read together",
+        examples=["trips.csv"],
+    )
     columns: list[Column] = Field(min_length=1, max_length=COLUMNS_MAX)
     bins: int = Field(BINS, ge=1, le=BINS_MAX)
     rows_cap: int = Field(
@@ -60,6 +67,14 @@ class NewQuestion(Body):
     enough: Vehicles | None = Field(None, description="close at so many answers; unset: at all")
     vehicles_min: Vehicles = Field(BATCH_MIN, description="fewer answers give no result")
     hours: float = Field(24.0, gt=0, le=24 * 90, description="how long it stays open at most")
+    allow_swamped: bool = Field(False, description="ask even if noise will swamp the whole result")
+
+    @field_validator("file")
+    @classmethod
+    def _check_file(cls, file: str) -> str:
+        if reason := why_unanswerable(file):
+            raise ValueError(reason)
+        return file
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -74,7 +89,10 @@ class NewQuestion(Body):
     def definition(self) -> Definition:
         """Return the part that vehicles get."""
         columns = tuple(self.columns)
-        return Definition(file=self.file, columns=columns, bins=self.bins, rows_cap=self.rows_cap)
+        plain = Definition(file=self.file, columns=columns, bins=self.bins, rows_cap=self.rows_cap)
+        return (
+            PatternDefinition(**dict(plain), is_pattern=True) if has_wildcards(self.file) else plain
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +101,8 @@ class Draft:
 
     question: Question
     nodes: list[str]
+    is_swamped: bool
+    """Noise is expected to swamp the whole result."""
 
 
 def shuffled(instance: str, nodes: Iterable[str]) -> list[str]:
@@ -118,7 +138,10 @@ def draft(transaction: Transaction, wanted: NewQuestion, key_holders: KeyHolders
     if len(eligible) < needed:
         which = " with these labels" if wanted.labels else ""
         text = f"the fleet has {many(len(eligible), 'active vehicle')}{which}"
-        raise conflict("too_few_vehicles", f"{text}, and the question needs {needed:,} answers")
+        text += f", and the question needs {needed:,} answers"
+        raise conflict(
+            "too_few_vehicles", f"{text} ({'enough' if wanted.enough else 'vehicles_min'})"
+        )
     nodes = shuffled(instance, eligible)[: wanted.sample]
     question = Question(
         name=name,
@@ -134,7 +157,15 @@ def draft(transaction: Transaction, wanted: NewQuestion, key_holders: KeyHolders
         enough=wanted.enough or len(nodes),
         state="planning",
     )
-    return Draft(question, nodes)
+    expected = expected_errors(definition, question.enough, terms.noise_deviation)
+    return Draft(question, nodes, is_wholly_swamped(expected))
+
+
+def check_worthwhile(drafted: Draft, wanted: NewQuestion) -> None:
+    """Raise a ``ProblemError`` (409) if vehicles would pay for noise alone, unless allowed."""
+    if drafted.is_swamped and not wanted.allow_swamped:
+        text = "noise would swamp the whole result: raise epsilon, ask more vehicles about fewer "
+        raise conflict("result_swamped", f"{text}columns, or set allow_swamped")
 
 
 def _key_holder(key_holders: KeyHolders, name: str | None) -> NamedKeyHolder:
