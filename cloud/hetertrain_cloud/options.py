@@ -20,7 +20,7 @@ from pydantic import (
 )
 
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, SyncPolicy, WeightPolicy
-from hetertrain.core.private import STEPS_MAX
+from hetertrain.core.private import STEPS_MAX, TURN_SECONDS_MAX, TURN_SECONDS_MIN
 from hetertrain.core.strategies import AUTO, BUILT_IN, FEDAVG, StrategyConfig
 from hetertrain.core.turns import TURN_STEPS
 from hetertrain.errors import SettingsError
@@ -53,7 +53,7 @@ PRESET_OPTIONS = (
 )
 """Options that replace the value of the same name in a scheme's preset."""
 PLAIN_OPTIONS = (
-    *(name for name in PRESET_OPTIONS if name != "pace_steps"),
+    *(name for name in PRESET_OPTIONS if not name.startswith("pace_")),
     *("policy", "pacing", "strategy", "strategy_options", "evaluate_on_nodes"),
     *("compression", "new_run"),
 )
@@ -116,7 +116,9 @@ class JobOptions(BaseModel):
         None, ge=1, le=1 << 31, description="local steps per update, and per turn"
     )
     pace_seconds: Seconds = Field(
-        None, description="time between a node's updates; replaces the scheme's count of steps"
+        None,
+        description="time between a node's updates; replaces the scheme's count of steps. In a "
+        "private job: the fixed time of a pinned vehicle's turn",
     )
     pacing: Literal["auto", "adaptive", "fixed"] = Field(
         "auto",
@@ -240,6 +242,9 @@ class JobOptions(BaseModel):
             raise ValueError(f"a private job cannot have {', '.join(given)}")
         if (self.pace_steps or 0) > STEPS_MAX:
             raise ValueError(f"a private job's pace_steps is {STEPS_MAX} at most")
+        if not TURN_SECONDS_MIN <= (self.pace_seconds or TURN_SECONDS_MIN) <= TURN_SECONDS_MAX:
+            limits = f"{TURN_SECONDS_MIN:g} to {TURN_SECONDS_MAX:g}"
+            raise ValueError(f"a private job's pace_seconds is {limits}")
         return self
 
     def sync_policy(self) -> SyncPolicy:

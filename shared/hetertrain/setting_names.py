@@ -19,6 +19,7 @@ _CONNECTION = """state_directory broker_host broker_port broker_username broker_
     broker_websocket_path tls_ca_file tls_certificate_file tls_key_file"""
 _JOB = f"{_CONNECTION} job control_url authority_file task"
 _RULES = """key_holder_fingerprint max_epsilon privacy_delta privacy_directory
+    max_epsilon_per_year allow_without_noise privacy_witness_file job_rule_signals
     train_when send_when install_when accept_jobs accept_publishers megabytes_per_month
     processor_seconds_per_day disk_mib trainer_cpu_share trainer_memory_mib signals_seconds_max
     reserve_share"""

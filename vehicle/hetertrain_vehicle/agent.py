@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from hetertrain.core.local_model import LocalModel
 from hetertrain.core.messages import Assignment, NodeState
@@ -38,6 +38,7 @@ from hetertrain.wire.evaluation_client import EvaluationClient
 from hetertrain.wire.log_share import LogShare
 from hetertrain.wire.uplink import Uplink
 from hetertrain_vehicle.driver import VehicleDriver
+from hetertrain_vehicle.interface import Driver
 from hetertrain_vehicle.link import Linked, VehicleLink
 from hetertrain_vehicle.listed_cells import ListedCells
 from hetertrain_vehicle.ota.assignment import Choice
@@ -58,11 +59,9 @@ from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.statistics.questions import Answered, AnsweringProcess, Questions
 from hetertrain_vehicle.training.trainer_supervisor import Said, TrainerSource, TrainerSupervisor
 
-if TYPE_CHECKING:
-    from hetertrain_vehicle.private.driver import PrivateDriver
-
 LAST_REPORT_SECONDS = 2.0
 """How long an agent that is to end waits for what its trainer still reports."""
+PINNED_LEAVE_SECONDS = LAST_REPORT_SECONDS + 1.0
 LOG_BYTES = 1 << 20
 """Of the store's log: a vehicle's disk may be small."""
 PAGE_BYTES = 1 << 13
@@ -122,6 +121,7 @@ class Agent:
             ledger,
             LinkType(),
             install_when=settings.install_when,
+            job_signals=settings.job_rule_signals if settings.is_pinned else ("*",),
         )
         self._downloads = Downloads(settings.directory / "files", self._log)
         self._releases = Releases(settings, self._downloads, self._run_on_disk, self._log)
@@ -177,7 +177,7 @@ class Agent:
             self._mailbox.put,
         )
         build = self._private_driver if self.is_private else self._plain_driver
-        self._driver: VehicleDriver | PrivateDriver = build(store)
+        self._driver: Driver = build(store)
         self._answering = AnsweringProcess(settings, self._mailbox.put)
         keys = self._driver.uplink.sign, self._driver.uplink.check
         self._questions = Questions(settings, self._answering.start, keys, self._log)
@@ -187,6 +187,8 @@ class Agent:
         self._driver.recover(time.monotonic(), WriterThreads(self._mailbox.put))
         self._stop_renewer = settings.start_renewer()
         self._log.info("agent_started", tier=settings.tier, is_private=self.is_private)
+        for risk, advice in settings.unsafe_defaults():
+            self._log.warning("unsafe_default", detail=risk, advice=advice)
 
     def _uplink(self, kind: type[U], state: NodeState, **more: Any) -> U:
         settings = self._settings
@@ -222,7 +224,7 @@ class Agent:
         )
         return VehicleDriver(worker, uplink, outbox, self._link, self._trainer, self._log)
 
-    def _private_driver(self, store: Store) -> PrivateDriver:
+    def _private_driver(self, store: Store) -> Driver:
         # Late: a plain agent stays without the privacy mechanism.
         from hetertrain_vehicle.private.driver import PrivateDriver
         from hetertrain_vehicle.private.uplink import PrivateUplink
@@ -237,6 +239,7 @@ class Agent:
             self._log,
             first_seq=first_number(),
             plain_refusal=self._settings.plain_refusal,
+            hides_timing=self._settings.is_pinned,
             new_memory=new_memory,
         )
 
@@ -280,7 +283,7 @@ class Agent:
                 return
             if self._choice is not None:
                 if self._choice.job != self._job:
-                    self._hear_out_trainer(now + LAST_REPORT_SECONDS)
+                    self._leave_job(now)
                     return
                 self._driver.await_code(not self._choice.lacks, now)
             self._fetch(now)
@@ -394,16 +397,25 @@ class Agent:
             room_bytes=ledger.room_bytes(now),
             refused_jobs={} if self._choice is None else self._choice.refused,
             releases=self._releases.look(permission.install, now),
+            refused_rule=permissions.refused_rule,
         )
         self._driver.permit(permission.train, now)
         self._use_link(permission, self._wanted_cell(now), now)
         self._driver.notice(now)
         ledger.save(now, self._driver.store)
         if self._choice is not None:
-            self._choice.check_scratch()
-            is_current = self._choice.job == self._job
-            if is_current and not isinstance(self._driver, VehicleDriver) and self._driver.refusal:
+            self._check_scratch(self._choice, now)
+            if self._choice.job == self._job and self._driver.refusal:
                 self._choice.pass_over(self._driver.refusal)
+
+    def _check_scratch(self, choice: Choice, now: float) -> None:
+        """Stop a task that fills the disk. What it writes depends on the data, so a pinned vehicle
+        stays in the job, and reports zeros.
+        """
+        if not self._settings.is_pinned:
+            choice.check_scratch()
+        elif reason := choice.clear_scratch(self._permissions.ledger.room_bytes(now)):
+            self._trainer.retire(reason, now)
 
     def _transfers(self) -> Transfers:
         uplink = self._driver.uplink
@@ -416,7 +428,10 @@ class Agent:
 
     def _count_processor(self, wall: datetime) -> None:
         """Count what trainers took since the last time."""
-        seconds = max(self._seconds_counted, self._trainer.cpu_seconds)
+        settings, shown = self._settings, self._driver.shown_cpu_seconds
+        cores = settings.trainer_cpu_share or settings.trainer_threads
+        used = self._trainer.cpu_seconds if shown is None else cores * shown
+        seconds = max(self._seconds_counted, used)
         self._permissions.ledger.count_processor(seconds - self._seconds_counted, wall)
         self._seconds_counted = seconds
 
@@ -479,6 +494,15 @@ class Agent:
         elif not self._link.is_open and self._link.may_open(now):
             self._lost_at = now
             self._link.open()
+
+    def _leave_job(self, now: float) -> None:
+        """End the trainer for another job. A pinned vehicle always takes the same time for that:
+        the cloud could reassign it during a turn, and learn for free whether it still trained.
+        """
+        self._hear_out_trainer(now + LAST_REPORT_SECONDS)
+        if self._settings.is_pinned:
+            self._trainer.stop()
+            time.sleep(max(0.0, now + PINNED_LEAVE_SECONDS - time.monotonic()))
 
     def _hear_out_trainer(self, until: float) -> None:
         """Have the trainer end, and take what it reports of its last steps."""

@@ -8,7 +8,7 @@ from hetertrain import hardware
 from hetertrain.core.tiers import TIERS
 from hetertrain.doctor.checks_link import link_check
 from hetertrain.doctor.checks_node import node_checks
-from hetertrain.doctor.run import Check, Finding, failed, ok, skipped
+from hetertrain.doctor.run import Check, Finding, failed, ok, skipped, warning
 from hetertrain.logging import silent_logger
 from hetertrain.ota.sandbox import Sandbox, weaknesses
 from hetertrain.wire.uplink import Uplink
@@ -63,7 +63,16 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
         control,
         Check(("sandbox",), lambda: [_check_sandbox(settings, sandbox, seconds)], limit, SLOW),
         Check(("gpu",), lambda: [_check_gpu(settings, sandbox, seconds)], 2 * limit, SLOW),
+        *_default_checks(settings),
     ]
+
+
+def _default_checks(settings: VehicleSettings) -> list[Check]:
+    """Return a row for the unset settings that leave the vehicle open to its cloud, if any do."""
+    if not (unsafe := settings.unsafe_defaults()):
+        return []
+    found, advice = ("; ".join(texts) for texts in zip(*unsafe, strict=True))
+    return [Check(("defaults",), lambda: [warning(found, advice)], SPARE_SECONDS, SLOW)]
 
 
 def _check_task(settings: VehicleSettings, code: Path | None, seconds: float) -> Finding:

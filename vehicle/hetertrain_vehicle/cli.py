@@ -252,6 +252,10 @@ def _show_privacy(privacy: dict[str, Any]) -> None:
         "key holder": privacy["key_holder_fingerprint"] or "not pinned",
         f"ε spent (δ={privacy['delta']:g})": epsilon_text(float(privacy["epsilon_spent"])) + limit,
     }
+    if (yearly := privacy.get("max_epsilon_per_year")) is not None:
+        rows["ε allowed in any 365 days"] = f"{yearly:g}"
+    if privacy.get("epsilon_left") is not None:
+        rows["ε left for a further plan"] = f"{privacy['epsilon_left']:g}"
     for row in privacy["plans"]:
         spent = f"ε {epsilon_text(float(row['epsilon']))}, reports: {row['reports']}"
         name = f"{row['purpose']} {row['subject']} ({row['plan'][:8]})"

@@ -8,16 +8,13 @@ aggregator's verdict only.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from math import inf
-from typing import Protocol
 
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.events import Tick
 from hetertrain.core.frames import pack, unpack_as
-from hetertrain.core.local_model import Memory
 from hetertrain.core.messages import (
     NOT_ELIGIBLE,
     STANDBY,
@@ -35,7 +32,7 @@ from hetertrain.core.private import PRIVATE, Call
 from hetertrain.core.tiers import Tier
 from hetertrain.core.worker import Event, NotStored, Ready, TrainerReplaced, Worker
 from hetertrain.errors import FrameError, LayoutError, StoreError
-from hetertrain.link.upstream import Link, Upstream
+from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.version_floor import SavedVersionFloor
@@ -46,34 +43,16 @@ from hetertrain.wire import topics
 from hetertrain.wire.evaluation_client import Fetched
 from hetertrain.wire.uplink import Heard, Uplink
 from hetertrain_vehicle.evaluation import Evaluations
+from hetertrain_vehicle.interface import NO_JOB, Driver, TrainerPort
 from hetertrain_vehicle.participation import Participation
-from hetertrain_vehicle.rules.permission import Circumstances
 from hetertrain_vehicle.saved_progress import SavedProgress
 
-NO_JOB = "no_job"
-"""What a vehicle does that waits for one."""
 FAILURE_CHARACTERS_MAX, FAILURE_END_CHARACTERS = 200, 40
 """A heartbeat stays small. How training failed begins with the error's class and ends with the
 memory: what is cut is between."""
 
 
-class TrainerPort(Protocol):
-    """What the driver asks of a trainer; its answers come back through ``trained``."""
-
-    def order(self, command: TrainCommand, vector: Memory) -> None:
-        """Begin to train ``vector``, which is the trainer's until it reports; never blocks."""
-
-    def interrupt(self) -> None:
-        """Stop at the next step boundary."""
-
-    def rest(self) -> None:
-        """Stop where it is, in the middle of a step where that is possible."""
-
-    def resume(self) -> None:
-        """Go on from there."""
-
-
-class VehicleDriver:
+class VehicleDriver(Driver):
     """One vehicle at work, between its trainer and its link."""
 
     def __init__(
@@ -85,15 +64,11 @@ class VehicleDriver:
         trainer: TrainerPort,
         log: Logger,
     ) -> None:
+        super().__init__(uplink, outbox.store, link, trainer, log)
         self.worker = worker
-        self.uplink = uplink
-        self.upstream = Upstream(uplink, link, self._hear, log)
         self._outbox = outbox
-        self.store = outbox.store
         self._newest = SavedVersionFloor(self.store, uplink)
         self._progress = SavedProgress(outbox, uplink.state.job, log)
-        self._trainer = trainer
-        self._log = log
         self._step_seconds = 0.0
         self._worker_wakes_at: float | None = None
         self._evaluations = Evaluations(uplink.evaluation, worker, log)
@@ -106,16 +81,8 @@ class VehicleDriver:
         """The job's description, as it was compared with the trainer's, and given to it."""
         self._proximal_mu = 0.0
         self._differing: tuple[str, ...] = ()
-        self.job_rules: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
-        """When the job lets a vehicle train, and use its link."""
-        self.on_order: Callable[[Assignment], None] = lambda _order: None
-        """Takes what the control plane wants of the vehicle."""
-        self.is_misplaced = False
-        """The job has turned out to be private, which takes another driver."""
         self._label = uplink.state.label
         self._has_code = True
-        self.circumstances = Circumstances()
-        """What goes out with the next heartbeat."""
         self._train_failures = 0
         self._failure = ""
         self._silence = ""
@@ -272,11 +239,6 @@ class VehicleDriver:
         self.participation.plateau.take_data(examples, stamp)
         self.notice(now)
 
-    def notice(self, now: float) -> None:
-        """Have news go out soon: a resting vehicle's next heartbeat may be minutes away."""
-        self.report()
-        self.upstream.apply(self.uplink.tick(now), now)
-
     def await_trainer(self) -> None:
         """There is no trainer yet: what comes before it is ready waits for it."""
         self._without = ("loading", "the trainer, which loads the task")
@@ -309,9 +271,6 @@ class VehicleDriver:
             self.worker.layout = self.uplink.layout = job.layout.digest
         elif trainer.adapts:
             raise LayoutError(f"the arrays do not fit the job's layout: {self.uplink.mismatch}")
-
-    def learn_layout(self, digest: str, size: int) -> None:
-        """Ignore the model of a trainer that has failed to load: a plain job needs its data."""
 
     def trainer_failed(self, reason: str, now: float) -> None:
         """There is no trainer for a while; the aggregator is told why at once."""

@@ -25,6 +25,12 @@ if TYPE_CHECKING:
     from hetertrain_vehicle.rules.privacy import PrivacyBudget
 
 Rules = Annotated[tuple[str, ...], AfterValidator(check_rules)]
+EPSILON_PER_YEAR = 8.0
+BUDGET_SETTINGS = frozenset(
+    {"node", "state_directory", "key_holder_fingerprint", "max_epsilon", "max_epsilon_per_year"}
+    | {"allow_without_noise", "privacy_delta", "privacy_directory", "privacy_witness_file"}
+)
+"""All that ``privacy_budget`` reads, for a process that charges it."""
 
 
 def _check_listed(pattern: str) -> str:
@@ -156,6 +162,12 @@ class VehicleSettings(BrokerSettings):
     follow_job_rules: bool = Field(
         True, description="apply the job's rules in addition to the owner's"
     )
+    job_rule_signals: tuple[str, ...] | None = Field(
+        None,
+        description="with key_holder_fingerprint: signals that a job's rules may use, and so "
+        "reveal, beyond parked, charging, network and time, as patterns with * and ?; unset: all "
+        "but the location. Enrolment sets it to none",
+    )
     megabytes_per_month: dict[str, float] = Field(
         {},
         description="monthly data budget by type of link, as cellular=500; any: all links together",
@@ -220,23 +232,65 @@ class VehicleSettings(BrokerSettings):
         description="privacy budget over all jobs and statistics, for the vehicle's life; needs "
         "key_holder_fingerprint",
     )
+    max_epsilon_per_year: float | None = Field(
+        None,
+        gt=0,
+        allow_inf_nan=False,
+        description="privacy budget over the jobs and statistics of the last 365 days; needs "
+        "key_holder_fingerprint",
+    )
+    allow_without_noise: bool | None = Field(
+        None,
+        description="what a pin without a budget does. true: accept any plan, even without noise; "
+        f"false, which enrolment sets: allow ε = {EPSILON_PER_YEAR:g} a year; unset: true, with a "
+        "warning",
+    )
     privacy_delta: float = Field(
         DELTA, ge=DELTA_MIN, le=DELTA_MAX, description="the δ at which ε is limited and shown"
     )
     privacy_directory: Path | None = Field(
         None, description="folder of the privacy ledger; unset: privacy/ in this node's state"
     )
+    privacy_witness_file: Path | None = Field(
+        None,
+        description="file that reveals a restored or deleted privacy ledger, so keep it out of "
+        "that backup; unset: beside the ledger's folder",
+    )
 
     @model_validator(mode="after")
     def _check_pin(self) -> Self:
-        if self.max_epsilon is not None and self.key_holder_fingerprint is None:
-            raise ValueError(
-                "max_epsilon needs key_holder_fingerprint: otherwise the cloud can sign any plan"
-            )
+        for name in ("max_epsilon", "max_epsilon_per_year"):
+            if getattr(self, name) is not None and not self.is_pinned:
+                raise ValueError(
+                    f"{name} needs key_holder_fingerprint: otherwise the cloud can sign any plan"
+                )
+            if getattr(self, name) is not None and self.allow_without_noise:
+                raise ValueError(f"{name} admits no plan without noise: unset allow_without_noise")
         for name in ("share_position", "share_log"):
             if getattr(self, name) and self.key_holder_fingerprint is not None:
                 raise ValueError(f"{name} has no effect with key_holder_fingerprint: leave it out")
         return self
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether the owner trusts one key holder, and not the cloud."""
+        return self.key_holder_fingerprint is not None
+
+    @property
+    def _has_budget(self) -> bool:
+        return (self.max_epsilon, self.max_epsilon_per_year) != (None, None)
+
+    def unsafe_defaults(self) -> list[tuple[str, str]]:
+        """Return what unset settings leave open that enrolment would close, and the remedy."""
+        found = []
+        if self.is_pinned and not self._has_budget and self.allow_without_noise is None:
+            risk = "the pin has no budget, so the cloud can ask for reports without noise"
+            found.append((risk, "set max_epsilon, max_epsilon_per_year or allow_without_noise"))
+        has_job_rules = self.follow_job_rules and self.signals is not None
+        if self.is_pinned and has_job_rules and self.job_rule_signals is None:
+            risk = "a job's rules can reveal any signal but the location"
+            found.append((risk, "set job_rule_signals, to [] for ordinary rules only"))
+        return found
 
     @property
     def shares_verdicts(self) -> bool:
@@ -256,13 +310,16 @@ class VehicleSettings(BrokerSettings):
         from hetertrain.storage.ledger import LedgerFolder
         from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
 
+        has_default = self.is_pinned and not self._has_budget and self.allow_without_noise is False
         rules = PrivacyRules(
             fingerprint=self.key_holder_fingerprint and self.key_holder_fingerprint.lower(),
             max_epsilon=self.max_epsilon,
             delta=self.privacy_delta,
+            max_epsilon_per_year=EPSILON_PER_YEAR if has_default else self.max_epsilon_per_year,
         )
         folder = self.privacy_directory or self.directory / "privacy"
-        return PrivacyBudget(LedgerFolder(folder, is_read_only=is_read_only), self.node, rules)
+        store = LedgerFolder(folder, self.privacy_witness_file, is_read_only=is_read_only)
+        return PrivacyBudget(store, self.node, rules)
 
     @property
     def directory(self) -> Path:
@@ -301,6 +358,7 @@ class VehicleSettings(BrokerSettings):
             self.processor_seconds_per_day,
             self.disk_mib,
             self.reserve_share,
+            counts_scratch=not self.is_pinned,
         )
 
     def broker_of(self, cell: str) -> tuple[str, int]:

@@ -30,6 +30,14 @@ NETWORK = "network"
 CELL = "cell"
 """A signal that names the cell that the vehicle is in, where something knows that."""
 
+SPEED, PARKED_SPEEDS = "Vehicle.Speed", range(6)
+"""In km/h: the bounds by which an ordinary condition tells whether a vehicle is parked."""
+ORDINARY_SIGNALS = (
+    *(TIME, NETWORK, CELL, "Vehicle.IsMoving", "Vehicle.Chassis.ParkingBrake.IsEngaged"),
+    "Vehicle.Powertrain.TractionBattery.Charging.IsCharging",
+    "Vehicle.Powertrain.TractionBattery.Charging.IsChargingCableConnected",
+)
+
 _SIGNS = {
     "==": operator.eq,
     "!=": operator.ne,
@@ -86,6 +94,13 @@ class Condition:
         elif sign in (">=", ">", "<=", "<") and not _is_number(values[0]):
             raise ValueError(f"condition {text!r}: {sign} compares numbers")
         return cls(text, signal, sign, values)
+
+    @property
+    def is_ordinary(self) -> bool:
+        """Whether it only asks if a vehicle is parked or charging, for its link, or the time."""
+        if self.signal == SPEED:
+            return all(value in PARKED_SPEEDS for value in self.values)
+        return self.signal in ORDINARY_SIGNALS
 
     def holds(self, signals: Signals) -> bool:
         """Tell whether it is satisfied."""

@@ -33,8 +33,13 @@ PRIVATE_NEED = f"{PRIVATE_FACT} == true"
 READY_MAX = 64
 STEPS_MAX = 1000
 """Of a report, which is one order to the trainer."""
+TURN_SECONDS_MIN, TURN_SECONDS_MAX = 2.0, 540.0
+"""Of a pinned vehicle's turn. After 600 s its place would go to another."""
+INTERRUPTED = "interrupted"
+"""The ``failure`` of a trainer that was stopped before it had a delta."""
 Key = tuple[str, int]
 """A report's vehicle and number."""
+Epsilon = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 
 
 @message(80)
@@ -47,6 +52,10 @@ class PrivateState(NodeState):
     """How many vehicles could begin a report, by the first batch that each may join."""
     busy: Count = 0
     """Reports that are being made or delivered."""
+    epsilon_spent: Epsilon | None = None
+    """In the vehicle's life, at its owner's δ; None: unknown, or a report had no noise."""
+    epsilon_left: Epsilon | None = None
+    """Of the costliest further plan that its owner's budgets admit; None: unknown, or no limit."""
 
 
 @message(81)
@@ -104,6 +113,16 @@ class PrivateCommand(TrainCommand):
     """To a trainer: make all ``steps`` with plain SGD, and leave the delta instead of the model."""
 
     learning_rate: float
+
+
+def turn_seconds(stated: float, steps: int) -> float:
+    """Return how long a pinned vehicle's turn of so many steps takes.
+
+    ``stated`` is the ``budget_seconds`` of the version's policy. Its default is below
+    ``TURN_SECONDS_MIN``, and means that the job states no time.
+    """
+    usual = 30.0 + 0.25 * max(0, steps - 1)
+    return min(stated, TURN_SECONDS_MAX) if stated >= TURN_SECONDS_MIN else usual
 
 
 def restate(state: NodeState, *, is_private: bool) -> NodeState:

@@ -45,6 +45,7 @@ class Status(StrEnum):
     """What came out of a check."""
 
     OK = "ok"
+    WARNING = "warning"
     FAILED = "failed"
     SKIPPED = "skipped"
 
@@ -67,6 +68,11 @@ def ok(found: str) -> Finding:
 def failed(found: str, advice: str) -> Finding:
     """Return that a layer is not well, and what to do."""
     return Finding(Status.FAILED, found, advice)
+
+
+def warning(found: str, advice: str) -> Finding:
+    """Return that a layer works but is at risk, and what to do. It changes no exit code."""
+    return Finding(Status.WARNING, found, advice)
 
 
 def skipped(reason: str) -> Finding:
@@ -185,6 +191,7 @@ def _print(role: str, findings: dict[str, Finding]) -> None:
     from rich.table import Table
 
     colours = {Status.OK: "green", Status.FAILED: "red", Status.SKIPPED: "dim"}
+    colours[Status.WARNING] = "yellow"
     table = Table(title=f"{role} doctor", title_justify="left")
     for column in ("layer", "status", "found", "what to do"):
         table.add_column(column, overflow="fold")

@@ -44,6 +44,9 @@ CERTIFICATE_FILE = "node.crt"
 AUTHORITY_FILE = "authority.crt"
 SETTINGS_FILE = "hetertrain.toml"
 CLAIM_PREFIX = "htc"
+SAFE_DEFAULTS: dict[str, object] = {"allow_without_noise": False, "job_rule_signals": []}
+"""Settings of a vehicle that is enrolled for the first time. They are not the settings' own
+defaults, because those would stop vehicles that are already at work."""
 APPROVAL_POLL_SECONDS = 5.0
 RENEWAL_SHARE = 1 / 3
 """A certificate is renewed when so much of its life is left."""
@@ -172,6 +175,9 @@ def write_enrolment(
         else:
             common[key] = value
     own = document.setdefault(str(answer["role"]), {})
+    is_new_vehicle = "node" not in own and answer["role"] != GATEWAY_ROLE
+    given_before = {*common, *own}
+    own.update({k: v for k, v in SAFE_DEFAULTS.items() if is_new_vehicle and k not in given_before})
     if own.get("node", answer["node"]) != answer["node"]:
         # The cloud chooses the name, and must not get a fresh privacy budget by changing it.
         ledger = _data_directory({**common, **own}).with_name("privacy")

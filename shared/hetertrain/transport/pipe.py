@@ -4,6 +4,7 @@ memory.
 ::
 
     agent                                    trainer
+      | <--------------------------- ModelBuilt |   in a pinned vehicle
       | <------------------- TrainerReady(size) |
       | MemoryShared(size), descriptor -------> |   with the first order, where both can
       | AnchorGiven(size), descriptor --------> |   with FedProx: the global model
@@ -70,6 +71,14 @@ class TrainerReady(Message):
     """Changes with its data."""
 
 
+@message(56)
+class ModelBuilt(Message):
+    """From a pinned vehicle's trainer, before it touches any data: the task's model."""
+
+    layout: Digest
+    size: Count
+
+
 @message(61)
 class DataChanged(Message):
     """From a trainer, unasked: what data it holds now."""
@@ -113,6 +122,9 @@ class AnchorGiven(Message):
 
     size: Count
     payload: Payload = b""
+
+
+FromTrainer = ModelBuilt | TrainerReady | TrainFailed | Trained | DataChanged
 
 
 class AgentEnd:
@@ -180,7 +192,7 @@ class AgentEnd:
         """Ask the trainer to stop at its next step boundary."""
         self._send(InterruptCommand())
 
-    def receive(self) -> TrainerReady | TrainFailed | Trained | DataChanged:
+    def receive(self) -> FromTrainer:
         """Wait for what the trainer says; after a report, the vector of the order has what was
         trained.
 
@@ -200,7 +212,7 @@ class AgentEnd:
                 if not (said.is_shared and self._shared is vector):
                     vector[:] = _floats(said.payload, self._size)
                 return replace(said, payload=b"")
-            case TrainFailed() | DataChanged():
+            case TrainFailed() | DataChanged() | ModelBuilt():
                 pass
             case _:
                 raise FrameError("direction", f"{type(said).__name__} from a trainer")

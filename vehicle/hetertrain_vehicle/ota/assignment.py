@@ -7,6 +7,7 @@ start without a link, and takes no old order that is sent again.
 
 from __future__ import annotations
 
+import math
 import re
 import shutil
 from collections import Counter
@@ -150,12 +151,19 @@ class Choice:
             self._is_intact[name] = True
             self._log.info("package_installed", package=name, publisher=package.publisher)
 
+    def clear_scratch(self, room_bytes: float = math.inf) -> str:
+        """Delete the files of a task that fills the disk, and say so; empty: it does not."""
+        scratch = self._settings.directory / "scratch"
+        most = int(min(SCRATCH_BYTES_MAX, max(room_bytes, 1 << 20)))
+        if self.code is None or folder_bytes(scratch, most) <= most:
+            return ""
+        shutil.rmtree(scratch, ignore_errors=True)
+        return f"its task wrote more than {most >> 20} MiB"
+
     def check_scratch(self) -> None:
         """Give up a job whose task fills the disk."""
-        scratch = self._settings.directory / "scratch"
-        if self.code is not None and folder_bytes(scratch, SCRATCH_BYTES_MAX) > SCRATCH_BYTES_MAX:
-            shutil.rmtree(scratch, ignore_errors=True)
-            self.give_up(f"its task wrote more than {SCRATCH_BYTES_MAX >> 20} MiB")
+        if reason := self.clear_scratch():
+            self.give_up(reason)
 
     def give_up(self, reason: str) -> None:
         """The present job cannot be trained here: take another one."""

@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from math import inf
 
-import numpy as np
-
-from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.layout import Vector
 from hetertrain.core.local_model import Memory, array
 from hetertrain.core.messages import (
@@ -25,9 +22,9 @@ from hetertrain.core.messages import (
     Trained,
     Verdict,
 )
-from hetertrain.core.private import Call, PrivateCommand, PrivateState
+from hetertrain.core.private import INTERRUPTED, Call, PrivateState
 from hetertrain.errors import LedgerError, PrivacyError, StoreError
-from hetertrain.link.upstream import Link, Upstream
+from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
 from hetertrain.privacy.plan import Plan
 from hetertrain.privacy.reports import Report
@@ -38,15 +35,16 @@ from hetertrain.transport.pipe import TrainerReady
 from hetertrain.wire import topics
 from hetertrain.wire.private import report_frame
 from hetertrain.wire.uplink import Heard
-from hetertrain_vehicle.driver import NO_JOB, TrainerPort
+from hetertrain_vehicle.interface import NO_JOB, Driver, TrainerPort
 from hetertrain_vehicle.private.reporter import MISMATCH, Check, LastTurn, Reporter, Stage, Train
+from hetertrain_vehicle.private.turn import Turns
 from hetertrain_vehicle.private.uplink import PrivateUplink
-from hetertrain_vehicle.rules.permission import Circumstances
-from hetertrain_vehicle.rules.privacy import PrivacyBudget
+from hetertrain_vehicle.rules.privacy import Balance, PrivacyBudget
 
 NOTE = "private turn"
 RETRY_SECONDS = 60.0
 """After the ledger's disk has failed."""
+BALANCE_SECONDS = 600.0
 UNTOLD = "the vehicle's own log says why"
 DAMAGED_PACKAGE = "package_damaged"
 LEDGER_FAILED = "its privacy ledger cannot be used: see hetertrain vehicle inspect"
@@ -68,9 +66,10 @@ class _Answer:
     refusal: str = ""
     report: Report | None = None
     failure: StoreError | None = None
+    balance: Balance = field(default_factory=Balance)
 
 
-class PrivateDriver:
+class PrivateDriver(Driver):
     """One vehicle at work, between its trainer, its privacy budget and its link."""
 
     def __init__(
@@ -84,36 +83,39 @@ class PrivateDriver:
         *,
         first_seq: int,
         plain_refusal: str = "",
+        hides_timing: bool = False,
         new_memory: Callable[[int], Memory] = array,
     ) -> None:
         """``first_seq`` numbers the first transfer. ``plain_refusal``: why the vehicle takes no
-        plain job; empty: it does, with another driver.
+        plain job; empty: it does, with another driver. ``hides_timing``: turns take a fixed time,
+        and nothing that the vehicle sends depends on how its trainer fares after ``learn_layout``.
         """
-        self.uplink, self.store = uplink, store
-        self.upstream = Upstream(uplink, link, self._hear, log)
+        super().__init__(uplink, store, link, trainer, log)
         self.machine = Reporter(uplink.state.job, LastTurn(**json.loads(store.noted(NOTE) or "{}")))
-        self._budget, self._trainer, self._log = budget, trainer, log
-        self._seq, self._plain_refusal, self._new_memory = first_seq, plain_refusal, new_memory
-        self.job_rules: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
-        self.on_order: Callable[[Assignment], None] = lambda _order: None
-        self.circumstances = Circumstances()
-        self.num_updates = 0
-        self._memory: Memory = array(0)
+        self._turns = Turns(trainer, new_memory, log, is_fixed=hides_timing)
+        self._budget, self._seq, self._plain_refusal = budget, first_seq, plain_refusal
+        self._num_reports = 0
         self._number = 0
         """Of the report that is being sent."""
         self._has_code, self._is_ordered_to_rest, self._is_forbidden = True, False, False
-        self._has_trainer = self._is_training = self._is_paused = False
-        self._cannot_load = False
-        """The last trainer has failed to load, so turns do not wait for one."""
+        self._is_paused = False
         self._failure = ""
         """Why the task's model is not known yet. Other failures may depend on the data."""
-        self._retry_at = inf
+        self._held: tuple[float, Plan, _Answer] | None = None
+        """The budget's answer, until its turn's end."""
+        self._balance, self._balance_at = Balance(), inf
+        self._retry_at = self._advance_at = inf
         self._said: object = None
 
     @property
-    def is_misplaced(self) -> bool:
-        """Whether the job has turned out to be a plain one, which the vehicle would take."""
-        return self._is_plain and not self._plain_refusal
+    def num_updates(self) -> int:
+        """How many reports it has made since its start."""
+        return self._num_reports
+
+    @property
+    def shown_cpu_seconds(self) -> float | None:
+        """The time of all fixed turns: whether a budget is used up shows in the heartbeat."""
+        return self._turns.seconds if self._turns.is_fixed else None
 
     @property
     def _is_plain(self) -> bool:
@@ -142,11 +144,14 @@ class PrivateDriver:
     @property
     def wakes_at(self) -> float:
         """When to call ``tick``, if nothing happens before."""
-        return 0.0 if self.store.is_due else min(self.upstream.wakes_at, self._retry_at)
+        held_until = inf if self._held is None else self._held[0]
+        own = min(self._retry_at, self._balance_at, self._advance_at, held_until)
+        return 0.0 if self.store.is_due else min(self.upstream.wakes_at, own)
 
     def recover(self, now: float, writer: Writer | None = None) -> None:
         """From now on ``writer`` uses the disk. A pending report waits for its plan's call."""
         self.store.start(writer, now)
+        self._read_balance(now)
 
     def permit(self, refusal: str, now: float) -> None:
         """Train only while ``refusal`` is empty. Its text, which may quote a signal, stays here."""
@@ -165,7 +170,7 @@ class PrivateDriver:
         """Go over to another cell. The cloud counts a report once, however many cells have it."""
         self._log.info("cell_changed", before=self.uplink.state.cell, cell=cell)
         self.machine.moved()
-        self._report()
+        self.report()
         self.upstream.apply(self.uplink.move(cell, now), now)
 
     def take(self, event: mqtt.Event, now: float) -> None:
@@ -175,7 +180,7 @@ class PrivateDriver:
             TransportError: the connection ended for good.
         """
         if isinstance(event, mqtt.Connected):
-            self._report()
+            self.report()
         self.upstream.take(event, now)
 
     def written(self, done: Done, now: float) -> None:
@@ -191,6 +196,13 @@ class PrivateDriver:
             self._retry_at = inf
             self.machine.check_again()
             self._advance(now)
+        if now >= self._advance_at:
+            self._advance(now)
+        if self._held is not None and now >= self._held[0]:
+            (_, plan, answer), self._held = self._held, None
+            self._take_answer(plan, answer, now)
+        if now >= self._balance_at:
+            self._read_balance(now)
         if now >= self.upstream.wakes_at:
             self.notice(now)
         try:
@@ -198,54 +210,38 @@ class PrivateDriver:
         except StoreError as error:
             self._log.error("store_failed", error=str(error))
 
-    def notice(self, now: float) -> None:
-        """Have news go out soon."""
-        self._report()
-        self.upstream.apply(self.uplink.tick(now), now)
-
-    def await_trainer(self) -> None:
-        """There is no trainer yet."""
-
     def introduce(self, trainer: TrainerReady) -> None:
         """Learn from the first trainer which model it trains, and nothing of its data."""
         self.learn_layout(trainer.layout, trainer.size)
 
     def learn_layout(self, digest: str, size: int) -> None:
         """Learn the task's model. From now on the vehicle reports, even if its data do not load."""
-        self.machine.layout, self._failure = (digest, size), ""
-        self.uplink.layout = digest
-
-    def data_changed(self, examples: int, stamp: str, now: float) -> None:
-        """Ignore it: neither may have an effect outside the report."""
+        if self.machine.layout is None or not self._turns.is_fixed:
+            self.machine.layout, self._failure = (digest, size), ""
+            self.uplink.layout, self._advance_at = digest, 0.0
 
     def trainer_replaced(self, now: float) -> None:
         """There is a trainer again."""
-        self._has_trainer, self._is_training, self._cannot_load = True, False, False
-        self._advance(now)
+        self._turns.trainer_ready()
+        self._after_trainer(now)
 
     def trainer_failed(self, reason: str, now: float) -> None:
-        """There is no trainer for a while. A turn ends with a report of zeros: the cloud could
-        choose weights that fail on a certain record, and watch who stays silent.
-        """
+        """There is no trainer for a while, so a turn ends with a report of zeros."""
         self._log.error("train_failed", reason=reason)
         is_damaged = reason.startswith(DAMAGED_PACKAGE)
-        self._cannot_load = not (self._has_trainer or is_damaged)
-        self._has_trainer = self._is_training = False
+        self._turns.trainer_failed(is_transient=is_damaged)
         if self.machine.layout is None:
             self._failure = DAMAGED_PACKAGE if is_damaged else UNTOLD
-        if self.machine.trained():
-            self._charge(np.zeros(self._memory.size, np.float32), now)
-        self._advance(now)
+        self._after_trainer(now)
 
-    def trained(self, _report: Trained, now: float) -> None:
+    def trained(self, report: Trained, now: float) -> None:
         """Take the trainer's delta, and none of its figures."""
-        self._is_training = False
-        if self.machine.trained():
-            self._charge(np.array(self._memory[:]), now)
-        self._advance(now)
+        self._turns.trained(is_interrupted=report.failure == INTERRUPTED)
+        self._after_trainer(now)
 
-    def keep_progress(self, now: float) -> None:
-        """Keep nothing: what is in no report is dropped."""
+    def _after_trainer(self, now: float) -> None:
+        if not self._turns.is_fixed or self.machine.layout is None:
+            self._advance(now)
 
     def close(self, now: float) -> None:
         """Write what is left, and close the store."""
@@ -258,6 +254,7 @@ class PrivateDriver:
         match event:
             case Call():
                 self.machine.take_call(event)
+                self.is_misplaced = self._is_plain and not self._plain_refusal
             case JobOrder():
                 self._log.info("job_ordered", state=event.state)
                 self.job_rules = (event.train_when, event.send_when)
@@ -275,40 +272,38 @@ class PrivateDriver:
         if self._is_paused is self._may_train:
             self._is_paused = not self._may_train
             (self._trainer.rest if self._is_paused else self._trainer.resume)()
-        has_trainer = self._cannot_load or (self._has_trainer and not self._is_training)
+        if (ended := self._turns.end(now)) is not None and self.machine.trained():
+            self._charge(*ended, now)
         effect = self.machine.advance(
-            self.uplink.model, may_train=self._may_train, has_trainer=has_trainer
+            self.uplink.model, may_train=self._may_train, has_trainer=self._turns.may_begin
         )
+        if self.machine.stage is not Stage.TRAINING or isinstance(effect, Train):
+            self._turns.cancel(now)
         match effect:
             case Check():
                 self._check(effect, now)
-            case Train() if self._cannot_load:
-                self.machine.trained()
-                self._charge(np.zeros_like(effect.model.checkpoint.vector), now)
             case Train():
-                self._train(effect)
-        state = self._report()
+                self._turns.begin(effect, now)
+                self._advance(now)  # Without a trainer it may be over at once.
+                return
+        self._advance_at = self._turns.due_at
+        self.report()
+        state = self._state
         said = state.call, state.ready, state.busy, state.doing, state.refused_jobs
-        follows = self.machine.stage is Stage.FETCHING and has_trainer
+        follows = self.machine.stage is Stage.FETCHING and self._turns.may_begin
         if said != self._said or follows != state.follows:
             self._said = said
             self.upstream.apply(self.uplink.follow(follows, now), now)
 
-    def _train(self, order: Train) -> None:
-        checkpoint = order.model.checkpoint
-        if self._memory.size != checkpoint.vector.size:
-            self._memory = self._new_memory(checkpoint.vector.size)
-        self._memory[:], self._is_training = checkpoint.vector, True
-        command = PrivateCommand(
-            steps=order.call.steps,
-            learning_rate=order.call.learning_rate,
-            is_fresh=True,
-            parameters=order.model.config.policy.parameters,
-            integers=plain_integers(checkpoint.integers),
-            has_start=True,
-            version=checkpoint.version,
-        )
-        self._trainer.order(command, self._memory)
+    def _read_balance(self, now: float) -> None:
+        """Statistics charge the ledger in another process, and yearly spending expires."""
+        self._balance_at = now + BALANCE_SECONDS
+        found: list[Balance] = []
+
+        def take(_now: float) -> None:
+            self._balance = found[0]
+
+        self.store.write_file(lambda: found.append(self._budget.balance()), now, take)
 
     def _check(self, check: Check, now: float) -> None:
         budget, plan, scope = self._budget, check.plan, self.machine.scope(check.plan)
@@ -322,7 +317,7 @@ class PrivateDriver:
 
         self._ask(plan, ask, now)
 
-    def _charge(self, delta: Vector, now: float) -> None:
+    def _charge(self, delta: Vector, sends_at: float, now: float) -> None:
         plan = self.machine.plan
         assert plan is not None, "a turn has one"
         scope = self.machine.scope(plan)
@@ -330,9 +325,11 @@ class PrivateDriver:
         def ask(answer: _Answer) -> None:
             answer.report = self._budget.report(plan, scope, delta)
 
-        self._ask(plan, ask, now)
+        self._ask(plan, ask, now, sends_at)
 
-    def _ask(self, plan: Plan, ask: Callable[[_Answer], None], now: float) -> None:
+    def _ask(
+        self, plan: Plan, ask: Callable[[_Answer], None], now: float, not_before: float = -inf
+    ) -> None:
         """Use the budget beside the agent's thread, and then send its report, if it has one."""
         answer = _Answer()
 
@@ -343,24 +340,31 @@ class PrivateDriver:
                 answer.refusal = error.detail
             except StoreError as error:
                 answer.refusal, answer.failure = LEDGER_FAILED, error
+            answer.balance = self._budget.balance()
 
         def go_on(now: float) -> None:
-            machine, last = self.machine, self.machine.last
-            if answer.failure is not None:
-                self._log.error("privacy_ledger_failed", error=str(answer.failure))
-                is_final = isinstance(answer.failure, LedgerError)
-                self._retry_at = inf if is_final else now + RETRY_SECONDS
-            elif answer.refusal:
-                self._log.info("no_more_reports", reason=answer.refusal)
-            machine.answered(answer.refusal, has_report=answer.report is not None)
-            if machine.last != last:
-                self.num_updates += 1
-                self.store.note(NOTE, json.dumps(asdict(machine.last)))
-            if answer.report is not None:
-                self._offer(plan, answer.report, now)
-            self._advance(now)
+            if now < not_before:
+                self._held = not_before, plan, answer
+            else:
+                self._take_answer(plan, answer, now)
 
         self.store.write_file(do, now, go_on)
+
+    def _take_answer(self, plan: Plan, answer: _Answer, now: float) -> None:
+        machine, last, self._balance = self.machine, self.machine.last, answer.balance
+        if answer.failure is not None:
+            self._log.error("privacy_ledger_failed", error=str(answer.failure))
+            is_final = isinstance(answer.failure, LedgerError)
+            self._retry_at = inf if is_final else now + RETRY_SECONDS
+        elif answer.refusal:
+            self._log.info("no_more_reports", reason=answer.refusal)
+        machine.answered(answer.refusal, has_report=answer.report is not None)
+        if machine.last != last:
+            self._num_reports += 1
+            self.store.note(NOTE, json.dumps(asdict(machine.last)))
+        if answer.report is not None:
+            self._offer(plan, answer.report, now)
+        self._advance(now)
 
     def _offer(self, plan: Plan, report: Report, now: float) -> None:
         state, last = self.uplink.state, self.machine.last
@@ -384,7 +388,8 @@ class PrivateDriver:
         if self._is_ordered_to_rest or machine.is_over:
             return "resting", "the job's start"
         if self._is_forbidden:
-            return NOT_ELIGIBLE, "its rules or budgets, which do not let it train now"
+            usual = "its rules or budgets, which do not let it train now"
+            return NOT_ELIGIBLE, self.circumstances.refused_rule or usual
         if refusal := self._plain_refusal if self._is_plain else machine.refusal:
             return NOT_ELIGIBLE, refusal[:500]
         if machine.needs_trainer and machine.layout is None:
@@ -394,16 +399,19 @@ class PrivateDriver:
             )
         return _DOING[machine.stage]
 
-    def _report(self) -> PrivateState:
-        """Bring the next heartbeat up to date, and return it."""
+    @property
+    def _state(self) -> PrivateState:
+        assert isinstance(self.uplink.state, PrivateState), "it was made as one"
+        return self.uplink.state
+
+    def report(self) -> None:
+        """Bring the next heartbeat up to date."""
         machine, uplink, own = self.machine, self.uplink, self.circumstances
-        state = uplink.state
-        assert isinstance(state, PrivateState), "it was made as one"
         first = machine.next_batch if self._may_train else None
         doing, waiting_for = self._activity()
         is_refused = self._is_plain and bool(self._plain_refusal)
         state = replace(
-            state,
+            self._state,
             call=0 if machine.call is None else machine.call.number,
             ready={} if first is None else {first: 1},
             busy=int(machine.is_busy),
@@ -419,6 +427,7 @@ class PrivateDriver:
             bytes_down=self.upstream.link.bytes_down,
             refused_jobs={machine.job: self._plain_refusal} if is_refused else own.refused_jobs,
             releases=own.releases,
+            epsilon_spent=self._balance.spent,
+            epsilon_left=self._balance.left,
         )
         uplink.report(state)
-        return state

@@ -9,7 +9,7 @@
                        SENDING <------------------------------------------ MASKING
 
 Nothing is charged before MASKING, so an interrupted turn costs no budget, and its work is dropped.
-From TRAINING on, no step depends on the vehicle's data: a trainer that fails yields zeros.
+No step depends on the vehicle's data: a trainer that fails or is late yields zeros.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ LINK_TYPES = ("ethernet", "wifi", "cellular", "other", "none", ANY)
 DISK_SECONDS = 10.0
 UNSAVED_SHARE = 0.002
 """This share of a budget is saved at once, so that short trips that end in a power cut count."""
-_DATA = "data"
+_DATA, _SCRATCH = "data", "scratch"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +42,8 @@ class Limits:
     disk_mib: float | None = None
     reserve_share: float = RESERVE_SHARE
     """Of each monthly budget: training leaves it to releases and rollbacks."""
+    counts_scratch: bool = True
+    """Whether ``disk_mib`` covers what a task writes, whose size depends on the data."""
 
 
 class Ledger:
@@ -163,7 +165,8 @@ class Ledger:
     def _measure_disk(self, now: float) -> None:
         if now >= self._disk_at + DISK_SECONDS:
             self._disk_at = now
-            self._disk_mib = _state_bytes(self._directory) / (1 << 20)
+            skipped = (_DATA,) if self._limits.counts_scratch else (_DATA, _SCRATCH)
+            self._disk_mib = _state_bytes(self._directory, skipped) / (1 << 20)
 
     @property
     def month_bytes(self) -> int:
@@ -204,15 +207,15 @@ def _links(kind: str) -> str:
     return "all links" if kind.lower() == ANY else kind
 
 
-def _state_bytes(directory: Path) -> int:
-    """Count the bytes of a node's state, without its own data. Of a database what it holds counts,
-    and not what its file and log keep free for the next update: else one large update would stop
-    training for good.
+def _state_bytes(directory: Path, skipped: tuple[str, ...]) -> int:
+    """Count the bytes of a node's state, without the ``skipped`` folders. Of a database what it
+    holds counts, and not what its file and log keep free for the next update: else one large update
+    would stop training for good.
     """
     total = 0
     for root, folders, files in os.walk(directory):
-        if Path(root) == directory and _DATA in folders:
-            folders.remove(_DATA)
+        if Path(root) == directory:
+            folders[:] = [name for name in folders if name not in skipped]
         for name in files:
             if not name.endswith((".db-wal", ".db-shm")):
                 total += _held_bytes(Path(root) / name)

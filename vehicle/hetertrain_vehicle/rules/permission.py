@@ -25,6 +25,7 @@ from hetertrain.core.eligibility import (
 from hetertrain.core.messages import ReleaseState
 from hetertrain_vehicle.rules.allowance import Transfers
 from hetertrain_vehicle.rules.budgets import Ledger
+from hetertrain_vehicle.rules.job_rules import forbidden_signal
 from hetertrain_vehicle.rules.network_type import network_type
 from hetertrain_vehicle.rules.signals import POSITION, Position, SignalsHeard, SignalTable
 
@@ -55,6 +56,8 @@ class Circumstances:
     """How much more its state may take on its disk."""
     refused_jobs: dict[str, str] = field(default_factory=dict)
     releases: tuple[ReleaseState, ...] = ()
+    refused_rule: str = ""
+    """Why it does not follow one of the job's rules; it quotes no signal's value."""
 
 
 class Permissions:
@@ -68,8 +71,14 @@ class Permissions:
         ledger: Ledger,
         link_type: Callable[[], str] = network_type,
         install_when: tuple[str, ...] = (),
+        job_signals: Sequence[str] | None = ("*",),
     ) -> None:
-        """Begin with the owner's rules; ``link_type`` looks at the link itself."""
+        """Begin with the owner's rules; ``link_type`` looks at the link itself. ``job_signals``:
+        what a job's rules may use, as for ``forbidden_signal``.
+        """
+        self._job_signals = job_signals
+        self.refused_rule = ""
+        """Why the vehicle does not train under the job's rules, whatever its signals say."""
         self._own = (parse_rules(train_when), parse_rules(send_when))
         self._install = parse_rules(install_when)
         self._job: tuple[tuple[Rule, ...], tuple[Rule, ...]] = ((), ())
@@ -83,7 +92,13 @@ class Permissions:
         Raises:
             ValueError: one cannot be read; the ones before stand.
         """
-        self._job = (parse_rules(train_when), parse_rules(send_when))
+        train, send = parse_rules(train_when), parse_rules(send_when)
+        names = (forbidden_signal(rule, self._job_signals) for rule in (*train, *send))
+        name = next(filter(None, names), "")
+        self.refused_rule = name and f"its owner does not list {name} in job_rule_signals"
+        # The link stays open, or the vehicle would never hear of a better rule.
+        allowed = tuple(rule for rule in send if not forbidden_signal(rule, self._job_signals))
+        self._job = ((), allowed) if name else (train, send)
 
     @property
     def names(self) -> frozenset[str]:
@@ -118,7 +133,7 @@ class Permissions:
         """
         signals = self._that_matter(now)
         signals |= {NETWORK: network, TIME: 60.0 * wall.hour + wall.minute}
-        train = _unmet((*self._own[0], *self._job[0]), signals)
+        train = self.refused_rule or _unmet((*self._own[0], *self._job[0]), signals)
         owners = _unmet(self._own[1], signals) or self.ledger.send_refusal(network, wall)
         jobs = _unmet(self._job[1], signals)
         ahead = self.ledger.allowance_refusal(network, wall, transfers or Transfers())

@@ -7,23 +7,29 @@ nothing is ever refunded. Calls wait for the disk, and may come from any thread.
 
 from __future__ import annotations
 
+import math
+import time
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+import msgpack
 from numpy.typing import ArrayLike
 
 from hetertrain.errors import LedgerError, PrivacyError, StoreError
-from hetertrain.privacy.accounting import DELTA, compose, epsilon_of, plain_epsilon
+from hetertrain.privacy.accounting import DELTA, compose, epsilon_of, mu_of, plain_epsilon
 from hetertrain.privacy.masking import make_report
 from hetertrain.privacy.plan import Plan, Scope, read_plan
 from hetertrain.privacy.records import Record
 from hetertrain.privacy.reports import Report
+from hetertrain.storage.counts import CLOCK_SET
 from hetertrain.storage.ledger import LedgerStore, part_name
 
 PLANS_MAX = 4096
 """No plan is ever forgotten, so further ones are refused."""
 PENDING_MAX = 8
 """Plans with an unsent report. The oldest report is dropped, and stays charged."""
+YEAR_SECONDS = 365 * 86_400.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,6 +40,16 @@ class PrivacyRules:
     """Of the only key holder whose plans are accepted; None: any."""
     max_epsilon: float | None = None
     delta: float = DELTA
+    max_epsilon_per_year: float | None = None
+    """Over the plans whose last report is less than 365 days old."""
+
+
+@dataclass(frozen=True, slots=True)
+class Balance:
+    """What a vehicle may say of its budget, as the fields of ``PrivateState``."""
+
+    spent: float | None = None
+    left: float | None = None
 
 
 class Account(Record):
@@ -47,6 +63,8 @@ class Account(Record):
     """Of all these reports; None: they had no noise."""
     pending_part: str = ""
     pending_plan: bytes = b""
+    charged_at: float | None = None
+    """Unix time of the last report, or later; None: unknown, so it counts as today's."""
 
     @property
     def cost(self) -> float:
@@ -64,6 +82,11 @@ class Accounts(Record):
     plans: dict[str, Account]
     """By digest; the one that was charged last is last."""
 
+    def encode(self) -> bytes:
+        """Leave out defaults, so that an earlier agent reads a ledger without a yearly budget."""
+        encoded: bytes = msgpack.packb(self.model_dump(exclude_defaults=True))
+        return encoded
+
 
 class PrivacyBudget:
     """Decides which plans a vehicle joins, and makes and charges its reports.
@@ -72,8 +95,15 @@ class PrivacyBudget:
     only ``refusal`` returns these as its reason.
     """
 
-    def __init__(self, store: LedgerStore, node: str, rules: PrivacyRules | None = None) -> None:
+    def __init__(
+        self,
+        store: LedgerStore,
+        node: str,
+        rules: PrivacyRules | None = None,
+        wall_seconds: Callable[[], float] = time.time,
+    ) -> None:
         self._store, self._node, self._rules = store, node, rules or PrivacyRules()
+        self._wall_seconds = wall_seconds
 
     def refusal(self, plan: Plan, scope: Scope) -> str:
         """Say why no report may leave under a plan; empty: the pending or the next one may.
@@ -104,7 +134,7 @@ class PrivacyBudget:
                 raise PrivacyError("plan_refused", reason)
             if pending is not None:
                 return pending
-            before = accounts.pop(plan.digest, None)
+            at, before = self._stamp(accounts), accounts.pop(plan.digest, None)
             number = 1 if before is None else before.reports + 1
             report = make_report(plan, self._node, number, values)
             encoded = report.encode()
@@ -116,6 +146,7 @@ class PrivacyBudget:
                 mu=plan.terms.mu(number) if plan.terms.noise_multiplier else None,
                 pending_part=part_name(encoded),
                 pending_plan=plan.encoded,
+                charged_at=at,
             )
             for digest in [d for d, each in accounts.items() if each.pending_part][:-PENDING_MAX]:
                 accounts[digest] = accounts[digest].settled()
@@ -144,6 +175,53 @@ class PrivacyBudget:
             if account is not None and account.pending_part and account.reports == number:
                 self._commit(accounts | {plan: account.settled()})
 
+    def balance(self) -> Balance:
+        """Return what is spent and left; both are unknown if the ledger cannot be used. Charges
+        without a time get the present one, so that they expire a year from now.
+        """
+        try:
+            with self._store.locked():
+                accounts = self._read()
+                undated = [name for name, each in accounts.items() if each.charged_at is None]
+                if undated and (at := self._stamp(accounts)) is not None:
+                    for name in undated:
+                        accounts[name] = accounts[name].model_copy(update={"charged_at": at})
+                    self._commit(accounts)
+        except StoreError:
+            return Balance()
+        spent = epsilon_of(compose(each.cost for each in accounts.values()), self._rules.delta)
+        return Balance(spent if math.isfinite(spent) else None, self._left(accounts))
+
+    def _left(self, accounts: dict[str, Account]) -> float | None:
+        delta = self._rules.delta
+        squares = [
+            mu_of(limit, delta) ** 2 - compose(each.cost for each in counted.values()) ** 2
+            for limit, _, counted in self._limits(accounts)
+        ]
+        if not squares:
+            return None
+        return round(epsilon_of(math.sqrt(max(0.0, min(squares))), delta), 4)
+
+    def _limits(
+        self, accounts: dict[str, Account]
+    ) -> Iterator[tuple[float, str, dict[str, Account]]]:
+        """Yield each of the owner's limits, its period in words, and the accounts it counts."""
+        if self._rules.max_epsilon is not None:
+            yield self._rules.max_epsilon, "", accounts
+        if self._rules.max_epsilon_per_year is not None:
+            since = self._wall_seconds() - YEAR_SECONDS
+            recent = {d: a for d, a in accounts.items() if (a.charged_at or math.inf) > since}
+            yield self._rules.max_epsilon_per_year, " a year", recent
+
+    def _stamp(self, accounts: dict[str, Account]) -> float | None:
+        """Return the time of a charge; None: no rule needs it, or the clock is not set. It is never
+        before an earlier charge, since a clock that lags would let it expire early.
+        """
+        now = self._wall_seconds()
+        if self._rules.max_epsilon_per_year is None or now < CLOCK_SET.timestamp():
+            return None
+        return max([now, *(each.charged_at or now for each in accounts.values())])
+
     def describe(self) -> dict[str, Any]:
         """Return the rules and what was spent, as plain values; each ε is at the owner's δ."""
         with self._store.locked():
@@ -153,6 +231,8 @@ class PrivacyBudget:
         return {
             "key_holder_fingerprint": rules.fingerprint,
             "max_epsilon": rules.max_epsilon,
+            "max_epsilon_per_year": rules.max_epsilon_per_year,
+            "epsilon_left": self._left(accounts),
             "delta": rules.delta,
             "epsilon_spent": plain_epsilon(spent),
             "plans": [
@@ -178,14 +258,13 @@ class PrivacyBudget:
         number = 1 if account is None else account.reports + (not account.pending_part)
         if number > terms.reports:
             return f"it has sent all {terms.reports} reports of the plan"
-        if rules.max_epsilon is None:
-            return ""
-        others = [each.cost for digest, each in accounts.items() if digest != plan.digest]
-        epsilon = epsilon_of(compose([*others, terms.mu(number)]), rules.delta)
-        if epsilon <= rules.max_epsilon:
-            return ""
-        limit = f"its owner allows ε = {rules.max_epsilon:g} at δ = {rules.delta:g}"
-        return f"{limit}; this report would bring it to {epsilon:.4g}"
+        for limit, period, counted in self._limits(accounts):
+            others = [each.cost for digest, each in counted.items() if digest != plan.digest]
+            epsilon = epsilon_of(compose([*others, terms.mu(number)]), rules.delta)
+            if epsilon > limit:
+                allows = f"its owner allows ε = {limit:g}{period} at δ = {rules.delta:g}"
+                return f"{allows}; this report would bring it to {epsilon:.4g}"
+        return ""
 
     def _pending(self, accounts: dict[str, Account], plan: Plan) -> Report | None:
         """Return a plan's pending report. A damaged one is dropped: its charge is intact."""

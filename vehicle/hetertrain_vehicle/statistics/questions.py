@@ -18,14 +18,13 @@ from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.questions import Question, Reply, ReplyTaken
 from hetertrain.wire.signing import Check, Sign, check_signature, signed
-from hetertrain_vehicle.settings import VehicleSettings
+from hetertrain_vehicle.settings import BUDGET_SETTINGS, VehicleSettings
 
 QUEUE_MAX = 16
 """Further questions are dropped; the control plane asks again."""
 OVERHEAD_SECONDS = 180.0
 """For the start of a process and the ledger's lock, beyond the time for reading."""
-_NEEDED = {"node", "state_directory", "key_holder_fingerprint", "max_epsilon"}
-_NEEDED |= {"privacy_delta", "privacy_directory", "statistics_files", "statistics_seconds"}
+_NEEDED = {*BUDGET_SETTINGS, "statistics_files", "statistics_seconds"}
 Work = Question | ReplyTaken
 
 

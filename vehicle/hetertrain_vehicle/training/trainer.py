@@ -13,7 +13,7 @@ import json
 import resource
 import time
 import traceback
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain, islice
@@ -30,7 +30,7 @@ from hetertrain.core.description import Fingerprint, ModelDescription, differing
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import Integers, ParameterLayout, Range, Vector, matches
 from hetertrain.core.messages import TrainCommand, Trained
-from hetertrain.core.private import PrivateCommand
+from hetertrain.core.private import INTERRUPTED, PrivateCommand
 from hetertrain.errors import TaskError, TrainError
 from hetertrain.logging import get_logger
 from hetertrain.ota.sandbox import explain
@@ -55,6 +55,7 @@ from hetertrain.task import (
 from hetertrain.transport.pipe import (
     TRACEBACK_CHARACTERS_MAX,
     DataChanged,
+    ModelBuilt,
     TrainerEnd,
     TrainerReady,
     TrainFailed,
@@ -324,17 +325,22 @@ def serve(
     cpu_share: float | None = None,
     threads: int = 1,
     folder: Path | None = None,
+    is_pinned: bool = False,
 ) -> None:
     """Run a trainer for the agent at the other end of a pipe until it closes. ``folder`` keeps
-    what outlives a restart.
+    what outlives a restart. ``is_pinned``: first announce the model as it is built without data,
+    which is all that the vehicle may show.
     """
     torch.set_num_threads(threads)
     task_class: type[Task] | None = None
     is_loaded = False
     try:
         task_class = find_task(task_reference)
+        built = _announce_model(connection, task_class, node) if is_pinned else None
         state, watch = TrainerState(folder), DataWatch(node.data_directory)
         trainer = Trainer(task_class(), replace(node, start=state.count_start()), step_seconds_min)
+        if built is not None and trainer.layout.digest != built.digest:
+            raise TaskError("model(node) has other tensors than model(None), which is the job's")
         state.restore(trainer.task, trainer.model)
         pipe = TrainerEnd(connection, trainer.layout.size)
         pipe.ready(replace(trainer.ready(), stamp=watch.stamp))
@@ -354,27 +360,39 @@ def serve(
                 pipe.tell(DataChanged(examples=trainer.examples, stamp=watch.stamp))
             if isinstance(command, TrainCommand):
                 trainer = _prepared(trainer, command)
-                if isinstance(command, PrivateCommand):
-                    pipe.report(train_privately(trainer, command, pipe.vector, cpu_limit))
-                elif command.measures:
-                    pipe.report(trainer.evaluate(command, pipe.vector))
-                else:
-                    pipe.report(_train(trainer, command, pipe, cpu_limit))
+                pipe.report(_carry_out(trainer, command, pipe, cpu_limit))
             if trainer.num_steps != saved_steps and state.save(trainer.model):
                 saved_steps = trainer.num_steps
     except Exception as error:  # the user's code may raise anything; the agent reports it
         is_final = task_class is None and isinstance(error, TaskError)
-        layout = None if is_loaded or task_class is None else _layout_without_data(task_class, node)
+        layout = None
+        if task_class is not None and not (is_loaded or is_pinned):
+            with suppress(Exception):  # The first failure is the one to report.
+                layout = _layout_without_data(task_class, node)
         _report_failure(connection, error, node, layout, is_final=is_final)
 
 
-def _layout_without_data(task_class: type[Task], node: Node) -> ParameterLayout | None:
-    """Return a task's layout as the cloud builds it; None: the fault is not in the data."""
-    with suppress(Exception):  # The first failure is the one to report.
-        find_device(node.device)
-        task = task_class()
-        return layout_of(task, build_model(task, None))
-    return None
+def _layout_without_data(task_class: type[Task], node: Node) -> ParameterLayout:
+    """Return a task's layout as the cloud builds it; raises whatever the task does."""
+    find_device(node.device)
+    task = task_class()
+    return layout_of(task, build_model(task, None))
+
+
+def _announce_model(connection: Connection, task_class: type[Task], node: Node) -> ParameterLayout:
+    layout = _layout_without_data(task_class, node)
+    connection.send_bytes(pack(ModelBuilt(layout=layout.digest, size=layout.size)))
+    return layout
+
+
+def _carry_out(
+    trainer: Trainer, command: TrainCommand, pipe: TrainerEnd, cpu_limit: CpuLimit
+) -> Trained:
+    if isinstance(command, PrivateCommand):
+        return train_privately(trainer, command, pipe.vector, cpu_limit, pipe.poll)
+    if command.measures:
+        return trainer.evaluate(command, pipe.vector)
+    return _train(trainer, command, pipe, cpu_limit)
 
 
 def _prepared(trainer: Trainer, command: TrainCommand) -> Trainer:
@@ -416,12 +434,20 @@ def _train(
 
 
 def train_privately(
-    trainer: Trainer, command: PrivateCommand, vector: Vector, cpu_limit: CpuLimit
+    trainer: Trainer,
+    command: PrivateCommand,
+    vector: Vector,
+    cpu_limit: CpuLimit,
+    poll: Callable[[float], object] = time.sleep,
 ) -> Trained:
-    """Replace the version in ``vector`` by its delta. Only the log hears of a failure."""
+    """Replace the version in ``vector`` by its delta. Only the log hears of a failure. ``poll``
+    waits so many seconds at most, and returns whether the turn is over.
+    """
+    stop = TrainError(INTERRUPTED)
 
     def rest() -> None:
-        time.sleep(cpu_limit.rest_seconds(time.monotonic(), time.process_time()))
+        if poll(cpu_limit.rest_seconds(time.monotonic(), time.process_time())):
+            raise stop
 
     trainer.version = max(command.version, 0)
     started, cpu_started = time.monotonic(), time.process_time()
@@ -433,9 +459,11 @@ def train_privately(
         learning_rate=command.learning_rate,
         before_step=rest,
     )
+    seconds, cpu_seconds = time.monotonic() - started, time.process_time() - cpu_started
+    if failure is stop:
+        return Trained(steps=0, seconds=seconds, cpu_seconds=cpu_seconds, failure=INTERRUPTED)
     if failure is not None:
         get_logger().error("train_failed", reason=repr(failure)[:500], sent="a report of zeros")
-    seconds, cpu_seconds = time.monotonic() - started, time.process_time() - cpu_started
     return Trained(steps=command.steps, seconds=seconds, cpu_seconds=cpu_seconds)
 
 

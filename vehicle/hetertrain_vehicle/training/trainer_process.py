@@ -34,7 +34,7 @@ from hetertrain.startup import large_imports
 from hetertrain.task import Node
 from hetertrain_vehicle.settings import VehicleSettings
 
-END_SECONDS = 5.0
+END_SECONDS, PINNED_END_SECONDS = 5.0, 0.01
 _PR_SET_PDEATHSIG = 1
 
 
@@ -121,7 +121,9 @@ class TrainerProcess:
         """End the trainer, whose pipe is closed already, and what it may have left."""
         if self._process is not None:
             self.resume()
-            wait([self._process.sentinel], END_SECONDS)
+            # The agent's thread waits here, so the cloud could time it.
+            seconds = PINNED_END_SECONDS if self._settings.is_pinned else END_SECONDS
+            wait([self._process.sentinel], seconds)
             self.kill()
             self._process.join()
             self._process = None
@@ -215,7 +217,7 @@ def start_trainer(
     )
     process = context.Process(
         target=run_trainer,
-        args=(theirs, *arguments, *limits, folder),
+        args=(theirs, *arguments, *limits, folder, settings.is_pinned),
         name=f"trainer-{settings.node}",
         # A daemon may have no children, and a task's data may be loaded by some.
         daemon=False,
@@ -279,6 +281,7 @@ def run_trainer(
     memory_mib: int | None,
     sandbox: Sandbox | None = None,
     folder: Path | None = None,
+    is_pinned: bool = False,
 ) -> None:
     """Be a trainer process: the agent ends it by closing the pipe, not a Ctrl-C in the terminal. It
     leads a group of its own, with the processes that its task starts.
@@ -293,13 +296,14 @@ def run_trainer(
     if memory_mib is not None:
         limit = memory_mib << 20
         resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+    rest = (step_seconds_min, cpu_share, threads, folder, is_pinned)
     if sandbox is not None:
         # numpy has started threads here. A new interpreter has none, and keeps our id and limits.
         os.set_inheritable(pipe.fileno(), True)
-        order = (pipe.fileno(), task, asdict(node), step_seconds_min, cpu_share, threads, folder)
+        order = (pipe.fileno(), task, asdict(node), *rest)
         text = json.dumps(order, default=os.path.abspath)
         os.execv(sys.executable, python_command(sandbox, __name__, text))  # noqa: S606  # ourselves
-    _import_serve()(pipe, task, node, step_seconds_min, cpu_share, threads, folder)
+    _import_serve()(pipe, task, node, *rest)
 
 
 def _import_serve() -> Callable[..., None]:
@@ -313,12 +317,12 @@ def _import_serve() -> Callable[..., None]:
 def _serve_in_sandbox(order: str) -> None:
     """Continue ``run_trainer`` in the new interpreter."""
     serve = _import_serve()
-    descriptor, task, fields, step_seconds_min, cpu_share, threads, folder = json.loads(order)
+    descriptor, task, fields, *limits, folder, is_pinned = json.loads(order)
     data = fields.pop("data_directory")
     node = Node(**fields, data_directory=data and Path(data))
     _let_children_end_with_us()
     pipe = Connection(descriptor)
-    serve(pipe, task, node, step_seconds_min, cpu_share, threads, folder and Path(folder))
+    serve(pipe, task, node, *limits, folder and Path(folder), is_pinned)
 
 
 def _end_with_parent(parent: int) -> None:

@@ -10,18 +10,22 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from hetertrain.core.local_model import Memory
 from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.errors import FrameError, TrainError
 from hetertrain.logging import Logger
-from hetertrain.transport.pipe import AgentEnd, DataChanged, TrainerReady, TrainFailed
-from hetertrain_vehicle.driver import VehicleDriver
+from hetertrain.transport.pipe import (
+    AgentEnd,
+    DataChanged,
+    FromTrainer,
+    ModelBuilt,
+    TrainerReady,
+    TrainFailed,
+)
+from hetertrain_vehicle.interface import Driver
 from hetertrain_vehicle.training.watchdog import Watchdog
-
-if TYPE_CHECKING:
-    from hetertrain_vehicle.private.driver import PrivateDriver
 
 TELL_SECONDS = 10.0
 """How long an agent whose task does not exist waits for its link, to say so before it ends."""
@@ -65,14 +69,14 @@ class Said:
     """What the trainer said that was started as number ``life``."""
 
     life: int
-    what: TrainerReady | TrainFailed | Trained | DataChanged | None
+    what: FromTrainer | None
     """None: the pipe closed."""
 
 
 class TrainerSupervisor:
     """The agent's thread owns it; to the driver it is the trainer."""
 
-    driver: VehicleDriver | PrivateDriver
+    driver: Driver
     """Whose trainer it is; set before anything is called."""
 
     def __init__(self, trainers: TrainerSource, put: Callable[[Said], None], log: Logger) -> None:
@@ -85,6 +89,8 @@ class TrainerSupervisor:
         self._life = 0
         self._is_loaded = False
         """Whether a trainer was ready once."""
+        self._is_known = False
+        """Whether one has found the task: from then on a failure never ends the agent."""
         self._ends_by = math.inf
         """By when to end because there is no such task."""
         self._seconds_reported = 0.0
@@ -130,31 +136,43 @@ class TrainerSupervisor:
                 self._watchdog.answered(report.steps, report.seconds)
                 self._seconds_reported += report.cpu_seconds
                 self.driver.trained(report, now)
+            case ModelBuilt(layout=layout, size=size):
+                self._is_known = True
+                self.driver.learn_layout(layout, size)
             case TrainerReady() as ready:
                 self._pipe.accept(ready)
                 self._take_ready(ready, now)
             case DataChanged(examples=examples, stamp=stamp):
                 self.driver.data_changed(examples, stamp, now)
-            case TrainFailed(error=error, message=message, peak_mib=peak) as failed:
-                if failed.traceback:
-                    self._log.error("task_raised", exception=failed.traceback)
-                if failed.layout:
-                    self.driver.learn_layout(failed.layout, failed.size)
-                self._lose(f"{error}: {message} (peak {peak} MiB)", now)
-                if failed.is_final and not self._is_loaded:
-                    self._watchdog.start_at, self._ends_by = math.inf, now + TELL_SECONDS
+            case TrainFailed() as failed:
+                self._take_failure(failed, now)
             case None:
                 self._lose(self._trainers.ending(), now)
 
+    def _take_failure(self, failed: TrainFailed, now: float) -> None:
+        if failed.traceback:
+            self._log.error("task_raised", exception=failed.traceback)
+        if failed.layout:
+            self.driver.learn_layout(failed.layout, failed.size)
+        self._lose(f"{failed.error}: {failed.message} (peak {failed.peak_mib} MiB)", now)
+        if failed.is_final and not self._is_known:
+            self._watchdog.start_at, self._ends_by = math.inf, now + TELL_SECONDS
+
     def _take_ready(self, ready: TrainerReady, now: float) -> None:
         if not self._is_loaded:
-            self._is_loaded = True
+            self._is_loaded = self._is_known = True
             self.driver.introduce(ready)
             self._log.info("task_loaded", examples=ready.examples)
         if ready.examples:
             self.driver.data_changed(ready.examples, ready.stamp, now)
         self._watchdog.ready(now)
         self.driver.trainer_replaced(now)
+
+    def retire(self, reason: str, now: float) -> None:
+        """Kill the trainer, and start no other."""
+        self._trainers.kill()
+        self._lose(reason, now)
+        self._watchdog.start_at = math.inf
 
     def ask_to_end(self) -> bool:
         """Have the trainer end; tell whether it still reports its last steps."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +64,8 @@ class Versions:
             is_dense=True,
             parameters=self.parameters,
         )
+        if self.options.pace_seconds is not None:  # See ``turn_seconds``.
+            policy = replace(policy, budget_seconds=self.options.pace_seconds)
         config = JobConfig(
             layout=self.layout.digest,
             run_id=self.run_id,

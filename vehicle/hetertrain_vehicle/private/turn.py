@@ -1,0 +1,140 @@
+"""The trainer's side of a private job's turns. It has the delta when a turn ends, and shows
+nothing else: with a fixed time, neither whether there is a trainer nor how far that has come.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from math import inf
+
+import numpy as np
+
+from hetertrain.core.aggregation.relay import plain_integers
+from hetertrain.core.layout import Vector
+from hetertrain.core.local_model import Memory, array
+from hetertrain.core.private import PrivateCommand, turn_seconds
+from hetertrain.logging import Logger
+from hetertrain_vehicle.interface import TrainerPort
+from hetertrain_vehicle.private.reporter import Train
+
+MASKING_SECONDS, MASKING_SHARE = 1.0, 0.25
+"""The end of a fixed turn is for masking and charging: the time to clip depends on the values."""
+
+
+@dataclass(slots=True)
+class _Turn:
+    order: Train
+    began_at: float
+    due_at: float
+    """When its delta is taken as it is."""
+    sends_at: float
+    is_ordered: bool = False
+    delta: Vector | None = None
+
+
+class Turns:
+    """One turn at a time. A turn outlasts its trainer, and a trainer may outlast its turn."""
+
+    def __init__(
+        self,
+        trainer: TrainerPort,
+        new_memory: Callable[[int], Memory],
+        log: Logger,
+        *,
+        is_fixed: bool,
+    ) -> None:
+        """``is_fixed``: a turn takes the time that its job states; else as long as its trainer."""
+        self._trainer, self._new_memory, self._log = trainer, new_memory, log
+        self.is_fixed = is_fixed
+        self.seconds = 0.0
+        """Of all turns that have ended or were cancelled."""
+        self._turn: _Turn | None = None
+        self._memory: Memory = array(0)
+        self._has_trainer = self._is_training = self._cannot_train = False
+
+    @property
+    def may_begin(self) -> bool:
+        """Whether a turn need not wait for a trainer."""
+        return self.is_fixed or self._cannot_train or (self._has_trainer and not self._is_training)
+
+    @property
+    def due_at(self) -> float:
+        """When ``end`` has a delta, whatever the trainer does."""
+        return inf if self._turn is None else self._turn.due_at
+
+    def begin(self, order: Train, now: float) -> None:
+        """Begin a turn; the trainer gets its order as soon as it is free."""
+        seconds = turn_seconds(order.model.config.policy.budget_seconds, order.call.steps)
+        due_at = now + seconds - min(MASKING_SECONDS, MASKING_SHARE * seconds)
+        times = (due_at, now + seconds) if self.is_fixed else (inf, now)
+        self._turn = _Turn(order, now, *times)
+        self._order()
+
+    def end(self, now: float) -> tuple[Vector, float] | None:
+        """Return the delta, of shape ``(size,)``, and when its report may leave; None: not yet.
+
+        A trainer that has failed or is late yields zeros: the cloud could choose weights that fail
+        on a certain record, and watch who stays silent.
+        """
+        turn = self._turn
+        if turn is None:
+            return None
+        is_done = turn.delta is not None or self._cannot_train
+        if not (now >= turn.due_at if self.is_fixed else is_done):
+            return None
+        if not is_done:
+            advice = "it has not loaded its data and trained within the job's pace_seconds"
+            self._log.error("trainer_late", reason=advice, sent="a report of zeros")
+        self.cancel(now)
+        zeros = np.zeros(turn.order.model.checkpoint.vector.size, np.float32)
+        return zeros if turn.delta is None else turn.delta, turn.sends_at
+
+    def cancel(self, now: float) -> None:
+        """Drop the turn, if there is one."""
+        turn, self._turn = self._turn, None
+        if turn is not None:
+            self.seconds += now - turn.began_at
+            if turn.is_ordered and self._is_training:
+                self._trainer.interrupt()
+
+    def trainer_ready(self) -> None:
+        """There is a trainer of the job's model."""
+        self._has_trainer, self._is_training, self._cannot_train = True, False, False
+        self._order()
+
+    def trainer_failed(self, *, is_transient: bool = False) -> None:
+        """There is none. After one that never loaded, and unless that ``is_transient``, turns do
+        not wait for the next.
+        """
+        self._cannot_train = not (self._has_trainer or is_transient)
+        self._has_trainer = self._is_training = False
+        if self._turn is not None and self._turn.is_ordered and self._turn.delta is None:
+            self._turn.delta = np.zeros(self._memory.size, np.float32)
+
+    def trained(self, *, is_interrupted: bool) -> None:
+        """The trainer is free again; its delta may be that of an earlier turn."""
+        self._is_training = False
+        if self._turn is not None and self._turn.is_ordered and not is_interrupted:
+            self._turn.delta = np.array(self._memory[:])
+        self._order()
+
+    def _order(self) -> None:
+        turn = self._turn
+        if turn is None or turn.is_ordered or self._is_training or not self._has_trainer:
+            return
+        model, call = turn.order.model, turn.order.call
+        if self._memory.size != model.checkpoint.vector.size:
+            self._memory = self._new_memory(model.checkpoint.vector.size)
+        self._memory[:] = model.checkpoint.vector
+        turn.is_ordered = self._is_training = True
+        command = PrivateCommand(
+            steps=call.steps,
+            learning_rate=call.learning_rate,
+            is_fresh=True,
+            parameters=model.config.policy.parameters,
+            integers=plain_integers(model.checkpoint.integers),
+            has_start=True,
+            version=model.checkpoint.version,
+        )
+        self._trainer.order(command, self._memory)
