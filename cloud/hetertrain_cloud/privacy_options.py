@@ -68,6 +68,11 @@ class PrivacyOptions(BaseModel):
         description="correlated noise (BLT) partly cancels over versions, but a vehicle must sit "
         "out some versions after each report",
     )
+    allow_untrained: bool = Field(
+        False,
+        description="accept a model in which training changes what a private job keeps at its "
+        "initial values, such as BatchNorm's statistics",
+    )
 
     @model_validator(mode="after")
     def _check_noise(self) -> Self:
@@ -123,5 +128,5 @@ class PrivacyOptions(BaseModel):
             terms=terms,
             versions=schedule.versions,
             server_rate=server_rate or default_server_rate(terms, schedule),
-            buffers=layout.buffers(),
+            untrained=layout.untrained(),
         )

@@ -20,10 +20,11 @@ from hetertrain.key_holder.noise import simulated_noise
 from hetertrain.privacy.accounting import DELTA
 from hetertrain.privacy.records import explain
 from hetertrain.task import Node
+from hetertrain.task.private import examine
 from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_lab.progress import track
 from hetertrain_lab.reports.privacy_report import PrivacyReport, PrivateRun
-from hetertrain_lab.sim.fleet_task import FleetTask
+from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to
 from hetertrain_lab.sim.private_fleet import JOB, PrivateFleet
 from hetertrain_vehicle.training.trainer import Trainer
 
@@ -92,9 +93,10 @@ class PrivateTrial:
 
         Raises:
             PrivacyError: the model is too large.
-            TaskError: the task fails on a vehicle.
+            TaskError: the task fails on a vehicle, or has nothing to train.
         """
         options.terms(JOB, self.task.layout)  # Refuse before anything is trained.
+        obstacles = self._obstacles(options)
         versions = options.schedule().versions
         plain = {"epsilon": None, "delta": DELTA, "noise": "independent", "versions": versions}
         without = self._tuned("without noise", options.model_copy(update=plain))
@@ -113,8 +115,22 @@ class PrivateTrial:
             untrained=self._evaluate(self.task.initial),
             has_cloud_data=self._has_cloud_data,
             size=self.task.layout.size,
-            warnings=tuple(self._warnings(options)),
+            warnings=(*obstacles, *self._warnings(options)),
         )
+
+    def _obstacles(self, options: PrivacyOptions) -> list[str]:
+        """Say what ``job create`` would refuse. The trial goes on, and shows the harm.
+
+        Raises:
+            TaskError: there is nothing to train.
+        """
+        node = self._trainers[0].node
+        with attributed_to(self.task.name(node)):
+            obstacles = examine(self.task.new_task(), replace(node, device="cpu")).obstacles
+        if self.task.layout.untrained().all():
+            raise TaskError(obstacles[0])
+        refusal = "" if options.allow_untrained else ". job create refuses such a model"
+        return [text + refusal for text in obstacles]
 
     def _tuned(self, label: str, options: PrivacyOptions) -> PrivateRun:
         """Climb from the default server rate, while the best is the lowest or highest so far."""
@@ -191,10 +207,5 @@ class PrivateTrial:
                 "these figures are from the vehicles' held-out data. A private job gets no metrics "
                 "from vehicles: to see its progress, install the task in the cloud, and give "
                 "evaluate(model, None) data there"
-            )
-        if self.task.layout.buffers().any():
-            found.append(
-                "buffers keep their initial values in a private job: replace BatchNorm with "
-                "GroupNorm"
             )
         return found

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import TaskError
 from hetertrain.ota.task_process import start_warm
 from hetertrain.task import FROZEN_KEY, frozen_of
+from hetertrain.task.private import recorded_in, with_frozen
 from hetertrain_cloud.evaluation.evaluator import Evaluated, Evaluator
 from hetertrain_cloud.store.checkpoints import metadata_of
 
@@ -40,8 +41,11 @@ def from_task(
     on_result: Callable[[Evaluated], None],
     parameters: Mapping[str, Any] | None = None,
     warm_start: Path | None = None,
+    *,
+    is_private: bool = False,
 ) -> InitialModel:
-    """Begin with the model that a task builds, or with the weights of ``warm_start`` in it.
+    """Begin with the model that a task builds, or with the weights of ``warm_start`` in it. The
+    layout of a private job names the frozen tensors.
 
     Raises:
         LayoutError: it has a tensor that cannot be merged.
@@ -62,6 +66,8 @@ def from_task(
     task = load_task(reference, parameters)
     model = build_model(task, None)
     layout = layout_of(task, model)
+    if is_private:
+        layout = with_frozen(layout, task, model)
     if parameters:
         usual = load_task(reference)
         check_tensors(layout, layout_of(usual, build_model(usual, None)))
@@ -90,11 +96,13 @@ def from_file(path: Path) -> InitialModel:
     """Begin with the model that a file holds.
 
     Raises:
-        LayoutError, SettingsError, TrainError: it cannot be read, or is not a model.
+        LayoutError, SettingsError, TaskError, TrainError: it cannot be read, or is not a model.
     """
     arrays, layout = load_initial(path)
     metadata = metadata_of(path)
     name, direction = json.loads(metadata.get(HEADLINE_KEY, "[null, null]"))
     frozen = json.loads(metadata.get(FROZEN_KEY, "{}"))
+    if (found := recorded_in(metadata)) is not None:
+        layout = replace(layout, frozen=frozenset(found.frozen))
     initial = Checkpoint(0, *layout.flatten(arrays))
     return InitialModel(layout, initial, None, frozen, (name, direction))

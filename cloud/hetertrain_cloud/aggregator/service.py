@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -106,7 +106,10 @@ class AggregatorSettings(JobOptions, BrokerSettings):
         """
         match self.task, self.initial_model:
             case str(task), warm_start:
-                first = from_task(task, self.seed, on_result, self.parameters, warm_start)
+                is_private = self.privacy is not None
+                first = from_task(
+                    task, self.seed, on_result, self.parameters, warm_start, is_private=is_private
+                )
                 if warm_start is not None:
                     try:
                         CheckpointStore(self.directory / "checkpoints", first.layout).load()
@@ -134,9 +137,14 @@ class AggregatorService:
     """One job's aggregator at work."""
 
     def __init__(
-        self, settings: AggregatorSettings, fence: Callable[[Path], Fence] | None = None
+        self,
+        settings: AggregatorSettings,
+        fence: Callable[[Path], Fence] | None = None,
+        frozen: Collection[str] | None = None,
     ) -> None:
-        """``fence`` takes the lease for the job's folder, where other machines may run the job."""
+        """``fence`` takes the lease for the job's folder, where other machines may run the job.
+        ``frozen`` names the tensors that get no noise; None: the task or the initial model does.
+        """
         topics.check_name("job", settings.job)
         self._owner = own_directory(settings.directory)
         self._settings = settings
@@ -144,6 +152,8 @@ class AggregatorService:
         self._log = get_logger(job=settings.job)
         first_model = settings.first_model(self._mailbox.put)
         self._layout, self._evaluator = first_model.layout, first_model.evaluation
+        if frozen is not None:
+            self._layout = replace(self._layout, frozen=frozenset(frozen))
         prepare_job(settings.directory, self._layout)
         if self._evaluator is not None and settings.evaluate_on_nodes:
             has_data = self._evaluator.evaluate(first_model.initial).result.metrics

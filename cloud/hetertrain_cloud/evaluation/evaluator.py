@@ -61,10 +61,10 @@ class Average:
         if self._vector is None:
             self._vector = checkpoint.vector
         else:
-            mean = checkpoint.vector - self._vector
+            # Subtracted rather than added, so that a frozen -0.0 keeps its sign.
+            mean = self._vector - checkpoint.vector
             mean *= np.float32((1 + DECAY) / (self._count + DECAY))
-            mean += self._vector
-            self._vector = mean
+            self._vector = np.subtract(self._vector, mean, out=mean)
         return replace(checkpoint, vector=self._vector)
 
 

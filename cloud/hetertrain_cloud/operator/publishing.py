@@ -45,6 +45,7 @@ from hetertrain.ota.packages import sign_release as signed_release
 from hetertrain.ota.release import Manifest
 from hetertrain.ota.task_process import INITIAL_MODEL, try_task
 from hetertrain.storage.files import write_whole
+from hetertrain.task.private import origin_of
 from hetertrain.text import printable, suggestion
 from hetertrain_cloud.operator.login import login_file
 from hetertrain_cloud.operator.scaling import scaling_parameters
@@ -140,9 +141,12 @@ def prepare(
     sample: Path | None,
     parameters: Mapping[str, Any],
     warm_start: Path | None = None,
+    *,
+    is_private: bool = False,
 ) -> Iterator[Prepared]:
     """Make a package of a task, after it was built, and trained two steps on a ``sample`` of data
     as a vehicle has it, in a sandbox like a vehicle's. ``warm_start``: the weights to begin with.
+    The initial model of a private job records how suitable the model is.
 
     Raises:
         CredentialError: nobody can sign it.
@@ -159,7 +163,9 @@ def prepare(
     with tempfile.TemporaryDirectory(prefix="hetertrain-package-") as folder:
         code, scratch = Path(folder) / "code", Path(folder) / "scratch"
         unpack_archive(content, code)
-        tried = try_task(code, scratch, f"{module}:{class_name}", parameters, sample, warm_start)
+        task = f"{module}:{class_name}"
+        origin = origin_of(digest_of(package), parameters) if is_private else None
+        tried = try_task(code, scratch, task, parameters, sample, warm_start, private_origin=origin)
         sys.stderr.writelines(f"warning: {printable(text)}\n" for text in tried.warnings)
         yield Prepared(tried.task, package, scratch / INITIAL_MODEL)
 
@@ -209,8 +215,9 @@ def create_job(client: Any, a: argparse.Namespace) -> Any:
     if a.initial_model is not None and a.task is None:
         specification["initial_model"] = client.upload(a.initial_model.read_bytes())
     if a.task is not None:
+        is_private = specification.get("privacy") is not None
         with prepare(
-            a.task, a.publisher, a.sample, specification["parameters"], a.initial_model
+            a.task, a.publisher, a.sample, given, a.initial_model, is_private=is_private
         ) as made:
             specification |= {
                 "task": made.task,
@@ -219,6 +226,7 @@ def create_job(client: Any, a: argparse.Namespace) -> Any:
             }
         specification.setdefault("evaluate_on_nodes", specification.get("privacy") is None)
     job = client.post("/jobs", {"name": a.name, "specification": specification})
+    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.get("model_warnings", ()))
     return client.post(f"/jobs/{a.name}/start") if a.start else job
 
 

@@ -7,14 +7,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hetertrain.errors import HetertrainError
-from hetertrain.logging import configure
+from hetertrain.logging import configure, get_logger
 from hetertrain.service import end_with_parent
 from hetertrain.startup import large_imports
 
 if TYPE_CHECKING:
+    from hetertrain_cloud.control.job_specification import JobSpecification
     from hetertrain_cloud.control.settings import CloudSettings
 
 
@@ -28,7 +30,8 @@ def run_control(settings: CloudSettings) -> None:
 
 def run_aggregator(settings: dict[str, Any]) -> str:
     """Be a job's aggregator; return why the job is complete, if it is. With a shared store,
-    ``cloud`` among the settings has the supervisor's.
+    ``cloud`` among the settings has the supervisor's. ``examined`` has those and the specification
+    of a private job whose task does not run in the aggregator.
     """
     cloud, fence = settings.pop("cloud", None), None
     with large_imports():
@@ -39,9 +42,44 @@ def run_aggregator(settings: dict[str, Any]) -> str:
 
             fence = partial(open_fence, cloud)
 
-    service = AggregatorService(AggregatorSettings(**settings), fence)
+    examined, frozen = settings.pop("examined", None), None
+    if examined is not None:
+        frozen = frozen_tensors(settings["job"], settings["initial_model"], *examined)
+    service = AggregatorService(AggregatorSettings(**settings), fence, frozen)
     service.run()
     return service.outcome
+
+
+def frozen_tensors(
+    name: str, initial: Path, cloud: CloudSettings, job: JobSpecification
+) -> tuple[str, ...]:
+    """Name what a private job's task does not train.
+
+    Raises:
+        StoreError: its package cannot be fetched now; the supervisor tries again.
+    """
+    from hetertrain_cloud.control.ota.stored_package import StoredPackage
+    from hetertrain_cloud.suitability import examine_job
+
+    def package() -> StoredPackage | None:
+        if job.package is None:
+            return None
+        file = None
+        if cloud.store_url is not None:
+            from hetertrain_cloud.control.shared.objects import CONTROL, BucketStore
+            from hetertrain_cloud.control.shared.opening import open_objects
+
+            objects = open_objects(cloud, cloud.open_database())
+            assert objects is not None, "there is a store"
+            file = BucketStore(objects, CONTROL).fetch(job.package)
+        return StoredPackage(
+            file or cloud.files_directory / job.package, cloud.allow_older_landlock
+        )
+
+    found = examine_job(job, initial, package)
+    for text in (*found.obstacles, *found.warnings):
+        get_logger(job=name).warning("model_unsuitable", reason=text)
+    return found.frozen
 
 
 def run_files(settings: CloudSettings) -> None:

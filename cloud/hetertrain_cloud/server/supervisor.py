@@ -253,6 +253,8 @@ class Supervisor:
             options["own_key_holder_state"] = settings.key_holders.state_directory
             # A restore and a move keep it, and a job that is created again has another.
             options["plan_instance"] = f"{job.created_at.timestamp():.6f}"
+            if options["task"] is None:
+                options["examined"] = settings, specification
         same = ("broker_host", "broker_port", "broker_websocket_path")
         # Nodes that log in with certificates sign what they send.
         trusted = {} if settings.broker == "embedded" else {"authority_file": authority}

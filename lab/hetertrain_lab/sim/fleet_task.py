@@ -29,6 +29,7 @@ from hetertrain.task import (
     read_tensors,
     write_tensors,
 )
+from hetertrain.task.private import with_frozen
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_vehicle.training.trainer import Trainer
 
@@ -45,7 +46,7 @@ class FleetTask:
         with attributed_to("the cloud"):
             self.task = make_task(self._class, parameters)
             self._model = build_model(self.task, None, seed)
-        self.layout = layout_of(self.task, self._model)
+        self.layout = with_frozen(layout_of(self.task, self._model), self.task, self._model)
         self.initial = Checkpoint(0, *self.layout.flatten(read_tensors(self._model)))
         self._frozen = frozen_of(self.task, self._model)
 

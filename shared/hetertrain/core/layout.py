@@ -99,6 +99,9 @@ class ParameterLayout:
     digest: str
     constants: Mapping[str, Array] = field(default_factory=dict, compare=False, repr=False)
     """Their values, so that a file can have the whole model."""
+    frozen: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
+    """The tensors that the task does not train, where ``task.private.with_frozen`` has asked it.
+    They are no part of the digest: nodes may freeze different ones."""
 
     @classmethod
     def of(
@@ -221,6 +224,22 @@ class ParameterLayout:
         for place in self.places:
             if place.role is Role.BUFFER:
                 marks[place.start : place.start + place.size] = VARIANCE if place.is_variance else 1
+        return marks
+
+    def untrained_ranges(self) -> tuple[Range, ...]:
+        """Return where the vector has buffers and ``frozen`` parameters."""
+        return tuple(
+            (place.start, place.start + place.size)
+            for place in self.places
+            if place.role in FLOATS and not place.tied_to
+            if place.role is Role.BUFFER or place.name in self.frozen
+        )
+
+    def untrained(self, ranges: Iterable[Range] | None = None) -> NDArray[np.bool_]:
+        """Mark the elements of ``ranges``, by default ``untrained_ranges``; shape (size,)."""
+        marks = np.zeros(self.size, np.bool_)
+        for start, end in self.untrained_ranges() if ranges is None else ranges:
+            marks[start:end] = True
         return marks
 
     def flatten(

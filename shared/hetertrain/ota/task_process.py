@@ -10,7 +10,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
 from itertools import cycle, islice
 from pathlib import Path
 from typing import Any
@@ -42,6 +42,7 @@ from hetertrain.task import (
     read_weights,
     write_tensors,
 )
+from hetertrain.task.private import SUITABILITY_KEY, Suitability, examine
 
 STEPS = 2
 SECONDS = 600.0
@@ -68,10 +69,13 @@ def try_task(
     parameters: Mapping[str, Any],
     sample: Path | None = None,
     warm_start: Path | None = None,
+    *,
+    private_origin: str | None = None,
 ) -> Tried:
     """Try the task of this name, ``module:Class`` or ``module:``, whose code is in a folder.
     ``sample``: a folder with data as a vehicle has it. ``warm_start``: a safetensors file with the
-    weights to begin with.
+    weights to begin with. ``private_origin``: the job is private, and the initial model is to
+    record a ``Suitability`` of this origin.
 
     Raises:
         TaskError: it does not work; the message says why.
@@ -83,9 +87,22 @@ def try_task(
         task=task,
         sample=None if sample is None else str(sample.resolve()),
         warm_start=None if warm_start is None else str(warm_start.resolve()),
+        private_origin=private_origin,
         parameters=dict(parameters),
     )
     return Tried(str(answer["task"]), answer["parameters"], tuple(answer["warnings"]))
+
+
+def examine_task(sandbox: Sandbox | None, task: str, parameters: Mapping[str, Any]) -> Suitability:
+    """Have a task's model examined for a private job, without data. Without a ``sandbox``, the task
+    is installed, and trusted.
+
+    Raises:
+        TaskError: it does not work; the message says why.
+    """
+    path = sys.path if sandbox is None else []  # An aggregator inherits it too.
+    answer = _ask(sandbox, task=task, examines=True, path=path, parameters=dict(parameters))
+    return Suitability.from_json(json.dumps(answer))
 
 
 def export_task(
@@ -141,7 +158,11 @@ def main() -> None:
     """Be the process: the question is JSON on standard input."""
     asked = json.load(sys.stdin)
     try:
-        answer = _export(asked) if "weights" in asked else _try(asked)
+        if "examines" in asked:
+            sys.path += asked["path"]
+            answer = asdict(examine(load_task(asked["task"], asked["parameters"])))
+        else:
+            answer = _export(asked) if "weights" in asked else _try(asked)
     except HetertrainError as error:
         sys.exit(str(error))
     except Exception as error:  # the user's code may raise anything
@@ -186,10 +207,15 @@ def _try(asked: dict[str, Any]) -> dict[str, Any]:
         HEADLINE_KEY: json.dumps([task.headline_metric, task.headline_direction]),
         FROZEN_KEY: json.dumps(frozen_of(task, model)),
     }
-    write_initial(scratch / INITIAL_MODEL, layout, sent, metadata)
-    warnings = [_personal(names)] if (names := personal_of(task, model)) else []
+    node = None
     if sample is not None:
         node = Node(id="sample", data_directory=sample, parameters=task.parameters)
+    if (origin := asked["private_origin"]) is not None:
+        found = examine(make_task(task_class, asked["parameters"]), node)
+        metadata[SUITABILITY_KEY] = replace(found, origin=origin).to_json()
+    write_initial(scratch / INITIAL_MODEL, layout, sent, metadata)
+    warnings = [_personal(names)] if (names := personal_of(task, model)) else []
+    if node is not None:
         _train(task, model, node)
         warnings += _check_headline(task, model, node)
     name = f"{task_class.__module__}:{task_class.__name__}"

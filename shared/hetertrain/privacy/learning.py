@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain.core.layout import Marks, Vector
+from hetertrain.core.layout import Vector
 from hetertrain.privacy.plan import BATCH_MAX, BATCH_MIN, Terms
 
 USED_SHARE = 0.8
@@ -61,6 +61,12 @@ def default_server_rate(terms: Terms, schedule: Schedule) -> float:
     return float(f"{2 * distance / (schedule.versions * terms.clip):.3g}")
 
 
+def is_clipped_sum(terms: Terms, total: NDArray[np.float64], count: int) -> bool:
+    """Tell whether ``total`` is short enough for ``count`` clipped reports and their noise."""
+    # Not BLAS, whose order of summation depends on the machine.
+    return math.sqrt(np.square(total).sum()) <= terms.norm_max(count)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PrivateStep:
     """The aggregation step of a private job."""
@@ -69,8 +75,8 @@ class PrivateStep:
     versions: int
     server_rate: float
     """Of the first batch; it decays linearly to zero after the last."""
-    buffers: Marks
-    """``ParameterLayout.buffers()``: they keep their initial values, which noise would ruin."""
+    untrained: NDArray[np.bool_]
+    """``ParameterLayout.untrained()``: these keep their bits, since noise would ruin them."""
 
     def apply(
         self, vector: Vector, total: NDArray[np.float64], count: int, number: int
@@ -78,9 +84,14 @@ class PrivateStep:
         """Return the weights after batch ``number`` (from 1), whose ``count`` reports add up to
         ``total``. None: the sum is too long for clipped reports, and must be dropped.
         """
-        # Not BLAS, whose order of summation depends on the machine.
-        if not math.sqrt(np.square(total).sum()) <= self.terms.norm_max(count):
+        if not is_clipped_sum(self.terms, total, count):
             return None
+        return self.advance(vector, total, count, number)
+
+    def advance(
+        self, vector: Vector, total: NDArray[np.float64], count: int, number: int
+    ) -> Vector:
+        """As ``apply``, for a sum whose length was accepted before."""
         rate = self.server_rate * max(0.0, 1 - (number - 1) / self.versions)
-        step = np.where(self.buffers, 0.0, total * (rate / count))
-        return (vector + step).astype(np.float32)
+        # Adding a step of 0.0 would turn -0.0 into 0.0.
+        return np.where(self.untrained, vector, vector + total * (rate / count)).astype(np.float32)

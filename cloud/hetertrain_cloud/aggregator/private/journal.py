@@ -22,7 +22,7 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Count, Name
 from hetertrain.core.private import MaskedReport
 from hetertrain.errors import FrameError, StoreError
-from hetertrain.privacy.learning import PrivateStep
+from hetertrain.privacy.learning import PrivateStep, is_clipped_sum
 from hetertrain.privacy.plan import Terms, read_plan
 from hetertrain.storage.database import read_database, store_errors
 from hetertrain.storage.store import FILE
@@ -60,6 +60,9 @@ class OpenedSum(Message):
     count: Count
     """What the sum is divided by."""
     server_rate: float
+    untrained: tuple[tuple[Count, Count], ...] | None = None
+    """``ParameterLayout.untrained_ranges()``, which a job's parameters may change. None: release
+    2f97f46 wrote the record, and added 0.0 to buffers and the sum to all else."""
     payload: Payload = b""
 
 
@@ -99,17 +102,28 @@ def read_journal(rows: Iterable[tuple[int, bytes]]) -> Journal:
 def apply_sum(
     before: Checkpoint, opened: OpenedSum, terms: Terms, layout: ParameterLayout
 ) -> Checkpoint | None:
-    """Return the version that a sum makes; None: it is too long for clipped reports."""
+    """Return the version that a new sum makes; None: it is too long for clipped reports."""
+    total = np.frombuffer(opened.payload, "<f8")
+    is_short = is_clipped_sum(terms, total, opened.count)
+    return add_sum(before, opened, terms, layout) if is_short else None
+
+
+def add_sum(
+    before: Checkpoint, opened: OpenedSum, terms: Terms, layout: ParameterLayout
+) -> Checkpoint:
+    """Return the version that an accepted sum makes."""
     assert terms.batches is not None, "a job's plan has a number of batches"
     step = PrivateStep(
         terms=terms,
         versions=terms.batches,
         server_rate=opened.server_rate,
-        buffers=layout.buffers(),
+        untrained=layout.untrained(opened.untrained or ()),
     )
     total = np.frombuffer(opened.payload, "<f8")
-    vector = step.apply(before.vector, total, opened.count, opened.number)
-    return None if vector is None else Checkpoint(opened.version, vector, before.integers)
+    if opened.untrained is None:
+        total = np.where(layout.buffers(), 0.0, total)
+    vector = step.advance(before.vector, total, opened.count, opened.number)
+    return Checkpoint(opened.version, vector, before.integers)
 
 
 def repeat(
@@ -118,9 +132,7 @@ def repeat(
     """Yield the versions that follow a checkpoint, until a sum is missing."""
     by_version = {each.version: each for each in sums}
     while (opened := by_version.get(checkpoint.version + 1)) is not None:
-        if (following := apply_sum(checkpoint, opened, terms, layout)) is None:
-            return
-        yield (checkpoint := following)
+        yield (checkpoint := add_sum(checkpoint, opened, terms, layout))
 
 
 def replay_private(directory: Path, layout: ParameterLayout) -> Replay:

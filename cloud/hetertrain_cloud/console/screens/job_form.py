@@ -7,7 +7,7 @@ from typing import Any
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.elements import button, callout, card, facts, link, switch, tag
-from hetertrain_cloud.console.forms import Field, focus_faulty
+from hetertrain_cloud.console.forms import Dialog, Field, focus_faulty
 from hetertrain_cloud.console.specification import (
     SECTIONS,
     Form,
@@ -212,7 +212,7 @@ async def build_new(view: View) -> None:
         # A job with errors is sent without a name, which is refused: so all errors show at once.
         body = {"name": "" if errors else chosen, "specification": specification}
         try:
-            await view.api.send("POST", "/jobs", body)
+            job = await view.api.send("POST", "/jobs", body)
         except ProblemAnswer as problem:
             found = {} if "" in errors else errors_of(problem, form)
             if errors:
@@ -224,9 +224,18 @@ async def build_new(view: View) -> None:
             name.complain(words.sentence(wrong) if wrong else "")
             refuse(view, written, errors, problem, name)
             return
-        if is_started:
-            await view.attempt(view.api.send("POST", f"/jobs/{chosen}/start"))
-        view.go(f"/jobs/{chosen}")
+
+        async def go_on() -> None:
+            if is_started:
+                await view.attempt(view.api.send("POST", f"/jobs/{chosen}/start"))
+            view.go(f"/jobs/{chosen}")
+
+        if warnings := job["model_warnings"]:
+            text = " ".join(map(words.sentence, warnings))
+            action = "Start the job" if is_started else "Go to the job"
+            view.confirm(f"{chosen} is created, but check its model", text, action, go_on)
+        else:
+            await go_on()
 
     with tag("div", "", "row"):
         button("Create and start", lambda: create(is_started=True), "button-primary")
@@ -280,6 +289,11 @@ def refuse(
         view.say("Fix the highlighted fields.", is_bad=True)
     elif problem.code == "changed_meanwhile":
         view.say("Somebody else has changed this job. Reload the page first.", is_bad=True)
+    elif problem.code == "model_unsuitable":  # Too long to read in passing.
+        with Dialog(view, "This model cannot train privately") as dialog:
+            tag("p", words.sentence(problem.detail))
+            with tag("div", "", "row row-end"):
+                button("Close", dialog.close)
     else:
         view.refuse(problem)
 

@@ -56,6 +56,7 @@ from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.privacy_record import plan_of
 from hetertrain_cloud.store.privacy_record import privacy_of as costs_of
+from hetertrain_cloud.suitability import examine_job
 
 RATE_SECONDS, RATE_SECONDS_MIN = 3600.0, 5.0
 RATE_VERSIONS = 50
@@ -214,6 +215,11 @@ class JobShown(Body):
     node_evaluation: EvaluationShown | None = Field(description="the newest complete one on nodes")
     candidate: EvaluationShown | None = Field(description="the one that waits for more answers")
     warnings: list[str] = Field(description="why the job's figures or its end may mislead")
+    model_warnings: list[str] = Field(
+        [],
+        description="only in the answer that creates a private job: what in its model may not "
+        "train privately",
+    )
     divergence: DivergenceShown | None = Field(
         None, description="null: the headline metric has not become clearly worse"
     )
@@ -308,12 +314,30 @@ def list_jobs(
 
 @router.post("/jobs", status_code=201, dependencies=WRITE)
 def create_job(body: rules.NewJob, caller: Caller, plane: Plane) -> JobShown:
-    """Add a job, which does not run yet. To add the same job again changes nothing."""
+    """Add a job, which does not run yet. To add the same job again changes nothing. A private job
+    is refused if its model cannot train privately; examining the model may take seconds.
+    """
     _check(plane, body.specification)
+    warnings = _check_model(plane, body)
     with plane.change(caller.name) as change:
         job = rules.create(change, body)
     plane.access_changed.set()
-    return job_shown(plane, job)
+    return job_shown(plane, job).model_copy(update={"model_warnings": warnings})
+
+
+def _check_model(plane: ControlPlane, new: rules.NewJob) -> list[str]:
+    """Refuse a new private job whose model cannot train privately; return warnings."""
+    wanted = new.specification
+    if wanted.privacy is None:
+        return []
+    initial = None if wanted.initial_model is None else plane.files.fetch(wanted.initial_model)
+    found = examine_job(wanted, initial, lambda: _package(plane, wanted.package))
+    with plane.database.read() as transaction:
+        is_new = transaction.get(Job, new.name) is None
+    if found.obstacles and is_new and not wanted.privacy.allow_untrained:
+        anyway = "To create the job anyway, set allow_untrained = true in [privacy]"
+        raise ProblemError(422, "model_unsuitable", f"{'; '.join(found.obstacles)}. {anyway}")
+    return [*found.obstacles, *found.warnings]
 
 
 def _check(plane: ControlPlane, wanted: rules.JobSpecification) -> None:
@@ -466,6 +490,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         state=standing.state,
         supervisor=standing.supervisor,
         version=version,
+        model_warnings=[],
         privacy=None if cost is None else PrivacyShown.of(cost),
         best=top,
         headline=None if headline is None else HeadlineShown.of(headline),

@@ -1,0 +1,82 @@
+"""Asks a job's task how its model fares in a private job: for ``job create``, which refuses an
+unsuitable one, and for the aggregator, which keeps noise from the frozen parameters.
+"""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from hetertrain.arrays import load_initial
+from hetertrain.errors import FrameError, HetertrainError, TaskError
+from hetertrain.ota.sandbox import Sandbox
+from hetertrain.ota.task_process import examine_task
+from hetertrain.task.private import Suitability, examine_layout, origin_of, recorded_in
+from hetertrain_cloud.control.ota.stored_package import StoredPackage
+from hetertrain_cloud.control.parameters import is_installed
+from hetertrain_cloud.store.checkpoints import metadata_of
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.control.job_specification import JobSpecification
+
+FINDINGS_KEPT = 64
+"""Of installed tasks: to load one takes seconds."""
+
+
+def examine_job(
+    job: JobSpecification, initial: Path | None, package: Callable[[], StoredPackage | None]
+) -> Suitability:
+    """Return what ``job create --task`` has recorded in the ``initial`` model. If that is not of
+    the job's package and parameters, ask the task in a process of its own, which takes seconds. If
+    that fails too, judge by the names of the tensors, with a warning.
+
+    Raises:
+        StoreError: from ``package``.
+    """
+    layout = None
+    if initial is not None:
+        with suppress(HetertrainError):  # The aggregator says what is wrong with the file.
+            _, layout = load_initial(initial)
+            recorded = recorded_in(metadata_of(initial))
+            if recorded and recorded.origin == origin_of(job.package, job.parameters):
+                return recorded
+    if job.task is None:
+        return examine_layout(layout, "the job has no task")
+    try:
+        return _ask(job.task, package(), job.parameters)
+    except (FrameError, TaskError) as error:
+        return examine_layout(layout, str(error))
+
+
+def _ask(task: str, package: StoredPackage | None, parameters: Mapping[str, Any]) -> Suitability:
+    if package is None:
+        return _ask_installed(task, json.dumps(dict(parameters)), _modified(task))
+    with tempfile.TemporaryDirectory(prefix="hetertrain-suitability-") as folder:
+        code, scratch = Path(folder) / "code", Path(folder) / "scratch"
+        package.unpack(code)
+        return examine_task(Sandbox(code=code, reads=(), scratch=scratch), task, parameters)
+
+
+@lru_cache(FINDINGS_KEPT)
+def _ask_installed(task: str, parameters: str, _modified_at: int) -> Suitability:
+    return examine_task(None, task, json.loads(parameters))
+
+
+def _modified(task: str) -> int:
+    """Return when the top-level package of an installed task last changed, without running it.
+
+    Raises:
+        TaskError: it is not installed.
+    """
+    name = task.partition(":")[0].partition(".")[0]
+    if not is_installed(name) or (spec := find_spec(name)) is None:
+        raise TaskError(f"{name} is not installed in the cloud")
+    folders = map(Path, spec.submodule_search_locations or ())
+    files = [Path(spec.origin or ""), *(file for each in folders for file in each.rglob("*.py"))]
+    return max((file.stat().st_mtime_ns for file in files if file.is_file()), default=0)
