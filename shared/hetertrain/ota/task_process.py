@@ -159,7 +159,7 @@ def main() -> None:
     asked = json.load(sys.stdin)
     try:
         if "examines" in asked:
-            sys.path += asked["path"]
+            sys.path[:0] = asked["path"]
             answer = asdict(examine(load_task(asked["task"], asked["parameters"])))
         else:
             answer = _export(asked) if "weights" in asked else _try(asked)
