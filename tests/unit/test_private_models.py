@@ -16,6 +16,8 @@ from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_lab.private_trial import PrivateTrial
 from hetertrain_lab.sim.fleet_task import FleetTask
 from hetertrain_lab.sim.private_fleet import PrivateFleet
+from hetertrain_vehicle.training.private_step import private_delta
+from hetertrain_vehicle.training.trainer import Trainer
 from tests import frozen_tasks as tasks
 
 SAMPLE = Node(id="sample")
@@ -46,6 +48,15 @@ def test_noise_changes_what_is_trained_and_no_bit_of_the_rest(task, frozen):
     )
     same = {name for name in before if before[name].tobytes() == after[name].tobytes()}
     assert same - {"1.num_batches_tracked"} == frozen
+
+
+@pytest.mark.parametrize("task", [tasks.LeftOut, tasks.SecondOptimiser])
+def test_a_vehicle_reports_nothing_of_what_the_tasks_optimiser_leaves_out(task):
+    trainer = Trainer(task(), SAMPLE)
+    base, integers = trainer.vector()
+    delta, failure = private_delta(trainer, base, integers, steps=2, learning_rate=0.1)
+    moved = {name for name, each in trainer.layout.unflatten(delta, integers).items() if each.any()}
+    assert (moved, failure) == ({"1.weight", "1.bias"}, None)
 
 
 def test_an_average_keeps_the_sign_of_zero():

@@ -41,8 +41,9 @@ def private_delta(
     """Train from ``base``; return the unclipped delta, of shape ``(size,)``, and what failed.
 
     Plain SGD replaces the task's optimiser: a fresh Adam moves every weight equally far, so that
-    clipping leaves little of the gradient. The delta of buffers is zero. After a failure all of it
-    is, since whether a report is sent must not depend on the data; log the failure locally only.
+    clipping leaves little of the gradient. The delta of buffers and frozen parameters is zero.
+    After a failure all of it is, since whether a report is sent must not depend on the data; log
+    the failure locally only.
     A loss that is not finite ends no turn early: the cloud could choose weights that overflow on a
     certain record, and time the report.
     """
@@ -61,5 +62,5 @@ def private_delta(
         return np.zeros_like(base), failure or error
     if failure is not None:
         return np.zeros_like(base), failure
-    delta[trainer.layout.buffers() > 0] = 0
+    delta[trainer.layout.untrained()] = 0
     return delta, None

@@ -52,6 +52,7 @@ from hetertrain.task import (
     read_tensors,
     write_tensors,
 )
+from hetertrain.task.private import private_sgd, with_frozen
 from hetertrain.transport.pipe import (
     TRACEBACK_CHARACTERS_MAX,
     DataChanged,
@@ -114,6 +115,7 @@ class Trainer:
         self._frozen, names = freeze(self.task, self.model)
         self.covers = self.layout.without(names)
         self.reset_optimizer()
+        self.layout = with_frozen(self.layout, self.task, self.model, self._optimizer)
         data = self.task.train_batches(self.node) if self.batches is None else self.batches
         target = device_of(self.model)
         self._batches = (move(batch, target) for batch in repeated(data, self._first_pass(data)))
@@ -173,9 +175,8 @@ class Trainer:
                 group["lr"] = self.learning_rate
 
     def use_sgd(self, learning_rate: float) -> None:
-        """Train with plain SGD until the optimiser is reset."""
-        trained = [each for each in self.model.parameters() if each.requires_grad]
-        self._optimizer = torch.optim.SGD(trained, lr=learning_rate)
+        """Train the task's optimiser's parameters with plain SGD, until the optimiser is reset."""
+        self._optimizer = private_sgd(self.model, self.layout, learning_rate)
 
     def measure(self) -> dict[str, float]:
         """Evaluate the model on the node's own held-out data."""
