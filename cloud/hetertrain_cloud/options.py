@@ -187,6 +187,14 @@ class JobOptions(BaseModel):
     max_versions: int | None = Field(
         None, ge=1, lt=1 << 62, description="end the job at this version; unset: never"
     )
+    deadline_days: float | None = Field(
+        None,
+        gt=0,
+        le=3650,
+        allow_inf_nan=False,
+        description="end a private job when it has run for this long, with a short last batch; "
+        "unset: 30, or never if it began under a release without deadlines",
+    )
     stop_when: Annotated[str | None, AfterValidator(_check_rule)] = Field(
         None,
         max_length=128,
@@ -233,6 +241,8 @@ class JobOptions(BaseModel):
     @model_validator(mode="after")
     def _check_privacy(self) -> Self:
         if self.privacy is None:
+            if self.deadline_days is not None:
+                raise ValueError("deadline_days needs [privacy]: end a plain job with max_versions")
             return self
         defaults = JobOptions.model_fields
         given = [n for n in PLAIN_OPTIONS if getattr(self, n) != defaults[n].default]

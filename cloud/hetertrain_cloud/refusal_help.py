@@ -99,8 +99,9 @@ EXPLANATIONS: dict[str, Explanation] = {
         "The report came after the private job's last batch.", "Nothing.", is_usual=True
     ),
     "batch_norm": Explanation(
-        "A batch's sum is longer than clipped reports can make it, so it made no version.",
-        "One of its vehicles is faulty or hostile: look for one that is in each dropped batch.",
+        "A batch's sum is longer than clipped reports can make it, so it made no version. A "
+        "vehicle that is named has spoilt several, and is excluded from the job.",
+        "One of the batch's vehicles is faulty or hostile. Check or revoke one that is named.",
     ),
     "frame_privacy": Explanation(
         "The node's software knows no private jobs, so it gets no model.",

@@ -5,6 +5,7 @@ their reports to the cloud. It makes no sums and no versions of its own.
 from __future__ import annotations
 
 import base64
+from contextlib import suppress
 from dataclasses import replace
 from math import inf
 
@@ -17,13 +18,19 @@ from hetertrain.core.gateway import Rhythm
 from hetertrain.core.messages import NodeState, Verdict
 from hetertrain.core.private import Call, MaskedReport, PrivateState, restate
 from hetertrain.core.selection import Selection
+from hetertrain.errors import PrivacyError
 from hetertrain.link.cell import Cell
 from hetertrain.link.upstream import Upstream
 from hetertrain.logging import Logger
+from hetertrain.privacy.plan import Plan, read_plan
+from hetertrain.privacy.reports import Report
+from hetertrain.privacy.spread import due_batch
 from hetertrain_edge.backlog import Backlog
 from hetertrain_edge.report_relay import ReportRelay
 
 CALL_NOTE = "call"
+DUE_MAX = 1 << 14
+"""Of this many vehicles, the latest to report, it is known when they are due."""
 
 
 class PrivateCell:
@@ -41,6 +48,9 @@ class PrivateCell:
         """None: there is no version yet, or the disk has failed."""
         self._call: Call | None = None
         self._noted: tuple[bytes, bool] | None = None
+        self._due: dict[str, int] = {}
+        """By vehicle, the first batch for its next report: older agents do not spread theirs."""
+        self._plan: Plan | None = None
         self.is_draining = False
 
     @property
@@ -78,7 +88,7 @@ class PrivateCell:
         uplink, downlink = self._north.uplink, self._cell.downlink
         if is_private is (downlink.selection is None):
             uplink.state = restate(uplink.state, is_private=is_private)
-            downlink.select(Selection(self._random) if is_private else None, now)
+            downlink.select(Selection(self._random, self._earliest) if is_private else None, now)
         if is_private:
             self._invite(now)
         else:
@@ -88,6 +98,11 @@ class PrivateCell:
     def take_call(self, call: Call, now: float) -> None:
         """Take a call of the cloud. That a job is plain, its next version says."""
         if self._call is None or call.number > self._call.number:
+            if self._call is not None and (call.plan, call.run_id) != (
+                self._call.plan,
+                self._call.run_id,
+            ):
+                self._due = {}
             self._call = call
             if call.plan:
                 self.be(now, is_private=True)
@@ -98,6 +113,7 @@ class PrivateCell:
         if self._relay is None or self._backlog is None or selection is None or self.is_draining:
             return
         self._relay.accept(report, now)
+        self._note_report(report)
         selection.delivered(report.node, 1, now)
         self._invite(now)
         verdict = accept(report)
@@ -143,6 +159,22 @@ class PrivateCell:
             return None
         counts = f"{selection.under_way(now)} under way, {self.backlog[0]} to forward"
         return Waiting("reports", f"masked reports: {counts}")
+
+    def _earliest(self, node: str) -> int:
+        return self._due.get(node, 0)
+
+    def _note_report(self, report: MaskedReport) -> None:
+        """Learn from a report's number when its vehicle is due again. The cloud judges the rest."""
+        if self._call is None:
+            return
+        with suppress(PrivacyError):
+            if self._plan is None or self._plan.encoded != self._call.plan:
+                self._plan = read_plan(self._call.plan)
+            number = min(Report.decode(report.payload).envelope.number, self._plan.terms.reports)
+            self._due.pop(report.node, None)
+            self._due[report.node] = due_batch(self._plan.terms, report.node, number)
+            if len(self._due) > DUE_MAX:
+                del self._due[next(iter(self._due))]
 
     @property
     def _may_invite(self) -> bool:

@@ -115,7 +115,8 @@ def run_trial(settings: TrialSettings) -> dict[str, object]:
     if settings.privacy:
         if settings.days is not None or any(settings.schedule.values()):
             raise SettingsError(
-                "--epsilon takes no days or trips: they change only how long it takes"
+                "--epsilon takes no days or trips: it assumes that all vehicles report equally "
+                "often. A fleet in which some rarely drive takes longer, and learns less of them"
             )
         privacy = read_privacy(settings.privacy, settings.num_vehicles)
         settings = replace(settings, steps=settings.steps or PRIVATE_STEPS)

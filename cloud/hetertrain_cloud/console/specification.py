@@ -45,8 +45,9 @@ SECTIONS = (
     ),
     (
         "When the job ends",
-        "Leave both empty to train until you stop the job, or a private job's budget is spent.",
-        ("max_versions", "stop_when"),
+        "Without these, a plain job trains until you stop it. A private job also ends when its "
+        "budget is spent, or at its deadline.",
+        ("max_versions", "stop_when", "deadline_days"),
     ),
     (
         "Privacy",

@@ -277,9 +277,11 @@ WITHOUT_NODES = {
     "no_active_nodes": KNOWN["job_without_nodes"][2],
     "members": KNOWN["job_without_nodes"][2],
     "fleet_small": "Bring more vehicles online, or create a private job with a smaller batch.",
-    "reports_spent": "Enrol more vehicles, or stop the job and use the versions that it has.",
+    "reports_spent": "Enrol more vehicles, lower `deadline_days` to finish sooner, or stop the job "
+    "and use the versions that it has.",
     "reports_overdue": "The page of each vehicle says whether it is offline, or why it does not "
-    "report. If too few will return, enrol more, or stop the job and use the versions that it has.",
+    "report. If too few will return, enrol more, lower `deadline_days` to finish sooner, or stop "
+    "the job and use the versions that it has.",
 }
 """What to do about a job that no node works on, by what it waits for."""
 

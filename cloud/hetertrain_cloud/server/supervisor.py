@@ -358,7 +358,7 @@ class Supervisor:
 def _parameters(settings: Any) -> Any:
     """Return the options whose change takes effect while the job runs."""
     evaluation = ("evaluation_seconds", "evaluation_nodes", "headline_metric", "headline_direction")
-    return [settings[name] for name in ("parameters", "pacing", *evaluation)]
+    return [settings[name] for name in ("parameters", "pacing", "deadline_days", *evaluation)]
 
 
 def _child(job: str) -> str:

@@ -115,9 +115,9 @@ class Selection:
     def ready(self) -> dict[int, int]:
         """Count the vehicles that wait for a place, as ``PrivateState.ready`` does."""
         counts: Counter[int] = Counter()
-        for guest in self._guests.values():
+        for node, guest in self._guests.items():
             if guest.current is not None and not guest.load and guest.current.ready:
-                counts[min(guest.current.ready)] += 1
+                counts[max(min(guest.current.ready), self.earliest(node))] += 1
         return dict(sorted(counts.items())[:READY_MAX])
 
     def due(self, now: float) -> Iterator[Call]:

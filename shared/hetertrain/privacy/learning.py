@@ -22,6 +22,7 @@ DISTANCE_MAX = 54.0
 """How far the weights may move in a job, in Euclidean norm, if noise is negligible."""
 _DISTANCE, _AT_NOISE, _EXPONENT = 24.0, 0.0042, 0.65
 """A power law through the best distances of the driving task, by the noise of the job's mean."""
+_ENDING_SHARE = 0.3
 _CORRELATED_GAIN = 3.0
 """Correlated noise allows the distance of so many times less independent noise."""
 
@@ -59,6 +60,17 @@ def default_server_rate(terms: Terms, schedule: Schedule) -> float:
             noise /= _CORRELATED_GAIN
         distance = min(distance, _DISTANCE * (_AT_NOISE / noise) ** _EXPONENT)
     return float(f"{2 * distance / (schedule.versions * terms.clip):.3g}")
+
+
+def early_end_factor(number: int, versions: int, share_left: float) -> float:
+    """Return the factor, in (0, 1], on the server rate of batch ``number`` of ``versions``.
+
+    ``share_left`` is that of the job's time or its fleet's reports, whichever is less. If it runs
+    out before the batches do, the rate still decays towards zero: a job that stops at a high rate
+    ends on a noisy version. With enough of both, the factor is 1.
+    """
+    planned_left = 1 - (min(number, versions) - 1) / versions
+    return min(1.0, max(share_left, 1 / number) / min(_ENDING_SHARE, planned_left))
 
 
 def is_clipped_sum(terms: Terms, total: NDArray[np.float64], count: int) -> bool:

@@ -32,6 +32,8 @@ BATCH_MIN, BATCH_MAX = 20, 1 << 14
 """The usual least batch, and the greatest: its sum stays within ±2^30."""
 NOISE_MIN, NOISE_MAX = 0.01, 1024.0
 """In clipping norms. 16 standard deviations stay within ±2^30, so a noisy sum fits 32 bits."""
+_TAIL = 31.0
+"""Each of the two bounds in ``norm_max`` fails with a probability of exp(-31) = 3.4e-14 at most."""
 _SMOOTHING = 4 / LEVELS
 """A discrete Gaussian is, to within exp(-300) a value, a continuous one of slightly less variance
 that is then rounded at random with this deviation (Peikert 2010, Theorem 3.1). Only the continuous
@@ -108,8 +110,20 @@ class Terms(Record):
     def norm_max(self, count: int) -> float:
         """Return the norm that a noisy sum of ``count`` honest reports exceeds with a probability
         below 1e-13. A longer sum has a report that was not clipped, or was damaged.
+
+        Fresh noise is nearly orthogonal to the rest, so the bound is that of a noncentral χ²
+        (Birgé 2001, Lemma 8.1), which also holds for the sub-Gaussian discrete noise. Reports may
+        depend on earlier noise, so the part that a correlation carries over adds its whole length.
         """
-        return count * self.clip * (1 + 1e-9) + self.noise_deviation * (math.sqrt(self.size) + 8)
+        sigma, size = self.noise_multiplier, self.size
+        shift = count * (1 + 1e-9)
+        if self.correlation is not None:
+            batches = self.batches or 1
+            gain = self.correlation.gain(batches)
+            shift += sigma * math.sqrt(gain**2 - 1) * (math.sqrt(size) + math.sqrt(2 * _TAIL))
+            shift += gain * math.sqrt(size * batches) / LEVELS  # The feedback is rounded.
+        spread = 2 * sigma * math.sqrt(_TAIL * (size * sigma**2 + 2 * shift**2))
+        return self.clip * math.sqrt(shift**2 + sigma**2 * (size + 2 * _TAIL) + spread)
 
 
 def _check_horizon(batches: int | None, *, has_noise: bool) -> None:

@@ -89,6 +89,8 @@ class AggregatorStatus(Message):
     """The same versions as float32 without compression."""
     local: Count = 0
     """Models that a gateway without its cloud has made on the version; 0: it serves the cloud's."""
+    deadline_in_seconds: Seconds | None = None
+    """Until a private job's deadline; None: it has none."""
 
 
 @message(34)

@@ -358,7 +358,7 @@ class PrivateDriver(Driver):
             self._retry_at = inf if is_final else now + RETRY_SECONDS
         elif answer.refusal:
             self._log.info("no_more_reports", reason=answer.refusal)
-        machine.answered(answer.refusal, has_report=answer.report is not None)
+        machine.answered(answer.refusal, None if answer.report is None else answer.report.envelope)
         if machine.last != last:
             self._num_reports += 1
             self.store.note(NOTE, json.dumps(asdict(machine.last)))

@@ -14,13 +14,15 @@ No step depends on the vehicle's data: a trainer that fails or is late yields ze
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.private import Call
 from hetertrain.errors import PrivacyError
 from hetertrain.privacy.plan import Plan, Scope, read_plan
+from hetertrain.privacy.reports import Envelope
+from hetertrain.privacy.spread import due_batch
 
 MISMATCH = "its task has another model than the job's plan"
 
@@ -45,8 +47,8 @@ class LastTurn:
     run_id: str = ""
     base_version: int = 0
     next_batch: int = 0
-    """The first batch that the next report may join, if the last has joined the one that it was
-    invited to. A new run may count its batches differently."""
+    """The first batch that the next report may join and is due for, if the last has joined the one
+    that it was invited to. A new run may count its batches differently."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,11 +191,13 @@ class Reporter:
         self.stage = Stage.MASKING
         return True
 
-    def answered(self, refusal: str, *, has_report: bool) -> None:
-        """Take the budget's answer to a ``Check`` or a charge."""
-        if self.stage is Stage.MASKING and has_report:
-            self.last = self._turn
-        self._refusal, self.stage = refusal, Stage.SENDING if has_report else Stage.IDLE
+    def answered(self, refusal: str, report: Envelope | None) -> None:
+        """Take the budget's answer to a ``Check`` or a charge, with the report that is to go."""
+        if self.stage is Stage.MASKING and report is not None:
+            assert self.plan is not None, "a report has one"
+            due = due_batch(self.plan.terms, report.node, report.number)
+            self.last = replace(self._turn, next_batch=max(self._turn.next_batch, due))
+        self._refusal, self.stage = refusal, Stage.IDLE if report is None else Stage.SENDING
 
     def settled(self, number: int) -> None:
         """A report has its verdict. A refused one stays charged, and is not made again."""

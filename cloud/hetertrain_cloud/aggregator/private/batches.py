@@ -8,6 +8,9 @@
 
 It refuses what the key holder would, so that a batch is full when it is opened. The key holder's
 ledger decides: this one may be behind it, after a restore or damage.
+
+Reports are spread over the job (``privacy.spread``) by the batch's *position*: its number plus a
+lead, which grows when the vehicles that are due do not fill it.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from hetertrain.core.private import Key, MaskedReport
 from hetertrain.errors import PrivacyError
 from hetertrain.privacy.plan import Plan
 from hetertrain.privacy.reports import REASONS, Report
+from hetertrain.privacy.spread import due_batch
 
 NEVER = 1 << 61
 OVERDUE_SECONDS = 86_400.0
@@ -55,6 +59,10 @@ class _Account:
     """For each number, the tag of its report; zeros: none has come."""
     earliest: int = 0
     """The first batch that it may join."""
+    due: int = 0
+    """The first position for which it is invited."""
+    queued: int = 0
+    """It comes after the vehicles that have been ready since before this position."""
     waiting: int = 0
 
     def tag(self, number: int) -> bytes:
@@ -62,7 +70,7 @@ class _Account:
 
     @property
     def count(self) -> int:
-        return sum(bool(self.tag(n + 1)) for n in range(len(self.tags) // TAG_BYTES))
+        return (len(self.tags) - self.tags.count(0)) // TAG_BYTES
 
 
 def tag_of(report: Report) -> bytes:
@@ -82,6 +90,11 @@ class Batches:
     """The number of the last batch that the key holder has answered."""
     most_reports: int = 0
     """Of any one vehicle, by the key holder's ledger."""
+    planned: int = 0
+    """The size of the fleet."""
+    lead: int = 0
+    excluded: dict[str, str] = field(default_factory=dict)
+    """Vehicles whose reports are refused, with the reason."""
     is_ended: bool = False
     """No more are opened, though the plan has further batches."""
     waiting: dict[Key, Held] = field(default_factory=dict)
@@ -105,14 +118,52 @@ class Batches:
         """How many reports the next batch needs; none while one is with the key holder."""
         return 0 if self.chosen or self.is_over else max(0, self.size - len(self._eligible))
 
+    @property
+    def position(self) -> int:
+        """The next batch's place in the spread, which calls give as its number."""
+        return self.opened + 1 + self.lead
+
+    def share_left(self, num_chosen: int) -> float:
+        """Return the share of the known vehicles' reports that no batch before this one has used.
+        With one report each, those vehicles say nothing of what is to come.
+        """
+        each, accounts = self.plan.terms.reports, self._accounts
+        unsent = sum(each - own.count for n, own in accounts.items() if n not in self.excluded)
+        left = unsent + len(self.waiting) + num_chosen
+        return 1.0 if each == 1 else left / (each * len(accounts))
+
     def earliest(self, node: str) -> int:
-        """Return the first batch that another report of a vehicle could join."""
-        account = self._accounts.get(node)
-        if account is None:
-            return 0
-        if account.count >= self.plan.terms.reports:
+        """Return the first position for which a vehicle may be invited."""
+        account = self._accounts.get(node, _Account())
+        if node in self.excluded or account.count >= self.plan.terms.reports:
             return NEVER
-        return max(account.earliest, self.opened + 2 if account.waiting else 0)
+        first = max(account.earliest, self.opened + 2 if account.waiting else 0)
+        return max(first and first + self.lead, account.due, min(account.queued, self.position))
+
+    def relax(self, *, is_overdue: bool) -> bool:
+        """Move the spread ahead, if it holds vehicles back: by one batch for one that is overdue,
+        and at once as far as even the whole fleet needs to fill it. Return whether it has moved.
+        """
+        held = sorted(self._accounts[node].due for node in self._held())
+        if not held:
+            return False
+        missing = self.size - max(self.planned, len(self._accounts)) + len(self._out())
+        needed = held[:missing][-1] - self.position if missing > 0 else 0
+        self.lead += (step := max(needed, int(is_overdue)))
+        return step > 0
+
+    def _out(self) -> list[str]:
+        """Return the vehicles that have reported, and are not invited to the next batch."""
+        position = self.position
+        return [
+            n for n in self._accounts if n not in self._eligible and self.earliest(n) > position
+        ]
+
+    def _held(self) -> list[str]:
+        """Return the vehicles whose next report is not due yet."""
+        position, accounts = self.position, self._accounts.items()
+        early = (node for node, each in accounts if each.due > position and not each.waiting)
+        return [node for node in early if self.earliest(node) < NEVER]
 
     def examine(self, content: MaskedReport) -> tuple[Verdict, Report | None]:
         """Judge the content of an authenticated vehicle; return its report if that is to wait."""
@@ -134,6 +185,9 @@ class Batches:
                 return duplicate(content), None
             detail = f"report {number}: another report of this vehicle has had this number"
             return quarantine(content, Reason.REPEATED, detail), None
+        if node in self.excluded:
+            detail = f"report {number}: the vehicle is excluded: {self.excluded[node]}"
+            return quarantine(content, Reason.BATCH_NORM, detail), None
         if self.is_over:
             return quarantine(content, Reason.ENDED, f"report {number}: the plan is over"), None
         return accept(content), report
@@ -152,6 +206,7 @@ class Batches:
         account, start = self._accounts.setdefault(node, _Account()), (number - 1) * TAG_BYTES
         tags = account.tags.ljust(start, b"\0")
         account.tags = tags[:start] + tag + tags[start + TAG_BYTES :]
+        account.due = max(account.due, due_batch(self.plan.terms, node, number))
         return account
 
     def joined(self, nodes: Iterable[str], batch: int) -> None:
@@ -165,9 +220,21 @@ class Batches:
             account = self._accounts.setdefault(node, _Account())
             account.earliest = max(account.earliest, batch)
 
-    def choose(self) -> tuple[Key, ...]:
-        """Choose the next batch, of the oldest reports, if it is full; else return nothing."""
-        if self.chosen or self.is_over or self.lacking:
+    def scatter(self, nodes: Iterable[str], batch: int) -> None:
+        """Queue the members of a dropped batch for different ones. In a fleet that is always online
+        they would stay together, and the one that has spoilt it could not be told from the others.
+        """
+        width = -(-max(self.planned, len(self._accounts)) // self.size) + 1
+        for node in nodes:
+            draw = int.from_bytes(hashlib.sha256(f"{batch} {node}".encode()).digest()[:4])
+            self._accounts[node].queued = batch + self.lead + 1 + draw % width
+
+    def choose(self, *, may_be_short: bool = False) -> tuple[Key, ...]:
+        """Choose the next batch, of the oldest reports, if it is full; else return nothing. A short
+        one needs only the plan's ``batch_min``.
+        """
+        least = self.plan.terms.batch_min if may_be_short else self.size
+        if self.chosen or self.is_over or len(self._eligible) < least:
             return ()
         self.chosen = tuple(islice(self._eligible.values(), self.size))
         return self.chosen
@@ -183,11 +250,9 @@ class Batches:
             if self._accounts[key[0]].earliest <= self.opened + 1:
                 self._eligible.setdefault(key[0], key)
 
-    def waiting_for(
-        self, under_way: int, others: Collection[str], planned: int, idle_seconds: float
-    ) -> Waiting:
+    def waiting_for(self, under_way: int, others: Collection[str], idle_seconds: float) -> Waiting:
         """Say what the next batch waits for. ``others``: vehicles that are known, by name.
-        ``planned``: the size of the fleet. ``idle_seconds``: since the last report.
+        ``idle_seconds``: since the last report.
         """
         batch, count = self.opened + 1, min(len(self._eligible), self.size)
         text = f"batch {batch} of {self.total} has {count} of its {self.size} reports"
@@ -202,15 +267,19 @@ class Batches:
             return Waiting(
                 "fleet_small", f"{text}, and the job knows only {len(fleet)} vehicles: {advice}"
             )
-        out = [n for n in self._accounts if n not in self._eligible and self.earliest(n) > batch]
+        out, held, planned = self._out(), len(self._held()), self.planned
         spent = sum(self.earliest(node) == NEVER for node in out)
-        why = f"{spent} have sent all {self.plan.terms.reports} reports"
-        if spent < len(out):
-            why += f" and {len(out) - spent} must sit this batch out"
+        banned = sum(node in self.excluded for node in out)
+        why = f"{spent - banned} have sent all {self.plan.terms.reports} reports"
+        if resting := len(out) - spent - held:
+            why += f" and {resting} must sit this batch out"
+        if held:
+            why += f"; {held} save their reports for later batches, unless this one is overdue"
         if (absent := planned - len(self._accounts)) > 0:
             why += f"; {absent} of the {planned} planned vehicles have never reported"
-        why, stop = f"of {len(fleet)} vehicles, {why}", "or stop the job and use its versions"
-        if len(fleet) - len(out) < self.size:
+        why = f"of {len(fleet)} vehicles, {why}"
+        stop = "lower deadline_days, or stop the job and use its versions"
+        if len(fleet) - len(out) + held < self.size:
             return Waiting("reports_spent", f"{text}; {why}: add vehicles, {stop}")
         if is_overdue:
             text += f", and none has come for {idle_seconds // 3600:.0f} hours"

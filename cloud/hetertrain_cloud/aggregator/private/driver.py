@@ -36,6 +36,7 @@ from hetertrain.link.cell import Cell
 from hetertrain.link.cell import Event as CellEvent
 from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
+from hetertrain.privacy.learning import early_end_factor, is_clipped_sum
 from hetertrain.privacy.plan import Plan, read_plan
 from hetertrain.privacy.reports import Refusal
 from hetertrain.storage.inbox import Inbox
@@ -54,11 +55,13 @@ from hetertrain_cloud.aggregator.private.journal import (
     ClosedBatch,
     Journal,
     OpenedSum,
-    apply_sum,
+    add_sum,
     read_journal,
     repeat,
 )
 from hetertrain_cloud.aggregator.private.opener import Opener
+from hetertrain_cloud.aggregator.private.spoilers import Spoilers
+from hetertrain_cloud.aggregator.private.timetable import Timetable, time_text
 from hetertrain_cloud.aggregator.refusals import RefusalLog
 from hetertrain_cloud.aggregator.versions import JobVersions
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
@@ -68,6 +71,7 @@ from hetertrain_cloud.privacy_options import STEPS
 from hetertrain_cloud.store.privacy_record import VersionPrivacy, note_plan, note_privacy, plan_of
 
 SPENT_NOTE, INSTANCE_NOTE, RUN_NOTE = "privacy spent", "privacy instance", "run"
+LEAD_NOTE = "privacy lead"
 BATCH_BYTES_MAX = 2 << 30
 """A batch's reports are in memory until it is opened."""
 DIAGNOSIS_SECONDS = 2.0
@@ -141,7 +145,7 @@ class PrivateJobDriver:
         )
         self.batches: Batches | None = None
         """None: there is no plan yet."""
-        self._chosen_record = 0
+        self._chosen_record, self._relaxed = 0, -1
         self._sums: dict[int, int] = {}
         """The versions of the journal's sums, by the ids of their records."""
         self._is_confirmed = self._is_finished = self._is_cutting = False
@@ -154,6 +158,12 @@ class PrivateJobDriver:
         self.outcome = ""
         """Why the job is complete; empty: it is not."""
         self._recover(initial, instance)
+        self.timetable = Timetable(
+            self.store,
+            options.deadline_days,
+            self._privacy.schedule().versions,
+            is_new=self.batches is None,
+        )
         self.evaluation = JobEvaluation(
             evaluation, self.cell, self.store, versions.files, versions.elapsed_seconds, log
         )
@@ -209,11 +219,15 @@ class PrivateJobDriver:
         opened = max([opened, *(each.number for each in journal.closed)])
         counts = Counter(node for each in journal.closed for node, _, _ in each.members)
         most_reports = max([most_reports, *counts.values()])  # Either may have been damaged.
-        batches = self.batches = Batches(plan, self._batch_size, opened, most_reports)
+        planned, lead = self._privacy.vehicles or 0, int(self.store.noted(LEAD_NOTE) or 0)
+        batches = self.batches = Batches(
+            plan, self._batch_size, opened, most_reports, planned, lead
+        )
         for closed in journal.closed:
             batches.joined((node for node, _, _ in closed.members), closed.number)
             for node, number, tag in (*closed.members, *closed.refused):
                 batches.note(node, number, tag)
+        self._spoilers = Spoilers(self.store, batches, journal.closed)
         useless = list(journal.chosen)
         for record, content in journal.reports.items():
             if (report := batches.examine(content)[1]) is None:
@@ -237,7 +251,8 @@ class PrivateJobDriver:
         """When to call ``tick``, if nothing happens before."""
         if self.store.is_due:
             return 0.0
-        return min(self._opener.wakes_at, self.cell.wakes_at, self.evaluation.wakes_at)
+        parts = self._opener, self.cell, self.evaluation, self.timetable
+        return min(each.wakes_at for each in parts)
 
     def start(self, now: float, writer: Writer | None = None) -> None:
         """Announce the version at hand, and have the key holder sign or confirm the plan: no
@@ -270,6 +285,9 @@ class PrivateJobDriver:
     def _resume(self, now: float) -> None:
         first = NewVersion(self.model, ())
         self.evaluation.resume(first, self._parameters, now)
+        self.timetable.start(now)
+        for node, why in self.batches.excluded.items() if self.batches else ():
+            self._note_excluded(node, why)  # The list of refusals may have lost it.
         self._invite(now)
 
     def _take_end(self, now: float) -> None:
@@ -307,6 +325,9 @@ class PrivateJobDriver:
             self.evaluation.tick(now)
         if self.evaluation.standing.outcome and not self._rule_met and self.batches is not None:
             self._go_on(now)
+        if now >= self.timetable.wakes_at:
+            self.timetable.save(now)
+            self._go_on(now)
         self._refusals.flush(now)
         self.store.commit(now)
         self._limit()
@@ -324,6 +345,7 @@ class PrivateJobDriver:
         self._is_finished = True
         self.evaluation.tick(now, is_last=True)
         self._refusals.flush(now, is_last=True)
+        self.timetable.save(now)
         self.store.close(now)
 
     def _limit(self) -> None:
@@ -377,11 +399,24 @@ class PrivateJobDriver:
         batches.is_ended |= bool(self._rule_met)
         is_held = self._is_cutting or self._is_finished or self._opener.is_busy or self.outcome
         if self._is_confirmed and not is_held:
-            if batches.is_over:
-                self._opener.ask(lambda port: port.end(batches.plan), self._complete)
-            elif batches.chosen or batches.choose():
+            is_late = now >= self.timetable.ends_at
+            if not batches.is_over and (batches.chosen or batches.choose(may_be_short=is_late)):
                 self._open(batches, now)
+            elif batches.is_over or is_late:
+                batches.is_ended = True
+                self._opener.ask(lambda port: port.end(batches.plan), self._complete)
+            else:
+                self._relax(batches, now)
         self._invite(now)
+
+    def _relax(self, batches: Batches, now: float) -> None:
+        """Invite vehicles before their time, where a batch cannot fill or is overdue."""
+        if is_overdue := now >= self.timetable.overdue_at:
+            self.timetable.begin_batch(now)
+        if is_overdue or self._relaxed != batches.opened:  # It walks over the fleet.
+            self._relaxed = batches.opened
+            if batches.relax(is_overdue=is_overdue):
+                self.store.note(LEAD_NOTE, str(batches.lead))
 
     def _invite(self, now: float) -> None:
         batches = self.batches
@@ -391,8 +426,8 @@ class PrivateJobDriver:
             node=topics.CLOUD_CELL,
             number=0,
             plan=batches.plan.encoded,
-            batch=0 if batches.is_over else batches.opened + 1,
-            places=batches.lacking if is_open else 0,
+            batch=0 if batches.is_over else batches.position,
+            places=batches.lacking if is_open and now < self.timetable.closes_at else 0,
             steps=self._options.pace_steps or STEPS,
             learning_rate=self._privacy.learning_rate,
             run_id=self.model.config.run_id,
@@ -434,6 +469,7 @@ class PrivateJobDriver:
             batches.opened = max(batches.opened, number)
             batches.most_reports = max(batches.most_reports, answer.most_reports)
             batches.joined((each.key[0] for each in members), number)
+            self.timetable.begin_batch(now)
             self.store.note(SPENT_NOTE, json.dumps([batches.opened, batches.most_reports]))
         closed = ClosedBatch(
             number=0 if answer is None else number,
@@ -444,30 +480,45 @@ class PrivateJobDriver:
         self._inbox.delete([self._chosen_record, *(each.record for each in (*members, *refused))])
         self._chosen_record = 0
         batches.close(each.key for each in (*members, *refused))
-        new = None if opened.total is None else self._cut(opened.total, number, members, now)
+        new = None
+        if opened.total is not None and self._check(batches, opened.total, closed):
+            new = self._cut(opened.total, number, members, now)
         self.store.then(lambda now: self._release(new, now), now)
+
+    def _check(self, batches: Batches, total: NDArray[np.float64], closed: ClosedBatch) -> bool:
+        """Tell whether a sum can be of clipped reports, and exclude vehicles that spoil many."""
+        nodes = sorted(node for node, _, _ in closed.members)
+        if not (has_passed := is_clipped_sum(self._terms, total, len(nodes))):
+            detail = f"batch {closed.number} is dropped: one of its reports was not clipped"
+            detail += f". It had {', '.join(nodes)}"
+            self.cell.refuse(FrameRefused(Reason.BATCH_NORM.value, detail))
+        for node in self._spoilers.judge(closed, has_passed=has_passed):
+            self._note_excluded(node, batches.excluded[node])
+            unused = [each for each in batches.waiting.values() if each.key[0] == node]
+            self._inbox.delete([each.record for each in unused])
+            batches.close(each.key for each in unused)
+        return has_passed
+
+    def _note_excluded(self, node: str, why: str) -> None:
+        detail = f"the vehicle is excluded: {why}"
+        self.cell.refuse(FrameRefused(Reason.BATCH_NORM.value, detail, node))
 
     def _cut(
         self, total: NDArray[np.float64], number: int, members: list[Held], now: float
-    ) -> NewVersion | None:
-        terms = self._terms
+    ) -> NewVersion:
+        terms, batches = self._terms, self.batches
+        assert batches is not None, "there is a plan"
+        rate = self._privacy.step(terms, self._layout, self._options.server_rate).server_rate
+        share_left = min(self.timetable.share_left(now), batches.share_left(len(members)))
         opened = OpenedSum(
             version=self.model.version + 1,
             number=number,
-            count=self._batch_size,  # A refused report counts as zeros, so noise stays as planned.
-            server_rate=self._privacy.step(
-                terms, self._layout, self._options.server_rate
-            ).server_rate,
+            count=self._batch_size,  # A missing report counts as zeros, so noise stays as planned.
+            server_rate=rate * early_end_factor(number, batches.total, share_left),
+            untrained=self._layout.untrained_ranges(),
             payload=total.astype("<f8").tobytes(),
         )
-        checkpoint = apply_sum(self.model.checkpoint, opened, terms, self._layout)
-        if checkpoint is None:
-            names = ", ".join(sorted(each.key[0] for each in members))
-            detail = (
-                f"batch {number} is dropped: one of its reports was not clipped. It had {names}"
-            )
-            self.cell.refuse(FrameRefused(Reason.BATCH_NORM.value, detail))
-            return None
+        checkpoint = add_sum(self.model.checkpoint, opened, terms, self._layout)
         self.model = replace(self.model, checkpoint=checkpoint)
         (record,) = self._inbox.append([pack(opened)])
         self._sums[record] = opened.version
@@ -524,13 +575,18 @@ class PrivateJobDriver:
         self._sums = {r: version for r, version in self._sums.items() if r not in records}
         self._inbox.delete(records)
 
-    def _complete(self, _result: None, _now: float) -> None:
+    def _complete(self, _result: None, now: float) -> None:
         batches = self.batches
         assert batches is not None, "there is a plan"
         self._inbox.delete([each.record for each in batches.waiting.values()])
         batches.close(tuple(batches.waiting))
         terms = batches.plan.terms
-        if batches.opened < batches.total:
+        if now >= self.timetable.ends_at and not self._rule_met:
+            self.outcome = (
+                f"its deadline of {time_text(self.timetable.seconds)} has passed, after "
+                f"{batches.opened} of {batches.total} batches"
+            )
+        elif batches.opened < batches.total:
             ended = f"the key holder has ended its plan, after {batches.opened} batches here"
             self.outcome = self._rule_met or ended
         elif terms.noise_multiplier:
@@ -554,9 +610,8 @@ class PrivateJobDriver:
             online = (
                 n for n, each in self.cell.downlink.nodes.items() if each.role != GATEWAY_ROLE
             )
-            known, planned = {*online, *self._parked}, self._privacy.vehicles or 0
             under_way, idle_seconds = self._selection.under_way(now), now - self._progress_at
-            found = batches.waiting_for(under_way, known, planned, idle_seconds)
+            found = batches.waiting_for(under_way, {*online, *self._parked}, idle_seconds)
             self._diagnosis = now + DIAGNOSIS_SECONDS, found
         return self._diagnosis[1]
 
@@ -564,6 +619,11 @@ class PrivateJobDriver:
         """Say what the aggregator does right now."""
         waiting = self._waiting_for(now)
         count = 0 if self.batches is None else len(self.batches.waiting)
+        left, notes = max(0.0, self.timetable.ends_at - now), ""
+        if self.batches is not None and (names := sorted(self.batches.excluded)):
+            notes = f"; {len(names)} excluded for spoiling batches: {', '.join(names[:3])}"
+        if isfinite(left):
+            notes += f"; the deadline is in {time_text(left)}"
         return AggregatorStatus(
             job=self.cell.downlink.job,
             cell=topics.CLOUD_CELL,
@@ -578,7 +638,8 @@ class PrivateJobDriver:
             updates_by_lag={},
             refused=dict(self.cell.refused),
             waiting_code=waiting.code,
-            waiting_for=waiting.text[:500],
+            waiting_for=waiting.text[: 500 - len(notes)] + notes,
+            deadline_in_seconds=left if isfinite(left) else None,
             num_parameters=self._layout.size,
             nodes_for_cut=self._batch_size,
             nodes_in_cut=min(count, self._batch_size),

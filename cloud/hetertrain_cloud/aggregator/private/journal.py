@@ -22,7 +22,7 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Count, Name
 from hetertrain.core.private import MaskedReport
 from hetertrain.errors import FrameError, StoreError
-from hetertrain.privacy.learning import PrivateStep, is_clipped_sum
+from hetertrain.privacy.learning import PrivateStep
 from hetertrain.privacy.plan import Terms, read_plan
 from hetertrain.storage.database import read_database, store_errors
 from hetertrain.storage.store import FILE
@@ -97,15 +97,6 @@ def read_journal(rows: Iterable[tuple[int, bytes]]) -> Journal:
             case _:
                 journal.damaged.append(record)
     return journal
-
-
-def apply_sum(
-    before: Checkpoint, opened: OpenedSum, terms: Terms, layout: ParameterLayout
-) -> Checkpoint | None:
-    """Return the version that a new sum makes; None: it is too long for clipped reports."""
-    total = np.frombuffer(opened.payload, "<f8")
-    is_short = is_clipped_sum(terms, total, opened.count)
-    return add_sum(before, opened, terms, layout) if is_short else None
 
 
 def add_sum(

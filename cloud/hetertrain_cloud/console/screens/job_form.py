@@ -37,6 +37,7 @@ AT_ONCE = {
     "eligible_labels": "Takes effect at once: nodes without these labels lose the job.",
     "train_when": "Takes effect when a vehicle hears of it, within seconds.",
     "send_when": "Takes effect when a vehicle hears of it, within seconds.",
+    "deadline_days": "Takes effect at once: a job that has run for longer ends for good.",
 }
 """Changes that a running job takes at once; all others take effect at its next start."""
 ABOUT = {

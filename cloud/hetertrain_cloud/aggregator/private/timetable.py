@@ -1,0 +1,81 @@
+"""A private job's clock: its deadline, and when a batch is overdue.
+
+It counts only the time that the job's aggregator runs, so no pause or outage ends a job.
+"""
+
+from __future__ import annotations
+
+import json
+from math import inf
+
+from hetertrain.core.turns import STUCK_SECONDS
+from hetertrain.storage.store import Store
+
+DAY_SECONDS = 86_400.0
+DEADLINE_DAYS = 30.0
+PATIENCE_SECONDS_MAX = DAY_SECONDS / 2
+SAVE_SECONDS = 600.0
+"""A crash puts the deadline off by this much at most."""
+_NOTE = "privacy clock"
+
+
+class Timetable:
+    """Times are seconds of the driver's monotonic clock."""
+
+    def __init__(self, store: Store, days: float | None, batches: int, *, is_new: bool) -> None:
+        """``days``: the job's ``deadline_days``. Without them, a job gets the default only if it
+        ``is_new`` when it first has a clock: one that began without a deadline keeps none.
+        """
+        noted = json.loads(store.noted(_NOTE) or "null") or (0.0, 0.0, is_new)
+        self._store, (self._ran, self._batch_began, self._has_default) = store, noted
+        days = days or (DEADLINE_DAYS if self._has_default else None)
+        self.seconds = inf if days is None else days * DAY_SECONDS
+        """How long the job may run."""
+        self._patience = min(self.seconds / batches, PATIENCE_SECONDS_MAX)
+        self._origin = self.wakes_at = inf
+        """When the job would have begun, had it run without a break; when to ``save``."""
+
+    def start(self, now: float) -> None:
+        """Let the clock run."""
+        self._origin = now - self._ran
+        self.save(now)
+
+    @property
+    def ends_at(self) -> float:
+        """The deadline; infinite: there is none."""
+        return self._origin + self.seconds
+
+    @property
+    def closes_at(self) -> float:
+        """When invitations stop, so that the reports that are paid for arrive in time."""
+        return self.ends_at - min(STUCK_SECONDS, self.seconds / 20)
+
+    @property
+    def overdue_at(self) -> float:
+        """When the open batch has had its share of the time."""
+        return self._origin + self._batch_began + self._patience
+
+    def share_left(self, now: float) -> float:
+        """Return the share of the job's time that is left; 1 without a deadline."""
+        return 1 - (now - self._origin) / self.seconds
+
+    def begin_batch(self, now: float) -> None:
+        """Give the open batch its share of the time, from now."""
+        self._batch_began = now - self._origin
+        self.save(now)
+
+    def save(self, now: float) -> None:
+        """Note how long the job has run, if the clock runs."""
+        if self._origin < inf:
+            noted = now - self._origin, self._batch_began, self._has_default
+            self._store.note(_NOTE, json.dumps(noted))
+            times = now + SAVE_SECONDS, self.overdue_at, self.closes_at, self.ends_at
+            self.wakes_at = min(each for each in times if each > now)
+
+
+def time_text(seconds: float) -> str:
+    """Write a duration in the largest unit of which it has two."""
+    for unit, length in (("days", DAY_SECONDS), ("hours", 3600), ("minutes", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds / length:.0f} {unit}"
+    return f"{seconds:.0f} s"
