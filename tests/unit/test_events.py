@@ -49,7 +49,7 @@ def test_who_was_there_when_we_came_is_no_news_and_who_comes_later_is(fleet: Fle
     fleet.say("car-1", doing="training")
     fleet.say("car-2", doing="loading", waiting_for="the trainer")
     assert fleet.told() == [
-        ("online", "job fleet, cell cloud, tier t2; loading: the trainer"),
+        ("online", "job fleet, cell cloud, tier t2; it waits for the trainer"),
     ]
 
 

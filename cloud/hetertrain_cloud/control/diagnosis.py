@@ -20,11 +20,13 @@ from hetertrain.core.eligibility import NETWORK, TIME, Rule, conditions_of, rule
 from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, STANDBY, NodeState
 from hetertrain.wire import topics
 from hetertrain_cloud.control.events import (
+    ALL_REPORTS_SENT,
     GOES_OVER_PREFIX,
     LINK_CLOSED,
     TRAIN_FAILED,
     TRAIN_FAILED_PREFIX,
     doing_of,
+    is_private_vehicle,
 )
 from hetertrain_cloud.control.live import STATUS_SECONDS_MAX, LiveFleet
 from hetertrain_cloud.control.problems import time_text
@@ -93,7 +95,10 @@ class Case:
         """Whether the node trains right now; of a gateway, whether it collects."""
         said = self.said
         is_well = self.node.state == "active" and self.is_online
-        return is_well and said is not None and doing_of(said) in ("training", "collecting")
+        if not is_well or said is None:
+            return False
+        is_reporting = is_private_vehicle(said) and doing_of(said) == "flushing"
+        return is_reporting or doing_of(said) in ("training", "collecting")
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,6 +226,9 @@ def _job(case: Case) -> str | Fault:
         return Fault(f"Job {job.name} is {job.wanted}", "start the job", link)
     if job.state == "completed":
         text = f"Job {job.name} has completed: {job.reason}"
+        if job.specification.get("privacy") is not None:
+            advice = "nothing: a private job cannot continue, so further training needs another job"
+            return Fault(text, advice, link, "waiting")
         return Fault(text, "start the job again to train further", link)
     if job.state not in ("running", "starting"):
         advice = "wait: the job restarts by itself; the log of `hetertrain cloud` says more"
@@ -268,6 +276,9 @@ def _online(case: Case) -> str | Fault:
 def _link_closed(case: Case, said: NodeState) -> Fault:
     if said.waiting_for.startswith(GOES_OVER_PREFIX):
         return Fault(f"The node {said.waiting_for}", "wait a moment", None, "waiting")
+    if is_private_vehicle(said):
+        text = f"The node closed its link, because of {said.waiting_for}"
+        return Fault(text, "wait; only the vehicle's own log says more", None, "waiting")
     by = _held(said.waiting_for, case.job, "send_when")
     text = f"The node keeps its link closed. {by.detail}. Meanwhile it may train on"
     return Fault(text, by.advice, by.link, "waiting")
@@ -310,7 +321,15 @@ def _eligible(case: Case) -> str | Fault:
     said = _said(case)
     if doing_of(said) != NOT_ELIGIBLE:
         return said.budgets
-    return _held(said.waiting_for, case.job, "train_when")
+    if not is_private_vehicle(said):
+        return _held(said.waiting_for, case.job, "train_when")
+    why, link = said.waiting_for, f"/jobs/{said.job}"
+    if why.startswith(ALL_REPORTS_SENT):
+        return Fault(
+            f"The node has done its part of job {said.job}: {why}", "nothing", link, "waiting"
+        )
+    advice = "nothing, if its owner intends this; `hetertrain vehicle inspect` on it says more"
+    return Fault(f"The node makes no report now: {why}", advice, link)
 
 
 def _trainer(case: Case) -> str | Fault:
@@ -338,7 +357,8 @@ def _model(case: Case) -> str | Fault:
     if doing_of(said) != "joining":
         newest = f" of {status.version}" if status else ""
         return f"version {said.version}{newest}" if said.version >= 0 else ""
-    text, cell = "The node waits for its first model", said.cell
+    which = "the newest version" if is_private_vehicle(said) else "its first model"
+    text, cell = f"The node waits for {which}", said.cell
     is_direct = cell in (topics.CLOUD_CELL, said.node)
     if not is_direct and case.live.status(said.job, cell) is None:
         text += f", but {cell}, the gateway of its cell, does not respond"
@@ -349,6 +369,11 @@ def _model(case: Case) -> str | Fault:
 def _taking_part(case: Case) -> str | Fault:
     said = _said(case)
     doing, waits = doing_of(said), said.waiting_for
+    if is_private_vehicle(said) and doing in ("training", "flushing"):
+        return f"The node {'makes' if doing == 'training' else 'delivers'} a masked report."
+    if is_private_vehicle(said) and doing == STANDBY:
+        advice = "nothing: a private job invites each vehicle for a few reports"
+        return Fault(f"The node waits for {waits}", advice, f"/jobs/{said.job}", "waiting")
     if doing == "training":
         return f"The node trains on version {said.version}."
     if doing in ("flushing", "holding"):

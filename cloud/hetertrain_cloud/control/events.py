@@ -19,7 +19,9 @@ from sqlalchemy import BigInteger, String, bindparam, delete, func, insert, sele
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.eligibility import rule_of
-from hetertrain.core.messages import NOT_ELIGIBLE, NodeState
+from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, STANDBY, NodeState
+from hetertrain.core.private import PrivateState
+from hetertrain.wire import topics
 from hetertrain_cloud.control.tables import AuditEntry, Node, NodeEvent
 from hetertrain_cloud.store.history import ALL, JobHistory
 
@@ -42,6 +44,8 @@ GOES_OVER_PREFIX = "goes over to"
 TRAIN_FAILED = "train_failed"
 TRAIN_FAILED_PREFIX = "another trainer: "
 CONTRIBUTED = "contributed"
+ALL_REPORTS_SENT = "it has sent all "
+"""Begins the reason of a vehicle that has done its part of a private job."""
 REFUSED = {"rejected": "rejected", "quarantined": "quarantined", "frame": "frame_refused"}
 """Kinds of events about refused updates, by outcome."""
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
@@ -51,6 +55,11 @@ _DISK = re.compile(r"\d+ MiB of state are over the (\S+) that it may take")
 def doing_of(state: NodeState) -> str:
     """Return what a node says that it does, in one word; a gateway says more after it."""
     return state.doing.partition(";")[0]
+
+
+def is_private_vehicle(state: NodeState) -> bool:
+    """Tell whether a heartbeat is a vehicle's that takes part in private jobs."""
+    return isinstance(state, PrivateState) and state.role != GATEWAY_ROLE
 
 
 def held_by(refusal: str) -> str:
@@ -142,14 +151,43 @@ def differences(
         if was_online:
             yield OFFLINE, _farewell(after)
         return
-    does = ": ".join(part for part in (after.doing, after.waiting_for) if part)
+    does = _activity(after)
     if not was_online:
-        yield "online", f"job {after.job}, cell {after.cell}, tier {after.tier}; {does}"
+        job = "" if after.job == topics.NO_JOB else f"job {after.job}, "
+        yield "online", f"{job}cell {after.cell}, tier {after.tier}; {does}"
     is_new = not was_online or before is None or not before.is_online
-    yield from _work(None if is_new else before, after, does)
+    known = None if is_new else before
+    yield from _reporting(known, after) if is_private_vehicle(after) else _work(known, after, does)
+
+
+def _activity(state: NodeState) -> str:
+    """Say what a node does. Its heartbeat has a code, and what it waits for."""
+    doing, waits = state.doing, state.waiting_for
+    if doing == "no_job":
+        return "it has no job"
+    if doing == "resting":
+        return "resting while its job does not run"
+    if doing == "training" and is_private_vehicle(state):
+        return "it makes a masked report"
+    if waits and doing in (STANDBY, "loading", "joining", "flushing", "holding"):
+        return f"it waits for {waits}"
+    return ": ".join(part for part in (doing.replace("_", " "), waits) if part)
+
+
+def _reporting(before: NodeState | None, after: NodeState) -> Iterator[tuple[str, str]]:
+    """As ``_work``, in a private job. Its vehicles mostly wait, so only reports are news."""
+    if before is not None and before.job == after.job and after.updates > before.updates:
+        yield "report_made", f"a masked report for job {after.job}"
+    for kind, text in _work(before, after, ""):
+        if kind == NOT_ELIGIBLE and text.startswith(ALL_REPORTS_SENT):
+            yield "reports_completed", text
+        elif kind in (NOT_ELIGIBLE, TRAIN_FAILED):
+            yield kind, text
 
 
 def _farewell(state: NodeState) -> str:
+    if state.doing == LINK_CLOSED and is_private_vehicle(state):
+        return f"it closed its link, because of {state.waiting_for}"
     if state.doing == LINK_CLOSED:
         return f"it closed its link: {state.waiting_for}"
     if state.doing == TRAIN_FAILED:

@@ -12,6 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import cache
 from threading import Lock
 from typing import Any, Literal
 
@@ -151,6 +152,8 @@ class Counts:
     """Nodes that may not train now, and that keep their link closed, by rule or budget."""
     label_sets: Counter[str] = field(default_factory=Counter)
     """As JSON: many nodes have the same."""
+    epsilons_left: Counter[tuple[str, float]] = field(default_factory=Counter)
+    """Vehicles whose owners have set a privacy budget, by labels and by what is left of it."""
     online: int = 0
     online_not_active: int = 0
     """Nodes that are heard and should not be: revoked, unknown."""
@@ -202,6 +205,8 @@ class Counts:
         if seen is None:
             return
         said = seen.state
+        if seen.epsilon_left is not None:
+            self.epsilons_left[labels, round(seen.epsilon_left, 2)] += 1
         self.by_tier[said.tier] += 1
         self.cells[said.cell][doing] += 1
         self.bytes_up += said.bytes_up
@@ -230,6 +235,14 @@ class Census:
     def num_eligible(self, job: Job) -> int:
         """Return how many active nodes may work on a job."""
         return sum(num for labels, num in self.label_sets if not job.missing(labels))
+
+    def num_short_of(self, job: Job, epsilon: float) -> int:
+        """Return how many vehicles that may work on a job last said that they have less ε left."""
+        is_eligible = cache(lambda labels: not job.missing(json.loads(labels)))
+        counts = self.total.epsilons_left.items()
+        return sum(
+            n for (labels, left), n in counts if left < round(epsilon, 2) and is_eligible(labels)
+        )
 
 
 class Fleet:

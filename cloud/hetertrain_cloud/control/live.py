@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from threading import Lock
 
 from hetertrain.core.messages import NOT_ELIGIBLE, NodeState
+from hetertrain.core.private import PrivateState
 from hetertrain.identity.certificate_watch import Presented
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import silence_seconds
@@ -58,6 +59,9 @@ class Seen:
     """What it does while it is not: it is missing, or closed its link and said so."""
     held_by: str = ""
     """The rule or budget that keeps it from training or from its link; empty: none."""
+    epsilon_spent: float | None = None
+    epsilon_left: float | None = None
+    """As in ``PrivateState``, from the newest heartbeat that could know them."""
 
 
 @dataclass(slots=True)
@@ -171,7 +175,7 @@ class LiveFleet:
             when_away = OFFLINE if goes_over else LINK_CLOSED
         is_held = when_away == LINK_CLOSED or doing == NOT_ELIGIBLE
         rule = held_by(state.waiting_for) if is_held else ""
-        seen = Seen(state, at, self._change, via, doing, when_away, rule)
+        seen = Seen(state, at, self._change, via, doing, when_away, rule, *_budget(state, before))
         self._nodes[state.node] = seen
         self._follow(before, seen)
         if state.releases or (before is not None and before.state.releases):
@@ -333,6 +337,16 @@ class LiveFleet:
             through = f" through {seen.via}" if seen.via else ""
             text = f"nothing was heard of it{through} for {now - seen.at:.0f} s"
             self.events.add(Event(name, OFFLINE, text, now))
+
+
+def _budget(state: NodeState, before: Seen | None) -> tuple[float | None, float | None]:
+    """Return a vehicle's ε, spent and left. A plain heartbeat has none, and a last will is as old
+    as its connection.
+    """
+    known = (None, None) if before is None else (before.epsilon_spent, before.epsilon_left)
+    if isinstance(state, PrivateState) and (state.is_online or known == (None, None)):
+        return state.epsilon_spent, state.epsilon_left
+    return known
 
 
 def _state_of(report: CellMembers, member: Member) -> NodeState:

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from hetertrain.core.messages import GATEWAY_ROLE
+from hetertrain.text import epsilon_text
 from hetertrain.wire.topics import NO_JOB
 from hetertrain_cloud import figure_text
 from hetertrain_cloud.console import forms, words
@@ -40,7 +41,8 @@ EVENT_TONES: dict[str, Tone] = {
     "online": "good",
     "approved": "good",
     "training_began": "good",
-    "training_stopped": "warning",
+    "report_made": "good",
+    "reports_completed": "good",
     "not_eligible": "warning",
     "train_failed": "bad",
     "revoked": "bad",
@@ -101,6 +103,17 @@ def way_to(cell: Mapping[str, str]) -> None:
         tag("span", cell["text"])
 
 
+def privacy_budget(live: Mapping[str, Any]) -> dict[str, str]:
+    """Return what a vehicle has said of its ε; empty: nothing."""
+    spent, left = live["epsilon_spent"], live["epsilon_left"]
+    if spent is None and left is None:
+        return {}
+    return {
+        "ε spent": "unbounded" if spent is None else f"{epsilon_text(spent)} in all",
+        "ε left": "its owner sets no limit" if left is None else f"{left:.2f} for a further job",
+    }
+
+
 def groups(node: Node) -> dict[str, dict[str, Any]]:
     """Return the facts of a node in groups; what is not known is empty."""
     live = node["live"]
@@ -123,6 +136,8 @@ def groups(node: Node) -> dict[str, dict[str, Any]]:
             "Failed": live["train_failures"] and failed,
             "Last problem": live["failure"],
         }
+        if budget := privacy_budget(live):
+            found["Privacy budget"] = budget
         found["Network"] = {
             "Cell": lambda: way_to(cell_cell(live["cell"])),
             "Tier": words.tier(live["tier"]),

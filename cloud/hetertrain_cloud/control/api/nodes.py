@@ -76,6 +76,16 @@ class LiveState(Body):
     metrics: dict[str, float] = Field(description="on its own held-out data")
     measured: int = Field(description="the version that was measured; -1: none")
     budgets: str = Field(description="how much of its owner's budgets it has used")
+    epsilon_spent: float | None = Field(
+        None,
+        description="over all its private jobs and statistics, at its owner's δ, as it last said "
+        "in a private job; null: not known, or unbounded",
+    )
+    epsilon_left: float | None = Field(
+        None,
+        description="the greatest ε of a further job or question that its owner's budgets admit; "
+        "null: not known, or no limit",
+    )
     month_bytes: int = Field(description="sent and received this month, over all networks")
     backlog_updates: int = Field(description="updates that it still has to deliver")
     backlog_bytes: int
@@ -169,7 +179,7 @@ class Happening(Body):
         "`log_read`; `contributed` (updates went into versions), `rejected`, `quarantined`, "
         "`frame_refused`; `online`, `offline`, `training_began`, `training_stopped`, "
         "`not_eligible`, `train_failed`, `job_changed`, `tier_changed`, `cell_changed`, "
-        "`agent_changed`"
+        "`agent_changed`; in a private job `report_made` and `reports_completed`"
     )
     text: str
     count: int = Field(description="how often; `at` is the last time, or when it was written down")
@@ -445,7 +455,8 @@ def _shown(plane: ControlPlane, node: Node) -> NodeShown:
     if seen is not None:
         seconds_ago = round(plane.live.clock() - seen.at, 1)
         more = {"is_online": is_online, "seconds_ago": seconds_ago, "via": seen.via}
-        live = LiveState.of(seen.state, **more)
+        budget = {"epsilon_spent": seen.epsilon_spent, "epsilon_left": seen.epsilon_left}
+        live = LiveState.of(seen.state, **more, **budget)
     return NodeShown.of(
         node, live=live, doing=doing_now(seen, is_online), warning=plane.unenforced(node)
     )

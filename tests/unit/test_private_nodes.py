@@ -1,0 +1,93 @@
+"""What operators are told about a vehicle in a private job."""
+
+from dataclasses import replace
+
+import pytest
+
+from hetertrain.core.messages import NOT_ELIGIBLE, STANDBY
+from hetertrain.core.private import restate
+from hetertrain_cloud.console.screens import node
+from hetertrain_cloud.control.diagnosis import explain
+from tests.builders import make_state
+from tests.unit.test_diagnosis import case, job
+from tests.unit.test_events import Fleet
+
+ALL_SENT = "it has sent all 10 reports of the plan"
+
+
+def private(doing=STANDBY, waiting_for="an invitation to report", name="car-1", **more):
+    state = restate(make_state(name, doing=doing, waiting_for=waiting_for), is_private=True)
+    return replace(state, **more)
+
+
+def first_fault(known):
+    return next(check for check in explain(known).checks if check.state != "ok")
+
+
+def test_a_private_jobs_ordinary_life_is_told_by_its_reports_and_never_in_amber():
+    fleet = Fleet()
+    fleet.settle()
+    for state in (
+        private("no_job", "a job that it is wanted for", job="none"),
+        private(STANDBY, "its privacy ledger"),
+        private("training", "its masked report to be made"),
+        private("flushing", "its masked report to be acknowledged", updates=1),
+        private(STANDBY, "its privacy ledger", updates=1),
+        private(NOT_ELIGIBLE, ALL_SENT, updates=1),
+        private("resting", "the job's start", updates=1),
+    ):
+        fleet.live.see(state)
+    told = fleet.told()
+    assert told == [
+        ("online", "cell cloud, tier t2; it has no job"),
+        ("job_changed", "from none to fleet"),
+        ("report_made", "a masked report for job fleet"),
+        ("reports_completed", ALL_SENT),
+    ]
+    assert {node.EVENT_TONES.get(kind, "quiet") for kind, _ in told} == {"good", "quiet"}
+
+
+def test_nobody_is_told_to_start_a_completed_private_job_again():
+    ended = job(state="completed", reason="its privacy budget is spent")
+    ended.specification["privacy"] = {}
+    found = first_fault(case(private("resting", "the job's start"), jobs=(ended,)))
+    assert (found.state, "needs another job" in found.advice) == ("waiting", True)
+
+
+@pytest.mark.parametrize(
+    ("said", "state", "text"),
+    [
+        (private(), "waiting", "waits for an invitation to report. nothing: a private job"),
+        (private(NOT_ELIGIBLE, ALL_SENT), "waiting", "has done its part of job fleet"),
+        (private(NOT_ELIGIBLE, "its owner has pinned another"), "failing", "no report now: its"),
+        (private("joining", "the newest version"), "waiting", "waits for the newest version"),
+        (private("link_closed", "its rules", is_online=False), "waiting", "because of its rules"),
+    ],
+)
+def test_a_private_vehicle_is_not_explained_as_a_plain_one(said, state, text):
+    found = first_fault(case(said))
+    assert (found.state, text in f"{found.detail} {found.advice}") == (state, True)
+
+
+def test_a_budget_is_remembered_over_a_last_will_and_a_plain_job():
+    live = Fleet().live
+    live.see(private(epsilon_spent=0.0, epsilon_left=8.0, is_online=False))
+    assert live.node("car-1").epsilon_left == 8
+    live.see(private(epsilon_spent=4.0, epsilon_left=6.5))
+    live.see(private(epsilon_spent=0.0, epsilon_left=8.0, is_online=False))
+    live.see(make_state("car-1"))
+    assert (live.node("car-1").epsilon_spent, live.node("car-1").epsilon_left) == (4, 6.5)
+
+
+@pytest.mark.parametrize(
+    ("spent", "left", "shown"),
+    [
+        (None, None, []),
+        (0.0, None, ["0.00 in all", "its owner sets no limit"]),
+        (3.991, 6.5, ["4.00 in all", "6.50 for a further job"]),
+        (None, 0.0, ["unbounded", "0.00 for a further job"]),
+    ],
+)
+def test_a_nodes_page_shows_its_epsilon(spent, left, shown):
+    live = {"epsilon_spent": spent, "epsilon_left": left}
+    assert list(node.privacy_budget(live).values()) == shown
