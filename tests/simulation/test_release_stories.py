@@ -40,7 +40,7 @@ BUGS = [
     (Installation, "_due", "elif not refusal and", "elif", "owner's rule", 2),
     (Installation, "_due", "if self._is_fresh", "if True", "only a whole model", 8),
     (Installation, "_due", "yield Delete(needless)", "pass", "bounded room", 0),
-    (Installation, "_due", "not in self.disk.whole", "not in self.disk.folders", "is repaired", 8),
+    (Installation, "_to_install", "in self.disk.whole", "in self.disk.folders", "is repaired", 8),
     (Trial, "add", "elif name == watched", "elif False", "only good models", 0),
     (Trial, "judge", " and is_recent", "", "only good models", 3),
     (Trial, "judge", "OVERDUE_FACTOR", "1e9", "unnoticed", 4),

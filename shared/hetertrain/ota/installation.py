@@ -16,6 +16,9 @@ special case. It keeps this order:
 
 An order that leaves a job out changes nothing, and neither does the offer of an older release:
 a cloud that was restored from a backup sends both.
+
+Which releases are on the disk follows from verdicts, and so would the downloads. A vehicle that
+hides its verdicts therefore fetches each new offer against the one before, and keeps that.
 """
 
 from __future__ import annotations
@@ -55,6 +58,8 @@ class Progress(BaseModel):
     """The release that the vehicle went back from last."""
     fetching: list[str] = []
     """Files whose downloads are kept over a restart."""
+    fetched: str = ""
+    """The last offer that a vehicle which hides its verdicts has installed."""
     reports_read: tuple[int, int] = (0, 0)
     """Length and CRC-32 of the reports that are counted here and still in their file."""
 
@@ -138,8 +143,10 @@ Effect = Verify | Save | Install | Switch | Delete
 class Installation:
     """One job's model in one vehicle. ``now`` is in seconds of a clock that stops with it."""
 
-    def __init__(self, progress: Progress, *, is_saved: bool = True) -> None:
-        self.progress = progress
+    def __init__(
+        self, progress: Progress, *, is_saved: bool = True, hides_verdicts: bool = False
+    ) -> None:
+        self.progress, self._hides_verdicts = progress, hides_verdicts
         self.disk = Inventory()
         self.is_verified = False
         """Whether the disk was looked at since the start."""
@@ -223,6 +230,8 @@ class Installation:
         if failure:
             seconds = min(max(2 * waited, RETRY_SECONDS), RETRY_SECONDS_MAX)
             self._failures[type(effect)] = failure, now + seconds, seconds
+        if isinstance(effect, Install) and self._hides_verdicts and not failure:
+            self.progress.fetched, self._must_save = effect.offer.name, True
         if isinstance(effect, Save):
             self._must_save |= bool(failure)
         elif found is None:
@@ -247,7 +256,7 @@ class Installation:
         if now >= self._verify_at:
             yield Verify()
             return
-        offer, packed, target = self._wanted(), self._missing(), self._target()
+        offer, packed, target = self._to_install(), self._missing(), self._target()
         lacks = [file for _, file in packed.values()]
         if self._order is not None and lacks != self.progress.fetching:
             self.progress.fetching, self._must_save = lacks, True
@@ -261,8 +270,8 @@ class Installation:
             yield Switch(target) if self._is_fresh else Verify()
         if needless := self.disk.folders - self._kept():
             yield Delete(needless)
-        if offer is not None and offer.name not in self.disk.whole and all(map(has_file, lacks)):
-            yield Install(offer, packed, self.disk.files)
+        if offer is not None and all(map(has_file, lacks)):
+            yield Install(offer, packed, self._sources())
 
     def _may_switch(self, now: float) -> bool:
         is_due = Switch not in self._failures or now >= self._failures[Switch][1]
@@ -273,6 +282,8 @@ class Installation:
         if not progress.used and current in whole:  # The memory is lost, the way back is not.
             older = (name for name in whole if whole[name].rank < whole[current].rank)
             progress.used = sorted(older, key=lambda name: whole[name].rank)
+        if self._hides_verdicts and not progress.fetched and whole:
+            progress.fetched = max(whole, key=lambda name: whole[name].rank)
         last = progress.used[-1] if progress.used else ""
         if last not in (current, progress.withdrawn) and self._is_barred(last):
             progress.withdrawn, self._must_save = last, True
@@ -349,10 +360,30 @@ class Installation:
             kept.update([name for name in ways_back if self._verdict(name)][:1] or ways_back[-1:])
         if self._order is None:
             kept.update(name for name in self.disk.whole if not self._is_barred(name))
+        if self._hides_verdicts:
+            kept.add(self.progress.fetched)
         return kept if offer is None else {*kept, offer.name}
 
+    def _to_install(self) -> Offer | None:
+        if not self._hides_verdicts:
+            offer = self._wanted()
+            return None if offer is None or offer.name in self.disk.whole else offer
+        offer = None if self._order is None else self._order.offer
+        if offer is None or offer.refusal or offer.name in self.progress.recalled:
+            return None
+        is_here = offer.name == self.progress.fetched and offer.name in self.disk.whole
+        return None if is_here else offer
+
+    def _sources(self) -> Mapping[str, str]:
+        """Return the files on the disk that an installation may use."""
+        if not self._hides_verdicts:
+            return self.disk.files
+        last = self.disk.whole.get(self.progress.fetched)
+        own = {file.sha256 for file in last.files.values()} if last else set()
+        return {file: path for file, path in self.disk.files.items() if file in own}
+
     def _missing(self) -> Packed:
-        offer, here = self._wanted(), self.disk.files
+        offer, here = self._to_install(), self._sources()
         if offer is None:
             return {}
         wanted = {file.sha256 for file in offer.manifest.files.values()} - here.keys()

@@ -139,7 +139,8 @@ class Releases:
         except StoreError as error:
             self._log.error("release_state_refused", job=job, error=str(error))
             return
-        machine = Installation(progress, is_saved=is_saved)
+        hides = not self._settings.shares_verdicts
+        machine = Installation(progress, is_saved=is_saved, hides_verdicts=hides)
         reports = ReportFile(folder / REPORTS, progress.reports_read, self._log)
         self._models[job] = JobModel(machine, ModelSlot(folder), reports)
 

@@ -1,0 +1,65 @@
+"""What a vehicle downloads does not tell the verdicts that it withholds."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from hetertrain.core.frames import pack
+from hetertrain.core.messages import Assignment
+from hetertrain.logging import silent_logger
+from hetertrain.ota.released import find_release
+from hetertrain_vehicle.ota.releases import Releases
+from hetertrain_vehicle.settings import VehicleSettings
+from tests.unit.releases import make_release, whole_number
+from tests.unit.test_packages import FINGERPRINT
+
+
+class Car:
+    """It restarts before each offer, and notes the files that it asks for."""
+
+    def __init__(self, directory, store) -> None:
+        owner = {"fleet_key": FINGERPRINT, "key_holder_fingerprint": "0" * 64}
+        self.settings = VehicleSettings(node="car", state_directory=directory, **owner)
+        self.slot, self.folder = directory / "car" / "releases" / "slope", store
+        self.now, self.failure, self.fetched = 0.0, "", []
+
+    def find(self, file):
+        return file in self.fetched[-1]
+
+    verify = find
+
+    def share(self, _file):
+        return 0.0
+
+    def run(self, do, then) -> None:
+        do()
+        then(self.now)
+
+    def offer(self, release, error: float) -> None:
+        releases = Releases(self.settings, self, self.run, silent_logger())
+        releases.take(Assignment(node="car", number=1, releases=(pack(release),)))
+        self.fetched.append(set())
+        for _ in range(12):
+            self.now += 1
+            releases.look("", self.now)
+            self.fetched[-1].update(releases.lacks)
+            if (model := find_release(self.slot)) is not None:
+                model.report(error=error)
+        releases.close()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_downloads_follow_from_the_offers_alone(tmp_path, seed):
+    chance, store = Random(seed), tmp_path / "store"
+    offers = [make_release(store, number, "error <= 0.2 for 3s")[1] for number in range(1, 5)]
+    offers += [chance.choice(offers) for _ in range(4)]
+    content, picky = (Car(tmp_path / name, store) for name in ("content", "picky"))
+    for number, release in enumerate(offers):
+        content.offer(release, 0.1)
+        picky.offer(release, 9.0 if number % 3 == 1 or number == 3 else 0.1)
+        if number == 3:
+            assert (whole_number(content.slot), whole_number(picky.slot)) == (4, 3)
+    assert picky.fetched == content.fetched
+    assert [len(files) for files in content.fetched[:4]] == [2, 1, 1, 1]
