@@ -1,0 +1,134 @@
+"""The owner's yearly budget and witness, and the defaults that enrolment makes safe."""
+
+from __future__ import annotations
+
+import shutil
+from datetime import UTC, datetime
+
+import msgpack
+import numpy as np
+import pytest
+
+from hetertrain.doctor.run import Status, examine, exit_code
+from hetertrain.identity.enrolment import write_enrolment
+from hetertrain.logging import silent_logger
+from hetertrain.storage.ledger import MemoryLedger
+from hetertrain_vehicle.checks import vehicle_checks
+from hetertrain_vehicle.rules.budgets import Ledger
+from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
+from hetertrain_vehicle.settings import BUDGET_SETTINGS, VehicleSettings
+from tests.unit.test_enrolment_files import URL, answer
+from tests.unit.test_privacy import SCOPE, holder, terms
+from tests.unit.test_user_files import vehicle
+
+KEYS, DAY = holder(), 86_400.0
+PIN = {"key_holder_fingerprint": KEYS.fingerprint}
+START = datetime(2027, 3, 1, tzinfo=UTC).timestamp()
+PLANS = [KEYS.make_plan(terms(reports=1, instance=str(number))) for number in range(3)]
+
+
+class Owner:
+    """A ledger under a clock that the test sets. Each of ``PLANS`` costs ε = 4."""
+
+    def __init__(self, **rules) -> None:
+        self.store, self.now, self.rules = MemoryLedger(), START, rules
+
+    @property
+    def budget(self) -> PrivacyBudget:
+        return PrivacyBudget(self.store, "a", PrivacyRules(**self.rules), lambda: self.now)
+
+    def spend(self, number: int) -> None:
+        self.budget.report(PLANS[number], SCOPE, np.ones(8))
+        self.budget.settle(PLANS[number].digest, 1)
+
+    def refusal(self, number: int, days: float) -> str:
+        self.now = START + days * DAY
+        self.budget.balance()
+        return self.budget.refusal(PLANS[number], SCOPE)
+
+
+def test_a_yearly_budget_returns_a_year_after_it_was_spent_and_a_lifetime_budget_never():
+    owner = Owner(max_epsilon_per_year=4, max_epsilon=6)
+    assert owner.budget.balance().left == 4
+    owner.spend(0)
+    assert owner.budget.balance().left < 0.01
+    assert "ε = 4 a year" in owner.refusal(1, days=364)
+    assert owner.refusal(1, days=366) == ""
+    owner.spend(1)
+    assert "allows ε = 6 at" in owner.refusal(2, days=3000)
+    assert owner.budget.balance().spent == pytest.approx(5.9, abs=0.1)
+
+
+@pytest.mark.parametrize("rules", [{"max_epsilon_per_year": 4}, {}], ids=["unset clock", "no rule"])
+def test_a_charge_without_a_time_counts_for_a_year_from_when_it_gets_one(rules):
+    owner = Owner(**rules)
+    owner.now = 60.0 if rules else START - 900 * DAY
+    owner.spend(0)
+    (account,) = msgpack.unpackb(owner.store.read())["plans"].values()
+    assert "charged_at" not in account, "an earlier agent would take the field for damage"
+    owner.rules = {"max_epsilon_per_year": 4}
+    assert [bool(owner.refusal(1, days)) for days in (0, 364, 366)] == [True, True, False]
+
+
+def test_a_clock_that_lags_shortens_no_year():
+    owner = Owner(max_epsilon_per_year=6)
+    owner.spend(0)
+    owner.now = START - 300 * DAY
+    owner.spend(1)
+    assert owner.refusal(2, days=100)
+
+
+def test_a_witness_elsewhere_reveals_a_restored_state_folder(tmp_path):
+    state, backup, witness = tmp_path / "state", tmp_path / "backup", tmp_path / "safe" / "witness"
+    owner = {"max_epsilon": 8, "privacy_witness_file": witness}
+    settings = VehicleSettings(node="a", state_directory=state, **PIN, **owner)
+    settings.privacy_budget().report(PLANS[0], SCOPE, np.ones(8))
+    shutil.copytree(state, backup)
+    settings.privacy_budget().report(PLANS[1], SCOPE, np.ones(8))
+    shutil.rmtree(state)
+    backup.rename(state)
+    assert "ledger is damaged" in settings.privacy_budget().refusal(PLANS[2], SCOPE)
+
+
+def test_a_process_that_charges_the_budget_is_given_all_its_settings():
+    words = ("epsilon", "privacy", "noise", "key_holder")
+    assert {name for name in VehicleSettings.model_fields if any(w in name for w in words)} <= (
+        BUDGET_SETTINGS
+    )
+
+
+def test_a_first_enrolment_writes_safe_defaults_and_a_later_one_changes_none(tmp_path):
+    path = write_enrolment(tmp_path, URL, answer(), None).settings
+    pinned = vehicle(path).model_copy(update=PIN | {"signals": "file:signals.json"})
+    assert (pinned.job_rule_signals, pinned.allow_without_noise) == ((), False)
+    assert not any("pin" in risk or "rules" in risk for risk, _ in pinned.unsafe_defaults())
+
+    lines = [each for each in path.read_text().splitlines() if "without_noise" not in each]
+    path.write_text("\n".join(lines))
+    write_enrolment(tmp_path, URL, answer(), None)
+    assert vehicle(path).allow_without_noise is None
+
+
+def test_a_pin_of_an_earlier_set_up_works_as_before_and_the_doctor_warns(tmp_path):
+    settings = VehicleSettings(node="a", state_directory=tmp_path, signals="file:s.json", **PIN)
+    assert settings.privacy_budget().refusal(KEYS.make_plan(terms(epsilon=None)), SCOPE) == ""
+    findings = examine([each for each in vehicle_checks(settings) if "defaults" in each.layers])
+    assert (findings["defaults"].status, exit_code(findings)) == (Status.WARNING, 0)
+    assert "without noise" in findings["defaults"].found
+    assert "job_rule_signals" in findings["defaults"].advice
+
+
+def test_a_budget_and_plans_without_noise_exclude_each_other():
+    with pytest.raises(ValueError, match="unset allow_without_noise"):
+        VehicleSettings(node="a", max_epsilon_per_year=4, allow_without_noise=True, **PIN)
+    with pytest.raises(ValueError, match="needs key_holder_fingerprint"):
+        VehicleSettings(node="a", max_epsilon_per_year=4)
+
+
+@pytest.mark.parametrize("owner", [{}, PIN])
+def test_what_a_task_writes_never_pauses_a_pinned_vehicle(tmp_path, owner):
+    settings = VehicleSettings(node="a", state_directory=tmp_path, disk_mib=1, **owner)
+    (settings.directory / "scratch").mkdir(parents=True)
+    (settings.directory / "scratch" / "cache").write_bytes(bytes(2 << 20))
+    ledger = Ledger(settings.directory, settings.limits, silent_logger())
+    assert bool(ledger.train_refusal(0.0, datetime(2027, 3, 1))) == (not owner)
