@@ -7,6 +7,7 @@ from __future__ import annotations
 import logging as standard_logging
 import re
 import sys
+import warnings
 from collections import deque
 from collections.abc import MutableMapping
 from contextlib import suppress
@@ -26,10 +27,12 @@ LINE_CHARACTERS_KEPT = 500
 """So that what is kept takes some ten KiB, a few hundred at most."""
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 _lines: deque[str] = deque(maxlen=LINES_KEPT)
+_options: dict[str, Any] = {"level": "info", "json": False}
 
 
 def configure(level: str = "info", *, json: bool = False) -> None:
     """Log to standard error from ``level`` on: for people, or one JSON object per line."""
+    _options.update(level=level, json=json)
     renderer: Any = (
         structlog.processors.JSONRenderer()
         if json
@@ -49,6 +52,29 @@ def configure(level: str = "info", *, json: bool = False) -> None:
         # Looked up at each use: whoever replaces standard error gets the log.
         logger_factory=lambda *_: structlog.PrintLogger(cast(TextIO, _Unfailing(sys.stderr))),
     )
+
+
+def options() -> dict[str, Any]:
+    """Return the arguments with which ``configure`` makes a child log as this process does."""
+    return dict(_options)
+
+
+def capture_libraries() -> None:
+    """Give libraries' warnings and errors, which Python would print bare, the log's format."""
+    standard_logging.lastResort = _LibraryHandler(standard_logging.WARNING)
+    warnings.showwarning = lambda message, category, *_, **__: get_logger().warning(
+        "library_message", library=category.__name__, text=str(message)
+    )
+
+
+class _LibraryHandler(standard_logging.Handler):
+    def emit(self, record: standard_logging.LogRecord) -> None:
+        log = get_logger(library=record.name)
+        write = log.error if record.levelno >= standard_logging.ERROR else log.warning
+        try:
+            write("library_message", text=record.getMessage(), exc_info=record.exc_info)
+        except (TypeError, ValueError):  # Its arguments do not fit its text.
+            self.handleError(record)
 
 
 def last_lines() -> tuple[str, ...]:

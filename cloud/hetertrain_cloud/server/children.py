@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hetertrain.errors import HetertrainError
-from hetertrain.logging import configure, get_logger
+from hetertrain.logging import capture_libraries, configure, get_logger
 from hetertrain.service import end_with_parent
 from hetertrain.startup import large_imports
 
@@ -96,12 +96,18 @@ def run_files(settings: CloudSettings) -> None:
         SharedFileService(own).run()
 
 
-def run_child(target: Callable[[Any], str | None], argument: object, report: Connection) -> None:
-    """Be one child, and say why it ends."""
-    configure("info", json=True)
+def run_child(
+    target: Callable[[Any], str | None], argument: object, report: Connection, log: dict[str, Any]
+) -> None:
+    """Be one child, and say why it ends. ``log`` has the supervisor's ``logging.options``."""
+    configure(**log)
+    capture_libraries()
     end_with_parent()
     try:
         report.send_bytes((target(argument) or "").encode()[:4096])
     except HetertrainError as error:
         report.send_bytes(f"{error.code}: {error}".encode()[:4096])
         raise SystemExit(error.exit_code) from error
+    except Exception as error:  # Else Python prints a traceback in no format.
+        get_logger().exception("process_crashed")
+        raise SystemExit(1) from error

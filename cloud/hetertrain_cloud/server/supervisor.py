@@ -29,6 +29,7 @@ from hetertrain.core.retry import RetryDelay
 from hetertrain.errors import HetertrainError, SettingsError
 from hetertrain.identity.security import utc_now
 from hetertrain.logging import get_logger
+from hetertrain.logging import options as log_options
 from hetertrain.service import Mailbox, Stop
 from hetertrain.storage.database import own_directory
 from hetertrain.transport.broker import EmbeddedBroker
@@ -302,7 +303,7 @@ class Supervisor:
     ) -> None:
         here, there = self._context.Pipe(duplex=False)
         process = self._context.Process(
-            target=run_child, args=(target, argument, there), name=name, daemon=True
+            target=run_child, args=(target, argument, there, log_options()), name=name, daemon=True
         )
         process.start()
         there.close()
