@@ -184,6 +184,13 @@ COMMANDS = (
         settings=_cloud_settings,
     ),
     Command(
+        name="cloud replace-key-holder",
+        help="give up the lost ledger of the cloud's own key holder, which ends its private jobs",
+        run=backup.run_replace,
+        add_arguments=backup.add_replace_arguments,
+        settings=_cloud_settings,
+    ),
+    Command(
         name="broker files",
         help="write certificates and first access rights for a Mosquitto",
         run=run_broker_files,

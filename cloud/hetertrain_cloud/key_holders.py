@@ -4,8 +4,8 @@ They are listed in one TOML file, which control planes and aggregators all read:
 database, and can be a mounted secret. It is read at each use, so a change needs no restart.
 
 The name ``cloud`` is the cloud's own key holder. Unless the file lists it, it runs inside the
-calling process, on a ledger that all processes of the machine share. That folder is outside what
-``hetertrain backup`` takes, because a restored ledger would let reports be opened twice.
+calling process, on a ledger that all processes of the machine share. ``own_key_holder`` keeps it
+from being replaced silently.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from pydantic import Field, StrictBool, TypeAdapter, ValidationError
 
 from hetertrain.config import read_toml
 from hetertrain.core.messages import Name
-from hetertrain.errors import SettingsError
+from hetertrain.errors import SettingsError, StoreError
 from hetertrain.key_holder.exchange import read_token
-from hetertrain.key_holder.settings import DIRECTORY
 from hetertrain.privacy.records import Record, explain
-from hetertrain.storage.ledger import LedgerFolder
 from hetertrain.text import printable, suggestion
+from hetertrain_cloud.own_key_holder import OwnKeyHolder, RememberedService
 
 if TYPE_CHECKING:
+    from hetertrain.key_holder.client import KeyHolderClient
     from hetertrain.key_holder.interface import KeyHolderPort
 
 OWN = "cloud"
@@ -88,6 +88,22 @@ class KeyHolders:
                 )
         return found
 
+    @property
+    def in_process(self) -> OwnKeyHolder | None:
+        """The cloud's own, if it runs in the cloud's processes; raises as ``addresses``."""
+        if self.state_directory is None or OWN in self.addresses():
+            return None
+        return OwnKeyHolder(self.state_directory)
+
+    def problem(self) -> str:
+        """Return why the ledger of the cloud's own is unusable; empty: nothing is wrong here."""
+        try:
+            return own.problem() if (own := self.in_process) else ""
+        except SettingsError:  # Whoever names a key holder is told what is wrong with the file.
+            return ""
+        except StoreError as error:
+            return str(error)
+
     def check(self) -> None:
         """Raise a ``SettingsError`` if an entry or its token is unusable; contact nobody."""
         for name in self.addresses():
@@ -97,12 +113,16 @@ class KeyHolders:
         """Return a key holder without contacting it; None: the cloud's own.
 
         Raises:
-            SettingsError: there is none of this name, or its entry is unusable.
+            SettingsError: there is none of this name, its entry is unusable, or the ledger of the
+                cloud's own is missing or another's.
             StoreError: the ledger of the cloud's own is damaged, or the disk fails.
         """
         name, addresses = name or OWN, self.addresses()
         if address := addresses.get(name):
-            port = self._client(address)
+            client = self._client(address)
+            port: KeyHolderPort = client
+            if name == OWN and address.fingerprint is None and self.state_directory is not None:
+                port = RememberedService(client, OwnKeyHolder(self.state_directory))
             return NamedKeyHolder(name=name, port=port, is_independent=address.independent)
         if name != OWN:
             hint = suggestion(name, addresses) or ": list it in the cloud's key_holders_file"
@@ -112,14 +132,10 @@ class KeyHolders:
                 "this cloud has no disk for a key holder's ledger: run hetertrain key-holder, and "
                 f"list it as [{OWN}] in key_holders_file"
             )
-        from hetertrain.key_holder.holder import KeyHolder, Limits
-
-        store = LedgerFolder(self.state_directory / DIRECTORY, has_secrets=True)
-        # A least batch cannot protect vehicles from the party that holds the key.
-        own = KeyHolder(store, Limits(batch_min=2))
+        own = OwnKeyHolder(self.state_directory).reach()
         return NamedKeyHolder(name=OWN, port=own, is_independent=False)
 
-    def _client(self, address: Address) -> KeyHolderPort:
+    def _client(self, address: Address) -> KeyHolderClient:
         from hetertrain.key_holder.client import KeyHolderClient
 
         assert self.file is not None, "the address is from it"

@@ -114,11 +114,12 @@ def test_the_ledger_of_the_clouds_own_key_holder_is_named_as_left_out(postgres, 
     source = CloudSettings(state_directory=tmp_path)
     source.directory.mkdir()
     with control_plane(source.directory):
-        source.key_holders.reach()
+        fingerprint = source.key_holders.reach().port.fingerprint
 
     (warning,) = move(source, postgres.database(next(NAMES)), MemoryBucket()).warnings
 
     assert warning.startswith(f"{tmp_path / 'key-holder'} was left out")
+    assert fingerprint in warning
 
 
 def test_a_running_source_a_used_target_and_a_source_that_ran_meanwhile_are_refused(

@@ -38,6 +38,8 @@ class Header(BaseModel):
     database: Literal["sqlite", "postgresql"]
     schema_revision: str
     jobs: list[str] = []
+    key_holder: str = ""
+    """The fingerprint of the cloud's own, if the archive has its signing key."""
 
 
 class Summary(Header):

@@ -1,4 +1,4 @@
-"""``hetertrain backup`` and ``hetertrain restore``; cheap to import."""
+"""``hetertrain backup``, ``restore`` and ``cloud replace-key-holder``; cheap to import."""
 
 from __future__ import annotations
 
@@ -45,6 +45,15 @@ def add_restore_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def add_replace_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the flags for replacing the key holder."""
+    parser.add_argument(
+        "--new-fingerprint",
+        action="store_true",
+        help="do not keep the identity from a restored backup; owners must pin the new one",
+    )
+
+
 def run_backup(arguments: argparse.Namespace) -> int:
     """Back up the cloud."""
     from hetertrain_cloud.backup.create import back_up
@@ -61,6 +70,11 @@ def run_backup(arguments: argparse.Namespace) -> int:
     note = "It holds private keys: store it as a secret."
     if (passphrase := arguments.settings.authority_passphrase_file) is not None:
         note += f" A restore also needs {passphrase}."
+    if summary.key_holder:
+        note += (
+            "\nOf the cloud's own key holder it has the identity, and never the ledger: private "
+            f"jobs continue only with {arguments.settings.state_directory / 'key-holder'} itself."
+        )
     (sys.stderr if is_stream else sys.stdout).write(_report(arguments, "wrote", summary, note))
     return HAS_WARNINGS if summary.warnings else 0
 
@@ -91,8 +105,25 @@ def run_restore(arguments: argparse.Namespace) -> int:
         else:
             summary = restore(arguments.settings, archive, datetime.now(UTC), revoked)
             note = "Start the cloud. Then repeat the revocations and enrolments since that time."
+            if problem := arguments.settings.key_holders.problem():
+                note = f"Before you start: {problem}.\n{note}"
             report = _report(arguments, "restored", summary, note)
     sys.stdout.write(report)
+    return 0
+
+
+def run_replace(arguments: argparse.Namespace) -> int:
+    """Give up the cloud's own key holder; the cloud may be running."""
+    from hetertrain_cloud.backup.key_holder import replace
+    from hetertrain_cloud.backup.resume import check_complete
+
+    check_complete(arguments.settings)
+    before, after = replace(arguments.settings, keeps_identity=not arguments.new_fingerprint)
+    pins = "Pins still hold." if after == before else f"Owners who pinned {before} must pin it."
+    sys.stdout.write(
+        f"the cloud's own key holder is {after}\n{pins} Private jobs and questions of the lost "
+        "ledger cannot continue: stop them, and use the versions that they have.\n"
+    )
     return 0
 
 

@@ -7,6 +7,7 @@ promoted or released is never newer than its job's folder in the archive.
 from __future__ import annotations
 
 import fcntl
+import io
 import os
 import re
 import secrets
@@ -36,6 +37,7 @@ from hetertrain_cloud.backup.archive import (
     Summary,
     is_member_name,
 )
+from hetertrain_cloud.backup.key_holder import identity_files
 from hetertrain_cloud.backup.places import control_database, name_of, refuse_shared, sqlite_file
 from hetertrain_cloud.backup.resume import check_complete
 from hetertrain_cloud.backup.snapshot import Files, begin_reading, copy_database, files_in, pinned
@@ -43,6 +45,7 @@ from hetertrain_cloud.control.authority import CERTIFICATE_FILE, KEY_FILE
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.jobs import unknown_folders
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.own_key_holder import FINGERPRINT_FILE
 
 SCRATCH_PREFIX = ".hetertrain-backup-"
 _BY_DIGEST = re.compile(rf"{CONTROL}/files/([0-9a-f]{{64}})")
@@ -128,10 +131,14 @@ class _Backup:
         settings = self._settings
         # Before the database is pinned: a job that is created later is not missing from it.
         existing = unknown_folders(settings.jobs_directory, ())
+        identity, warning = identity_files(settings)
+        self._warnings += filter(None, [warning])
         with ExitStack() as stack:
             pins = pinned(settings.directory, self._control_files, self._begin_reading)
             files, source = stack.enter_context(pins)
-            header = self._describe(source, now)
+            header = self._describe(
+                source, now, identity.get(FINGERPRINT_FILE, b"").decode().strip()
+            )
             self._warnings += [
                 f"{folder} was left out: {name_of(self._database)} has no such job. Check "
                 "database_url, or move the folder away"
@@ -146,7 +153,7 @@ class _Backup:
                     stack.callback(os.close, folders[folder])
             self._archive = ArchiveWriter(stream, header, progress)
             self._add_database(source)
-            self._add(files)
+            self._add(files | {name: (io.BytesIO(v), len(v)) for name, v in identity.items()})
             for folder, descriptor in folders.items():
                 self._add_job(folder, os.fstat(descriptor))
         return self._archive.finish().model_copy(update={"warnings": self._warnings})
@@ -166,7 +173,9 @@ class _Backup:
         postgres.begin_reading(server)
         return server
 
-    def _describe(self, source: sqlite3.Connection | postgres.Server, now: datetime) -> Header:
+    def _describe(
+        self, source: sqlite3.Connection | postgres.Server, now: datetime, key_holder: str
+    ) -> Header:
         revision = source.execute("SELECT version_num FROM alembic_version").fetchone()
         if revision is None:
             raise BackupError("no_installation", f"{name_of(self._database)} has no schema")
@@ -177,6 +186,7 @@ class _Backup:
             database="postgresql" if self._file is None else "sqlite",
             schema_revision=revision[0],
             jobs=sorted(name for (name,) in source.execute("SELECT name FROM job")),
+            key_holder=key_holder,
         )
 
     def _add_database(self, source: sqlite3.Connection | postgres.Server) -> None:

@@ -17,6 +17,7 @@ from sqlalchemy import delete, inspect, select, update
 
 from hetertrain.errors import BackupError
 from hetertrain.storage.store import FILE
+from hetertrain_cloud.backup.key_holder import recall
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.enrolment import CERTIFICATE_LIFETIME, ENROLLED
@@ -100,7 +101,10 @@ def mark_job(folder: Path) -> None:
 
 
 def take_up(settings: CloudSettings, database: Database, now: datetime) -> None:
-    """At the first start after a restore, allow for all that the lost cloud did until now."""
+    """At a start, check the key holder. At the first after a restore, also allow for all that the
+    lost cloud did until now.
+    """
+    recall(settings, database)
     mark = settings.directory / RESTORED_FILE
     if not mark.exists():
         return

@@ -26,7 +26,6 @@ from sqlalchemy import inspect, select, update
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.errors import BackupError
-from hetertrain.key_holder.settings import DIRECTORY as LEDGER_DIRECTORY
 from hetertrain.storage.database import LOCK_FILE, read_database
 from hetertrain.storage.files import sha256_of
 from hetertrain.storage.store import FILE
@@ -50,6 +49,8 @@ from hetertrain_cloud.control.shared.placement import place
 from hetertrain_cloud.control.shared.tables import HISTORY, Placement, SharedStore, StoredObject
 from hetertrain_cloud.control.shared_authority import bind_certificate
 from hetertrain_cloud.control.tables import AuditEntry, AuditHead, Job
+from hetertrain_cloud.key_holders import OWN
+from hetertrain_cloud.own_key_holder import OwnKeyHolder
 from hetertrain_cloud.store.checkpoints import EXPORTS, PROMOTED
 from hetertrain_cloud.store.history import LADDER, RESTORED_FILE
 
@@ -134,12 +135,7 @@ class _Migration:
                 self._copy_job(job)
         for folder in unknown_folders(self._source.jobs_directory, result.jobs):
             result.warnings.append(f"{folder} was left out: the database has no such job")
-        if (ledger := self._source.state_directory / LEDGER_DIRECTORY).exists():
-            result.warnings.append(
-                f"{ledger} was left out, and its private jobs and questions need it: run "
-                f"hetertrain key-holder --state-directory {ledger.parent} --batch-min 2, and list "
-                "that as [cloud] in key_holders_file"
-            )
+        result.warnings += _about_key_holder(self._source)
         if self._state() != state:
             raise _changed()
         authority = (self._source.authority / CERTIFICATE_FILE).read_text("ascii")
@@ -223,6 +219,24 @@ class _Migration:
             self._target.download(row, path)
             self._result.files += 1
             self._result.bytes += path.stat().st_size
+
+
+def _about_key_holder(source: CloudSettings) -> list[str]:
+    """Warn of the ledger, which is never copied, and of the fingerprint: replicas remember none."""
+    own, listed = OwnKeyHolder(source.state_directory), source.key_holders.addresses().get(OWN)
+    pin = f'fingerprint = "{own.remembered() or "FINGERPRINT"}"'
+    if listed is not None:
+        is_forgotten = listed.fingerprint is None and own.remembered()
+        return [f"add {pin} to [{OWN}] in the target's key_holders_file"] if is_forgotten else []
+    if problem := source.key_holders.problem():
+        return [problem]
+    if not own.directory.exists():
+        return []
+    return [
+        f"{own.directory} was left out, and its private jobs and questions need it: run "
+        f"hetertrain key-holder --state-directory {own.state_directory} --batch-min 2, and list "
+        f"that as [{OWN}] in key_holders_file, with {pin}"
+    ]
 
 
 def _changed() -> BackupError:

@@ -258,6 +258,12 @@ KNOWN: dict[str, tuple[str, Severity, str]] = {
         "Nodes cannot fetch it. Check the disk, then copy the file from a backup or a gateway to "
         "this path, or create its job or release again.",
     ),
+    "key_holder_missing": (
+        "server",
+        "critical",
+        "Private jobs and questions of the cloud's own key holder cannot run. Move its ledger "
+        "back, or if that is lost, run `hetertrain cloud replace-key-holder` on its machine.",
+    ),
     "disk_low": (
         "server",
         "warning",
@@ -350,6 +356,8 @@ def alerts(plane: ControlPlane) -> list[Alert]:
     ]
     for name, where in plane.files.damaged().items():
         found.append(_alert("file_damaged", f"{where} is damaged.", name=name))
+    if problem := plane.key_holders.problem():
+        found.append(_alert("key_holder_missing", f"The key holder is unusable: {problem}."))
     if plane.bootstrap_token() is not None:
         text = "There is no admin yet: anyone with the one-time token can become it."
         found.append(_alert("no_admin", text))

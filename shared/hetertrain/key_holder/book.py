@@ -74,7 +74,7 @@ class Entry(Record):
 
 
 class Book(Record):
-    """The whole ledger. It holds the signing key, so that the key cannot outlive it."""
+    """The whole ledger. It holds the signing key, so that a lost ledger shows as another one."""
 
     signing_key: bytes = Field(repr=False)
     entries: tuple[Entry, ...] = ()

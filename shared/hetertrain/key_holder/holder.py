@@ -76,9 +76,14 @@ class KeyHolder:
     """A ``KeyHolderPort`` in this process. Several processes may use the same ledger."""
 
     def __init__(
-        self, store: LedgerStore, limits: Limits | None = None, *, noise: Noise = secure_noise
+        self,
+        store: LedgerStore,
+        limits: Limits | None = None,
+        *,
+        noise: Noise = secure_noise,
+        identity: ec.EllipticCurvePrivateKey | None = None,
     ) -> None:
-        """Verify the whole ledger, or begin one with a new signing key.
+        """Verify the whole ledger, or begin one with ``identity`` (None: a new signing key).
 
         ``noise`` is for tests and simulations; no setting may reach it.
 
@@ -89,7 +94,8 @@ class KeyHolder:
         self._store, self._limits, self._noise = store, limits or Limits(), noise
         with store.locked():
             if not store.read():
-                store.commit(Book(signing_key=_new_signing_key()).encode())
+                key = identity or ec.generate_private_key(ec.SECP256R1())
+                store.commit(Book(signing_key=_encoded(key)).encode())
             book = self._read()
             for name in book.parts:
                 store.part(name)
@@ -286,6 +292,17 @@ def describe_ledger(store: LedgerStore, delta: float) -> dict[str, Any] | None:
     }
 
 
+def read_signing_key(store: LedgerStore) -> ec.EllipticCurvePrivateKey | None:
+    """Return the key that signs a ledger's plans, and opens no report; None: there is no ledger.
+
+    Raises:
+        StoreError: it cannot be read, or is damaged.
+    """
+    with store.locked():
+        content = store.read()
+    return _signing_key(_decode(content)) if content else None
+
+
 def _admit(
     terms: Terms,
     batch_number: int,
@@ -359,8 +376,8 @@ def _decode(content: bytes) -> Book:
         raise LedgerError(f"this is not a key holder's ledger: {error}") from error
 
 
-def _new_signing_key() -> bytes:
-    return ec.generate_private_key(ec.SECP256R1()).private_bytes(
+def _encoded(key: ec.EllipticCurvePrivateKey) -> bytes:
+    return key.private_bytes(
         serialization.Encoding.DER, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
 
