@@ -15,8 +15,7 @@ from tests.unit.test_console_figures import printed as printed
 def test_a_jobs_status_says_what_it_has_spent(bench, tmp_path, printed, epsilon, spent):
     client, world = bench.client(), World(tmp_path / "world", epsilon=epsilon)
     assert create(client, JOB, epsilon=epsilon).json()["privacy"] is None
-    world.folder = bench.plane.jobs_directory / JOB
-    world.start().online(4)
+    world.start(bench.plane.jobs_directory / JOB).online(4)
     world.until(lambda: world.version == 1)
     world.stop()
 

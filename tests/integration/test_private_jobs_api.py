@@ -100,9 +100,8 @@ def test_an_option_that_needs_metrics_is_refused_where_nobody_evaluates(bench):
 def test_versions_show_their_epsilon_and_deleting_the_job_ends_its_plan(bench, tmp_path):
     client, world = bench.client(), World(tmp_path / "world", epsilon=4)
     create(client, JOB, epsilon=4)
-    world.folder = bench.plane.jobs_directory / JOB
     world.trustee.holder = keys = bench.plane.key_holders.reach().port
-    world.start().online(4)
+    world.start(bench.plane.jobs_directory / JOB).online(4, fingerprint=None)
     world.until(lambda: world.version == 1)
     terms = world.cloud.batches.plan.terms
     world.stop()

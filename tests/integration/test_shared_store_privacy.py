@@ -16,7 +16,6 @@ from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.shared.cache import Cache
 from hetertrain_cloud.control.shared.objects import Objects
-from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.privacy_record import plan_of
 from tests.control import control_plane
 from tests.integration.cluster import Cluster, MemoryBucket
@@ -37,10 +36,8 @@ def test_a_private_job_keeps_its_plan_and_its_budget_through_moves(any_bench, mo
 
     def aggregate(supervisor):
         assert cluster.supervise() == {"fleet": None}
-        world.folder = cluster.folder(supervisor)
-        world.history = JobHistory(world.folder)
-        lease = take_lease(cluster.database, "fleet", world.folder)
-        world.start().cloud.store.write(outbox.install)
+        lease = take_lease(cluster.database, "fleet", cluster.folder(supervisor))
+        world.start(cluster.folder(supervisor)).cloud.store.write(outbox.install)
         return lease, Publisher(lease, cluster.objects, world.folder)
 
     aggregate("a")

@@ -1,10 +1,7 @@
-"""A private job's production drivers on one broker in memory, in virtual time."""
+"""A private job in the simulator, under its invariants, with parts that a test starts and kills."""
 
 from __future__ import annotations
 
-import hashlib
-from collections import deque
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -12,332 +9,200 @@ import numpy as np
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import unpack
 from hetertrain.core.layout import ParameterLayout
-from hetertrain.core.messages import GATEWAY_ROLE, Trained
-from hetertrain.core.private import restate
-from hetertrain.core.tiers import TIERS
-from hetertrain.errors import KeyHolderError
-from hetertrain.key_holder.holder import KeyHolder, Limits
-from hetertrain.key_holder.noise import simulated_noise
-from hetertrain.logging import silent_logger
-from hetertrain.service import first_state
-from hetertrain.storage.ledger import MemoryLedger
-from hetertrain.storage.store import FILE, Store
+from hetertrain.core.messages import Trained
 from hetertrain.transport import mqtt
-from hetertrain.transport.pipe import TrainerReady
-from hetertrain.wire.downlink import Downlink
-from hetertrain.wire.uplink import Uplink
-from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
-from hetertrain_cloud.aggregator.run_id import run_id_at
-from hetertrain_cloud.evaluation.job import EvaluationSetup
-from hetertrain_cloud.key_holders import NamedKeyHolder
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.privacy_record import privacy_of
-from hetertrain_edge.driver import GatewayDriver
-from hetertrain_vehicle.private.driver import PrivateDriver
-from hetertrain_vehicle.private.uplink import PrivateUplink
-from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
+from hetertrain_lab.sim.network import KILL_SECONDS, LinkShape, VirtualLink
+from hetertrain_lab.sim.private.fleet import SimulatedPrivateFleet
+from hetertrain_lab.sim.private.key_holder import SimulatedKeyHolder
+from hetertrain_lab.sim.private.vehicle import PrivateVehicle, WatchedBudget
+from hetertrain_lab.sim.processes import JOB, GatewayProcess
+from hetertrain_lab.sim.scenario import NodePlan, Troubles, Vehicles, parse_scenario
+from hetertrain_vehicle.rules.privacy import PrivacyRules
 
-JOB, SIZE, CLIP = "fleet", 6, 1.0
+__all__ = ["JOB", "LAYOUT", "SIZE", "Car", "World"]
+
+SIZE, CLIP = 6, 1.0
 TENSORS = {
     "w": np.zeros(4, np.float32),
     "mean": np.zeros(2, np.float32),
     "n": np.zeros(1, np.int64),
 }
 LAYOUT = ParameterLayout.of(TENSORS, parameters=["w"])
-LOG = silent_logger()
-PINNED = "its owner has pinned a key holder"
+SHAPE = LinkShape(rate_bits_per_second=1e12, latency_seconds=0.02)
 
 
-def sign_as(name: str):
-    return lambda data: (hashlib.sha256(name.encode() + data).digest(), name.encode())
+class Tap:
+    """Records what a link has ``sent`` and ``heard``."""
 
+    def __init__(self, link: VirtualLink) -> None:
+        self.sent, self.heard, self.is_deaf, self.publish = [], [], False, link.publish
+        on_publish, receive = link.on_publish, link.receive
 
-def check(
-    signer: str, _role: str | None, data: bytes, signature: bytes, certificate: bytes
-) -> bool:
-    return (signature, certificate) == sign_as(signer)(data)
+        def hear(event: mqtt.Received) -> None:
+            if not self.is_deaf:
+                self.heard.append(event.frame)
+                receive(event)
 
-
-class Link:
-    """One connection; ``sent`` has all that it has published."""
-
-    bytes_up = bytes_down = 0
-
-    def __init__(self, world: World, subscriptions, take) -> None:
-        self.world, self.subscriptions, self.take = world, subscriptions, take
-        self.sent: list = []
-        self.heard: list[bytes] = []
-        self.is_deaf = False
-
-    def open(self) -> None:
-        self.world.links.append(self)
-        self.take(mqtt.Connected(), self.world.now)
-
-    def close(self, will=None) -> None:
-        if will is not None:
-            self.publish((will,))
-        self.world.links.remove(self)
-
-    def publish(self, outgoing) -> None:
-        if self in self.world.links:
-            self.sent += outgoing
-            self.world.queue += [(self, each) for each in outgoing]
-
-    def resubscribe(self, subscriptions) -> None:
-        self.subscriptions = subscriptions
-
-    def listens_to(self, topic: str) -> bool:
-        levels = topic.split("/")
-        return not self.is_deaf and any(
-            len(own) == len(levels) and all(a in ("+", b) for a, b in zip(own, levels, strict=True))
-            for own in (each.split("/") for each in self.subscriptions)
+        link.on_publish, link.receive = (
+            lambda each: (self.sent.append(each), on_publish(each)),
+            hear,
         )
 
     def messages(self, kind: type) -> list:
         return [m for m in (unpack(each.frame) for each in self.sent) if isinstance(m, kind)]
 
 
-class Trustee:
-    """A key holder that can be down, or lose its answers on their way."""
-
-    def __init__(self) -> None:
-        self.holder = KeyHolder(MemoryLedger(), Limits(batch_min=2), noise=simulated_noise(1))
-        self.is_down = self.loses_answers = False
-        self.answers: dict[int, tuple[bytes, list]] = {}
-        """By batch: the answer, and each report's vehicle and number."""
-
-    def __getattr__(self, name: str):
-        if self.is_down:
-            raise KeyHolderError("key_holder_unreachable", "connection refused")
-        return getattr(self.holder, name)
-
-    def open(self, plan, envelopes, **more):
-        answer = self.__getattr__("open")(plan, envelopes, **more)
-        opened = answer.encoded, sorted((each.node, each.number) for each in envelopes)
-        assert self.answers.setdefault(answer.number, opened) == opened
-        if self.loses_answers:
-            raise KeyHolderError("key_holder_unreachable", "connection reset")
-        return answer
-
-    @property
-    def reports(self) -> list[tuple[str, int]]:
-        return [key for _, keys in self.answers.values() for key in keys]
+def kill(process) -> None:
+    process.die(KILL_SECONDS)
+    process.dismantle()
 
 
-class Car:
-    """A vehicle whose trainer moves towards ``target``. Its ledger outlives ignition."""
+class Car(PrivateVehicle):
+    """A vehicle that is its own trainer, and moves towards ``target``."""
 
     def __init__(self, world: World, name: str, cell: str, target=0.25, **rules) -> None:
-        self.world, self.name, self.cell, self.target = world, name, cell, target
-        rules = {"fingerprint": world.trustee.holder.fingerprint} | rules
-        self.budget = PrivacyBudget(MemoryLedger(), name, PrivacyRules(**rules))
-        self.layout, self.label, self.failure = LAYOUT.digest, "", ""
-        self.orders: list = []
-        self.is_slow = False
-        self.driver: PrivateDriver | None = None
+        fleet = world.fleet
+        super().__init__(fleet, NodePlan(name, SHAPE, "t3", Vehicles(count=1), cell=cell), 0)
+        rules = {"fingerprint": world.trustee.fingerprint} | rules
+        self.budget = WatchedBudget(fleet, name, PrivacyRules(**rules))
+        self.world, self.target, self.orders = world, target, []
+        self.layout, self.label, self.failure, self.is_slow = LAYOUT.digest, "", "", False
 
     def start(self) -> Car:
-        state = first_state(node=self.name, job=JOB, cell=self.cell, tier="t3", role="vehicle")
-        state = restate(replace(state, follows=False), is_private=True)
-        uplink = PrivateUplink(state, TIERS["t3"], sign=sign_as(self.name), check=check)
-        self.link = Link(self.world, uplink.subscriptions, self.take)
-        store = Store(self.world.directory / self.name / FILE)
-        first_seq = int(1000 * self.world.now)
-        self.driver = PrivateDriver(
-            uplink,
-            store,
-            self.budget,
-            self.link,
-            self,
-            LOG,
-            first_seq=first_seq,
-            plain_refusal=PINNED,
-        )
-        self.driver.recover(self.world.now)
-        self.is_loaded, self._order = False, None
-        self.link.open()
+        super().start()
+        self.link = Tap(self.links[0])
         return self
 
-    def kill(self) -> None:
-        self.link.close(self.driver.uplink.will)
-        self.driver.store.abandon()
-        self.driver = None
+    kill, dismantle = kill, PrivateVehicle.abandon
 
-    def take(self, event: mqtt.Event, now: float) -> None:
-        self.driver.take(event, now)
+    def new_trainer(self) -> Car:
+        return self
+
+    def load(self) -> None:
+        self.driver.learn_layout(self.layout, SIZE)
+        self.driver.data_changed(7 + len(self.label), self.label, self.world.now)
+        self.driver.trainer_replaced(self.world.now)
 
     def order(self, command, vector) -> None:
-        self._order = vector
         self.orders.append(command)
+        self._finish_soon(vector, self.life)
+
+    def _finish_soon(self, vector, life: int) -> None:
+        self.after_running(
+            0.5, lambda: life == self.life and self.act(lambda: self._finish(vector))
+        )
+
+    def _finish(self, vector) -> None:
+        now, count = self.world.now, len(self.label)
+        if self.is_slow:
+            self._finish_soon(vector, self.life)
+            return
+        vector[:] = self.target - vector[:]
+        if self.failure:
+            self.driver.trainer_failed(self.failure, now)
+            self.driver.trainer_replaced(now)
+        else:
+            said = {"seconds": float(count), "loss": float(count), "metrics": {"loss": count}}
+            self.driver.trained(Trained(steps=count, examples=count, **said), now)
 
     def interrupt(self) -> None:
         """An order is done in one go."""
 
-    rest = resume = interrupt
-
-    def tick(self, now: float) -> None:
-        driver = self.driver
-        if not self.is_loaded and not driver.rests:
-            self.is_loaded, examples = True, 7 + len(self.label)
-            ready = TrainerReady(examples=examples, layout=self.layout, size=SIZE, label=self.label)
-            driver.introduce(ready)
-            driver.data_changed(examples, self.label, now)
-            driver.trainer_replaced(now)
-        if self._order is not None and not self.is_slow:
-            vector, self._order = self._order, None
-            vector[:] = self.target - vector[:]
-            if self.failure:
-                driver.trainer_failed(self.failure, now)
-                driver.trainer_replaced(now)
-            else:
-                figure = float(len(self.label))
-                said = {"seconds": figure, "loss": figure, "metrics": {"loss": figure}}
-                driver.trained(
-                    Trained(steps=len(self.label), examples=len(self.label), **said), now
-                )
-        driver.tick(now)
+    rest = resume = stop = interrupt
 
     @property
     def spent(self) -> int:
         return sum(each["reports"] for each in self.budget.describe()["plans"])
 
 
-class Gateway:
-    def __init__(self, world: World, name: str) -> None:
-        self.world, self.name = world, name
+class Trustee(SimulatedKeyHolder):
+    """The key holder, with what the fleet's ledger has seen of its newest plan."""
 
-    def start(self, *, has_cloud: bool = True) -> Gateway:
-        world, keys = self.world, {"sign": sign_as(self.name), "check": check}
-        state = first_state(node=self.name, job=JOB, cell="cloud", tier="t4", role=GATEWAY_ROLE)
-        uplink, downlink = Uplink(state, TIERS["t4"], **keys), Downlink(JOB, self.name, **keys)
-        self.north = Link(world, uplink.subscriptions, lambda *e: self.driver.take("north", *e))
-        self.south = Link(world, downlink.subscriptions, lambda *e: self.driver.take("south", *e))
-        self.driver = GatewayDriver(
-            uplink=uplink,
-            downlink=downlink,
-            directory=world.directory / self.name,
-            first_seq=int(1000 * world.now),
-            north=self.north,
-            south=self.south,
-            log=LOG,
-            local_after_seconds=0.0,
-        )
-        self.driver.recover(world.now)
-        self.south.open()
-        if has_cloud:
-            self.north.open()
-        return self
+    @property
+    def answers(self) -> dict[int, tuple[bytes, list]]:
+        """By batch: the answer, and each report's vehicle and number."""
+        return [{}, *(each.batches for each in self._ledger.plans.values())][-1]
 
-    def cut_off(self) -> None:
-        self.north.close(self.driver.uplink.will)
-        self.driver.take("north", mqtt.Disconnected("no uplink"), self.world.now)
-
-    def kill(self) -> None:
-        for link in {self.north, self.south} & set(self.world.links):
-            link.close()
-        self.driver.store.abandon()
-        self.driver = None
-
-    def tick(self, now: float) -> None:
-        self.driver.tick(now)
+    @property
+    def reports(self) -> list[tuple[str, int]]:
+        return [key for _, keys in self.answers.values() for key in keys]
 
 
 class World:
     """One job, with batches of 4 from 5 vehicles unless ``privacy`` says otherwise."""
 
     def __init__(self, directory: Path, options: dict | None = None, **privacy) -> None:
-        self.directory, self.folder, self.now = directory, directory / "job", 1.0
-        usual = {"vehicles": 5, "reports": 3, "versions": 3, "batch_min": 2, "clip": CLIP}
-        self.options = JobOptions(privacy=usual | privacy, **{"server_rate": 1.0} | (options or {}))
-        self.links: list[Link] = []
-        self.queue: deque = deque()
-        self.parts: list[Car | Gateway] = []
-        self.trustee, self.instance = Trustee(), "first"
-        self.history = JobHistory(self.folder)
-        self.cloud: PrivateJobDriver | None = None
+        privacy = {
+            "vehicles": 5,
+            "reports": 3,
+            "versions": 3,
+            "batch_min": 2,
+            "clip": CLIP,
+        } | privacy
+        scenario = parse_scenario({"name": "test", "vehicles": [], "privacy": privacy})
+        self.fleet = fleet = SimulatedPrivateFleet(scenario, 1, directory)
+        fleet.options = JobOptions(privacy=privacy, **{"server_rate": 1.0} | (options or {}))
+        fleet.layout, fleet.initial = LAYOUT, Checkpoint(0, *LAYOUT.flatten(TENSORS))
+        fleet.key_holder = Trustee(fleet, fleet.ledger)
 
-    def start(self) -> World:
-        downlink = Downlink(JOB, "cloud", sign=sign_as("aggregator"), check=check)
-        self.link = Link(self, downlink.subscriptions, self.take)
-        self.cloud = PrivateJobDriver(
-            downlink=downlink,
-            layout=LAYOUT,
-            initial=Checkpoint(0, *LAYOUT.flatten(TENSORS)),
-            evaluation=EvaluationSetup(self.options),
-            key_holder=NamedKeyHolder(name="trustee", port=self.trustee, is_independent=True),
-            instance=self.instance,
-            seed=1,
-            run_id=run_id_at(self.now, 0),
-            directory=self.folder,
-            link=self.link,
-            wall_seconds=lambda: self.now,
-            log=LOG,
-        )
-        self.link.open()
-        self.cloud.start(self.now)
+    now = property(lambda self: self.fleet.clock.now)
+    trustee = property(lambda self: self.fleet.key_holder)
+    cloud = property(lambda self: self.fleet.cloud.driver)
+    folder = property(lambda self: self.fleet.cloud.directory)
+    history = property(lambda self: JobHistory(self.folder))
+    version = property(lambda self: self.cloud.newest[1].version)
+
+    def start(self, folder: Path | None = None) -> World:
+        """Start the aggregator, from now on in ``folder`` if one is given."""
+        self.fleet.cloud.directory = folder or self.folder
+        self.fleet.cloud.start()
+        self.link = Tap(self.fleet.cloud.links[0])
         return self
 
     def kill(self) -> None:
-        self.link.close()
-        self.cloud.store.abandon()
-        self.cloud = None
-
-    def take(self, event: mqtt.Event, now: float) -> None:
-        self.cloud.take(event, now)
+        kill(self.fleet.cloud)
 
     def stop(self) -> None:
-        self.link.close()
+        self.fleet.cloud.die(KILL_SECONDS)
         self.cloud.close(self.now)
-        self.cloud = None
 
     def cars(self, count: int, cell: str = "cloud", **more) -> list[Car]:
-        made = [Car(self, f"car-{len(self.parts) + n}", cell, **more) for n in range(count)]
-        self.parts += made
-        return made
+        first = len(self.fleet.vehicles)
+        self.fleet.vehicles += [Car(self, f"car-{first + n}", cell, **more) for n in range(count)]
+        return self.fleet.vehicles[first:]
 
     def online(self, count: int, cell: str = "cloud", **more) -> list[Car]:
         return [car.start() for car in self.cars(count, cell, **more)]
 
-    def gateway(self, name: str = "stop") -> Gateway:
-        self.parts.append(made := Gateway(self, name))
-        return made.start()
+    def gateway(self, name: str = "stop") -> GatewayProcess:
+        self.fleet.cells += (name,)
+        gateway = GatewayProcess(self.fleet, NodePlan(name, SHAPE, "t4", Troubles()))
+        gateway.start()
+        return gateway
 
-    def deliver(self) -> None:
-        while self.queue:
-            sender, outgoing = self.queue.popleft()
-            for link in [each for each in self.links if each.listens_to(outgoing.topic)]:
-                link.heard.append(outgoing.frame)
-                link.take(mqtt.Received(outgoing.topic, outgoing.frame), self.now)
-            if outgoing.token is not None and sender in self.links:
-                sender.take(mqtt.Delivered(outgoing.token), self.now)
+    def connect(self, name: str, subscriptions, take=lambda _event: None) -> Tap:
+        """Connect a client of the test's own."""
+        link = VirtualLink(self.fleet.broker, name, subscriptions, take, SHAPE)
+        link.connect()
+        return Tap(link)
 
-    def step(self, seconds: float = 0.5) -> None:
-        self.now += seconds
-        self.deliver()
-        for part in self.parts:
-            if part.driver is not None:
-                part.tick(self.now)
-        self.deliver()
-        if self.cloud is not None:
-            self.cloud.tick(self.now)
-
-    def run(self, seconds: float, step: float = 0.5) -> None:
-        for _ in range(round(seconds / step)):
-            self.step(step)
+    def run(self, seconds: float) -> None:
+        until = self.now + seconds
+        while self.fleet.clock.step(until):
+            continue
 
     def until(self, condition, seconds: float = 600.0) -> None:
         deadline = self.now + seconds
         while not condition():
-            assert self.now < deadline, self.waiting
-            self.step()
+            assert self.fleet.clock.step(deadline), self.waiting
+            self.run(0.0001)  # For the commit of what the event has changed.
 
     def finish(self) -> None:
         self.until(lambda: self.cloud.outcome)
-
-    @property
-    def version(self) -> int:
-        return self.cloud.newest[1].version
+        self.run(1)
 
     @property
     def waiting(self) -> tuple[str, str]:

@@ -27,10 +27,10 @@ def test_a_job_says_after_a_day_that_its_other_vehicles_do_not_report(tmp_path, 
     else:
         world.online(6, fingerprint="0" * 64)
     world.run(10)
-    world.run(23 * HOUR, HOUR)
+    world.run(23 * HOUR)
     assert world.waiting[0] == "reports"
     assert "6 of the 10 planned vehicles have never reported" in world.waiting[1]
-    world.run(2 * HOUR, HOUR)
+    world.run(2 * HOUR)
     assert world.waiting[0] == "reports_overdue"
     assert "none has come for 25 hours" in world.waiting[1]
     assert "stop the job and use its versions" in world.waiting[1]

@@ -108,7 +108,7 @@ def test_a_vehicle_takes_its_place_again_after_a_pause_that_the_cloud_has_missed
     world.until(lambda: car.driver.machine.stage is Stage.TRAINING)
     car.driver.permit("Vehicle.Speed < 1", world.now)
     car.driver.permit("", world.now)
-    world.queue.clear()
+    car.links[0]._up.clear()
     car.is_slow = False
     world.run(30)
     assert car.spent == 1

@@ -6,6 +6,7 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
+from hetertrain.text import epsilon_text
 from hetertrain_lab.page import BLUE, Rows, draw, image, section, write_page
 from hetertrain_lab.reports.live import human_bytes
 from hetertrain_lab.reports.report import draw_lags, evaluation_warnings, format_number, scale_axis
@@ -23,6 +24,7 @@ def result_rows(result: Result) -> Rows:
         ("updates merged", str(result.updates)),
         ("bytes up", human_bytes(result.bytes_up)),
         ("bytes down", human_bytes(result.bytes_down)),
+        *_privacy_rows(result),
         *_month_rows(result),
         ("frames delivered", str(result.frames)),
         ("crashes", f"{result.crashes}, {result.disks_lost} with the disk"),
@@ -41,6 +43,16 @@ def result_rows(result: Result) -> Rows:
     rows += [("model", result.model_digest), ("all deliveries", result.event_digest)]
     title = f"{result.scenario}, {result.policy}, seed {result.seed}"
     return title, ("", "value"), rows
+
+
+def _privacy_rows(result: Result) -> list[tuple[str, str]]:
+    if (privacy := result.privacy) is None:
+        return []
+    return [
+        ("batches opened", f"{privacy.batches} of {privacy.batches_planned}"),
+        ("ε spent", "unbounded" if privacy.epsilon is None else epsilon_text(privacy.epsilon)),
+        ("job complete", privacy.outcome or "no"),
+    ]
 
 
 def _month_rows(result: Result) -> list[tuple[str, str]]:

@@ -19,6 +19,8 @@ from hetertrain_lab.sim.scenario import Scenario, parse_scenario
 from hetertrain_lab.sim.simulator import simulate
 
 Plain = dict[str, Any]
+PRIVATE_SHARE = 0.25
+"""Of the seeds give a private job."""
 
 
 def random_scenario(seed: int, drops: tuple[str, ...] = ()) -> Scenario:
@@ -46,6 +48,9 @@ def random_scenario(seed: int, drops: tuple[str, ...] = ()) -> Scenario:
     disks = random.Random(f"fuzz slow disks {seed}")  # noqa: S311
     for part in (*plain["vehicles"], plain["gateways"], plain["cloud"]):
         part["disk_seconds"] = disks.choice([None, None, (0.01, 0.1), (1.0, 8.0)])
+    privacy = random.Random(f"fuzz privacy {seed}")  # noqa: S311
+    if privacy.random() < PRIVATE_SHARE and "privacy" not in drops:
+        _make_private(plain, privacy)
     for drop in drops:
         DROPS[drop](plain)
     return parse_scenario(plain)
@@ -110,6 +115,35 @@ def _rules(rng: random.Random) -> Plain:
     return some | {"cut_seconds": rng.choice([0.5, 2.0, 10.0])}
 
 
+def _make_private(plain: Plain, rng: random.Random) -> None:
+    """Turn a random scenario into that of a private job, with the same kinds of trouble."""
+    for key in ("policy", "installed", "sync", "weights"):
+        del plain[key]
+    (vehicles,), epsilon = plain["vehicles"], rng.choice([None, 1.0, 8.0, 8.0])
+    vehicles |= {"count": vehicles["count"] + 2, "pinned": rng.random() < 0.75}
+    if vehicles["pinned"] and epsilon is not None:
+        vehicles["max_epsilon"] = rng.choice([None, epsilon, epsilon / 2])
+    # A turn takes several round trips and syncs, and none of its work survives a crash.
+    plain["seconds"] *= 8
+    for part in (vehicles, plain["gateways"], plain["cloud"], plain["broker"]):
+        if "crash_seconds" in part:
+            part["crash_seconds"] *= 3
+    plain["pace_steps"] = rng.choice([1, 3])
+    plain["privacy"] = {
+        "epsilon": epsilon,
+        "noise": rng.choice(["independent", "correlated"]) if epsilon else "independent",
+        "reports": rng.choice([2, 16, 64]),
+        "versions": rng.choice([3, 80, 80]),
+        "batch_min": rng.choice([2, 3]),
+    }
+    plain["key_holder"] = {
+        "outage_share": rng.choice([0.0, 0.3]),
+        "outage_seconds": (1.0, 10.0),
+        "answer_seconds": rng.choice([(0.01, 0.1), (1.0, 5.0)]),
+        "answer_loss": rng.choice([0.0, 0.3]),
+    }
+
+
 def _drop_links(name: str) -> Callable[[Plain], None]:
     def drop(plain: Plain) -> None:
         for group in (*plain["vehicles"], plain["gateways"]):
@@ -127,6 +161,8 @@ def _shorten(plain: Plain) -> None:
 
 
 DROPS: dict[str, Callable[[Plain], object]] = {
+    "privacy": lambda _plain: None,  # The scenario is never made private.
+    "key-holder": lambda plain: plain.pop("key_holder", None),
     "gateways": lambda plain: plain.update(gateways={"count": 0}),
     "autonomy": lambda plain: plain["gateways"].update(
         uplink_outage_share=0.0, local_after_seconds=None, inbox_bytes_max=1 << 30

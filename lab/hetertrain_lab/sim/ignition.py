@@ -10,15 +10,15 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from hetertrain_lab.sim.network import WILL_SECONDS, VirtualLink
-from hetertrain_lab.sim.processes import VehicleProcess, mark_power_cut
+from hetertrain_lab.sim.processes import Vehicle, VehicleProcess, mark_power_cut
 from hetertrain_lab.sim.scenario import NodePlan
 from hetertrain_lab.sim.schedule import Trip
 from hetertrain_lab.sim.trainers import Learner
 from hetertrain_lab.sim.world import World
 
 
-class ScheduledVehicle(VehicleProcess):
-    """A vehicle with an ignition schedule."""
+class Ignition(Vehicle):
+    """What an ignition schedule changes of a vehicle, in a job of any kind."""
 
     def __init__(self, fleet: World, plan: NodePlan, index: int, trips: Sequence[Trip]) -> None:
         super().__init__(fleet, plan, index)
@@ -74,20 +74,9 @@ class ScheduledVehicle(VehicleProcess):
         if self._is_on and not self.is_up:
             super().start()
 
-    def build(self) -> None:
-        """Recover, and tell the driver of this trip's data, which only grows."""
-        super().build()
-        examples = self.fleet.lesson.examples(self._index)
-        self.driver.data_changed(examples, str(examples), self.fleet.clock.now)
-
     def dismantle(self) -> None:
         """End without saving anything."""
-        self.trainer.stop()
-        self.driver.store.abandon()
-
-    def learner(self) -> Callable[[], Learner]:
-        """Put off building the learner: many trips never need it."""
-        return partial(self.fleet.lesson.learner, self._index, self.num_starts)
+        self.abandon()
 
     def reachable(self) -> list[VirtualLink]:
         """Return the link while the trip has one."""
@@ -101,3 +90,17 @@ class ScheduledVehicle(VehicleProcess):
                 self.fleet.clock.at(start + seconds, action)
                 return
             seconds -= max(trip.end - start, 0.0)
+
+
+class ScheduledVehicle(Ignition, VehicleProcess):
+    """A vehicle of a plain job with an ignition schedule."""
+
+    def build(self) -> None:
+        """Recover, and tell the driver of this trip's data, which only grows."""
+        super().build()
+        examples = self.fleet.lesson.examples(self._index)
+        self.driver.data_changed(examples, str(examples), self.fleet.clock.now)
+
+    def learner(self) -> Callable[[], Learner]:
+        """Put off building the learner: many trips never need it."""
+        return partial(self.fleet.lesson.learner, self._index, self.num_starts)

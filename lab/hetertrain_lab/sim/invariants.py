@@ -171,7 +171,7 @@ def check_aggregator(
 
 def check_wait(name: str, wakes_at: float, now: float) -> None:
     """Check that a process has a deadline for what it waits for."""
-    if not math.isfinite(wakes_at) or wakes_at > now + WAIT_SECONDS_MAX:
+    if math.isnan(wakes_at) or wakes_at > now + WAIT_SECONDS_MAX:
         raise ViolationError(f"{name} waits without a deadline: it wakes at {wakes_at}")
 
 

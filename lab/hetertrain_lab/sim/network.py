@@ -167,6 +167,8 @@ class VirtualLink:
         self.is_connected = False
         self.fuse: int | None = None
         """Crash after this many more publications, in the middle of a step."""
+        self.on_publish: Callable[[Outgoing], None] = lambda _item: None
+        """Sees each frame that the client lets out."""
         self._broker = broker
         self._on_event = on_event
         self._shape = shape
@@ -217,6 +219,7 @@ class VirtualLink:
                 if self.fuse <= 0:
                     raise SimulatedCrashError(self.client_id)
                 self.fuse -= 1
+            self.on_publish(item)
             self._up.send(item.frame, self._arrival(item))
 
     def resubscribe(self, subscriptions: tuple[str, ...]) -> None:
@@ -280,6 +283,8 @@ class VirtualBroker:
         self.is_calm = False
         """Nothing is lost, repeated or reordered any more."""
         self.num_frames = 0
+        self.has_secrets = False
+        """Frames carry keys and masks, which no seed decides: the digest takes their lengths."""
         self._on_delivery = on_delivery
         self.rng = rng
         self.scale = message_scale
@@ -304,7 +309,7 @@ class VirtualBroker:
         self.num_frames += 1
         if self._on_delivery is not None:
             self._digest.update(f"{self.clock.now!r} {client_id} {topic} ".encode())
-            self._digest.update(frame)
+            self._digest.update(b"%d" % len(frame) if self.has_secrets else frame)
             self._on_delivery(client_id, topic, frame)
 
     def digest(self) -> str:

@@ -30,6 +30,7 @@ from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.uplink import Uplink
 from hetertrain_cloud.aggregator.driver import JobDriver
+from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
 from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_cloud.options import JobOptions
 from hetertrain_edge.driver import GatewayDriver
@@ -43,9 +44,10 @@ from hetertrain_lab.sim.invariants import (
 from hetertrain_lab.sim.network import KILL_SECONDS, LinkShape, SimulatedCrashError, VirtualLink
 from hetertrain_lab.sim.scenario import NodePlan, Range, Troubles
 from hetertrain_lab.sim.trainers import Learner, SimulatedTrainer
-from hetertrain_lab.sim.world import World
+from hetertrain_lab.sim.world import PlainWorld, World
 from hetertrain_vehicle.agent import LOG_BYTES, PAGE_BYTES
 from hetertrain_vehicle.driver import VehicleDriver
+from hetertrain_vehicle.private.driver import PrivateDriver
 
 T = TypeVar("T")
 
@@ -112,7 +114,7 @@ def mark_power_cut(directory: Path) -> None:
 class Process(ABC):
     """One simulated process: alive or not, with a directory that outlives it."""
 
-    driver: JobDriver | GatewayDriver | VehicleDriver
+    driver: JobDriver | PrivateJobDriver | GatewayDriver | VehicleDriver | PrivateDriver
 
     def __init__(self, fleet: World, name: str, shape: LinkShape, troubles: Troubles):
         self.fleet, self.name, self.shape, self.troubles = fleet, name, shape, troubles
@@ -235,9 +237,13 @@ class Process(ABC):
             self.dismantle()
         fleet.num_crashes += 1
         if rng.random() < self.troubles.disk_loss:
-            shutil.rmtree(self.directory, ignore_errors=True)
-            fleet.disk_lost(self.name)
+            self.lose_disk()
         fleet.clock.at(fleet.clock.now + between(rng, self.troubles.restart_seconds), self.start)
+
+    def lose_disk(self) -> None:
+        """Lose all that outlives a crash."""
+        shutil.rmtree(self.directory, ignore_errors=True)
+        self.fleet.disk_lost(self.name)
 
     def begin_troubles(self) -> None:
         """Plan the first crash and the first outage."""
@@ -279,7 +285,7 @@ class Process(ABC):
         self.connect()
         self.after_running(self._up_seconds(), self._meet_outage)
 
-    def link(
+    def new_link(
         self,
         client_id: str,
         subscriptions: tuple[str, ...],
@@ -323,6 +329,7 @@ class WatchedJobDriver(JobDriver):
 class CloudProcess(Process):
     """The job's aggregator."""
 
+    fleet: PlainWorld
     driver: WatchedJobDriver
 
     def build(self) -> None:
@@ -333,7 +340,7 @@ class CloudProcess(Process):
         )
         downlink.turns.steps = fleet.scenario.options().turn_steps()
         downlink.turns.expect(fleet.enrolled if self.num_starts == 1 else (), fleet.clock.now)
-        self.links = [link := self.link(self.name, downlink.subscriptions, self.shape)]
+        self.links = [link := self.new_link(self.name, downlink.subscriptions, self.shape)]
         self.driver = WatchedJobDriver(
             downlink=downlink,
             layout=fleet.layout,
@@ -420,9 +427,10 @@ class GatewayProcess(Process):
         fleet, gateways = self.fleet, self.fleet.scenario.gateways
         uplink = new_uplink(self, self._tier, GATEWAY_ROLE, topics.CLOUD_CELL)
         beat = fleet.scenario.heartbeat_seconds
-        downlink = Downlink(JOB, self.name, fleet.tiers, heartbeat_seconds=beat)
-        north = self.link(self.name, uplink.subscriptions, self.shape, uplink.will)
-        south = self.link(f"{self.name}{SOUTH}", downlink.subscriptions, CLOUD_SHAPE)
+        keys = fleet.credentials(self.name)
+        downlink = Downlink(JOB, self.name, fleet.tiers, heartbeat_seconds=beat, **keys)
+        north = self.new_link(self.name, uplink.subscriptions, self.shape, uplink.will)
+        south = self.new_link(f"{self.name}{SOUTH}", downlink.subscriptions, CLOUD_SHAPE)
         self.links = [north, south]
         self.driver = GatewayDriver(
             uplink=uplink,
@@ -447,7 +455,7 @@ class GatewayProcess(Process):
 class WatchedOutbox(Outbox):
     """An outbox whose updates the ledger hears of."""
 
-    def __init__(self, store: Store, fleet: World) -> None:
+    def __init__(self, store: Store, fleet: PlainWorld) -> None:
         super().__init__(store, fleet.wall_milliseconds())
         self._fleet = fleet
 
@@ -470,10 +478,10 @@ class Usage:
     """None: not measured, as without a schedule, or outside Linux."""
 
 
-class VehicleProcess(Process):
-    """A vehicle: its driver, and its trainer."""
+class Vehicle(Process):
+    """A vehicle in a job of any kind: its cell, its trainer, and what it has used."""
 
-    driver: VehicleDriver
+    driver: VehicleDriver | PrivateDriver
     trainer: SimulatedTrainer
 
     def __init__(self, fleet: World, plan: NodePlan, index: int) -> None:
@@ -496,15 +504,19 @@ class VehicleProcess(Process):
         self._earlier = self.usage()
         super().start()
 
+    @abstractmethod
+    def work(self) -> tuple[int, int]:
+        """Return the steps and the updates of the present or last life."""
+
     def usage(self) -> Usage:
         """Add up all lives so far."""
         if not self.links:
             return Usage()
-        earlier, worker = self._earlier, self.driver.worker
+        earlier, (steps, updates) = self._earlier, self.work()
         return Usage(
             starts=self.num_starts,
-            steps=earlier.steps + worker.num_steps,
-            updates=earlier.updates + worker.num_updates,
+            steps=earlier.steps + steps,
+            updates=earlier.updates + updates,
             bytes_up=earlier.bytes_up + self.links[0].bytes_up,
             bytes_down=self.links[0].bytes_down,  # The broker's end outlives the vehicle.
             bytes_written=self._written_bytes or None,
@@ -523,40 +535,6 @@ class VehicleProcess(Process):
     def learner(self) -> Learner | Callable[[], Learner]:
         """Return what trains in this life, or what builds it."""
         return self.fleet.lesson.learner(self._index, self.num_starts)
-
-    def build(self) -> None:
-        """Recover the vehicle from its directory."""
-        fleet, plan = self.fleet, self._plan
-        outbox = WatchedOutbox(
-            Store(self.directory / FILE, page_bytes=PAGE_BYTES, log_bytes=LOG_BYTES), fleet
-        )
-        learner = self.learner()
-        worker = Worker(
-            node=self.name,
-            policy=fleet.policy,
-            tier=self._tier,
-            examples=fleet.lesson.examples(self._index),
-            layout=fleet.layout.digest,
-            next_seq=outbox.next_seq,
-        )
-        uplink = new_uplink(self, self._tier, "vehicle", self.cell, fleet.layout.digest)
-        link = self.link(self.name, uplink.subscriptions, self.shape, uplink.will)
-        self.links = [link]
-        self.trainer = SimulatedTrainer(
-            fleet.clock,
-            learner,
-            plan.step_seconds,
-            plan.step_jitter,
-            fleet.rng,
-            self._trained,
-            lambda steps: fleet.stepped(self.name, steps),
-            fleet.scenario.learning.names.get(self.name, self.name),
-            lambda: worker.local.model,
-        )
-        self.driver = VehicleDriver(worker, uplink, outbox, link, self.trainer, fleet.log)
-        self.driver.recover(fleet.clock.now, self.writer)
-        if self.num_starts == 1 and fleet.scenario.installed:
-            self.driver.hold(fleet.installed, fleet.clock.now)
 
     def take(self, _client_id: str, event: mqtt.Event) -> None:
         """Hand on what happened on the only link."""
@@ -588,12 +566,62 @@ class VehicleProcess(Process):
 
     def dismantle(self) -> None:
         """Stop the trainer and close the store. Every other life ends as one that was asked to."""
-        self.trainer.stop()
         if self.num_starts % 2:
+            self.trainer.stop()
             self.driver.keep_progress(self.fleet.clock.now)
             self.driver.close(self.fleet.clock.now)
         else:
-            super().dismantle()
+            self.abandon()
+
+    def abandon(self) -> None:
+        """End without saving anything."""
+        self.trainer.stop()
+        self.driver.store.abandon()
+
+
+class VehicleProcess(Vehicle):
+    """A vehicle in a plain job."""
+
+    fleet: PlainWorld
+    driver: VehicleDriver
+
+    def work(self) -> tuple[int, int]:
+        """Return the worker's counts."""
+        return self.driver.worker.num_steps, self.driver.worker.num_updates
+
+    def build(self) -> None:
+        """Recover the vehicle from its directory."""
+        fleet, plan = self.fleet, self._plan
+        outbox = WatchedOutbox(
+            Store(self.directory / FILE, page_bytes=PAGE_BYTES, log_bytes=LOG_BYTES), fleet
+        )
+        learner = self.learner()
+        worker = Worker(
+            node=self.name,
+            policy=fleet.policy,
+            tier=self._tier,
+            examples=fleet.lesson.examples(self._index),
+            layout=fleet.layout.digest,
+            next_seq=outbox.next_seq,
+        )
+        uplink = new_uplink(self, self._tier, "vehicle", self.cell, fleet.layout.digest)
+        link = self.new_link(self.name, uplink.subscriptions, self.shape, uplink.will)
+        self.links = [link]
+        self.trainer = SimulatedTrainer(
+            fleet.clock,
+            learner,
+            plan.step_seconds,
+            plan.step_jitter,
+            fleet.rng,
+            self._trained,
+            lambda steps: fleet.stepped(self.name, steps),
+            fleet.scenario.learning.names.get(self.name, self.name),
+            lambda: worker.local.model,
+        )
+        self.driver = VehicleDriver(worker, uplink, outbox, link, self.trainer, fleet.log)
+        self.driver.recover(fleet.clock.now, self.writer)
+        if self.num_starts == 1 and fleet.scenario.installed:
+            self.driver.hold(fleet.installed, fleet.clock.now)
 
 
 def new_uplink(
@@ -618,6 +646,7 @@ def new_uplink(
         heartbeat_seconds=fleet.scenario.heartbeat_seconds,
         tiers=fleet.tiers,
         follows_link=fleet.scenario.follow_link,
+        **fleet.credentials(process.name),
     )
 
 

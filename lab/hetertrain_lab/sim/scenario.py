@@ -14,12 +14,13 @@ from typing import Annotated, Any, Self, TypeVar, get_args
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError, model_validator
 
 from hetertrain.config import read_toml
-from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, SyncPolicy, WeightPolicy
+from hetertrain.core.policy import SYNC_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain.core.tiers import TIERS, Tier
 from hetertrain.errors import SettingsError
 from hetertrain.task import Node
 from hetertrain.text import printable, suggestion
 from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_edge.forwarding import Form
 from hetertrain_lab.sim.network import LinkShape
 from hetertrain_lab.sim.schedule import DAY_SECONDS, DAYS_MAX, Schedule
@@ -83,13 +84,19 @@ class Vehicles(Group):
     """The mean time until a vehicle goes over to another gateway's cell; None: it stays."""
     schedule: Schedule | None = None
     """When their ignition is on; None: always."""
+    pinned: bool = True
+    """In a private job: their owners have pinned its key holder, so a turn takes a fixed time."""
+    max_epsilon: Positive | None = None
+    """In a private job: their owners' budget; None: the job's plan alone limits it."""
 
     @model_validator(mode="after")
-    def _check_schedule(self) -> Self:
+    def _check(self) -> Self:
         if self.schedule is not None:
             self.schedule.check_fit(self.count)
             if self.joins_within_seconds:
                 raise ValueError("joins_within_seconds does not go with a schedule")
+        if self.max_epsilon is not None and not self.pinned:
+            raise ValueError("max_epsilon needs pinned = true")
         return self
 
 
@@ -108,6 +115,18 @@ class Gateways(Group):
     """How partials go up."""
     inbox_bytes_max: Annotated[int, Field(ge=1)] = 1 << 30
     """What a gateway holds that the cloud has not settled."""
+
+
+class KeyHolderTroubles(_Part):
+    """What happens to a private job's key holder, which never loses its ledger."""
+
+    outage_share: Share = 0.0
+    """The share of time that it is down; it starts again from its ledger."""
+    outage_seconds: Range = (5.0, 30.0)
+    answer_seconds: Range = (0.1, 0.1)
+    """How long a request takes."""
+    answer_loss: Share = 0.0
+    """The share of opened batches whose answer is lost on its way."""
 
 
 def is_attacker(index: int, share: float) -> bool:
@@ -181,7 +200,10 @@ class Scenario(_Part):
     pacing: str = "auto"
     compression: str = "auto"
     pace_seconds: Positive | None = None
-    """These six are a job's options of the same names."""
+    pace_steps: int | None = None
+    server_rate: float | None = None
+    privacy: PrivacyOptions | None = None
+    """These nine are a job's options of the same names. ``privacy.vehicles`` unset: all."""
     sync: dict[str, Any] = {}
     """Changes to the policy's rules of cut, sync and pace."""
     weights: dict[str, Any] = {}
@@ -209,6 +231,7 @@ class Scenario(_Part):
     gateways: Gateways = Gateways(count=0)
     cloud: Troubles = Troubles()
     broker: Troubles = Troubles()
+    key_holder: KeyHolderTroubles = KeyHolderTroubles()
     learning: Learning = Learning()
 
     @model_validator(mode="before")
@@ -229,6 +252,17 @@ class Scenario(_Part):
                 raise ValueError("the run ends before the schedule's first hour: set days")
         return self
 
+    @model_validator(mode="after")
+    def _check_privacy(self) -> Self:
+        parts = (self, *self.vehicles)
+        given = {key for part in parts for key in part.model_dump(exclude_defaults=True)}
+        if self.privacy is None:
+            if keys := given & {"key_holder", "pinned", "max_epsilon"}:
+                raise ValueError(f"{min(keys)} needs [privacy]")
+        elif keys := given & {"sync", "weights", "installed"}:
+            raise ValueError(f"a private job cannot have {min(keys)}")
+        return self
+
     @property
     def has_schedule(self) -> bool:
         """Whether any vehicles are switched on and off."""
@@ -241,15 +275,19 @@ class Scenario(_Part):
             SettingsError: a job would be refused with them.
         """
         names = {"policy", "strategy", "strategy_options", "pacing", "compression", "pace_seconds"}
-        options = self.model_dump(include=names)
+        options = self.model_dump(include=names | {"pace_steps", "server_rate"})
+        if self.privacy is not None:
+            count = self.privacy.vehicles or sum(group.count for group in self.vehicles)
+            options["privacy"] = self.privacy.model_dump(exclude_unset=True) | {"vehicles": count}
         # As with a job's max_versions: a fleet that rests might never get there.
-        if self.pacing == "auto" and self.steps is not None:
+        elif self.pacing == "auto" and self.steps is not None:
             options["pacing"] = "fixed"
         try:
             return JobOptions(**options)
         except ValidationError as error:
             first = error.errors()[0]
-            raise SettingsError(f"scenario: {first['loc'][0]}: {first['msg']}") from error
+            parts = ("scenario", *first["loc"][:1], first["msg"])
+            raise SettingsError(": ".join(map(str, parts))) from error
 
     def policies(self) -> tuple[SyncPolicy, WeightPolicy]:
         """Return the preset with the scenario's changes.
@@ -261,7 +299,7 @@ class Scenario(_Part):
             known = ", ".join(SYNC_PRESETS)
             raise SettingsError(f"policy {self.policy!r} is unknown: use one of {known}")
         sync = _changed(self.options().sync_policy(), self.sync)
-        return sync, _changed(WEIGHT_PRESETS[self.policy], self.weights)
+        return sync, _changed(self.options().weight_policy(), self.weights)
 
     def tiers(self, message_scale: float) -> dict[str, Tier]:
         """Return the tiers, for messages whose bytes stand for ``message_scale`` each."""
@@ -391,7 +429,10 @@ def parse_scenario(plain: dict[str, Any]) -> Scenario:
             problem = f"unknown key{suggestion(key, _keys_of(tables))}"
         parts = ("scenario", where, problem.removeprefix("Value error, "))
         raise SettingsError(": ".join(filter(None, parts))) from error
-    scenario.policies()
+    if scenario.privacy is None:
+        scenario.policies()
+    else:
+        scenario.options()
     return scenario
 
 

@@ -5,9 +5,11 @@ have done (``invariants``). It evaluates the versions that they make.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.aggregator import Aggregator, NewVersion
@@ -48,7 +50,7 @@ class Evaluation:
     summary: Summary
 
 
-class World:
+class World(ABC):
     """One run of a scenario, without its processes."""
 
     def __init__(
@@ -69,11 +71,6 @@ class World:
         self._evaluate_at = 0.0
         self._average = Average() if scenario.learning.averages else None
         self.is_checked = is_checked
-        self.open_since: float | None = None
-        """When the cloud's open version got its first update."""
-        self._is_orphaned = False
-        self.policy, self.weights = scenario.policies()
-        self.strategy = scenario.options().strategy_config()
         self.lesson = Lesson(scenario.learning, num_vehicles, seed, directory / "data")
         self.layout, self.initial = self.lesson.layout, self.lesson.initial
         self._selection = Selection(self.lesson.task)
@@ -87,25 +84,6 @@ class World:
         self.broker = VirtualBroker(
             self.clock, self.rng, scale, self._delivered if is_checked else None
         )
-        may_restart = scenario.cloud.disk_loss > 0
-        is_exact = scenario.gateways.forward is not Form.ENCODED
-        self.ledger = Ledger(
-            self.policy,
-            self.weights,
-            self.initial,
-            self.layout.buffers(),
-            may_restart,
-            is_exact,
-            self.strategy,
-        )
-        config = JobConfig(
-            layout=self.layout.digest,
-            run_id=self.run_id(),
-            policy=self.policy,
-            weights=self.weights,
-            statistics={0: Statistics()},
-        )
-        self.installed = Model(self.initial, config)
         self.cells = tuple(plan.name for plan in plan_gateways(scenario))
         self.visited: dict[str, set[str]] = {}
         """The cells that each vehicle has been in."""
@@ -122,23 +100,24 @@ class World:
 
     def stepped(self, node: str, steps: int) -> None:
         """Count a vehicle's local steps."""
+        del node
         self.num_steps += steps
-        self.ledger.steps_unsent[node] += steps
 
-    def version_made(self, new_version: NewVersion) -> None:
-        """Check a version against its serial repetition, and measure it if it is time."""
-        checkpoint = new_version.model.checkpoint
-        if new_version.contributions:
-            self.open_since = None
-            if self.is_checked:
-                keys = [(item.node, item.seq) for item in new_version.contributions]
-                self.ledger.version_made(checkpoint.version, checkpoint.digest(), keys)
+    def credentials(self, name: str) -> dict[str, Any]:
+        """Return a party's ``sign`` and ``check``, as keywords; empty: nothing is signed."""
+        del name
+        return {}
+
+    def disk_lost(self, name: str) -> None:
+        """Count a process's lost disk."""
+        del name
+        self.num_disks_lost += 1
+
+    def measure_version(self, checkpoint: Checkpoint, nodes: Iterable[str]) -> None:
+        """Take a new version, to which ``nodes`` contributed, and evaluate it if it is time."""
         self.on_version(checkpoint)
-        self._newest = (
-            checkpoint
-            if self._average is None
-            else self._average.add(checkpoint, (each.node for each in new_version.contributions))
-        )
+        average = self._average
+        self._newest = checkpoint if average is None else average.add(checkpoint, nodes)
         if self.clock.now >= self._evaluate_at and not self.scenario.has_schedule:
             self._evaluate(self._newest)
 
@@ -167,6 +146,58 @@ class World:
         if is_best:
             self._best = self._last
 
+    @abstractmethod
+    def _delivered(self, client_id: str, topic: str, frame: bytes) -> None:
+        """Note a frame that reaches a client, if the run is checked."""
+
+
+class PlainWorld(World):
+    """The world of a plain job, with its policy and the ledger of its updates."""
+
+    def __init__(
+        self, scenario: Scenario, seed: int, directory: Path, num_vehicles: int, *, is_checked: bool
+    ) -> None:
+        self.policy, self.weights = scenario.policies()
+        self.strategy = scenario.options().strategy_config()
+        super().__init__(scenario, seed, directory, num_vehicles, is_checked=is_checked)
+        self.open_since: float | None = None
+        """When the cloud's open version got its first update."""
+        self._is_orphaned = False
+        may_restart = scenario.cloud.disk_loss > 0
+        is_exact = scenario.gateways.forward is not Form.ENCODED
+        self.ledger = Ledger(
+            self.policy,
+            self.weights,
+            self.initial,
+            self.layout.buffers(),
+            may_restart,
+            is_exact,
+            self.strategy,
+        )
+        config = JobConfig(
+            layout=self.layout.digest,
+            run_id=self.run_id(),
+            policy=self.policy,
+            weights=self.weights,
+            statistics={0: Statistics()},
+        )
+        self.installed = Model(self.initial, config)
+
+    def stepped(self, node: str, steps: int) -> None:
+        """Count a vehicle's local steps, in the ledger too."""
+        super().stepped(node, steps)
+        self.ledger.steps_unsent[node] += steps
+
+    def version_made(self, new_version: NewVersion) -> None:
+        """Check a version against its serial repetition, and measure it if it is time."""
+        checkpoint = new_version.model.checkpoint
+        if new_version.contributions:
+            self.open_since = None
+            if self.is_checked:
+                keys = [(item.node, item.seq) for item in new_version.contributions]
+                self.ledger.version_made(checkpoint.version, checkpoint.digest(), keys)
+        self.measure_version(checkpoint, (each.node for each in new_version.contributions))
+
     def update_stored(self, content: bytes) -> None:
         """Note an update that entered its outbox."""
         if self.is_checked:
@@ -188,7 +219,7 @@ class World:
 
     def disk_lost(self, name: str) -> None:
         """What only that disk knew may be lost, and nothing else."""
-        self.num_disks_lost += 1
+        super().disk_lost(name)
         if name == topics.CLOUD_CELL:
             self.ledger.restart()
             # What gateways have accepted on versions that no longer exist has no model to go to.

@@ -1,0 +1,307 @@
+"""A ``World`` with its processes: it makes them, starts their troubles, and runs them to the end.
+
+``simulator`` completes it for a plain job, and ``private.fleet`` for a private one.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Generic, TypeVar
+
+from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.evaluation import Headline
+from hetertrain.core.private import PRIVATE
+from hetertrain.errors import HetertrainError, TaskError, TrainError
+from hetertrain.wire import topics
+from hetertrain_lab.sim.ignition import Ignition
+from hetertrain_lab.sim.invariants import ViolationError
+from hetertrain_lab.sim.processes import GatewayProcess, Process, Usage, Vehicle, between
+from hetertrain_lab.sim.scenario import NodePlan, Scenario, plan_gateways, plan_vehicles
+from hetertrain_lab.sim.schedule import DAY_SECONDS, MONTH_DAYS, Trip, plan_trips
+from hetertrain_lab.sim.world import Evaluation, World
+
+CALM_SECONDS = 60.0
+"""At the end all troubles stop this long; then everything accepted must have been counted."""
+EVALUATIONS_MEAN = 3
+"""A target is reached when the mean of this many evaluations has reached it."""
+
+
+C = TypeVar("C", bound=Process)
+V = TypeVar("V", bound=Vehicle)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PrivacyResult:
+    """What a private job has spent, and how it ended."""
+
+    epsilon: float | None
+    """Of the vehicle with the most opened reports; None: the job has no noise."""
+    batches: int
+    """Opened by the key holder."""
+    batches_planned: int
+    outcome: str
+    """Why the job is complete; empty: it is not."""
+
+
+@dataclass(frozen=True, slots=True)
+class Tally:
+    """The cloud's part of a ``Result``."""
+
+    checkpoint: Checkpoint
+    lags: Mapping[int, int]
+    refused: Mapping[str, int]
+    privacy: PrivacyResult | None = None
+
+
+@dataclass(slots=True, kw_only=True)
+class Result:
+    """What a simulation came to."""
+
+    scenario: str
+    policy: str
+    seed: int
+    seconds: float
+    versions: int
+    steps: int
+    updates: int
+    bytes_up: int
+    bytes_down: int
+    crashes: int
+    disks_lost: int
+    frames: int
+    refused: dict[str, int]
+    lags: dict[int, int]
+    model_digest: str
+    event_digest: str
+    reached_at: float | None
+    """When the target was reached; None: never, or there is none."""
+    evaluations: list[Evaluation]
+    """Those in which the headline metric has a value."""
+    headline: Headline | None = None
+    best: Evaluation | None = None
+    """The version that a job would release."""
+    last: Evaluation | None = None
+    """The newest evaluation, with or without a value."""
+    vehicles: dict[str, Usage] = field(default_factory=dict)
+    bytes_written: int | None = None
+    """By all vehicles to their disks; None: not measured."""
+    privacy: PrivacyResult | None = None
+    """None: the job is plain."""
+
+    def monthly_megabytes(self, num_bytes: float) -> float:
+        """Turn bytes of the whole fleet and run into megabytes of a mean vehicle in 30 days."""
+        months = self.seconds / (MONTH_DAYS * DAY_SECONDS)
+        return num_bytes / 1e6 / max(len(self.vehicles), 1) / months
+
+    def curve(self) -> list[tuple[float, float]]:
+        """Return the headline metric over time."""
+        if self.headline is None:
+            return []
+        return [(each.seconds, each.metrics[self.headline.name]) for each in self.evaluations]
+
+    def final(self, count: int) -> float:
+        """Return the mean headline metric of the last evaluations."""
+        last = [value for _, value in self.curve()[-count:]]
+        return sum(last) / len(last)
+
+
+class Fleet(World, Generic[C, V]):
+    """All processes of a scenario, in one virtual world. A kind of job supplies its cloud, its
+    vehicles and its final checks.
+    """
+
+    calm_seconds = CALM_SECONDS
+
+    def __init__(
+        self,
+        scenario: Scenario,
+        seed: int,
+        directory: Path,
+        *,
+        is_checked: bool = True,
+        on_progress: Callable[[float], None] | None = None,
+    ) -> None:
+        """Prepare; ``is_checked``: hold the ledger, which costs as much again as the aggregator."""
+        plans = plan_vehicles(scenario, topics.CLOUD_CELL)
+        super().__init__(scenario, seed, directory, len(plans), is_checked=is_checked)
+        self._on_progress = on_progress
+        self.cloud = self._make_cloud()
+        self.gateways = [GatewayProcess(self, plan) for plan in plan_gateways(scenario)]
+        self.vehicles = self._make_vehicles(plans)
+
+    @abstractmethod
+    def _make_cloud(self) -> C:
+        """Return the job's aggregator."""
+
+    @abstractmethod
+    def _make_vehicle(self, plan: NodePlan, index: int, trips: list[Trip] | None) -> V:
+        """Return a vehicle; ``trips`` None: it is always on."""
+
+    @abstractmethod
+    def _tally(self) -> Tally:
+        """Return what the cloud has made, at the end."""
+
+    @abstractmethod
+    def _check_settled(self, calm_at: float) -> None:
+        """Check what must hold once the fleet has had no troubles since ``calm_at``."""
+
+    def _make_vehicles(self, plans: list[NodePlan]) -> list[V]:
+        scenario = self.scenario
+        trips: list[list[Trip] | None] = []
+        for number, group in enumerate(scenario.vehicles):
+            if group.schedule is None:
+                trips += [None] * group.count
+            else:
+                seed = f"{self.seed} {number}"
+                trips += plan_trips(group.schedule, group.count, scenario.seconds, seed)
+        return [
+            self._make_vehicle(plan, i, own)
+            for i, (plan, own) in enumerate(zip(plans, trips, strict=True))
+            if plan.name not in scenario.learning.left_out
+        ]
+
+    @property
+    def processes(self) -> tuple[Process, ...]:
+        """All processes."""
+        return (self.cloud, *self.gateways, *self.vehicles)
+
+    def run(self) -> Result:
+        """Run to the end of the scenario.
+
+        Raises:
+            ViolationError: a promise was broken; the message says which and when.
+            TaskError, TrainError: the task failed on the vehicle that the message names.
+        """
+        self._start_services()
+        for gateway in self.gateways:
+            gateway.start()
+        for vehicle in self.vehicles:
+            vehicle.join()
+        if self.scenario.has_schedule:
+            self._evaluate_regularly()
+        for process in self.processes:
+            process.begin_troubles()
+        self._trouble_broker()
+        result = self._result(self._train())
+        if self.is_checked:
+            self._calm_down()
+        for process in self.processes:
+            if process.is_up:
+                process.dismantle()
+        return result
+
+    def _start_services(self) -> None:
+        self.cloud.start()
+
+    @property
+    def _is_complete(self) -> bool:
+        """Whether the job has ended by itself."""
+        return False
+
+    def _trouble_broker(self) -> None:
+        troubles, rng = self.scenario.broker, self.rng
+        if troubles.crash_seconds is None:
+            return
+        mean = troubles.crash_seconds
+
+        def crash() -> None:
+            if self.is_calm:
+                return
+            self.broker.restart(loses_sessions=rng.random() < troubles.disk_loss)
+            for process in self.processes:
+                after = between(rng, troubles.restart_seconds)
+                self.clock.at(self.clock.now + after, process.connect)
+            self.clock.at(self.clock.now + 2 * mean * rng.random(), crash)
+
+        self.clock.at(2 * mean * rng.random(), crash)
+
+    def _train(self) -> float | None:
+        scenario = self.scenario
+        reached_at: float | None = None
+        num_seen = 0
+        told = 0.0
+        while self.clock.now < scenario.seconds and not self._is_complete:
+            if not self._step(scenario.seconds):
+                break
+            if self._on_progress is not None and self.clock.now >= told:
+                told = self.clock.now + scenario.seconds / 200
+                self._on_progress(self.clock.now)
+            if len(self.evaluations) != num_seen:
+                num_seen = len(self.evaluations)
+                if reached_at is None and self._has_reached():
+                    reached_at = self.clock.now
+                    if scenario.stops_at_target:
+                        break
+            if scenario.steps is not None and self.num_steps >= scenario.steps:
+                break
+        self._evaluate_last()
+        return reached_at
+
+    def _evaluate_last(self) -> None:
+        if self.scenario.has_schedule:
+            if self._last is not None and self._last.seconds < self.clock.now:
+                self._evaluate(self._newest)
+        elif self.cloud.is_up and self._average is None:
+            self._evaluate(self._tally().checkpoint)
+        elif self._average is not None and self.scenario.learning.measures_on_nodes:
+            self._evaluate(self._newest)
+
+    def _step(self, until: float) -> bool:
+        try:
+            return self.clock.step(until)
+        except (ViolationError, TaskError, TrainError):
+            raise
+        except (AssertionError, HetertrainError, ArithmeticError, LookupError, ValueError) as error:
+            raise ViolationError(f"{type(error).__name__}: {error}") from error
+
+    def _has_reached(self) -> bool:
+        target, headline = self.scenario.learning.target, self._selection.headline
+        if target is None or headline is None or len(self.evaluations) < EVALUATIONS_MEAN:
+            return False
+        last = self.evaluations[-EVALUATIONS_MEAN:]
+        mean = sum(e.metrics[headline.name] for e in last) / EVALUATIONS_MEAN
+        return headline.score(mean) >= headline.score(target)
+
+    def _calm_down(self) -> None:
+        """End all troubles; then all that was accepted must be counted, and training go on."""
+        calm_at = self.clock.now
+        self.is_calm = self.broker.is_calm = True
+        for vehicle in self.vehicles:
+            if isinstance(vehicle, Ignition):
+                vehicle.stay_on()
+        while self._step(calm_at + self.calm_seconds):
+            pass
+        self._check_settled(calm_at)
+
+    def _result(self, reached_at: float | None) -> Result:
+        tally = self._tally()
+        usages = {vehicle.name: vehicle.usage() for vehicle in self.vehicles}
+        return Result(
+            scenario=self.scenario.name,
+            policy=self.scenario.policy if tally.privacy is None else PRIVATE,
+            seed=self.seed,
+            seconds=self.clock.now,
+            versions=tally.checkpoint.version,
+            steps=self.num_steps,
+            updates=sum(tally.lags.values()),
+            bytes_up=sum(usage.bytes_up for usage in usages.values()),
+            bytes_down=sum(usage.bytes_down for usage in usages.values()),
+            bytes_written=sum(usage.bytes_written or 0 for usage in usages.values()) or None,
+            vehicles=usages,
+            crashes=self.num_crashes,
+            disks_lost=self.num_disks_lost,
+            frames=self.broker.num_frames,
+            refused=dict(sorted(tally.refused.items())),
+            lags=dict(sorted(tally.lags.items())),
+            model_digest=tally.checkpoint.digest(),
+            event_digest=self.broker.digest(),
+            reached_at=reached_at,
+            evaluations=self.evaluations,
+            headline=self._selection.headline,
+            best=self._best,
+            last=self._last,
+            privacy=tally.privacy,
+        )

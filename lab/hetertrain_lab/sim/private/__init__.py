@@ -1,0 +1,1 @@
+"""A private job in the simulator: its processes, its key holder and its invariants."""

@@ -1,0 +1,119 @@
+"""The aggregator of a simulated private job."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from hetertrain.errors import PrivacyError
+from hetertrain.storage.writer import Done, Job
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.downlink import Downlink
+from hetertrain.wire.signing import CLOUD_SIGNER
+from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
+from hetertrain_cloud.evaluation.job import EvaluationSetup
+from hetertrain_cloud.key_holders import NamedKeyHolder
+from hetertrain_cloud.store.history import JobHistory
+from hetertrain_lab.sim.private.world import PrivateWorld
+from hetertrain_lab.sim.processes import CLOUD_SHAPE, JOB, Process, between
+
+KEY_HOLDER = "trustee"
+
+
+class KeyHolderCalls:
+    """Makes one life's calls of the key holder in virtual time. They take effect halfway, so a
+    crash of the cloud may lose the answer to a batch that is spent.
+    """
+
+    def __init__(self, cloud: PrivateCloud) -> None:
+        self._cloud, self._life = cloud, cloud.life
+
+    def run(self, job: Job) -> None:
+        """Take a call."""
+        cloud, fleet = self._cloud, self._cloud.fleet
+        clock, way = fleet.clock, between(fleet.rng, fleet.scenario.key_holder.answer_seconds) / 2
+
+        def arrive() -> None:
+            done = job.perform()
+            clock.at(clock.now + way, lambda: answer(done))
+
+        def answer(done: Done) -> None:
+            if cloud.life == self._life:
+                cloud.act(lambda: cloud.driver.written(done, clock.now))
+
+        clock.at(clock.now + way, arrive)
+
+    def finish(self) -> list[Done]:
+        """Wait for no call: the next life repeats it."""
+        return []
+
+
+class PrivateCloud(Process):
+    """A private job's aggregator."""
+
+    fleet: PrivateWorld
+    driver: PrivateJobDriver
+
+    def __init__(self, fleet: PrivateWorld) -> None:
+        super().__init__(fleet, topics.CLOUD_CELL, CLOUD_SHAPE, fleet.scenario.cloud)
+        self.instance = "first"
+        """Tells the job from others of its name, as the control plane does."""
+        self.outcome = ""
+        """Why the job is complete, in any life so far; empty: it is not."""
+        self._announced = -1
+
+    def build(self) -> None:
+        """Recover the job from its directory."""
+        fleet, beat = self.fleet, self.fleet.scenario.heartbeat_seconds
+        keys = fleet.credentials(CLOUD_SIGNER)
+        downlink = Downlink(JOB, self.name, fleet.tiers, heartbeat_seconds=beat, **keys)
+        self.links = [link := self.new_link(self.name, downlink.subscriptions, self.shape)]
+        self.driver = PrivateJobDriver(
+            downlink=downlink,
+            layout=fleet.layout,
+            initial=fleet.initial,
+            evaluation=EvaluationSetup(fleet.options),
+            key_holder=NamedKeyHolder(name=KEY_HOLDER, port=fleet.key_holder, is_independent=True),
+            caller=KeyHolderCalls(self),
+            instance=self.instance,
+            seed=fleet.rng.getrandbits(64),
+            run_id=fleet.run_id(),
+            directory=self.directory,
+            parked=fleet.enrolled,
+            link=link,
+            wall_seconds=lambda: fleet.wall_milliseconds() / 1000,
+            log=fleet.log,
+        )
+        self.driver.start(fleet.clock.now, self.writer)
+        if fleet.is_checked and not fleet.cells:  # A gateway may still hold what it acknowledged.
+            self.check_kept(fleet.clock.now)
+
+    def take(self, _client_id: str, event: mqtt.Event) -> None:
+        """Hand on what happened on the only link."""
+        self.driver.take(event, self.fleet.clock.now)
+
+    def act(self, action: Callable[[], None]) -> None:
+        """Do something, and take the version that it has announced."""
+        fleet = self.fleet
+        try:
+            super().act(action)
+        except PrivacyError as error:
+            if error.problem != "plan_ended" or not fleet.num_disks_lost:
+                raise
+            self.outcome = error.detail  # It has lost its disk after the end.
+        if not self.is_up:
+            return
+        self.outcome = self.outcome or self.driver.outcome
+        model = self.driver.cell.downlink.broadcaster.model
+        if model is not None and model.version != self._announced:
+            self._announced, history = model.version, JobHistory(self.directory)
+            if fleet.is_checked:
+                fleet.ledger.check_versions(history)
+            items = (history.row(model.version) or {}).get("contributions", ())
+            fleet.measure_version(model.checkpoint, (item[0] for item in items))
+
+    def check_kept(self, before: float) -> None:
+        """Check that no report acknowledged before a time is lost, unless the plan is over."""
+        batches = self.driver.batches
+        if batches is not None and not (batches.is_over or self.outcome):
+            self.fleet.ledger.check_kept(batches.plan, batches.waiting, before)

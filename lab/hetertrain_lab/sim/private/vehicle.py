@@ -1,0 +1,179 @@
+"""The vehicles of a simulated private job: production's driver and budget, and a trainer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from hetertrain.core.layout import Integers, Vector
+from hetertrain.core.messages import NodeState, TrainCommand
+from hetertrain.core.private import PrivateCommand, restate
+from hetertrain.errors import TrainError
+from hetertrain.privacy.plan import Plan, Scope
+from hetertrain.privacy.reports import Report
+from hetertrain.storage.ledger import MemoryLedger
+from hetertrain.storage.store import FILE, Store
+from hetertrain_lab.sim.ignition import Ignition
+from hetertrain_lab.sim.private.world import PrivateWorld
+from hetertrain_lab.sim.processes import JOB, Vehicle
+from hetertrain_lab.sim.scenario import NodePlan, Vehicles
+from hetertrain_lab.sim.trainers import Learner, SimulatedTrainer
+from hetertrain_vehicle.agent import LOG_BYTES, PAGE_BYTES
+from hetertrain_vehicle.private.driver import PrivateDriver
+from hetertrain_vehicle.private.uplink import PrivateUplink
+from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
+from hetertrain_vehicle.training.private_step import private_delta
+from hetertrain_vehicle.training.trainer import Trainer
+
+PINNED = "its owner has pinned a key holder"
+
+
+class PrivateTrainer(SimulatedTrainer):
+    """Makes all steps of an order, and leaves the delta instead of the model."""
+
+    __slots__ = ()
+
+    def interrupt(self) -> None:
+        """Go on: a private order is never cut short."""
+
+    def _train(self, command: TrainCommand, steps: int) -> tuple[Vector, Integers, float | None]:
+        learner, local = self.learner, self._vector
+        assert isinstance(command, PrivateCommand), "the driver is private"
+        assert local is not None, "an order has a vector"
+        if not isinstance(learner, Trainer):
+            vector, integers, _ = super()._train(command, steps)
+            return vector - local[:], integers, None
+        learner.version, integers = command.version, np.asarray(command.integers, np.int64)
+        delta, failure = private_delta(
+            learner, local[:], integers, steps=steps, learning_rate=command.learning_rate
+        )
+        # A real vehicle sends zeros. So does this one if the loss overflows, which noise can cause.
+        if failure is not None and not isinstance(failure, TrainError):
+            raise failure
+        return delta, integers, None
+
+
+class WatchedBudget(PrivacyBudget):
+    """An empty budget whose reports the fleet's ledger hears of."""
+
+    def __init__(self, fleet: PrivateWorld, node: str, rules: PrivacyRules) -> None:
+        super().__init__(MemoryLedger(), node, rules)
+        self._fleet = fleet
+
+    def report(self, plan: Plan, scope: Scope, values: ArrayLike) -> Report:
+        """Charge a report, and check it."""
+        report, fleet = super().report(plan, scope, values), self._fleet
+        if fleet.is_checked:
+            fleet.ledger.charged(plan, report, values, self._rules, fleet.clock.now)
+        return report
+
+
+class PrivateVehicle(Vehicle):
+    """A vehicle in a private job. Its budget outlives everything but its disk."""
+
+    fleet: PrivateWorld
+    driver: PrivateDriver
+
+    def __init__(self, fleet: PrivateWorld, plan: NodePlan, index: int) -> None:
+        super().__init__(fleet, plan, index)
+        group = plan.troubles
+        assert isinstance(group, Vehicles), "a vehicle's plan has its group"
+        self.is_pinned = group.pinned
+        fingerprint = fleet.key_holder.fingerprint if group.pinned else None
+        self._rules = PrivacyRules(fingerprint=fingerprint, max_epsilon=group.max_epsilon)
+        self.budget = WatchedBudget(fleet, self.name, self._rules)
+        self.is_loaded = False
+        """Whether this life's trainer has started."""
+        self._num_steps = 0
+
+    def work(self) -> tuple[int, int]:
+        """Return the steps and the reports of this life."""
+        return self._num_steps, self.driver.num_updates
+
+    def learner(self) -> Callable[[], Learner]:
+        """Put off building the learner. SGD has no state, so lives with the same data share it."""
+        life = self.num_starts if self.fleet.scenario.learning.arrives else 1
+        return lambda: self.fleet.lesson.learner(self._index, life)
+
+    def build(self) -> None:
+        """Recover the vehicle from its directory."""
+        fleet, uplink = self.fleet, self._new_uplink()
+        link = self.new_link(self.name, uplink.subscriptions, self.shape, uplink.will)
+        if fleet.is_checked:
+            link.on_publish = lambda item: fleet.ledger.published(self.name, item.frame)
+        self.links, self.is_loaded, self._num_steps = [link], False, 0
+        self.trainer = self.new_trainer()
+        self.driver = PrivateDriver(
+            uplink,
+            Store(self.directory / FILE, page_bytes=PAGE_BYTES, log_bytes=LOG_BYTES),
+            self.budget,
+            link,
+            self.trainer,
+            fleet.log,
+            first_seq=fleet.wall_milliseconds(),
+            plain_refusal=PINNED if self.is_pinned else "",
+        )
+        self.driver.recover(fleet.clock.now, self.writer)
+
+    def new_trainer(self) -> SimulatedTrainer:
+        """Return this life's trainer."""
+        fleet, plan = self.fleet, self._plan
+        return PrivateTrainer(
+            fleet.clock,
+            self.learner(),
+            plan.step_seconds,
+            plan.step_jitter,
+            fleet.rng,
+            self._trained,
+            self._stepped,
+            fleet.scenario.learning.names.get(self.name, self.name),
+        )
+
+    def _new_uplink(self) -> PrivateUplink:
+        fleet = self.fleet
+        state = NodeState(
+            node=self.name,
+            job=JOB,
+            cell=self.cell,
+            tier=self._tier.name,
+            role="vehicle",
+            is_online=True,
+            active=0,
+            follows=False,
+        )
+        return PrivateUplink(
+            restate(state, is_private=True),
+            self._tier,
+            heartbeat_seconds=fleet.scenario.heartbeat_seconds,
+            tiers=fleet.tiers,
+            follows_link=fleet.scenario.follow_link,
+            **fleet.credentials(self.name),
+        )
+
+    def _stepped(self, steps: int) -> None:
+        self._num_steps += steps
+        self.fleet.stepped(self.name, steps)
+
+    def act(self, action: Callable[[], None]) -> None:
+        """Do something, and start the trainer once the driver needs it, as an agent does."""
+        super().act(action)
+        if self.is_up and not self.is_loaded and not self.driver.rests:
+            self.is_loaded = True
+            super().act(self.load)
+
+    def load(self) -> None:
+        """Have the trainer name its model, and be ready."""
+        layout = self.fleet.layout
+        self.driver.learn_layout(layout.digest, layout.size)
+        self.driver.trainer_replaced(self.fleet.clock.now)
+
+    def lose_disk(self) -> None:
+        """Lose the budget too."""
+        super().lose_disk()
+        self.budget = WatchedBudget(self.fleet, self.name, self._rules)
+
+
+class ScheduledPrivateVehicle(Ignition, PrivateVehicle):
+    """A vehicle of a private job with an ignition schedule."""
