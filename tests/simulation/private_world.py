@@ -63,12 +63,14 @@ def kill(process) -> None:
 class Car(PrivateVehicle):
     """A vehicle that is its own trainer, and moves towards ``target``."""
 
-    def __init__(self, world: World, name: str, cell: str, target=0.25, **rules) -> None:
+    def __init__(
+        self, world: World, name: str, cell: str, target=0.25, hides_timing=False, **rules
+    ) -> None:
         fleet = world.fleet
         super().__init__(fleet, NodePlan(name, SHAPE, "t3", Vehicles(count=1), cell=cell), 0)
         rules = {"fingerprint": world.trustee.fingerprint} | rules
         self.budget = WatchedBudget(fleet, name, PrivacyRules(**rules))
-        self.world, self.target, self.orders = world, target, []
+        self.world, self.target, self.orders, self.hides_timing = world, target, [], hides_timing
         self.layout, self.label, self.failure, self.is_slow = LAYOUT.digest, "", "", False
 
     def start(self) -> Car:

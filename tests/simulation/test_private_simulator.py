@@ -32,6 +32,7 @@ CALM = {"name": "test", "seconds": 3000, "privacy": PRIVACY, "learning": {"param
 CARS = {"count": 8}
 KILLS = {"crash_seconds": 40, "restart_seconds": (0.5, 2)}
 TROUBLED = CALM | {
+    "pace_seconds": 5,
     "vehicles": [CARS | KILLS | {"loss": 0.05, "duplication": 0.1, "roam_seconds": 60}],
     "gateways": {"count": 2} | KILLS,
     "cloud": {"crash_seconds": 10, "restart_seconds": (0.5, 2), "disk_seconds": (0.01, 1)},

@@ -123,12 +123,13 @@ def _make_private(plain: Plain, rng: random.Random) -> None:
     vehicles |= {"count": vehicles["count"] + 2, "pinned": rng.random() < 0.75}
     if vehicles["pinned"] and epsilon is not None:
         vehicles["max_epsilon"] = rng.choice([None, epsilon, epsilon / 2])
+    vehicles["roam_seconds"] = rng.choice([None, 10.0, 30.0])
     # A turn takes several round trips and syncs, and none of its work survives a crash.
     plain["seconds"] *= 8
     for part in (vehicles, plain["gateways"], plain["cloud"], plain["broker"]):
         if "crash_seconds" in part:
             part["crash_seconds"] *= 3
-    plain["pace_steps"] = rng.choice([1, 3])
+    plain |= {"pace_steps": rng.choice([1, 3]), "pace_seconds": rng.choice([2.0, 5.0])}
     plain["privacy"] = {
         "epsilon": epsilon,
         "noise": rng.choice(["independent", "correlated"]) if epsilon else "independent",

@@ -47,7 +47,7 @@ from hetertrain_lab.sim.trainers import Learner, SimulatedTrainer
 from hetertrain_lab.sim.world import PlainWorld, World
 from hetertrain_vehicle.agent import LOG_BYTES, PAGE_BYTES
 from hetertrain_vehicle.driver import VehicleDriver
-from hetertrain_vehicle.private.driver import PrivateDriver
+from hetertrain_vehicle.interface import Driver
 
 T = TypeVar("T")
 
@@ -114,7 +114,7 @@ def mark_power_cut(directory: Path) -> None:
 class Process(ABC):
     """One simulated process: alive or not, with a directory that outlives it."""
 
-    driver: JobDriver | PrivateJobDriver | GatewayDriver | VehicleDriver | PrivateDriver
+    driver: JobDriver | PrivateJobDriver | GatewayDriver | Driver
 
     def __init__(self, fleet: World, name: str, shape: LinkShape, troubles: Troubles):
         self.fleet, self.name, self.shape, self.troubles = fleet, name, shape, troubles
@@ -481,7 +481,7 @@ class Usage:
 class Vehicle(Process):
     """A vehicle in a job of any kind: its cell, its trainer, and what it has used."""
 
-    driver: VehicleDriver | PrivateDriver
+    driver: Driver
     trainer: SimulatedTrainer
 
     def __init__(self, fleet: World, plan: NodePlan, index: int) -> None:

@@ -254,7 +254,7 @@ class Scenario(_Part):
 
     @model_validator(mode="after")
     def _check_privacy(self) -> Self:
-        parts = (self, *self.vehicles)
+        parts: tuple[_Part, ...] = (self, *self.vehicles)
         given = {key for part in parts for key in part.model_dump(exclude_defaults=True)}
         if self.privacy is None:
             if keys := given & {"key_holder", "pinned", "max_epsilon"}:

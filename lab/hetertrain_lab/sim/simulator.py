@@ -14,7 +14,7 @@ from pathlib import Path
 
 from hetertrain.core.worker import State
 from hetertrain.wire import topics
-from hetertrain_lab.sim.fleet import CALM_SECONDS, Fleet, Result, Tally
+from hetertrain_lab.sim.fleet import CALM_SECONDS, EVALUATIONS_MEAN, Fleet, Result, Tally
 from hetertrain_lab.sim.ignition import ScheduledVehicle
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.private.fleet import SimulatedPrivateFleet
@@ -23,7 +23,7 @@ from hetertrain_lab.sim.scenario import NodePlan, Scenario
 from hetertrain_lab.sim.schedule import Trip
 from hetertrain_lab.sim.world import PlainWorld
 
-__all__ = ["Result", "SimulatedFleet", "memory_directory", "simulate"]
+__all__ = ["EVALUATIONS_MEAN", "Result", "SimulatedFleet", "memory_directory", "simulate"]
 
 
 class SimulatedFleet(Fleet[CloudProcess, VehicleProcess], PlainWorld):

@@ -59,7 +59,7 @@ class WatchedBudget(PrivacyBudget):
     """An empty budget whose reports the fleet's ledger hears of."""
 
     def __init__(self, fleet: PrivateWorld, node: str, rules: PrivacyRules) -> None:
-        super().__init__(MemoryLedger(), node, rules)
+        super().__init__(MemoryLedger(), node, rules, lambda: fleet.wall_milliseconds() / 1000)
         self._fleet = fleet
 
     def report(self, plan: Plan, scope: Scope, values: ArrayLike) -> Report:
@@ -80,7 +80,7 @@ class PrivateVehicle(Vehicle):
         super().__init__(fleet, plan, index)
         group = plan.troubles
         assert isinstance(group, Vehicles), "a vehicle's plan has its group"
-        self.is_pinned = group.pinned
+        self.is_pinned = self.hides_timing = group.pinned
         fingerprint = fleet.key_holder.fingerprint if group.pinned else None
         self._rules = PrivacyRules(fingerprint=fingerprint, max_epsilon=group.max_epsilon)
         self.budget = WatchedBudget(fleet, self.name, self._rules)
@@ -114,6 +114,7 @@ class PrivateVehicle(Vehicle):
             fleet.log,
             first_seq=fleet.wall_milliseconds(),
             plain_refusal=PINNED if self.is_pinned else "",
+            hides_timing=self.hides_timing,
         )
         self.driver.recover(fleet.clock.now, self.writer)
 
