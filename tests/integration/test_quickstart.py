@@ -81,7 +81,7 @@ def test_the_quickstart_releases_a_new_task_to_three_secured_vehicles_that_answe
             run(line, log, vehicle="")
 
     assert "3 of 3 vehicles answered" in logs[-1].read_text()
-    assert 20 < float(re.search(r"^\s*mean +([\d.]+)", logs[-1].read_text(), re.MULTILINE)[1]) < 120
+    assert 20 < float(re.search(r"│ mean +│ ([\d.]+)", logs[-1].read_text())[1]) < 120
     assert [line for line in logs[1].read_text().splitlines() if line.startswith("{")] == []
     models = [hetertrain.release("fuel", config=file) for file in settings]
     assert len({(model.path / "model.onnx").read_bytes() for model in models}) == 1
