@@ -158,7 +158,7 @@ class JobDriver:
     ) -> Aggregator:
         """Restore the machine from checkpoint and journal; then apply our configuration."""
         versions, layout = self.versions, self._layout
-        if (stored := versions.checkpoints.load()) is None:
+        if (stored := versions.load()) is None:
             run_id = versions.new_run_id()
             machine = new_machine(layout, initial, policy, weights, run_id, self._strategy)
             versions.save(machine.model(), machine.snapshot(), self._parameters)
@@ -185,7 +185,7 @@ class JobDriver:
             self._must_sync = machine.policy.parameters != policy.parameters
             if (config := machine.adopt(policy, weights, run_id, self._strategy)) is not None:
                 self._inbox.append([write_record(config)], machine.checkpoint.version)
-        versions.end_recovery(machine.model(), is_new=stored is None)
+        versions.end_recovery(machine.model())
         return machine
 
     def _roll_back(self, machine: Aggregator, older: Checkpoint) -> None:

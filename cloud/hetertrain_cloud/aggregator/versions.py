@@ -1,7 +1,7 @@
 """The lifecycle of a job's versions, plain or private: recovery, rollback, restore, run ids,
 checkpoints and history.
 
-A driver repeats its own journal on the newest checkpoint and passes the result to ``recover``. It
+A driver repeats its own journal on what ``load`` returns, and passes the result to ``recover``. It
 writes what that returns into its journal or a checkpoint, and then calls ``end_recovery``.
 """
 
@@ -27,6 +27,7 @@ from hetertrain_cloud.store import history
 from hetertrain_cloud.store.checkpoints import (
     ROLLBACK_FILE,
     CheckpointStore,
+    Stored,
     read_model,
     write_model,
 )
@@ -64,8 +65,15 @@ class JobVersions:
         self.noted_run_id, self.noted_version = history.noted_newest(directory)
         """The newest version before this start."""
         self.is_restored = (directory / history.RESTORED_FILE).exists()
+        self._is_new = False
         self.rollback: Checkpoint | None = None
         """During recovery: the older version that the job goes on from."""
+
+    def load(self) -> Stored | None:
+        """Return the newest checkpoint that is whole; None: the job begins now."""
+        stored = self.checkpoints.load()
+        self._is_new = stored is None
+        return stored
 
     def new_run_id(self, *before: str) -> str:
         """Name a run that begins now, after those ``before`` and the newest that was noted."""
@@ -94,7 +102,7 @@ class JobVersions:
             return Checkpoint(version, older.vector, older.integers), self.new_run_id(run_id)
         return found, self.new_run_id(run_id) if is_damaged or self.is_restored else run_id
 
-    def end_recovery(self, model: Model, *, is_new: bool) -> None:
+    def end_recovery(self, model: Model) -> None:
         """Make the run of ``model`` durable, and then remove the marks that ordered it."""
         self.store.commit(0.0)
         with store_errors(f"write in {self.directory}"):
@@ -110,7 +118,9 @@ class JobVersions:
                 if model.version:  # Else the next start, too, meets versions of the lost run.
                     (self.directory / history.RESTORED_FILE).unlink()
         self.rollback = None
-        self._log.info("job_began" if is_new else "aggregator_recovered", version=model.version)
+        self._log.info(
+            "job_began" if self._is_new else "aggregator_recovered", version=model.version
+        )
 
     def elapsed_seconds(self, now: float) -> float:
         """Return how long the job has run, over all starts."""

@@ -9,26 +9,23 @@ from __future__ import annotations
 
 import json
 import secrets
-from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import asdict, replace
 from math import inf, isfinite
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain.core.aggregation.gate import accept, quarantine
-from hetertrain.core.aggregation.update import Checkpoint, Contribution, Model
+from hetertrain.core.aggregation.update import Checkpoint, Contribution
 from hetertrain.core.aggregator import NewVersion
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.events import Waiting
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import GATEWAY_ROLE, Content, NodeState, Outcome, Reason, Verdict
-from hetertrain.core.policy import JobConfig, SyncPolicy, WeightPolicy
-from hetertrain.core.private import PRIVATE, Call, MaskedReport, ReportBundle
+from hetertrain.core.private import Call, MaskedReport, ReportBundle
 from hetertrain.core.selection import Selection
 from hetertrain.errors import FrameError, PrivacyError, SettingsError
 from hetertrain.key_holder.interface import Opened, open_batch
@@ -57,21 +54,24 @@ from hetertrain_cloud.aggregator.private.journal import (
     OpenedSum,
     add_sum,
     read_journal,
-    repeat,
 )
 from hetertrain_cloud.aggregator.private.opener import Opener
-from hetertrain_cloud.aggregator.private.spoilers import Spoilers
+from hetertrain_cloud.aggregator.private.recovery import (
+    LEAD_NOTE,
+    SPENT_NOTE,
+    recover_batches,
+    recover_model,
+    snapshot,
+)
 from hetertrain_cloud.aggregator.private.timetable import Timetable, time_text
 from hetertrain_cloud.aggregator.refusals import RefusalLog
 from hetertrain_cloud.aggregator.versions import JobVersions
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
 from hetertrain_cloud.key_holders import NamedKeyHolder
-from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.privacy_options import STEPS
 from hetertrain_cloud.store.privacy_record import VersionPrivacy, note_plan, note_privacy, plan_of
 
-SPENT_NOTE, INSTANCE_NOTE, RUN_NOTE = "privacy spent", "privacy instance", "run"
-LEAD_NOTE = "privacy lead"
+INSTANCE_NOTE = "privacy instance"
 BATCH_BYTES_MAX = 2 << 30
 """A batch's reports are in memory until it is opened."""
 DIAGNOSIS_SECONDS = 2.0
@@ -146,6 +146,7 @@ class PrivateJobDriver:
         self.batches: Batches | None = None
         """None: there is no plan yet."""
         self._chosen_record, self._relaxed = 0, -1
+        """The id of the chosen batch's record; after which batch the spread was last relaxed."""
         self._sums: dict[int, int] = {}
         """The versions of the journal's sums, by the ids of their records."""
         self._is_confirmed = self._is_finished = self._is_cutting = False
@@ -172,27 +173,8 @@ class PrivateJobDriver:
         """Go on from the newest checkpoint and the sums after it, or from an ordered rollback."""
         journal, versions = read_journal(self._inbox.all()), self.versions
         plan = read_plan(noted) if (noted := plan_of(versions.history)) else None
-        stored, run_id = versions.checkpoints.load(), self.store.noted(RUN_NOTE) or ""
-        if stored is None:
-            found, run_id = initial, versions.new_run_id(run_id)
-        elif stored.snapshot.get("privacy") == self._snapshot("")["privacy"]:
-            found = stored.checkpoint
-            run_id = max(run_id, stored.snapshot["run_id"], versions.noted_run_id)
-            for each in (
-                repeat(found, journal.sums.values(), plan.terms, self._layout) if plan else ()
-            ):
-                found = each
-        else:
-            raise SettingsError(
-                f"the job in {versions.directory} has other privacy options, which cannot change: "
-                "create another job"
-            )
-        checkpoint, run_id = versions.recover(found, run_id, journal.damaged)
-        self.model = _model(checkpoint, run_id, self._layout, self._options)
+        self.model = recover_model(versions, journal, plan, self._options, initial)
         """The newest version."""
-        self.store.note(RUN_NOTE, run_id)
-        if stored is None or stored.checkpoint is not checkpoint:
-            versions.save(self.model, self._snapshot(run_id), self._parameters)
         self._sums = {r: s.version for r, s in journal.sums.items()}
         # Sums after a missing one belong to versions that are no more.
         lost = [r for r, version in self._sums.items() if version > self.model.version]
@@ -207,38 +189,13 @@ class PrivateJobDriver:
             self._take_up(plan, journal)
         if versions.rollback is not None:
             self._add_version((), 0.0)
-        versions.end_recovery(self.model, is_new=stored is None)
-
-    def _snapshot(self, run_id: str) -> dict[str, Any]:
-        privacy = self._privacy.model_dump(mode="json", exclude_defaults=True)
-        return {"privacy": privacy, "run_id": run_id}
+        versions.end_recovery(self.model)
 
     def _take_up(self, plan: Plan, journal: Journal) -> None:
         """Begin with a plan, and with what the journal has of it."""
-        opened, most_reports = json.loads(self.store.noted(SPENT_NOTE) or "[0, 0]")
-        opened = max([opened, *(each.number for each in journal.closed)])
-        counts = Counter(node for each in journal.closed for node, _, _ in each.members)
-        most_reports = max([most_reports, *counts.values()])  # Either may have been damaged.
-        planned, lead = self._privacy.vehicles or 0, int(self.store.noted(LEAD_NOTE) or 0)
-        batches = self.batches = Batches(
-            plan, self._batch_size, opened, most_reports, planned, lead
+        self.batches, self._spoilers, self._chosen_record = recover_batches(
+            self.store, self._inbox, journal, plan, self._privacy
         )
-        for closed in journal.closed:
-            batches.joined((node for node, _, _ in closed.members), closed.number)
-            for node, number, tag in (*closed.members, *closed.refused):
-                batches.note(node, number, tag)
-        self._spoilers = Spoilers(self.store, batches, journal.closed)
-        useless = list(journal.chosen)
-        for record, content in journal.reports.items():
-            if (report := batches.examine(content)[1]) is None:
-                useless.append(record)
-            else:
-                batches.add(Held(report, content.base_version, record))
-        for record, chosen in list(journal.chosen.items())[-1:]:
-            if all(key in batches.waiting for key in chosen.keys):
-                batches.chosen, self._chosen_record = chosen.keys, record
-                useless.remove(record)
-        self._inbox.delete(useless)
         self._journal = Journal()
 
     @property
@@ -564,7 +521,7 @@ class PrivateJobDriver:
 
         def save() -> None:
             self.versions.note_newest(new.model)
-            self.versions.save(new.model, self._snapshot(self.newest[0]), self._parameters)
+            self.versions.save(new.model, snapshot(self._privacy, self.newest[0]), self._parameters)
 
         self._log.info("version_cut", version=new.model.version, updates=len(new.contributions))
         self.cell.announce(new.model, now)
@@ -645,22 +602,6 @@ class PrivateJobDriver:
             nodes_in_cut=min(count, self._batch_size),
             **asdict(self.cell.downlink.traffic),
         )
-
-
-def _model(
-    checkpoint: Checkpoint, run_id: str, layout: ParameterLayout, options: JobOptions
-) -> Model:
-    """Return a version as nodes get it: whole and exact."""
-    parameters = options.parameters_json()
-    policy = SyncPolicy(
-        name=PRIVATE, sync_seconds=None, pull_lag=None, is_dense=True, parameters=parameters
-    )
-    if options.pace_seconds is not None:  # See ``turn_seconds``.
-        policy = replace(policy, budget_seconds=options.pace_seconds)
-    config = JobConfig(
-        layout=layout.digest, run_id=run_id, policy=policy, weights=WeightPolicy(), statistics={}
-    )
-    return Model(checkpoint, config)
 
 
 def _verdict_on(refusal: Refusal) -> Verdict:

@@ -1,6 +1,6 @@
 """A private job's clock: its deadline, and when a batch is overdue.
 
-It counts only the time that the job's aggregator runs, so no pause or outage ends a job.
+It counts only the time that the job's aggregator runs, so no pause ends a job.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ class Timetable:
         ``is_new`` when it first has a clock: one that began without a deadline keeps none.
         """
         noted = json.loads(store.noted(_NOTE) or "null") or (0.0, 0.0, is_new)
-        self._store, (self._ran, self._batch_began, self._has_default) = store, noted
+        self._store, self._has_default = store, bool(noted[2])
+        self._ran, self._batch_began = float(noted[0]), float(noted[1])
+        """Seconds of the job's clock: at this start, and when the open batch began."""
         days = days or (DEADLINE_DAYS if self._has_default else None)
         self.seconds = inf if days is None else days * DAY_SECONDS
         """How long the job may run."""

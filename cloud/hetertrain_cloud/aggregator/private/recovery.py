@@ -1,0 +1,115 @@
+"""Recovers the newest version and the batches of a private job from its folder."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from dataclasses import replace
+from typing import Any
+
+from hetertrain.core.aggregation.update import Checkpoint, Model
+from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.policy import JobConfig, SyncPolicy, WeightPolicy
+from hetertrain.core.private import PRIVATE
+from hetertrain.errors import SettingsError
+from hetertrain.privacy.plan import Plan
+from hetertrain.storage.inbox import Inbox
+from hetertrain.storage.store import Store
+from hetertrain_cloud.aggregator.private.batches import Batches, Held
+from hetertrain_cloud.aggregator.private.journal import Journal, repeat
+from hetertrain_cloud.aggregator.private.spoilers import Spoilers
+from hetertrain_cloud.aggregator.versions import JobVersions
+from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.privacy_options import PrivacyOptions
+
+SPENT_NOTE, LEAD_NOTE, RUN_NOTE = "privacy spent", "privacy lead", "run"
+
+
+def snapshot(privacy: PrivacyOptions, run_id: str) -> dict[str, Any]:
+    """Return what a checkpoint has beside its model."""
+    return {"privacy": privacy.model_dump(mode="json", exclude_defaults=True), "run_id": run_id}
+
+
+def recover_model(
+    versions: JobVersions,
+    journal: Journal,
+    plan: Plan | None,
+    options: JobOptions,
+    initial: Checkpoint,
+) -> Model:
+    """Return the newest version: of the newest checkpoint and the sums after it, of an ordered
+    rollback, or ``initial``. Its checkpoint is written, and its run is noted.
+
+    Raises:
+        SettingsError: the job in the folder has other privacy options, or none.
+        StoreError: the disk is full or broken.
+    """
+    privacy, layout = options.privacy, versions.checkpoints.layout
+    assert privacy is not None, "the job is private"
+    stored, run_id = versions.load(), versions.store.noted(RUN_NOTE) or ""
+    if stored is None:
+        found, run_id = initial, versions.new_run_id(run_id)
+    elif stored.snapshot.get("privacy") == snapshot(privacy, "")["privacy"]:
+        found = stored.checkpoint
+        run_id = max(run_id, stored.snapshot["run_id"], versions.noted_run_id)
+        for each in repeat(found, journal.sums.values(), plan.terms, layout) if plan else ():
+            found = each
+    else:
+        raise SettingsError(
+            f"the job in {versions.directory} has other privacy options, which cannot change: "
+            "create another job"
+        )
+    checkpoint, run_id = versions.recover(found, run_id, journal.damaged)
+    model = Model(checkpoint, _config(run_id, layout, options))
+    versions.store.note(RUN_NOTE, run_id)
+    if stored is None or stored.checkpoint is not checkpoint:
+        versions.save(model, snapshot(privacy, run_id), options.parameters_json())
+    return model
+
+
+def recover_batches(
+    store: Store, inbox: Inbox, journal: Journal, plan: Plan, privacy: PrivacyOptions
+) -> tuple[Batches, Spoilers, int]:
+    """Return a plan's batches, the results of their checks, and the id of the chosen batch's record
+    or 0. Records that are of no more use are deleted.
+    """
+    opened, most_reports = json.loads(store.noted(SPENT_NOTE) or "[0, 0]")
+    counts = Counter(node for each in journal.closed for node, _, _ in each.members)
+    batches = Batches(  # The note or the journal may have been damaged.
+        plan,
+        privacy.schedule().batch,
+        opened=max([opened, *(each.number for each in journal.closed)]),
+        most_reports=max([most_reports, *counts.values()]),
+        planned=privacy.vehicles or 0,
+        lead=int(store.noted(LEAD_NOTE) or 0),
+    )
+    for closed in journal.closed:
+        batches.joined((node for node, _, _ in closed.members), closed.number)
+        for node, number, tag in (*closed.members, *closed.refused):
+            batches.note(node, number, tag)
+    spoilers = Spoilers(store, batches, journal.closed)
+    useless, chosen_record = list(journal.chosen), 0
+    for record, content in journal.reports.items():
+        if (report := batches.examine(content)[1]) is None:
+            useless.append(record)
+        else:
+            batches.add(Held(report, content.base_version, record))
+    for record, chosen in list(journal.chosen.items())[-1:]:
+        if all(key in batches.waiting for key in chosen.keys):
+            batches.chosen, chosen_record = chosen.keys, record
+            useless.remove(record)
+    inbox.delete(useless)
+    return batches, spoilers, chosen_record
+
+
+def _config(run_id: str, layout: ParameterLayout, options: JobOptions) -> JobConfig:
+    """Return the rules by which nodes get a version: whole and exact."""
+    parameters = options.parameters_json()
+    policy = SyncPolicy(
+        name=PRIVATE, sync_seconds=None, pull_lag=None, is_dense=True, parameters=parameters
+    )
+    if options.pace_seconds is not None:  # See ``turn_seconds``.
+        policy = replace(policy, budget_seconds=options.pace_seconds)
+    return JobConfig(
+        layout=layout.digest, run_id=run_id, policy=policy, weights=WeightPolicy(), statistics={}
+    )
