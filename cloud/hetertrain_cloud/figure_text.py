@@ -103,6 +103,8 @@ def waiting(evaluation: Evaluation) -> str:
     """Say whom an evaluation waits for; empty: it is complete."""
     if evaluation is None or evaluation["is_complete"]:
         return ""
+    if question := evaluation.get("question"):
+        return f"{evaluation['answered']:,} of {evaluation['needed']:,} have answered {question}"
     text = f"{evaluation['answered']:,} answered, {evaluation['needed']:,} needed"
     absent = ", ".join(_with_rest(evaluation["absent"], evaluation["num_absent"]))
     verb = "waiting for" if evaluation["is_open"] else "no answer from"

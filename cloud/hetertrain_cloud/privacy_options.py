@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
@@ -9,12 +10,14 @@ from pydantic import BaseModel, ConfigDict, Field, model_validator
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Name
 from hetertrain.errors import PrivacyError
-from hetertrain.privacy.accounting import DELTA, DELTA_MAX, DELTA_MIN
+from hetertrain.privacy.accounting import DELTA, DELTA_MAX, DELTA_MIN, epsilon_of, mu_of
 from hetertrain.privacy.correlation import BATCHES_MAX
+from hetertrain.privacy.evaluation import SECONDS, SECONDS_MAX, SECONDS_MIN
 from hetertrain.privacy.learning import PrivateStep, Schedule, default_server_rate, plan_schedule
 from hetertrain.privacy.plan import (
     BATCH_MAX,
     BATCH_MIN,
+    NOISE_MAX,
     REPORTS_MAX,
     SIZE_MAX,
     Scope,
@@ -25,6 +28,8 @@ from hetertrain.privacy.plan import (
 STEPS = 1
 """Local steps of a report, unless the job sets ``pace_steps``."""
 VEHICLES_MAX = 1 << 18
+EVALUATION_SHARE = 0.01
+"""Of a new job's μ². It adds 0.5 % to the noise of training."""
 
 
 class PrivacyOptions(BaseModel):
@@ -73,12 +78,55 @@ class PrivacyOptions(BaseModel):
         description="accept a model in which training changes what a private job keeps at its "
         "initial values, such as BatchNorm's statistics",
     )
+    evaluation_share: float | None = Field(
+        None,
+        ge=0,
+        le=0.5,
+        description="share of the budget (of μ²) that is kept for evaluating the last version; 0: "
+        f"it is evaluated only on request; unset: {EVALUATION_SHARE:g} for a new job",
+    )
+    evaluation_seconds: float = Field(
+        SECONDS,
+        ge=SECONDS_MIN,
+        le=SECONDS_MAX,
+        description="the fixed time in which a vehicle loads the task and its data, and evaluates",
+    )
 
     @model_validator(mode="after")
     def _check_noise(self) -> Self:
         if self.epsilon is None and (self.noise != "independent" or self.delta != DELTA):
             raise ValueError("noise and delta need epsilon")
         return self
+
+    def for_new_job(self) -> Self:
+        """Return the options with the usual ``evaluation_share``, unless they have one. Stored jobs
+        without one have no reserve, and neither has an ε so small that the noise would overflow.
+        """
+        if self.evaluation_share is not None:
+            return self
+        usual = self.model_copy(update={"evaluation_share": EVALUATION_SHARE})
+        fits = self.epsilon is None or usual.evaluation_mu > 2 / NOISE_MAX
+        return usual if fits else self.model_copy(update={"evaluation_share": 0.0})
+
+    @property
+    def evaluation_mu(self) -> float:
+        """μ of the reserve; 0: there is none, or no noise."""
+        if self.epsilon is None:
+            return 0.0
+        return math.sqrt(self.evaluation_share or 0.0) * mu_of(self.epsilon, self.delta)
+
+    @property
+    def evaluation_epsilon(self) -> float:
+        """ε of the reserve alone."""
+        return epsilon_of(self.evaluation_mu, self.delta)
+
+    @property
+    def training_epsilon(self) -> float | None:
+        """ε of training alone. With the reserve it composes to ``epsilon``, since μ² adds up."""
+        if self.epsilon is None or not self.evaluation_share:
+            return self.epsilon
+        mu = math.sqrt(1 - self.evaluation_share) * mu_of(self.epsilon, self.delta)
+        return epsilon_of(mu, self.delta)
 
     def schedule(self) -> Schedule:
         """Return batch size and number of versions; without ``vehicles``, of the least fleet."""
@@ -112,7 +160,7 @@ class PrivacyOptions(BaseModel):
             Scope(purpose="training", subject=job, digest=digest),
             size=size,
             clip=self.clip,
-            epsilon=self.epsilon,
+            epsilon=self.training_epsilon,
             reports=self.reports,
             delta=self.delta,
             batch_min=self.batch_min,

@@ -93,7 +93,9 @@ def few_vehicles(question: Json) -> str:
 
 def cost(question: Json) -> str:
     """Say what a question costs, and who is trusted."""
-    spent = f"ε = {question['epsilon']:g} (δ = {question['delta']:g}) for each vehicle"
+    spent = f"ε = {question['epsilon']:.4g} (δ = {question['delta']:g}) for each vehicle"
+    if not question["epsilon"]:
+        spent = "masks without noise"
     return f"{spent}; key holder: {question['key_holder']}"
 
 

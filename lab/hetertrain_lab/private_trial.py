@@ -47,7 +47,7 @@ def read_privacy(given: Mapping[str, Any], vehicles: int) -> PrivacyOptions:
         if name in given:
             raise SettingsError(f"--privacy {name}: {advice}")
     try:
-        options = PrivacyOptions(**given, vehicles=vehicles)
+        options = PrivacyOptions(**given, vehicles=vehicles).for_new_job()
     except ValidationError as error:
         raise SettingsError(f"privacy: {explain(error)}") from error
     if options.epsilon is None:
@@ -204,8 +204,8 @@ class PrivateTrial:
             )
         if not self._has_cloud_data:
             found.append(
-                "these figures are from the vehicles' held-out data. A private job gets no metrics "
-                "from vehicles: to see its progress, install the task in the cloud, and give "
-                "evaluate(model, None) data there"
+                "these figures are from the vehicles' held-out data. In a private job they "
+                "evaluate only its last version, with noise: to see its progress, install the task "
+                "in the cloud, and give evaluate(model, None) data there"
             )
         return found

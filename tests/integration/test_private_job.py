@@ -34,6 +34,7 @@ reports = 4
 versions = 4
 batch_min = 2
 clip = 0.5
+evaluation_share = 0
 """
 
 

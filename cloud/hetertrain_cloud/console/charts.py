@@ -283,6 +283,21 @@ def by_metric(rows: Sequence[Mapping[str, Any]], across: str = VERSION) -> dict[
     }
 
 
+def metric_curve(rows: Sequence[Mapping[str, Any]], metric: str, across: str) -> dict[str, Any]:
+    """Return the chart of one metric, with a bar for each interval; empty: it has no point."""
+    if not (points := by_metric(rows, across).get(metric)):
+        return {}
+    chart = lines({metric: points}, across, initial(rows, metric))
+    drawn = [row for row in rows if metric in row["metrics"] and row.get(across) is not None]
+    for row, (x, _) in zip(drawn, chart["series"][0]["data"], strict=True):
+        if ends := row.get("intervals", {}).get(metric):
+            bar: dict[str, Any] = {"type": "line", "name": "95 % interval", "color": COLOURS[0]}
+            bar |= {"symbol": "rect", "symbolSize": [12, 2], "lineStyle": {"width": 1}}
+            chart["series"].append(bar | {"data": [[x, _rounded(end)] for end in ends]})
+            chart["xAxis"]["max"] = None  # The last version's bar must not lie on the edge.
+    return chart
+
+
 def initial(rows: Sequence[Mapping[str, Any]], metric: str) -> list[float]:
     """Return version 0's value of a metric, if it has one."""
     return [r["metrics"][metric] for r in rows if r["version"] == 0 and metric in r["metrics"]]

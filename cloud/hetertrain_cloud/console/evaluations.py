@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from hetertrain_cloud import figure_text
+from hetertrain_cloud import evaluation_text, figure_text
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.charts import titled
 from hetertrain_cloud.console.elements import Stat, Tone, callout
@@ -94,7 +94,10 @@ def notices(evaluation: Evaluation) -> list[Notice]:
         return []
     older = evaluation["approximate"]
     copies = f"{words.many(older, 'older agent')} evaluated a local copy of the model."
+    private = filter(None, (figure.get("private") for figure in evaluation["figures"].values()))
+    noisy = [words.sentence(text) for each in private for text in evaluation_text.warnings(each)]
     found: list[Notice] = [
+        *(("Warning", text, "warning") for text in noisy),
         ("The evaluation is incomplete", figure_text.waiting(evaluation), "busy"),
         ("Missing values", figure_text.problems(evaluation), "warning"),
         ("The figures are approximate", copies if older else "", "warning"),
@@ -119,6 +122,8 @@ def curve_note(rows: Sequence[Mapping[str, Any]], evaluation: Evaluation) -> str
     """Say what the points of the headline's curve rest on."""
     if evaluation is None:
         return ""
+    if evaluation.get("question"):
+        return "Each point is a private evaluation, and its bar the 95 % interval."
     parts = []
     for noun in ("example",) if evaluation["source"] == "cloud" else ("node", "example"):
         if counts := sorted({row[f"{noun}s"] for row in rows} - {None}):

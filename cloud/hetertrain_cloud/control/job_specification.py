@@ -7,6 +7,7 @@ from typing import Annotated
 from pydantic import AfterValidator, ConfigDict, Field, model_validator
 
 from hetertrain.core.eligibility import RULE_CHARACTERS_MAX, RULES_MAX, check_rules
+from hetertrain.privacy.statistics import BOUND_MAX, Bound
 from hetertrain_cloud.control.fields import like
 from hetertrain_cloud.options import TASK_PATTERN, JobOptions, TaskReference
 
@@ -16,6 +17,19 @@ Rules = Annotated[
     AfterValidator(check_rules),
 ]
 FileName = Annotated[str, like(r"[0-9a-f]{64}", "the SHA-256 of a file that was uploaded")]
+
+
+def _check_bounds(bounds: tuple[float, ...]) -> tuple[float, ...]:
+    if not bounds[1] - bounds[0] >= 1 / BOUND_MAX:
+        raise ValueError("the lower bound must come first, and be below the upper one")
+    return bounds
+
+
+Bounds = Annotated[
+    tuple[Annotated[Bound, Field(strict=False)], ...],  # A form gives them as text.
+    Field(min_length=2, max_length=2, strict=False),
+    AfterValidator(_check_bounds),
+]
 
 
 class JobSpecification(JobOptions):
@@ -64,6 +78,12 @@ class JobSpecification(JobOptions):
         description="a vehicle uses its link only while all of these hold",
         examples=[["network in wifi, ethernet"]],
     )
+    headline_bounds: Bounds | None = Field(
+        None,
+        description="of a private job: each vehicle's value of the headline metric is clamped to "
+        "these two; unset: 0 and 1 for names such as accuracy, auc, f1 and r2",
+        examples=[[0, 5]],
+    )
 
     @model_validator(mode="after")
     def _check(self) -> JobSpecification:
@@ -71,11 +91,12 @@ class JobSpecification(JobOptions):
             raise ValueError("give a task, or an initial_model for loops of your own")
         if self.package is not None and self.initial_model is None:
             raise ValueError("a package needs an initial_model: its code never runs in the cloud")
-        if self.privacy is not None and (self.package is not None or self.task is None):
-            for name in ("stop_when", "headline_metric", "headline_direction"):
-                if getattr(self, name) is not None:
-                    raise ValueError(
-                        f"{name} needs metrics, which a private job has only if its task is "
-                        "installed in the cloud"
-                    )
+        if self.privacy is None and self.headline_bounds is not None:
+            raise ValueError("headline_bounds needs [privacy]: a plain job clamps no metric")
+        is_packaged = self.package is not None or self.task is None
+        if self.privacy is not None and is_packaged and self.stop_when is not None:
+            raise ValueError(
+                "stop_when needs metrics while the job runs, which a private job has only if its "
+                "task is installed in the cloud"
+            )
         return self

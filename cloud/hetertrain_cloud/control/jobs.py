@@ -32,6 +32,7 @@ from hetertrain_cloud.control.job_specification import JobSpecification as JobSp
 from hetertrain_cloud.control.live import STATUS_SECONDS_MAX, LiveFleet
 from hetertrain_cloud.control.private_jobs import check_unchanged, completed
 from hetertrain_cloud.control.problems import conflict, many
+from hetertrain_cloud.control.questions.rules import detach
 from hetertrain_cloud.control.shared import placement
 from hetertrain_cloud.control.tables import Job, Node, number_after
 from hetertrain_cloud.options import PRESET_OPTIONS
@@ -150,6 +151,7 @@ def delete(change: Change, name: str, jobs_directory: Path | None) -> None:
             "use job move --force",
         )
     placement.forget(change.transaction, name)
+    detach(change, name)
     change.note("job_deleted", job, before=job.audited())
     change.transaction.delete(job)
     change.transaction.flush()

@@ -33,6 +33,12 @@ try:
 except HetertrainError as error:
     sys.exit(str(error))
 """
+ASK_HEADLINE = """
+import json, sys
+from hetertrain.task import find_task
+task = find_task(sys.argv[1])
+print(json.dumps({"name": task.headline_metric, "direction": task.headline_direction}))
+"""
 SCHEMAS_KEPT = 64
 
 
@@ -60,6 +66,18 @@ def schema_of(task: str, package: StoredPackage | None) -> dict[str, Any] | None
         return None
 
 
+@lru_cache(SCHEMAS_KEPT)
+def headline_of(task: str) -> tuple[str | None, str | None]:
+    """Return the metric and direction that an installed task declares; None: it does not, or
+    cannot be loaded.
+    """
+    try:
+        found = _ask_installed(task, {}, ASK_HEADLINE) or {}
+    except TaskError:
+        return None, None
+    return found["name"], found["direction"]
+
+
 def _ask(
     task: str, package: StoredPackage | None, parameters: Mapping[str, Any]
 ) -> dict[str, Any] | None:
@@ -81,11 +99,13 @@ def _ask_packaged(
         return try_task(code, Path(folder) / "scratch", task, parameters).parameters
 
 
-def _ask_installed(task: str, parameters: Mapping[str, Any]) -> dict[str, Any] | None:
+def _ask_installed(
+    task: str, parameters: Mapping[str, Any], program: str = ASK
+) -> dict[str, Any] | None:
     name = task.partition(":")[0].partition(".")[0]
     if not is_installed(name):
         raise TaskError(f"{name} of {task} is not installed here")
-    command, text = (sys.executable, "-c", ASK, task), json.dumps(dict(parameters))
+    command, text = (sys.executable, "-c", program, task), json.dumps(dict(parameters))
     try:
         done = subprocess.run(  # noqa: S603  # our own program; the task is one that the job would run
             command, input=text, capture_output=True, text=True, timeout=LOAD_SECONDS, check=False

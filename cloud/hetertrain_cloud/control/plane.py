@@ -35,6 +35,7 @@ from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.node_logs import NodeLogs
 from hetertrain_cloud.control.ota.releases import files_in_use
 from hetertrain_cloud.control.problems import ProblemError
+from hetertrain_cloud.control.questions import rules as questions
 from hetertrain_cloud.control.settings import ShownSetting
 from hetertrain_cloud.control.shared.history import SharedHistory
 from hetertrain_cloud.control.shared.objects import CONTROL, BucketStore, Objects
@@ -277,7 +278,7 @@ class ControlPlane:
             enrolment.forget_expired(transaction, self.now())
 
     def forget_files(self) -> None:
-        """Delete files that no job and no release has named for a day.
+        """Delete files that no job, release or open evaluation has named for a day.
 
         All stay while the database is unused or lacks a job that has a folder: after a start with
         the wrong ``database_url``, the right database still names them.
@@ -286,6 +287,7 @@ class ControlPlane:
             is_used = transaction.scalar(select(AuditHead.number))
             found = {job.name: job.specification for job in transaction.scalars(select(Job))}
             released = files_in_use(transaction.scalars(select(Release)))
+            released |= questions.files_in_use(transaction)
         if self.objects is not None:  # Its files are this database's by their rows.
             self.objects.sweep_soon()
         elif not is_used or unknown_folders(self.jobs_directory, found):

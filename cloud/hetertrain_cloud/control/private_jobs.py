@@ -14,7 +14,7 @@ from hetertrain.key_holder.noise import check_sampler
 from hetertrain.logging import get_logger
 from hetertrain.privacy.accounting import mu_of
 from hetertrain.privacy.learning import USED_SHARE
-from hetertrain.privacy.plan import read_plan
+from hetertrain.privacy.plan import NOISE_MAX, read_plan
 from hetertrain_cloud.control.job_specification import JobSpecification
 from hetertrain_cloud.control.problems import ProblemError, conflict
 from hetertrain_cloud.control.tables import Job, Node
@@ -30,7 +30,8 @@ POISONING = (
 
 
 def completed(transaction: Session, name: str, wanted: JobSpecification) -> JobSpecification:
-    """Return a specification with the size of its fleet, which a job keeps from its creation.
+    """Return a specification with the size of its fleet and its reserve for evaluation, which a job
+    keeps from its creation.
 
     Raises:
         ProblemError: 422, the terms are impossible.
@@ -41,8 +42,15 @@ def completed(transaction: Session, name: str, wanted: JobSpecification) -> JobS
     if len(wanted.needs) >= RULES_MAX:  # One more marks the job as private.
         text = f"a private job has {RULES_MAX - 1} needs at most"
         raise ProblemError(422, "privacy_invalid", text)
+    known = privacy_of(transaction.get(Job, name))
+    if known is None:
+        privacy = privacy.for_new_job()
+    elif privacy.evaluation_share is None:
+        privacy = privacy.model_copy(update={"evaluation_share": known.evaluation_share})
+    if 0 < privacy.evaluation_mu < 1.01 / NOISE_MAX:
+        text = "the evaluation's noise would overflow 32 bits: raise epsilon or evaluation_share"
+        raise ProblemError(422, "privacy_invalid", text)
     if privacy.vehicles is None:
-        known = privacy_of(transaction.get(Job, name))
         vehicles = known.vehicles if known else _count_vehicles(transaction, wanted.eligible_labels)
         privacy = privacy.model_copy(update={"vehicles": vehicles})
     try:

@@ -38,7 +38,7 @@ from hetertrain_cloud.operator.publishing import (
     run_list,
     run_revoke,
 )
-from hetertrain_cloud.operator.question_commands import QUESTION_COMMANDS
+from hetertrain_cloud.operator.question_commands import BOUNDS, QUESTION_COMMANDS
 from hetertrain_cloud.operator.release_commands import PUBLISHER, RELEASE_COMMANDS
 from hetertrain_cloud.operator.scaling import SCALING
 from hetertrain_cloud.operator.summaries import (
@@ -289,6 +289,7 @@ COMMANDS = (
         FILE,
         SET,
         PRIORITY,
+        BOUNDS,
         argument("--scaling", **SCALING),
         argument("--task", help="send this code to the vehicles: FILE.py, FOLDER or MODULE:CLASS"),
         argument("--sample", type=Path, help="a folder with data as a vehicle has it, to try it"),
@@ -296,7 +297,7 @@ COMMANDS = (
         argument("--initial-model", type=Path, help="begin with this model (safetensors)"),
         argument("--start", action="store_true", help="start it too"),
     ),
-    command("job change", "change a job's options", _change_job, NAME, FILE, SET, PRIORITY),
+    command("job change", "change a job's options", _change_job, NAME, FILE, SET, PRIORITY, BOUNDS),
     call("job start", "start or continue a job", "POST /jobs/{name}/start", NAME, prints=show_job),
     call("job pause", "pause a job", "POST /jobs/{name}/pause", NAME, prints=show_job),
     call("job stop", "stop a job", "POST /jobs/{name}/stop", NAME, prints=show_job),
@@ -350,7 +351,7 @@ COMMANDS = (
         "version results",
         "list each node's evaluation of a version",
         "/jobs/{job}/versions/{version}/results",
-        "node metrics examples problem",
+        "node metrics basis? examples problem question?",
         JOB,
         VERSION,
         readable=node_row,

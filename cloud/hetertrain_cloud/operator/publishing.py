@@ -132,6 +132,8 @@ class Prepared:
     task: str
     package: bytes
     initial_model: Path
+    metrics: tuple[str, ...] | None = None
+    """As in ``Tried``."""
 
 
 @contextmanager
@@ -167,7 +169,7 @@ def prepare(
         origin = origin_of(digest_of(package), parameters) if is_private else None
         tried = try_task(code, scratch, task, parameters, sample, warm_start, private_origin=origin)
         sys.stderr.writelines(f"warning: {printable(text)}\n" for text in tried.warnings)
-        yield Prepared(tried.task, package, scratch / INITIAL_MODEL)
+        yield Prepared(tried.task, package, scratch / INITIAL_MODEL, tried.metrics)
 
 
 def _read_options(file: Path) -> Any:
@@ -194,6 +196,8 @@ def _specification(a: argparse.Namespace) -> Any:
     found = {} if a.file is None else _read_options(a.file)
     given = {name: _plain(text) for name, text in a.parameters.items()}
     found["parameters"] = found.get("parameters", {}) | given
+    if bounds := getattr(a, "bounds", None):
+        found["headline_bounds"] = bounds
     return found | ({} if a.priority is None else {"priority": a.priority})
 
 
@@ -219,6 +223,8 @@ def create_job(client: Any, a: argparse.Namespace) -> Any:
         with prepare(
             a.task, a.publisher, a.sample, given, a.initial_model, is_private=is_private
         ) as made:
+            if is_private:
+                _check_private_metric(specification, made.metrics)
             specification |= {
                 "task": made.task,
                 "package": client.upload(made.package),
@@ -228,6 +234,18 @@ def create_job(client: Any, a: argparse.Namespace) -> Any:
     job = client.post("/jobs", {"name": a.name, "specification": specification})
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.get("model_warnings", ()))
     return client.post(f"/jobs/{a.name}/start") if a.start else job
+
+
+def _check_private_metric(specification: Any, metrics: tuple[str, ...] | None) -> None:
+    """Refuse a metric that the sample lacks: vehicles would report that only after training."""
+    name, privacy = specification.get("headline_metric"), specification["privacy"]
+    if not isinstance(privacy, dict) or privacy.get("evaluation_share") == 0:
+        return
+    if not metrics:
+        why = "give --sample to check" if metrics is None else "the sample does not show"
+        sys.stderr.write(f"warning: {why} that evaluate returns the job's headline metric\n")
+    elif name is not None and name not in metrics:
+        raise TaskError(f"headline_metric is {name!r}, but evaluate returns {', '.join(metrics)}")
 
 
 def change_job(client: Any, a: argparse.Namespace) -> Any:
@@ -250,9 +268,10 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
         "worst": a.worst,
     } | ({"without_metrics": True} if a.without_metrics else {})
     keys = Keys.here().signer(a.publisher)  # Before anything is made that nobody here can sign.
+    give_up_at = time.monotonic() + (a.wait_seconds or 0.0)
     if a.wait_seconds is not None:
         _wait_for_end(client, a.job, a.wait_seconds)
-    release = client.post("/releases", body)
+    release = _create_when_evaluated(client, body, give_up_at)
     sys.stderr.write(f"{release['name']}: version {release['version']} is being exported …\n")
     if caveat := release["origin"].get("caveat"):
         sys.stderr.write(f"warning: {printable(caveat)}\n")
@@ -271,6 +290,20 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
         raise TaskError(f"{release['name']} cannot be exported: {release['reason']}")
     asked = {name: body[name] for name in ("job", "version", "watch", "reports")}
     return _sign(client, release, keys, asked)
+
+
+def _create_when_evaluated(client: Any, body: Mapping[str, Any], give_up_at: float) -> Any:
+    """Create a release, once the private evaluation that picks its version has ended."""
+    said = ""
+    while True:
+        try:
+            return client.post("/releases", body)
+        except ControlError as error:
+            if error.problem != "evaluation_open" or time.monotonic() >= give_up_at:
+                raise
+            if str(error) != said:
+                sys.stderr.write(f"{printable(said := str(error))}\n")
+        time.sleep(POLL_SECONDS)
 
 
 def _wait_for_end(client: Any, name: str, seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""``hetertrain stats``, which asks a question, and the commands for questions that were asked."""
+"""``stats`` and ``version evaluate``, which ask a question, and the commands for asked ones."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from hetertrain.cli import KeyValues
 from hetertrain.errors import ControlError, SettingsError, StoreError
 from hetertrain.storage.outputs import check_file
 from hetertrain.text import printable
+from hetertrain_cloud import evaluation_text
 from hetertrain_cloud import question_text as words
 from hetertrain_cloud.operator import question_plot
 from hetertrain_cloud.operator.calls import (
@@ -30,6 +31,7 @@ OUTAGE_SECONDS = 120.0
 """A wait outlasts a control plane that is away for so long."""
 BAR_CHARACTERS = 32
 _OPTIONS = "name bins rows_cap epsilon delta key_holder labels sample enough vehicles_min hours"
+_EVALUATION_OPTIONS = "name metric bounds epsilon seconds labels sample enough hours"
 
 
 def _ask(client: Any, a: argparse.Namespace) -> None:
@@ -38,7 +40,22 @@ def _ask(client: Any, a: argparse.Namespace) -> None:
     _check_plot(a.plot)
     body = {name: getattr(a, name) for name in _OPTIONS.split() if getattr(a, name) is not None}
     body |= {"file": a.file, "columns": a.columns}
-    preview = client.post("/question-previews", body)
+    _preview_and_ask(client, a, body, "/question-previews", "/questions")
+
+
+def _evaluate(client: Any, a: argparse.Namespace) -> None:
+    version = client.get(f"/jobs/{a.job}")["version"] if a.version is None else a.version
+    if version is None:
+        raise ControlError("version_unknown", f"{a.job} has no version yet")
+    body = {n: getattr(a, n) for n in _EVALUATION_OPTIONS.split() if getattr(a, n) is not None}
+    path, a.plot = f"/jobs/{a.job}/versions/{version}", None
+    _preview_and_ask(client, a, body, f"{path}/evaluation-previews", f"{path}/evaluations")
+
+
+def _preview_and_ask(
+    client: Any, a: argparse.Namespace, body: Row, preview_path: str, path: str
+) -> None:
+    preview = client.post(preview_path, body)
     if a.dry_run and a.json:
         print_json(preview)
         return
@@ -47,7 +64,7 @@ def _ask(client: Any, a: argparse.Namespace) -> None:
         return
     if a.allow_swamped:
         body["allow_swamped"] = True
-    elif preview.get("is_swamped"):
+    elif preview.get("is_swamped") and not (preview.get("evaluation") or {}).get("is_reserved"):
         text = "noise would swamp the whole result, so nothing was asked"
         raise ControlError("result_swamped", f"{text}: to ask anyway, add --allow-swamped")
     if sys.stdin.isatty() and not a.yes:
@@ -55,7 +72,7 @@ def _ask(client: Any, a: argparse.Namespace) -> None:
         sys.stderr.flush()
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             raise ControlError("not_confirmed", "nothing was asked")
-    question = client.post("/questions", body)
+    question = client.post(path, body)
     _report(a, question if a.no_wait else _wait(client, question))
 
 
@@ -126,14 +143,16 @@ def _report(a: argparse.Namespace, question: Row) -> None:
         print_json(question)
     else:
         _say(sys.stdout, _status(question | {"problem": ""} if has_failed else question))
-        _say(sys.stdout, f"{question['file']} in {words.audience(question)}", words.cost(question))
+        _say(sys.stdout, _topic(question), words.cost(question))
         _say(sys.stdout, *(f"{n:,} refused: {why}" for why, n in question["refusals"].items()))
         if state == "done":
-            _show_result(question)
+            (_show_metric if question.get("evaluation") else _show_result)(question)
     if has_failed:
         why = question["problem"] or "it was cancelled"
         raise ControlError(f"question_{state}", f"{name} has no result: {printable(why)}")
     if a.plot is not None:
+        if question.get("evaluation"):
+            raise SettingsError(f"--plot draws histograms, and {name} is an evaluation")
         if state != "done":
             raise ControlError("question_open", f"{name} has no result to plot yet: add --wait")
         try:
@@ -142,8 +161,35 @@ def _report(a: argparse.Namespace, question: Row) -> None:
             raise StoreError(f"cannot write {a.plot}: {error}") from error
 
 
+def _topic(question: Row) -> str:
+    what = evaluation_text.subject(question) if question.get("evaluation") else question["file"]
+    return f"{what} in {words.audience(question)}"
+
+
+def _listed(question: Row) -> Row:
+    asked = question.get("evaluation")
+    file = f"version {asked['version']} of {asked['job']}" if asked else question["file"]
+    epsilon = float(f"{question['epsilon']:.4g}") or "no noise"
+    names = [column["name"] for column in question["columns"]]
+    return question | {"file": file, "columns": names} | ({"epsilon": epsilon} if asked else {})
+
+
+def _show_metric(question: Row) -> None:
+    figures = question["evaluation"]["result"]
+    mean = f"{figures['name']} {evaluation_text.value(figures)}"
+    _say(sys.stdout, "", f"{mean} ({evaluation_text.basis(figures)})")
+    _say(sys.stdout, *(f"warning: {text}" for text in evaluation_text.warnings(figures)))
+    _say(sys.stdout, "", evaluation_text.terms(question), evaluation_text.CAVEATS)
+
+
 def _show_preview(preview: Row, stream: TextIO) -> None:
-    _say(stream, f"{preview['file']} in {words.audience(preview)}", words.cost(preview))
+    _say(stream, _topic(preview), words.cost(preview))
+    if asked := preview.get("evaluation"):
+        error = evaluation_text.expected(asked["expected"])
+        _say(stream, evaluation_text.terms(preview))
+        _say(stream, f"Expected error with {preview['enough']:,} answers: {error}")
+        _say(stream, evaluation_text.ASSUMPTION)
+        return
     _say(stream, f"Expected errors with {preview['enough']:,} answers:")
     for column in preview["expected"]:
         errors = ", ".join(f"{name} {text}" for name, text in words.expected(column).items())
@@ -196,6 +242,40 @@ def _column(text: str) -> Row:
         raise argparse.ArgumentTypeError(str(error)) from error
 
 
+def _bounds(text: str) -> list[float]:
+    try:
+        return evaluation_text.read_bounds(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
+
+
+BOUNDS = argument(
+    "--bounds",
+    type=_bounds,
+    metavar="LOW:HIGH",
+    help="a private evaluation clamps each vehicle's metric to these; as --bounds=-1:1 if negative",
+)
+AUDIENCE = (
+    argument(
+        "--label",
+        dest="labels",
+        action=KeyValues,
+        default={},
+        metavar="KEY=VALUE",
+        help="only vehicles with this label",
+    ),
+    argument("--sample", type=int, metavar="N", help="ask N vehicles at random (16384)"),
+    argument("--enough", type=int, metavar="N", help="close at N answers (all)"),
+)
+ASKING = (
+    argument("--name", help="the question's name (a random one)"),
+    argument("--dry-run", action="store_true", help="show the expected errors; ask nobody"),
+    argument(
+        "--allow-swamped", action="store_true", help="ask even if noise swamps the whole result"
+    ),
+    argument("--yes", action="store_true", help="do not ask for confirmation in a terminal"),
+    argument("--no-wait", action="store_true", help="return once the question is asked"),
+)
 NAME = argument("name", help="the question's name")
 PLOT = argument("--plot", type=Path, metavar="FILE.svg", help="also draw the result there")
 QUESTION_COMMANDS = (
@@ -220,33 +300,36 @@ QUESTION_COMMANDS = (
         argument("--bins", type=int, metavar="N", help="of each histogram (10)"),
         argument("--rows-cap", type=int, metavar="N", help="rows counted in one vehicle (1000)"),
         argument("--key-holder", metavar="NAME", help="unset: the cloud's own, which is trusted"),
-        argument(
-            "--label",
-            dest="labels",
-            action=KeyValues,
-            default={},
-            metavar="KEY=VALUE",
-            help="only vehicles with this label",
-        ),
-        argument("--sample", type=int, metavar="N", help="ask N vehicles at random (16384)"),
-        argument("--enough", type=int, metavar="N", help="close at N answers (all)"),
+        *AUDIENCE,
         argument("--vehicles-min", type=int, metavar="N", help="fewer give no result (20)"),
         argument("--hours", type=float, help="how long it stays open at most (24)"),
-        argument("--name", help="the question's name (a random one)"),
-        argument("--dry-run", action="store_true", help="show the expected errors; ask nobody"),
-        argument(
-            "--allow-swamped", action="store_true", help="ask even if noise swamps the whole result"
-        ),
-        argument("--yes", action="store_true", help="do not ask for confirmation in a terminal"),
-        argument("--no-wait", action="store_true", help="return once the question is asked"),
+        *ASKING,
         PLOT,
+    ),
+    command(
+        "version evaluate",
+        "have the vehicles evaluate a private job's version",
+        _evaluate,
+        argument("job", help="the job's name"),
+        argument("version", type=int, nargs="?", help="the version (the newest)"),
+        argument("--metric", help="which of the task's metrics (the headline)"),
+        BOUNDS,
+        argument(
+            "--epsilon",
+            type=float,
+            help="what each vehicle spends, beyond the job's ε (the job's reserve)",
+        ),
+        argument("--seconds", type=float, help="the fixed time of each answer (the job's, or 60)"),
+        *AUDIENCE,
+        argument("--hours", type=float, help="how long it stays open at most (72)"),
+        *ASKING,
     ),
     listing(
         "question list",
-        "list the questions of stats, newest first",
+        "list the questions of stats and version evaluate, newest first",
         "/questions",
         "name state file columns epsilon key_holder answered refused sampled closes_at",
-        readable=lambda row: row | {"columns": [column["name"] for column in row["columns"]]},
+        readable=_listed,
     ),
     command(
         "question show",

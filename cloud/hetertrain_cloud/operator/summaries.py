@@ -73,7 +73,8 @@ def _job_figures(job: Row) -> Iterator[Line]:
         text = figure_text.figures(None, on_nodes, headline) or "no metrics"
         yield "On nodes", f"version {on_nodes['version']}: {text}"
     if candidate := job.get("candidate"):
-        yield "Candidate", f"version {candidate['version']}: {figure_text.waiting(candidate)}"
+        label = "Evaluating" if candidate.get("question") else "Candidate"
+        yield label, f"version {candidate['version']}: {figure_text.waiting(candidate)}"
 
 
 def _job_step(job: Row) -> str:
@@ -84,6 +85,8 @@ def _job_step(job: Row) -> str:
     if job["best"] and job["wanted"] != "paused" and state != "starting":
         may_be_released = job["best"] in job["promoted"]
         return f"release list --job {name}" if may_be_released else f"release create {name}"
+    if question := (job.get("candidate") or {}).get("question"):
+        return f"question show {question} --wait"
     if job["wanted"] != "running":
         return f"job start {name}"
     if state == "completed":

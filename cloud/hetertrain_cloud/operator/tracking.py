@@ -350,6 +350,8 @@ def _figures(row: Row) -> dict[str, float]:
     if not row.get("is_complete", True):
         return {}
     counts = {f"hetertrain/{name}": row.get(name) for name in ("nodes", "examples")}
+    for name, ends in row.get("intervals", {}).items():
+        counts |= {f"{name}/low": ends[0], f"{name}/high": ends[1]}
     return {name: value for name, value in (row["metrics"] | counts).items() if value is not None}
 
 

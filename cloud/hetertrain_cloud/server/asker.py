@@ -20,7 +20,7 @@ from hetertrain.core.frames import Message, pack
 from hetertrain.core.messages import NodeState
 from hetertrain.errors import FrameError
 from hetertrain.logging import get_logger
-from hetertrain.privacy.statistics import read_definition
+from hetertrain.privacy.evaluation import Evaluation
 from hetertrain.wire import questions as wire
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
@@ -28,6 +28,7 @@ from hetertrain.wire.signing import Check, Sign, check_signature, signed
 from hetertrain_cloud.control.live import REPORT_SECONDS_MAX
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions import replies
+from hetertrain_cloud.control.questions.last_versions import LastVersions
 from hetertrain_cloud.control.questions.opening import ACTOR, Opener
 from hetertrain_cloud.control.questions.rules import shuffled
 from hetertrain_cloud.control.questions.tables import Addressee, Question
@@ -69,7 +70,7 @@ class Asker:
         """By a question's instance: the vehicles that have yet to reply, in random order."""
         self._term: int | None = None
         self._stopping = threading.Event()
-        self._opener = Opener(plane)
+        self._opener, self._last_versions = Opener(plane), LastVersions(plane)
 
     def hear(self, topic: str, message: Message) -> bool:
         """Take what comes on a log topic; False: it is about something else."""
@@ -110,12 +111,14 @@ class Asker:
         term = self._plane.leadership.term
         if term != self._term:
             self._term, self._waiting, self._opener = term, {}, Opener(self._plane)
+            self._last_versions = LastVersions(self._plane)
         if term is None:
             return
         with self._plane.leadership.fenced(term):
             self._take_replies()
             self._opener.tick()
             self._ask_all()
+            self._last_versions.tick()
 
     def _take_replies(self) -> None:
         by_question: defaultdict[str, list[wire.Reply]] = defaultdict(list)
@@ -156,23 +159,26 @@ class Asker:
 
     def _ask(self, question: Question, waiting: dict[str, Attempt | None]) -> None:
         now, due, num_busy = self._live.clock(), [], 0
+        definition, least, most = question.definition, REPEAT_SECONDS, REPEAT_SECONDS_MAX
+        if isinstance(definition, Evaluation):
+            least, most = least + definition.seconds, wire.EVALUATION_REPEAT_SECONDS
         for node, route in zip(waiting, self._routes(list(waiting), now), strict=True):
             attempt = waiting[node]
             if attempt is not None and attempt.route != route:
                 attempt = waiting[node] = None
             if attempt is not None and now < attempt.at + attempt.patience_seconds:
-                num_busy += now < attempt.at + REPEAT_SECONDS
+                num_busy += now < attempt.at + least
             elif route:
-                patience = REPEAT_SECONDS if attempt is None else 4 * attempt.patience_seconds
-                due.append((node, Attempt(now, route, min(patience, REPEAT_SECONDS_MAX))))
+                patience = least if attempt is None else 4 * attempt.patience_seconds
+                due.append((node, Attempt(now, route, min(patience, most))))
         # An answer beyond ``enough`` may come too late, and its ε would be spent for nothing.
         room = math.ceil(1.1 * question.enough) - question.answered - num_busy
         due.sort(key=lambda each: each[1].patience_seconds)
         assert question.plan is not None, "it is open"
-        definition = read_definition(question.asked).encode()
+        encoded = definition.encode()
         for node, attempt in due[: max(0, min(room, ASKED_PER_LOOK))]:
             asked = wire.Question(
-                node=node, name=question.name, definition=definition, plan=question.plan
+                node=node, name=question.name, definition=encoded, plan=question.plan
             )
             frame = pack(signed(asked, "", "", self._sign))
             self._publish((Outgoing(topics.inbox(attempt.route), frame),))

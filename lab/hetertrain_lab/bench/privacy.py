@@ -97,7 +97,7 @@ def run_one(job: Job, seed: int) -> tuple[Job, Outcome]:
     vehicles, epsilon, kind = job
     task = FleetTask(TASK, {}, seed, {})
     trainers = [task.trainer(node) for node in Learning(task=TASK).nodes(vehicles, seed)]
-    options = PrivacyOptions(epsilon=epsilon, vehicles=vehicles, noise=kind)
+    options = PrivacyOptions(epsilon=epsilon, vehicles=vehicles, noise=kind).for_new_job()
     fleet = PrivateFleet(task, trainers, options, simulated_noise(seed), seed)
     *_, last = fleet.run()
     metrics = task.in_cloud(last).metrics

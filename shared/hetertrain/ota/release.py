@@ -145,6 +145,14 @@ class Basis(BaseModel):
     text: str
 
 
+class NoisyBasis(Basis):
+    """Of a private evaluation, whose ``nodes`` is a noisy count. Older agents skip these fields."""
+
+    interval: tuple[float, float] = Field(description="the metric's 95 % confidence interval")
+    bounds: tuple[float, float] = Field(description="each vehicle's value was clamped to these")
+    is_swamped: bool = Field(description="the noise is too large for the metric to be of use")
+
+
 class Manifest(BaseModel):
     """What a release is, as ``manifest.json`` in its folder says it. The publisher has signed these
     bytes, and with them all files.
@@ -168,7 +176,7 @@ class Manifest(BaseModel):
     metrics: Metrics = Field(
         default_factory=dict, description="of exactly this model, on held-out data"
     )
-    basis: dict[str, Basis] = Field(default_factory=dict, description="by metric")
+    basis: dict[str, NoisyBasis | Basis] = Field(default_factory=dict, description="by metric")
     headline: dict[str, str] | None = Field(None, description="its name, and direction")
     caveat: str = Field("", description="why there are no metrics, or approximate ones")
     parameters: dict[str, bool | int | float | str] = Field(

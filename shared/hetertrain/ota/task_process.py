@@ -60,6 +60,8 @@ class Tried:
     parameters: dict[str, Any] | None
     """JSON Schema of its ``Parameters``; None: it has none."""
     warnings: tuple[str, ...] = ()
+    metrics: tuple[str, ...] | None = None
+    """Those that ``evaluate`` returns for the sample; None: there was no sample."""
 
 
 def try_task(
@@ -90,7 +92,8 @@ def try_task(
         private_origin=private_origin,
         parameters=dict(parameters),
     )
-    return Tried(str(answer["task"]), answer["parameters"], tuple(answer["warnings"]))
+    metrics = None if answer["metrics"] is None else tuple(answer["metrics"])
+    return Tried(str(answer["task"]), answer["parameters"], tuple(answer["warnings"]), metrics)
 
 
 def examine_task(sandbox: Sandbox | None, task: str, parameters: Mapping[str, Any]) -> Suitability:
@@ -215,11 +218,18 @@ def _try(asked: dict[str, Any]) -> dict[str, Any]:
         metadata[SUITABILITY_KEY] = replace(found, origin=origin).to_json()
     write_initial(scratch / INITIAL_MODEL, layout, sent, metadata)
     warnings = [_personal(names)] if (names := personal_of(task, model)) else []
+    metrics = None
     if node is not None:
         _train(task, model, node)
-        warnings += _check_headline(task, model, node)
+        metrics, _ = evaluate(task, model, node)
+        warnings += _check_headline(task, metrics, node)
     name = f"{task_class.__module__}:{task_class.__name__}"
-    return {"task": name, "parameters": schema_of(task_class), "warnings": warnings}
+    return {
+        "task": name,
+        "parameters": schema_of(task_class),
+        "warnings": warnings,
+        "metrics": None if metrics is None else list(metrics),
+    }
 
 
 def start_warm(task: Task, model: Any, layout: ParameterLayout, file: Path) -> None:
@@ -260,9 +270,8 @@ def _train(task: Task, model: Any, node: Node) -> None:
         task.local_step(model, optimizer, cycle(batches), Step(number=number, version=0))
 
 
-def _check_headline(task: Task, model: Any, node: Node) -> list[str]:
-    """Evaluate on the sample; return warnings."""
-    metrics, _ = evaluate(task, model, node)
+def _check_headline(task: Task, metrics: dict[str, float], node: Node) -> list[str]:
+    """Return warnings about the sample's metrics."""
     name = task.headline_metric
     if metrics and name is not None and name not in metrics:
         raise TaskError(f"headline_metric is {name!r}, but evaluate returns {', '.join(metrics)}")

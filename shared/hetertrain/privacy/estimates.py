@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from pydantic import Field
 
+from hetertrain.privacy.evaluation import CLIP
 from hetertrain.privacy.plan import LEVELS
 from hetertrain.privacy.records import Record
 from hetertrain.privacy.statistics import HEAD, Column, Definition
@@ -51,6 +52,17 @@ class ColumnFigures(Record):
     mean: Figure
     std: Figure = Field(description="the standard deviation, within and between vehicles")
     histogram: tuple[Bin, ...]
+
+
+class MetricFigures(Record):
+    """A model's metric over a fleet. Values are clamped, and vehicles weigh equally."""
+
+    name: str
+    low: float
+    high: float
+    answers: int
+    vehicles: Figure = Field(description="those of them that had a value")
+    mean: Figure
 
 
 class ExpectedError(Record):
@@ -100,6 +112,30 @@ def expected_errors(
 def is_wholly_swamped(expected: Sequence[ExpectedError]) -> bool:
     """Tell whether a result would say nothing about the values of any column."""
     return all({"mean", "std", "share"} <= set(column.swamped) for column in expected)
+
+
+def estimate_metric(
+    metric: Column, total: Sequence[float], answers: int, noise_deviation: float
+) -> MetricFigures:
+    """Return a metric's figures, from the noisy sum of so many ``answers`` to an evaluation."""
+    count, first = map(float, total)
+    margin = Z * noise_deviation + answers * CLIP / LEVELS
+    mean = _within(_ratio(first, count, margin), -1.0, 1.0)
+    if mean[0] is None and count + margin >= answers:
+        # A fleet so small that the noise hides whether none or all had a value: assume all.
+        mean = min(max(first / answers, -1.0), 1.0), -1.0, 1.0
+    half = (metric.high - metric.low) / 2
+    return MetricFigures(
+        **dict(metric),
+        answers=answers,
+        vehicles=_count(count, margin, answers, 1),
+        mean=_figure(mean, half, metric.low + half, is_swamped=mean[2] - mean[1] > 1),
+    )
+
+
+def expected_metric(metric: Column, answers: int, noise_deviation: float) -> MetricFigures:
+    """Return the figures to expect if all have a value, whose mean is at a quarter of the range."""
+    return estimate_metric(metric, [answers, -0.5 * answers], answers, noise_deviation)
 
 
 def _column(

@@ -14,10 +14,13 @@ from pydantic import Field
 from hetertrain.core.frames import Message, message
 from hetertrain.core.messages import Certificate, Digest, Name, Signature, Text
 
+EVALUATION_REPEAT_SECONDS = 3600.0
+"""An open evaluation is repeated so often at least, and a vehicle forgets one that is not."""
+
 
 @message(70)
 class Question(Message):
-    """Asks a vehicle for a masked summary of a table; the control plane signs it."""
+    """Asks a vehicle about a table or a model; the control plane signs it."""
 
     node: Name
     name: Name

@@ -17,8 +17,7 @@ from hetertrain_cloud.console.charts import (
     Plot,
     bars,
     by_metric,
-    initial,
-    lines,
+    metric_curve,
     titled,
 )
 from hetertrain_cloud.console.elements import Region, card, empty, facts, link, stats, tag
@@ -44,9 +43,8 @@ CURVE_POINTS = 500
 CURVE_SECONDS = 6.0
 LAGS_SHOWN = 12
 UNEVALUATED = (
-    "No measurement",
-    "Vehicles send no metrics in a private job. Only a task that is installed in the cloud, with "
-    "data there, is evaluated.",
+    "No measurement yet",
+    "Vehicles evaluate a private job's last version, and any other on request: see its page.",
 )
 ON_NODES = (
     Column("Metric", "title"),
@@ -69,7 +67,7 @@ def node_rows(job: Mapping[str, Any]) -> list[dict[str, Any]]:
                 "title": evaluations.metric_title(name, headline),
                 "version": evaluation["version"],
                 "mean": evaluations.headline_cell(name, None, evaluation),
-                "range": " to ".join(ends),
+                "range": "not disclosed" if figure.get("private") else " to ".join(ends),
             }
         )
     return rows
@@ -148,8 +146,7 @@ class Curves:
 
     def _redraw(self, _: str = "") -> None:
         metric, across = self._metric.value, self._across.value
-        points = by_metric(self._rows, across).get(metric)
-        chart = lines({metric: points}, across, initial(self._rows, metric)) if points else {}
+        chart = metric_curve(self._rows, metric, across)
         self._plot.draw(f"{words.plain(metric)} of {self._name}", chart)
         note = evaluations.curve_note(self._rows, self.job["newest_evaluation"])
         self._note.show(note if metric == self._first else "")

@@ -12,8 +12,7 @@ from hetertrain_cloud.console.charts import (
     UNMEASURED,
     Plot,
     by_metric,
-    initial,
-    lines,
+    metric_curve,
     online_over,
 )
 from hetertrain_cloud.console.elements import Region, card, empty, icon, link, stats, tag
@@ -89,7 +88,7 @@ class JobCard:
         if name := next(iter(figure_text.ordered(curves, self._headline)), ""):
             self._metric.show(evaluations.metric_title(name, self._headline))
             label = f"{words.plain(name)} of {self._name} over time"
-            self._plot.draw(label, lines({name: curves[name]}, TIME, initial(rows, name)))
+            self._plot.draw(label, metric_curve(rows, name, TIME))
 
 
 def show_fleet(counts: Mapping[str, Any]) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from hetertrain_cloud import question_text
+from hetertrain_cloud import evaluation_text, question_text
 from hetertrain_cloud.console import forms, words
 from hetertrain_cloud.console.elements import (
     Copy,
@@ -16,6 +16,7 @@ from hetertrain_cloud.console.elements import (
     callout,
     card,
     facts,
+    link,
     pill,
     shares,
     stats,
@@ -28,11 +29,14 @@ from hetertrain_cloud.question_text import UNFINISHED, Json
 
 TONES: dict[str, Tone] = {"done": "good", "failed": "bad", "cancelled": "quiet"}
 NUMBERS = {"epsilon": float, "hours": float, "bins": int, "rows_cap": int, "enough": int}
-NUMBERS |= {"vehicles_min": int}
+NUMBERS |= {"vehicles_min": int, "seconds": float}
 ABOUT = {
     "terms_invalid": "epsilon",
     "key_holder_unknown": "key_holder",
     "question_exists": "name",
+    "no_reserve": "epsilon",
+    "metric_unknown": "metric",
+    "bounds_unknown": "bounds",
 }
 """Refusals that are about one field."""
 
@@ -40,7 +44,9 @@ ABOUT = {
 def _name(question: Json) -> dict[str, str]:
     names = ", ".join(column["name"] for column in question["columns"])
     where = to(f"/questions/{question['name']}")
-    return {"text": question["name"], "href": where, "note": f"{question['file']}: {names}"}
+    is_table = not question["evaluation"]
+    note = f"{question['file']}: {names}" if is_table else evaluation_text.subject(question)
+    return {"text": question["name"], "href": where, "note": note}
 
 
 def _state(question: Json) -> dict[str, str]:
@@ -52,7 +58,9 @@ COLUMNS = (
     Column("Question", _name, "link"),
     Column("State", _state, "pill"),
     Column("Replies", question_text.progress),
-    Column("ε", lambda question: f"{question['epsilon']:g}"),
+    Column(
+        "ε", lambda question: f"{question['epsilon']:.4g}" if question["epsilon"] else "no noise"
+    ),
     Column("Key holder", "key_holder", phone=False),
     Column("Asked", "created_at", "ago"),
 )
@@ -110,21 +118,50 @@ def new_question(view: View) -> None:
             "name": Field("Name", hint="Empty: a random one."),
         }
 
+    _review(view, dialog, fields, "/question-previews", "/questions")
+
+
+def new_evaluation(view: View, job: str, version: int) -> None:
+    """Ask how to evaluate a private job's version."""
+    number: dict[str, Any] = {"kind": "number", "step": "any"}
+    title = f"Evaluate version {version:,} in the vehicles"
+    with Dialog(view, title, is_wide=True) as dialog, tag("div", "", "form"):
+        fields = {
+            "metric": Field("Metric", hint="Empty: the job's headline metric."),
+            "bounds": Field("Bounds", example="0:5", hint="LOW:HIGH. Empty: the job's."),
+            "epsilon": Field("ε", hint="It adds to the job's. Empty: the job's reserve.", **number),
+            "seconds": Field("Seconds for each answer", hint="Empty: the job's.", **number),
+            "hours": Field("Hours open, at most", "72", **number),
+            "enough": Field("Answers that are enough", hint="Empty: wait for all.", **number),
+            "labels": Field(
+                "Labels, one per line", kind="textarea", hint="KEY=VALUE. Empty: all vehicles."
+            ),
+        }
+    path = f"/jobs/{job}/versions/{version}"
+    _review(view, dialog, fields, f"{path}/evaluation-previews", f"{path}/evaluations")
+
+
+def _review(
+    view: View, dialog: Dialog, fields: dict[str, Field], preview_path: str, path: str
+) -> None:
+    """End a dialog with the button that shows the expected errors, and then asks."""
+
     async def review() -> None:
         if (body := _read(fields)) is None:
             return
-        request = ("POST", "/question-previews")
+        request = ("POST", preview_path)
         if (preview := await forms.send(view, fields, request, body, about=ABOUT)) is None:
             return
         with Dialog(view, "Expected errors", is_wide=True) as confirmation:
-            tag("p", f"{preview['file']} in {question_text.audience(preview)}.")
+            what = evaluation_text.subject(preview) if preview["evaluation"] else preview["file"]
+            tag("p", f"{what} in {question_text.audience(preview)}.")
             tag("p", f"{question_text.cost(preview)}.")
             _expected(preview)
 
         async def ask() -> None:
             confirmation.close()
             asked = body | {"allow_swamped": preview["is_swamped"]}
-            if made := await forms.send(view, fields, ("POST", "/questions"), asked, about=ABOUT):
+            if made := await forms.send(view, fields, ("POST", path), asked, about=ABOUT):
                 view.go(f"/questions/{made['name']}")
 
         confirmation.buttons(f"Ask{' anyway' if preview['is_swamped'] else ''}, and spend ε", ask)
@@ -143,6 +180,8 @@ def _read(fields: dict[str, Field]) -> dict[str, Any] | None:
                 body[name] = [question_text.read_column(line) for line in lines]
             elif name == "labels":
                 body[name] = words.read_labels(text)
+            elif text and name == "bounds":
+                body[name] = evaluation_text.read_bounds(text)
             elif text:
                 body[name] = NUMBERS.get(name, str)(text)
         except ValueError as error:
@@ -154,6 +193,14 @@ def _read(fields: dict[str, Field]) -> dict[str, Any] | None:
 
 
 def _expected(question: Json) -> None:
+    if asked := question["evaluation"]:
+        if question["is_swamped"]:
+            callout("Noise will swamp the result.", "It takes more vehicles or ε.", "warning")
+        tag("p", evaluation_text.terms(question))
+        error = evaluation_text.expected(asked["expected"])
+        facts({f"Error with {question['enough']:,} answers": error})
+        tag("p", evaluation_text.ASSUMPTION, "note")
+        return
     if any(column["swamped"] for column in question["expected"]):
         advice = "Raise ε, or ask more vehicles about fewer columns."
         what = "the whole result" if question["is_swamped"] else "some figures"
@@ -206,7 +253,10 @@ def _question(question: Json) -> None:
         callout(title, words.sentence(question["problem"]), TONES.get(state, "warning"))
     for column in question["result"] or ():
         _column(question, column)
-    if state == "done":
+    asked = question["evaluation"]
+    if asked and asked["result"]:
+        _metric(question, asked["result"])
+    elif state == "done":
         tag("p", question_text.caveats(question), "note")
     with card("The question"):
         _replies(question)
@@ -214,6 +264,7 @@ def _question(question: Json) -> None:
             {
                 "State": lambda: pill(state, TONES.get(state, "busy")),
                 "File": question["file"],
+                "Evaluates": asked and partial(_subject_link, question),
                 "Vehicles": question_text.audience(question),
                 "Privacy": question_text.cost(question),
                 "Asked": f"{question['created_at']} by {question['created_by']}",
@@ -222,12 +273,25 @@ def _question(question: Json) -> None:
         )
         for reason, count in question["refusals"].items():
             tag("p", f"{count:,} refused: {reason}", "note")
-        if state == "done":
+        if state == "done" and not asked:
             command = f"hetertrain job create JOB --task task.py --scaling {question['name']}"
             Copy("To standardise a task's inputs", command)
     if state in UNFINISHED:
         with card("Expected errors", "stack"):
             _expected(question)
+
+
+def _subject_link(question: Json) -> None:
+    asked = question["evaluation"]
+    link(evaluation_text.subject(question), to(f"/jobs/{asked['job']}/versions/{asked['version']}"))
+
+
+def _metric(question: Json, figures: Json) -> None:
+    with card(evaluation_text.subject(question)), tag("div", "", "stack"):
+        for warning in evaluation_text.warnings(figures):
+            callout(words.sentence(warning), tone="warning")
+        stats([(figures["name"], evaluation_text.value(figures), evaluation_text.basis(figures))])
+        tag("p", f"{evaluation_text.CAVEATS} {evaluation_text.terms(question)}", "note")
 
 
 def _replies(question: Json) -> None:

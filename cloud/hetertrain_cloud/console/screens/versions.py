@@ -25,6 +25,7 @@ from hetertrain_cloud.console.elements import (
 from hetertrain_cloud.console.list_screen import ROWS, Action, Column, List, Table, buttons
 from hetertrain_cloud.console.screens.jobs import job_tabs, rollback_of, state_pill
 from hetertrain_cloud.console.screens.nodes import node_cell
+from hetertrain_cloud.console.screens.questions import new_evaluation
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 
 Version = Mapping[str, Any]
@@ -101,6 +102,12 @@ class VersionActions:
     def all(self) -> list[Action]:
         """Return the actions."""
         found = [Action("Download", self._download, lambda version: version["is_kept"])]
+        if self._view.may("jobs:write"):
+            found.append(
+                Action(
+                    "Evaluate", self._evaluate, lambda v: v["is_kept"] and bool(v.get("privacy"))
+                )
+            )
         if self._view.may("versions:write"):
             found += [
                 Action(
@@ -129,6 +136,9 @@ class VersionActions:
     async def _download(self, version: Version) -> None:
         if await self._has_model(version):
             self._view.download(self._path(version, "model"))
+
+    def _evaluate(self, version: Version) -> None:
+        new_evaluation(self._view, self._job, version["version"])
 
     async def _keep(self, version: Version) -> None:
         request = self._view.api.send("POST", self._path(version, "promote"))
@@ -238,6 +248,20 @@ RESULTS = (
     Column("Examples", "examples", "number"),
     Column("Problem", "problem"),
 )
+PRIVATE_RESULTS = (
+    Column(
+        "Question",
+        lambda each: {"text": each["question"], "href": to(f"/questions/{each['question']}")},
+        "link",
+    ),
+    Column("Asked of", "node"),
+    Column(
+        "Metric",
+        lambda each: {"text": figure_text.listed(each["metrics"]), "note": each["basis"] or ""},
+        "link",
+    ),
+    Column("Problem", "problem"),
+)
 CONTRIBUTIONS = (
     Column("Node", lambda each: node_cell(each["node"]), "link"),
     Column("Share of the version", share, "bar"),
@@ -262,13 +286,14 @@ def show_quality(shown: Mapping[str, Any]) -> None:
 class NodeResults:
     """The cards with a version's results on the nodes' data, which late answers change."""
 
-    def __init__(self, view: View, path: str) -> None:
+    def __init__(self, view: View, path: str, *, is_private: bool = False) -> None:
         self._view, self._path = view, path
         with card("On the nodes' own data, by label", "card-flush") as self._by_label:
             self._groups = Table("By label", GROUPS, key="label")
-        with card("On the nodes' own data, by node", "card-flush") as self._by_node:
+        by, shown = ("question", PRIVATE_RESULTS) if is_private else ("node", RESULTS)
+        with card(f"On the nodes' own data, by {by}", "card-flush") as self._by_node:
             self._results = List(
-                view, "By node", self._read, RESULTS, key="node", nothing=("No result",)
+                view, f"By {by}", self._read, shown, key=by, nothing=("No result",)
             )
         self._counted: object = self
 
@@ -350,7 +375,7 @@ async def build_one(view: View) -> None:
     beside = Region(show_neighbours, "row")
     with card():
         quality = Region(show_quality, "stack")
-    results = NodeResults(view, f"{versions}/{number}")
+    results = NodeResults(view, f"{versions}/{number}", is_private=bool(version["privacy"]))
     with tag("div", "", "grid"):
         with card("Where it comes from"):
             facts(origin(name, version))

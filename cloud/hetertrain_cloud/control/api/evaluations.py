@@ -7,8 +7,11 @@ from typing import Literal
 from pydantic import Field
 
 from hetertrain.core.evaluation import NAMED_MAX
+from hetertrain.privacy.estimates import MetricFigures
+from hetertrain_cloud import evaluation_text
 from hetertrain_cloud.control.divergence import Diverging
 from hetertrain_cloud.control.fields import Body
+from hetertrain_cloud.control.questions.job_results import PrivateRecord
 from hetertrain_cloud.store.evaluation_record import Record
 
 
@@ -28,6 +31,11 @@ class FigureShown(Body):
     nodes: int
     examples: int = Field(description="0: the task does not say")
     basis: str = Field(description="the same in words", examples=["2 of 3 nodes, 410 examples"])
+    private: MetricFigures | None = Field(
+        None,
+        description="of a private evaluation, with 95 % intervals. Then vehicles weigh equally, "
+        "`least` and `most` are the bounds, and `nodes` is a noisy count",
+    )
 
 
 class EvaluationShown(Body):
@@ -49,6 +57,7 @@ class EvaluationShown(Body):
         description=f"why, for the first {NAMED_MAX}", examples=[{"car-7": "auc is nan"}]
     )
     approximate: int = Field(description="older agents, which evaluated their own copy")
+    question: str | None = Field(None, description="of a private evaluation; else null")
 
 
 class CauseShown(Body):
@@ -103,7 +112,11 @@ def evaluation_shown(record: Record | None) -> EvaluationShown | None:
     for name, figure in summary.figures.items():
         counted = f", {figure.examples:,} examples" if figure.examples else ""
         basis = summary.basis(name) if record.source == "nodes" else f"the cloud's data{counted}"
-        figures[name] = FigureShown.of(figure, basis=basis)
+        private = record.estimates[name] if isinstance(record, PrivateRecord) else None
+        if private is not None:
+            basis = evaluation_text.basis(private.model_dump())
+        figures[name] = FigureShown.of(figure, basis=basis, private=private)
     same = ("is_held_out", "answered", "num_problems", "problems", "approximate")
     more = {name: getattr(summary, name) for name in same}
+    more["question"] = record.question if isinstance(record, PrivateRecord) else None
     return EvaluationShown.of(record, figures=figures, absent=list(record.absent), **more)

@@ -37,7 +37,6 @@ from hetertrain_cloud.control.divergence import diverging
 from hetertrain_cloud.control.fields import Body, Name, like
 from hetertrain_cloud.control.fleet import most, position_of
 from hetertrain_cloud.control.job_state import job_state
-from hetertrain_cloud.control.models import best
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.parameters import check_parameters, schema_of
 from hetertrain_cloud.control.plane import ControlPlane
@@ -48,6 +47,7 @@ from hetertrain_cloud.control.private_jobs import (
     privacy_warnings,
 )
 from hetertrain_cloud.control.problems import ProblemError
+from hetertrain_cloud.control.questions.job_results import JobResults, PrivateRecord
 from hetertrain_cloud.control.strategies import check_strategy
 from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.options import StopRule
@@ -55,7 +55,6 @@ from hetertrain_cloud.refusal_help import explanation
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.privacy_record import plan_of
-from hetertrain_cloud.store.privacy_record import privacy_of as costs_of
 from hetertrain_cloud.suitability import examine_job
 
 RATE_SECONDS, RATE_SECONDS_MIN = 3600.0, 5.0
@@ -105,6 +104,11 @@ class Measurement(Body):
     nodes: int | None = Field(description="that the first metric rests on; null: not recorded")
     examples: int | None = Field(description="that it rests on; null: not recorded")
     is_open: bool = Field(description="nodes are still asked, so the metrics may change")
+    intervals: dict[str, list[float]] = Field(
+        {},
+        description="by metric of a private evaluation, its 95 % interval",
+        examples=[{"r2": [0.91, 0.95]}],
+    )
 
 
 class JobLive(Body):
@@ -467,24 +471,18 @@ def _reason(code: str, count: int) -> ReasonShown:
 
 def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     """Describe a job as it is now."""
-    census, history = plane.fleet.census(plane.now()), plane.history(job.name)
+    census, history = plane.fleet.census(plane.now()), JobResults(plane, job)
     nodes = census.job(job.name)
     standing = job_state(plane, job, census)
     code, text = standing.waiting
     newest = next(iter(measurements(history, history.metrics(1))), None)
-    status, top, headline = (
-        plane.live.status(job.name),
-        best(plane.models(job.name)),
-        history.headline(),
-    )
+    status, top, headline = plane.live.status(job.name), history.best(), history.headline()
     versions = (-1 if top is None else top, -1 if newest is None else newest.version)
     of_best, of_newest = map(history.evaluations(versions).get, versions)
     rounds = history.newest_evaluations("nodes", 3)
     on_nodes = next((each for each in rounds if each.is_complete), None)
     version, num_eligible = history.newest(), census.num_eligible(job)
-    cost = None
-    if version is not None and job.specification.get("privacy") is not None:
-        cost = costs_of(history, [version]).get(version)
+    cost = None if version is None else history.costs([version]).get(version)
     return JobShown.of(
         job,
         state=standing.state,
@@ -502,6 +500,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         warnings=[
             *filter(None, (standing.problem, standing.loss)),
             *(() if version else privacy_warnings(job, num_eligible, plane.key_holders)),
+            *history.warnings(),
             *_pending(job, history),
             *_warnings(job, headline, of_newest),
         ],
@@ -570,6 +569,7 @@ def measurements(history: JobHistory, rows: list[dict[str, Any]]) -> list[Measur
 
 def _measurement(row: dict[str, Any], record: Record | None) -> Measurement:
     first = None if record is None else next(iter(record.summary.figures.values()), None)
+    noisy = record.estimates.items() if isinstance(record, PrivateRecord) else ()
     return Measurement(
         version=row["version"],
         at=time_of(row["at"]),
@@ -579,6 +579,7 @@ def _measurement(row: dict[str, Any], record: Record | None) -> Measurement:
         nodes=None if first is None else first.nodes,
         examples=None if first is None else first.examples or None,
         is_open=record is not None and record.is_open,
+        intervals={n: [each.mean.low, each.mean.high] for n, each in noisy if n in row["metrics"]},
     )
 
 

@@ -1,4 +1,4 @@
-"""Fleet statistics: questions and their results. The rights are those of jobs."""
+"""Questions about tables and models, and their results. The rights are those of jobs."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from sqlalchemy import and_, or_, select
 from hetertrain.privacy.estimates import (
     ColumnFigures,
     ExpectedError,
+    MetricFigures,
     expected_errors,
+    expected_metric,
     is_wholly_swamped,
 )
+from hetertrain.privacy.evaluation import Evaluation
 from hetertrain.privacy.plan import Terms
-from hetertrain.privacy.statistics import Column, Definition, read_definition
+from hetertrain.privacy.statistics import Column, Definition
 from hetertrain_cloud.control.api.convention import (
     Caller,
     Limit,
@@ -26,14 +29,36 @@ from hetertrain_cloud.control.api.convention import (
     needs,
     page_of,
 )
+from hetertrain_cloud.control.api.jobs import JobName
+from hetertrain_cloud.control.api.versions import VersionNumber
 from hetertrain_cloud.control.database import find
 from hetertrain_cloud.control.fields import Body, Name
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.problems import conflict
 from hetertrain_cloud.control.questions import rules
+from hetertrain_cloud.control.questions.evaluations import NewEvaluation, Subject
 from hetertrain_cloud.control.questions.rules import NewQuestion
 from hetertrain_cloud.control.questions.tables import Question
+from hetertrain_cloud.control.tables import Job
 
 router = APIRouter(prefix="/api/v1", tags=["statistics"])
 READ, WRITE = [needs("jobs:read")], [needs("jobs:write")]
+
+
+class EvaluationAsked(Body):
+    """What a question has that evaluates a version. It has no file, bins or result by column."""
+
+    job: str
+    version: int
+    metric: Column = Field(description="its name, and the bounds that values are clamped to")
+    seconds: float = Field(description="the fixed time of each answer")
+    has_noise: bool = Field(description="false: the job has no ε, and `epsilon` is 0")
+    is_reserved: bool = Field(description="its ε is part of the job's; else it adds to that")
+    expected: MetricFigures = Field(
+        description="with enough answers that all have a value, whose mean is at a quarter of the "
+        "range"
+    )
+    result: MetricFigures | None = Field(description="null: it is not done")
 
 
 class QuestionPreview(Body):
@@ -53,6 +78,7 @@ class QuestionPreview(Body):
     vehicles_min: int
     expected: list[ExpectedError] = Field(description="by column, with enough answers")
     is_swamped: bool = Field(description="noise should swamp all means, deviations and histograms")
+    evaluation: EvaluationAsked | None = Field(None, description="null: it is about a table")
 
 
 class QuestionListed(Body):
@@ -71,6 +97,7 @@ class QuestionListed(Body):
     created_by: str
     created_at: datetime
     closes_at: datetime
+    evaluation: EvaluationAsked | None = Field(None, description="null: it is about a table")
 
 
 class QuestionShown(QuestionListed, QuestionPreview):
@@ -82,27 +109,77 @@ class QuestionShown(QuestionListed, QuestionPreview):
 
 def _asked(question: Question) -> dict[str, object]:
     """Return the fields that are not stored as they are shown."""
-    definition, terms = read_definition(question.asked), Terms.decode(question.terms)
-    expected = expected_errors(definition, question.enough, terms.noise_deviation)
-    return {name: getattr(definition, name) for name in Definition.model_fields} | {
-        "columns": list(definition.columns),
+    definition, terms = question.definition, Terms.decode(question.terms)
+    found: dict[str, object] = {
         "key_holder": question.key_holder_label,
         "delta": terms.delta,
         "vehicles_min": terms.batch_min,
+    }
+    if isinstance(definition, Evaluation):
+        asked = _evaluation(question, definition, terms)
+        found |= {"file": "", "columns": [definition.metric], "bins": 0, "rows_cap": 0}
+        is_swamped = asked.expected.mean.is_swamped
+        return found | {"expected": [], "is_swamped": is_swamped, "evaluation": asked}
+    expected = expected_errors(definition, question.enough, terms.noise_deviation)
+    found |= {name: getattr(definition, name) for name in Definition.model_fields}
+    return found | {
+        "columns": list(definition.columns),
         "expected": list(expected),
         "is_swamped": is_wholly_swamped(expected),
+        "evaluation": None,
     }
 
 
+def _evaluation(question: Question, definition: Evaluation, terms: Terms) -> EvaluationAsked:
+    return EvaluationAsked.of(
+        definition,
+        has_noise=terms.noise_multiplier > 0,
+        is_reserved=bool(question.is_reserved),
+        expected=expected_metric(definition.metric, question.enough, terms.noise_deviation),
+        result=MetricFigures.model_validate(question.result[0]) if question.result else None,
+    )
+
+
 def _listed(question: Question) -> QuestionListed:
-    definition, label = read_definition(question.asked), question.key_holder_label
-    columns = list(definition.columns)
-    return QuestionListed.of(question, file=definition.file, columns=columns, key_holder=label)
+    asked = _asked(question).items()
+    return QuestionListed.of(
+        question, **{n: v for n, v in asked if n in QuestionListed.model_fields}
+    )
 
 
 def _shown(question: Question) -> QuestionShown:
-    result = [ColumnFigures.model_validate(each) for each in question.result or ()]
-    return QuestionShown.of(question, result=result or None, **_asked(question))
+    asked = _asked(question)
+    columns = () if asked["evaluation"] else question.result or ()
+    result = [ColumnFigures.model_validate(each) for each in columns]
+    return QuestionShown.of(question, result=result or None, **asked)
+
+
+def _subject(plane: ControlPlane, name: str) -> Subject:
+    with plane.database.read() as transaction:
+        job = find(transaction, Job, name)
+    if (subject := Subject.of(plane, job)) is None:
+        text = f"{name} is a plain job, whose nodes evaluate it with evaluate_on_nodes"
+        raise conflict("job_not_private", text)
+    return subject
+
+
+@router.post("/jobs/{name}/versions/{version}/evaluation-previews", dependencies=WRITE)
+def preview_evaluation(
+    name: JobName, version: VersionNumber, body: NewEvaluation, plane: Plane
+) -> QuestionPreview:
+    """Say what a private evaluation would cost, and what error to expect. No vehicle is asked."""
+    question = _subject(plane, name).draft(version, body).question
+    return QuestionPreview.of(question, **_asked(question))
+
+
+@router.post("/jobs/{name}/versions/{version}/evaluations", status_code=201, dependencies=WRITE)
+def create_evaluation(
+    name: JobName, version: VersionNumber, body: NewEvaluation, caller: Caller, plane: Plane
+) -> QuestionShown:
+    """Ask the vehicles to evaluate a private job's version. From then on it is a question like any
+    other, and the version's model is kept.
+    """
+    return _shown(_subject(plane, name).ask(version, body, caller.name))
 
 
 @router.post("/question-previews", dependencies=WRITE)

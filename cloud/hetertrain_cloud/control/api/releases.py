@@ -36,15 +36,15 @@ from hetertrain_cloud.control.database import find
 from hetertrain_cloud.control.fields import Body, LongLine, Name, like
 from hetertrain_cloud.control.groups import check_worst
 from hetertrain_cloud.control.jobs import promote
-from hetertrain_cloud.control.models import best, model_file
+from hetertrain_cloud.control.models import model_file
 from hetertrain_cloud.control.ota import releases as rules
 from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.ota.evidence import evidence_for
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError, conflict, not_found
+from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.control.tables import Job, Release, ReleaseVerdict
 from hetertrain_cloud.store.checkpoints import metadata_of
-from hetertrain_cloud.store.privacy_record import privacy_of
 
 VERSIONS_COUNTED = 500
 """Of these, up to the released one, contributors' shares are counted."""
@@ -186,18 +186,16 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
     """Create a release. It is exported next, and then waits for a publisher's signature."""
     with plane.database.read() as transaction:
         job = find(transaction, Job, body.job)
-    models = plane.models(body.job)
-    version = best(models) if body.version is None else body.version
-    if version is None:
-        raise conflict("nothing_measured", f"{body.job} has no best version: name one")
-    origin = _origin(plane, body.job, version)
+    models, history = plane.models(body.job), JobResults(plane, job)
+    version = _best(body.job, history) if body.version is None else body.version
+    origin = _origin(history, version)
     digest = metadata_of(model_file(models, version))["digest"]
     evidence = evidence_for(plane, job, version, digest, is_waived=body.without_metrics)
     if body.worst is not None:
         check_worst(evidence.groups, body.worst)
     if metadata_of(model_file(models, version, is_promoted=True))["digest"] != digest:
         raise conflict("version_changed", f"version {version} was evaluated just now: try again")
-    shown, headline = evaluation_shown(evidence.record), plane.history(body.job).headline()
+    shown, headline = evaluation_shown(evidence.record), history.headline()
     origin |= {
         "digest": digest,
         "metrics": evidence.metrics,
@@ -213,15 +211,23 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
     return _story(plane, release)
 
 
-def _origin(plane: ControlPlane, job: str, version: int) -> dict[str, Any]:
+def _best(job: str, history: JobResults) -> int:
+    if awaited := history.awaited():
+        raise conflict("evaluation_open", f"{job} has no best version yet, because {awaited}")
+    if (version := history.best()) is None:
+        other = f", or hetertrain version evaluate {job}" * (history.subject is not None)
+        raise conflict("nothing_measured", f"{job} has no best version: name one{other}")
+    return version
+
+
+def _origin(history: JobResults, version: int) -> dict[str, Any]:
     """Return what a version was made of."""
-    history = plane.history(job)
     row = history.row(version)
     if row is None:
         raise not_found("version", version)
     rows = history.after(max(0, version - VERSIONS_COUNTED), min(version, VERSIONS_COUNTED))
     shares = rules.contributors(rows)
-    cost = privacy_of(history, [version]).get(version)
+    cost = history.costs([version]).get(version)
     return {
         "privacy": cost and asdict(cost),
         "package": row["package"],

@@ -35,6 +35,7 @@ from hetertrain_cloud.control.api.convention import (
 from hetertrain_cloud.control.fields import Body, Name, Time, like
 from hetertrain_cloud.control.job_state import job_state
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.control.readiness import DatabaseProbe
 from hetertrain_cloud.control.tables import AuditEntry, Job
 
@@ -355,6 +356,8 @@ def _gauge_jobs(registry: CollectorRegistry, plane: ControlPlane) -> None:
     opened = gauge("open_updates", "Accepted updates that await the next aggregation step")
     refused = gauge("refused", "Updates and frames that the aggregator has refused", "reason")
     metric = gauge("metric", "Latest value of each evaluation metric", "metric")
+    ends = "The 95 % interval of a private evaluation's metric"
+    interval = gauge("metric_interval", ends, "metric", "end")
     restarts = gauge("restarts", "Aggregator failures since the job was started")
     with plane.database.read() as transaction:
         jobs = list(transaction.scalars(select(Job)))
@@ -362,6 +365,10 @@ def _gauge_jobs(registry: CollectorRegistry, plane: ControlPlane) -> None:
     for job in jobs:
         state.labels(job.name, job_state(plane, job, census).state).set(1)
         restarts.labels(job.name).set(job.restarts)
+        for name, mean in JobResults(plane, job).newest_means().items():
+            metric.labels(job.name, name).set(mean.value or 0.0)
+            interval.labels(job.name, name, "low").set(mean.low)
+            interval.labels(job.name, name, "high").set(mean.high)
         status = plane.live.status(job.name)
         if status is None:
             continue

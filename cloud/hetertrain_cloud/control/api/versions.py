@@ -11,6 +11,7 @@ from fastapi import APIRouter, Path, Query
 from fastapi.responses import FileResponse
 from pydantic import Field
 
+from hetertrain_cloud import evaluation_text
 from hetertrain_cloud.control import jobs as rules
 from hetertrain_cloud.control.api.convention import (
     Caller,
@@ -38,13 +39,15 @@ from hetertrain_cloud.control.api.jobs import (
 from hetertrain_cloud.control.database import find
 from hetertrain_cloud.control.fields import Body, LabelKey
 from hetertrain_cloud.control.groups import read_groups
-from hetertrain_cloud.control.models import best, kept, model_file
+from hetertrain_cloud.control.models import kept, model_file
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError, not_found
+from hetertrain_cloud.control.questions.job_results import JobResults
+from hetertrain_cloud.control.questions.tables import Question
 from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.store.checkpoints import checkpoint_path
 from hetertrain_cloud.store.evaluation_record import Record
-from hetertrain_cloud.store.privacy_record import VersionPrivacy, privacy_of
+from hetertrain_cloud.store.privacy_record import VersionPrivacy
 
 router = APIRouter(prefix="/api/v1", tags=["jobs"])
 READ, WRITE = [needs("versions:read")], [needs("versions:write")]
@@ -118,12 +121,14 @@ class Group(Body):
 
 
 class ResultShown(Body):
-    """One node's evaluation of a version."""
+    """One node's evaluation of a version, or a private evaluation by many."""
 
-    node: str
+    node: str = Field(description="of a private evaluation: whom it was for, in words")
     metrics: dict[str, float | None] = Field(description="null: not finite")
     examples: int = Field(description="its weight")
     problem: str = Field(description="why it lacks a value; empty: it does not")
+    question: str | None = Field(None, description="of a private evaluation; else null")
+    basis: str | None = Field(None, description="its 95 % interval and its vehicles, in words")
 
 
 @router.get("/jobs/{name}/versions", dependencies=READ)
@@ -138,8 +143,8 @@ def list_versions(
     """List a job's versions, newest first."""
     with plane.database.read() as transaction:
         job = find(transaction, Job, name)
-    models = plane.models(name)
-    history, top = plane.history(name), best(models)
+    history, models = JobResults(plane, job), plane.models(name)
+    top = history.best()
     having = {version for version in kept(models) if not is_best or version == top}
     if is_kept or is_best:
         wanted = sorted((v for v in having if cursor is None or v < cursor), reverse=True)
@@ -148,7 +153,7 @@ def list_versions(
         rows = history.page(cursor, limit + 1)
     items, next_cursor = page_of(rows, limit, lambda row: int(row["version"]))
     records = history.evaluations(row["version"] for row in items)
-    costs = privacy_of(history, (row["version"] for row in items))
+    costs = history.costs(row["version"] for row in items)
     shown = (_version(job, row, having, top, records, costs) for row in items)
     return Page(items=list(map(VersionShown.model_validate, shown)), next_cursor=next_cursor)
 
@@ -175,8 +180,8 @@ def list_metrics(
 ) -> list[Measurement]:
     """List a job's measurements, oldest first, to be drawn."""
     with plane.database.read() as transaction:
-        find(transaction, Job, name)
-    history = plane.history(name)
+        job = find(transaction, Job, name)
+    history = JobResults(plane, job)
     if after is not None:
         if points is not None:
             raise ProblemError(422, "request_invalid", "give after or points, not both")
@@ -190,12 +195,12 @@ def show_version(name: JobName, version: VersionNumber, plane: Plane) -> Version
     """Show a version and the updates that went into it."""
     with plane.database.read() as transaction:
         job = find(transaction, Job, name)
-    history, models = plane.history(name), plane.models(name)
+    history, models = JobResults(plane, job), plane.models(name)
     row = history.row(version)
     if row is None:
         raise not_found("version", version)
-    records, costs = history.evaluations([version]), privacy_of(history, [version])
-    shown = _version(job, row, kept(models), best(models), records, costs)
+    records, costs = history.evaluations([version]), history.costs([version])
+    shown = _version(job, row, kept(models), history.best(), records, costs)
     total = sum(weight for *_, weight in row["contributions"])
     contributions = [
         Contribution(
@@ -242,12 +247,19 @@ def list_results(
     limit: Limit = 50,
     cursor: NameCursor = None,
 ) -> Page[ResultShown]:
-    """List each node's evaluation of a version; results are kept as long as its model."""
+    """List each node's evaluation of a version; results are kept as long as its model. A private
+    job has one row for each evaluation instead.
+    """
     with plane.database.read() as transaction:
-        find(transaction, Job, name)
-    history = plane.history(name)
+        job = find(transaction, Job, name)
+    history = JobResults(plane, job)
     if history.row(version) is None:
         raise not_found("version", version)
+    if history.subject is not None:
+        mine = [each for each in history.questions if each.asked["version"] == version]
+        after = sorted((each for each in mine if each.name > (cursor or "")), key=lambda q: q.name)
+        questions, next_cursor = page_of(after[: limit + 1], limit, lambda each: each.name)
+        return Page(items=list(map(_private_result, questions)), next_cursor=next_cursor)
     record = history.evaluations([version], "nodes").get(version)
     names = [] if record is None else list(record.summary.figures)
     rows = history.results(version, cursor or "", limit + 1)
@@ -257,10 +269,25 @@ def list_results(
             each,
             metrics={metric: each.value(metric) for metric in each.metrics},
             problem=each.problem(dict.fromkeys([*names, *each.metrics])),
+            question=None,
+            basis=None,
         )
         for each in results
     ]
     return Page(items=items, next_cursor=next_cursor)
+
+
+def _private_result(question: Question) -> ResultShown:
+    figures = question.result[0] if question.result else None
+    problems = [question.problem or f"it is {question.state}"]
+    return ResultShown(
+        node=", ".join(map("=".join, question.labels.items())) or "all vehicles",
+        metrics={} if figures is None else {figures["name"]: figures["mean"]["value"]},
+        examples=0,
+        problem="; ".join(problems if figures is None else evaluation_text.warnings(figures)),
+        question=question.name,
+        basis=None if figures is None else evaluation_text.basis(figures),
+    )
 
 
 @router.head(

@@ -6,10 +6,12 @@ from dataclasses import dataclass, field
 
 from hetertrain.arrays import load_initial
 from hetertrain.core.layout import Role
+from hetertrain_cloud import evaluation_text
 from hetertrain_cloud.control.groups import Groups, read_groups
 from hetertrain_cloud.control.models import best
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import conflict
+from hetertrain_cloud.control.questions.job_results import JobResults, PrivateRecord
 from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.store.evaluation_record import Record
 
@@ -34,7 +36,7 @@ def evidence_for(
     """
     if is_waived:
         return Evidence(caveat="released without metrics, as asked")
-    history = plane.history(job.name)
+    history = JobResults(plane, job)
     groups = read_groups(plane.database, history, job.name, version)
     record = history.evaluations([version]).get(version)
     if record is None:
@@ -64,6 +66,9 @@ def evidence_for(
 
 def _weakness(record: Record) -> str:
     summary = record.summary
+    if isinstance(record, PrivateRecord):
+        figures = (each.model_dump() for each in record.estimates.values())
+        return "; ".join(note for each in figures for note in evaluation_text.warnings(each))
     if summary.approximate:
         return f"approximate metrics: {summary.approximate} older agents evaluated their own copies"
     nodes = next((figure.nodes for figure in summary.figures.values()), 0)

@@ -14,14 +14,14 @@ from sqlalchemy import select
 from hetertrain.errors import HetertrainError, StoreError, TaskError
 from hetertrain.export import WEIGHTS
 from hetertrain.ota.difference import pack_file
-from hetertrain.ota.release import Basis, Manifest, ReleaseFile
+from hetertrain.ota.release import Basis, Manifest, NoisyBasis, ReleaseFile
 from hetertrain.ota.task_process import export_task
 from hetertrain.storage.files import sha256_of
 from hetertrain_cloud.control.models import model_file
 from hetertrain_cloud.control.ota.releases import end_export
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.plane import ControlPlane
-from hetertrain_cloud.control.tables import Job, Release, number_after
+from hetertrain_cloud.control.tables import Job, Json, Release, number_after
 from hetertrain_cloud.store.file_store import FileStore, FolderStore
 
 WORTHWHILE = 0.9
@@ -62,9 +62,7 @@ def export_next(plane: ControlPlane) -> bool:
             reports=release.reports_min,
             metrics=release.origin["metrics"],
             basis={
-                name: Basis(
-                    nodes=figure["nodes"], examples=figure["examples"], text=figure["basis"]
-                )
+                name: _basis(figure)
                 for name, figure in (release.origin.get("evaluation") or {})
                 .get("figures", {})
                 .items()
@@ -78,6 +76,19 @@ def export_next(plane: ControlPlane) -> bool:
     with plane.change("exporter") as change:
         end_export(change, release.name, manifest, packed, failure)
     return True
+
+
+def _basis(figure: Json) -> Basis:
+    basis = Basis(nodes=figure["nodes"], examples=figure["examples"], text=figure["basis"])
+    if (private := figure.get("private")) is None:
+        return basis
+    mean = private["mean"]
+    return NoisyBasis(
+        **dict(basis),
+        interval=(mean["low"], mean["high"]),
+        bounds=(private["low"], private["high"]),
+        is_swamped=mean["is_swamped"],
+    )
 
 
 def _export(plane: ControlPlane, job: Job, release: Release, folder: Path) -> Path:
@@ -96,11 +107,13 @@ def _export(plane: ControlPlane, job: Job, release: Release, folder: Path) -> Pa
         if (file := plane.files.fetch(package)) is None:
             raise TaskError(f"the code that trained version {release.version} is no longer kept")
         StoredPackage(file, plane.allow_older_landlock).unpack(code)
-    # The cloud evaluates with ``local`` tensors as the task builds them, and as a release has them.
+    # The cloud and private evaluations have ``local`` tensors as the task builds them, and so as a
+    # release has them.
     origin = release.origin
     by_default = "nodes" if job.specification.get("initial_model") else "cloud"
     is_on_nodes = (origin.get("evaluation") or {}).get("source", by_default) == "nodes"
-    refuses = is_on_nodes and not origin.get("without_metrics")
+    is_private = bool((origin.get("evaluation") or {}).get("question"))
+    refuses = is_on_nodes and not is_private and not origin.get("without_metrics")
     return export_task(
         code, folder / "scratch", task, origin["parameters"], weights, refuses_personal=refuses
     )
@@ -122,16 +135,16 @@ def keep_files(
     for path in sorted(exported.iterdir()):
         if not path.is_file() or path.is_symlink():
             raise TaskError(f"the task exports {path.name}, which is no plain file")
-        plain = _store(path, store)
+        plain = store_file(path, store)
         files[path.name] = ReleaseFile(sha256=plain, bytes=path.stat().st_size)
         whole_bytes = pack_file(path, None, work)
-        packed.append((plain, None, _store(work, store)))
+        packed.append((plain, None, store_file(work, store)))
         before = known.get(path.name)
         base = None if before is None or before.sha256 == plain else _intact(store, before.sha256)
         if base is None:
             continue
         if pack_file(path, base, work) <= WORTHWHILE * whole_bytes:
-            packed.append((plain, base.name, _store(work, store)))
+            packed.append((plain, base.name, store_file(work, store)))
     if not files:
         raise TaskError("the task exports nothing")
     return files, packed
@@ -144,7 +157,7 @@ def _intact(store: FileStore, name: str) -> Path | None:
     return None
 
 
-def _store(path: Path, store: FileStore) -> str:
+def store_file(path: Path, store: FileStore) -> str:
     """Copy a file to where it has its SHA-256 as name; return that.
 
     Raises:

@@ -14,10 +14,10 @@ from sqlalchemy import select
 from hetertrain.errors import KeyHolderError, PrivacyError, SettingsError, StoreError
 from hetertrain.key_holder.interface import KeyHolderPort, Opened, open_batch
 from hetertrain.logging import get_logger
-from hetertrain.privacy.estimates import estimate
+from hetertrain.privacy.estimates import estimate, estimate_metric
+from hetertrain.privacy.evaluation import Evaluation
 from hetertrain.privacy.plan import Terms, read_plan
 from hetertrain.privacy.reports import REASONS, Report
-from hetertrain.privacy.statistics import read_definition
 from hetertrain.text import printable
 from hetertrain_cloud.control.audit import Change
 from hetertrain_cloud.control.plane import ControlPlane
@@ -151,7 +151,12 @@ def _conclude(change: Change, question: Question, opened: Opened) -> None:
         text = "the sum is impossibly large: a vehicle's report was damaged or dishonest"
         rules.finish(change, question, "failed", text)
     else:
-        definition, total = read_definition(question.asked), opened.total.tolist()
-        columns = estimate(definition, total, question.answered, terms.noise_deviation)
-        question.result = [column.model_dump(mode="json") for column in columns]
+        definition = question.definition
+        found = opened.total.tolist(), question.answered, terms.noise_deviation
+        figures = (
+            [estimate_metric(definition.metric, *found)]
+            if isinstance(definition, Evaluation)
+            else estimate(definition, *found)
+        )
+        question.result = [each.model_dump(mode="json") for each in figures]
         rules.finish(change, question, "done")

@@ -21,6 +21,8 @@ from hetertrain_cloud.control.tables import Node
 
 REASON_CHARACTERS_MAX = 200
 _UNKNOWN_FIELD = re.compile(r"Definition: \w+: Extra inputs are not permitted")
+_TABLES_ONLY = re.compile(r"Definition: file: Field required|its owner lists no statistics_files")
+"""What an agent says of an evaluation that it takes for a question about a table."""
 
 
 def store(change: Change, name: str, replies: Sequence[Reply]) -> list[Reply]:
@@ -50,7 +52,7 @@ def store(change: Change, name: str, replies: Sequence[Reply]) -> list[Reply]:
             note_refusal(transaction, question, reply.node, "it is no longer in the fleet")
         elif reply.refusal and not reply.report:
             reason = printable(reply.refusal)[:REASON_CHARACTERS_MAX]
-            if _UNKNOWN_FIELD.fullmatch(reason):
+            if (_TABLES_ONLY if question.model_digest else _UNKNOWN_FIELD).fullmatch(reason):
                 reason = "its agent is too old for this question: upgrade it"
             note_refusal(transaction, question, reply.node, reason)
         elif report is None or not report.fits(plan) or report.envelope.node != reply.node:

@@ -17,7 +17,8 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.errors import PrivacyError, SettingsError
 from hetertrain.privacy.accounting import DELTA, DELTA_MAX, DELTA_MIN
-from hetertrain.privacy.estimates import expected_errors, is_wholly_swamped
+from hetertrain.privacy.estimates import expected_errors, expected_metric, is_wholly_swamped
+from hetertrain.privacy.evaluation import Evaluation
 from hetertrain.privacy.plan import BATCH_MAX, BATCH_MIN, Scope, Terms, make_terms
 from hetertrain.privacy.records import explain, sha256
 from hetertrain.privacy.statistics import (
@@ -46,10 +47,19 @@ REASONS_MAX, OTHER_REASONS = 8, "other reasons"
 Vehicles = Annotated[int, Field(ge=2, le=BATCH_MAX)]
 
 
-class NewQuestion(Body):
-    """What to ask, of whom, and at what cost."""
+class Asking(Body):
+    """Whom to ask, whatever the question."""
 
     name: Name | None = Field(None, description="unset: a random one")
+    labels: Labels = Field({}, description="only vehicles with all of these")
+    sample: Vehicles = Field(BATCH_MAX, description="of more vehicles, so many are drawn at random")
+    enough: Vehicles | None = Field(None, description="close at so many answers; unset: at all")
+    allow_swamped: bool = Field(False, description="ask even if noise will swamp the whole result")
+
+
+class NewQuestion(Asking):
+    """What to ask, of whom, and at what cost."""
+
     file: FileName = Field(
         description="in each vehicle's data folder; the files of a shell pattern are read together",
         examples=["trips.csv"],
@@ -62,12 +72,8 @@ class NewQuestion(Body):
     epsilon: float = Field(gt=0, le=100, description="what each vehicle spends, for all columns")
     delta: float = Field(DELTA, ge=DELTA_MIN, le=DELTA_MAX)
     key_holder: Name | None = Field(None, description="unset: the cloud's own, which is trusted")
-    labels: Labels = Field({}, description="only vehicles with all of these")
-    sample: Vehicles = Field(BATCH_MAX, description="of more vehicles, so many are drawn at random")
-    enough: Vehicles | None = Field(None, description="close at so many answers; unset: at all")
     vehicles_min: Vehicles = Field(BATCH_MIN, description="fewer answers give no result")
     hours: float = Field(24.0, gt=0, le=24 * 90, description="how long it stays open at most")
-    allow_swamped: bool = Field(False, description="ask even if noise will swamp the whole result")
 
     @field_validator("file")
     @classmethod
@@ -96,6 +102,17 @@ class NewQuestion(Body):
 
 
 @dataclass(frozen=True, slots=True)
+class Cost:
+    """What a question's plan is to say."""
+
+    epsilon: float | None
+    """None: masks without noise."""
+    delta: float
+    key_holder: str | None
+    vehicles_min: int
+
+
+@dataclass(frozen=True, slots=True)
 class Draft:
     """A question that is not stored, and its vehicles."""
 
@@ -116,25 +133,37 @@ def draft(transaction: Transaction, wanted: NewQuestion, key_holders: KeyHolders
     Raises:
         ProblemError: 409, there are too few vehicles; 422, the key holder or ε is unusable.
     """
-    instance, definition = secrets.token_hex(16), wanted.definition()
+    cost = Cost(wanted.epsilon, wanted.delta, wanted.key_holder, wanted.vehicles_min)
+    return draft_any(transaction, wanted, wanted.definition(), cost, key_holders)
+
+
+def draft_any(
+    transaction: Transaction,
+    wanted: Asking,
+    definition: Definition | Evaluation,
+    cost: Cost,
+    key_holders: KeyHolders,
+) -> Draft:
+    """Do as ``draft`` does, for either kind of question."""
+    instance = secrets.token_hex(16)
     name = wanted.name or f"q-{instance[:6]}"
-    holder = _key_holder(key_holders, wanted.key_holder)
+    holder = _key_holder(key_holders, cost.key_holder)
     try:
         terms = make_terms(
             Scope(purpose="statistics", subject=name, digest=sha256(definition.encode())),
             size=definition.size,
             clip=definition.clip,
-            epsilon=wanted.epsilon,
-            delta=wanted.delta,
+            epsilon=cost.epsilon,
+            delta=cost.delta,
             reports=1,
-            batch_min=wanted.vehicles_min,
+            batch_min=cost.vehicles_min,
             batches=1,
             instance=instance,
         )
     except PrivacyError as error:
         raise ProblemError(422, "terms_invalid", error.detail) from error
     eligible = _eligible(transaction, wanted.labels)
-    needed = wanted.enough or wanted.vehicles_min
+    needed = wanted.enough or cost.vehicles_min
     if len(eligible) < needed:
         which = " with these labels" if wanted.labels else ""
         text = f"the fleet has {many(len(eligible), 'active vehicle')}{which}"
@@ -147,7 +176,7 @@ def draft(transaction: Transaction, wanted: NewQuestion, key_holders: KeyHolders
         name=name,
         instance=instance,
         asked=definition.model_dump(mode="json"),
-        epsilon=wanted.epsilon,
+        epsilon=cost.epsilon or 0.0,
         terms=terms.encode(),
         key_holder=holder.name,
         key_holder_label=holder.label,
@@ -157,15 +186,19 @@ def draft(transaction: Transaction, wanted: NewQuestion, key_holders: KeyHolders
         enough=wanted.enough or len(nodes),
         state="planning",
     )
+    if isinstance(definition, Evaluation):
+        figures = expected_metric(definition.metric, question.enough, terms.noise_deviation)
+        return Draft(question, nodes, figures.mean.is_swamped)
     expected = expected_errors(definition, question.enough, terms.noise_deviation)
     return Draft(question, nodes, is_wholly_swamped(expected))
 
 
-def check_worthwhile(drafted: Draft, wanted: NewQuestion) -> None:
+def check_worthwhile(drafted: Draft, wanted: Asking) -> None:
     """Raise a ``ProblemError`` (409) if vehicles would pay for noise alone, unless allowed."""
     if drafted.is_swamped and not wanted.allow_swamped:
-        text = "noise would swamp the whole result: raise epsilon, ask more vehicles about fewer "
-        raise conflict("result_swamped", f"{text}columns, or set allow_swamped")
+        more = " about fewer columns" * isinstance(wanted, NewQuestion)
+        text = f"noise would swamp the whole result: raise epsilon, ask more vehicles{more}"
+        raise conflict("result_swamped", f"{text}, or set allow_swamped")
 
 
 def _key_holder(key_holders: KeyHolders, name: str | None) -> NamedKeyHolder:
@@ -241,14 +274,39 @@ def remove(change: Change, name: str) -> None:
     """Delete a question that has ended, and its result.
 
     Raises:
-        ProblemError: 404; 409, it has not ended, or its key holder has yet to be told so.
+        ProblemError: 404; 409, it has not ended, its key holder has yet to be told so, or it is
+            part of a job's record.
     """
     question = _in_state(change, name, "done", "failed", "cancelled")
+    if question.job is not None and (question.plan or question.is_reserved):
+        text = f"{name} counts in the ε of the job {question.job}: delete that first"
+        raise conflict("question_in_use", text)
     if question.has_key:
         text = f"the key holder {question.key_holder} has yet to delete the key of {name}"
         raise conflict("question_ending", f"{text}: try again later")
     change.note("question_deleted", question, before=question.audited())
     change.transaction.delete(question)
+
+
+def detach(change: Change, job: str) -> None:
+    """Cancel the evaluations of a job that is being deleted, and let their results stand alone."""
+    mine = select(Question).where(Question.job == job).with_for_update()
+    for question in change.transaction.scalars(mine).all():
+        if question.state in UNFINISHED:
+            finish(change, question, "cancelled", "its job was deleted")
+        question.job = None
+
+
+def files_in_use(transaction: Transaction) -> set[str]:
+    """Return the SHA-256 of the files that vehicles may fetch for an evaluation."""
+    found = transaction.scalars(select(Question).where(Question.state.in_(UNFINISHED)))
+    asked = [each.definition for each in found]
+    return {
+        file
+        for each in asked
+        if isinstance(each, Evaluation)
+        for file in (each.model, each.package)
+    }
 
 
 def _in_state(change: Change, name: str, *states: str) -> Question:

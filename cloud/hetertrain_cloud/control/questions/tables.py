@@ -7,6 +7,8 @@ from datetime import datetime
 from sqlalchemy import JSON, Double, ForeignKey, LargeBinary, String, Text
 from sqlalchemy.orm import Mapped, mapped_column
 
+from hetertrain.privacy.evaluation import Evaluation
+from hetertrain.privacy.statistics import Definition, read_definition
 from hetertrain_cloud.control.tables import NAME_CHARACTERS_MAX, Json, Table, UtcTime
 
 _NAME = String(NAME_CHARACTERS_MAX)
@@ -22,8 +24,9 @@ class Question(Table):
     instance: Mapped[str] = mapped_column(String(32))
     """Random: a name may be used again, and a plan may not."""
     asked: Mapped[Json] = mapped_column(JSON)
-    """Its ``Definition``."""
+    """Its ``definition``."""
     epsilon: Mapped[float] = mapped_column(Double)
+    """0: an evaluation without noise."""
     terms: Mapped[bytes] = mapped_column(LargeBinary)
     plan: Mapped[bytes | None] = mapped_column(LargeBinary)
     key_holder: Mapped[str] = mapped_column(_NAME)
@@ -44,6 +47,20 @@ class Question(Table):
     created_by: Mapped[str] = mapped_column(_NAME)
     created_at: Mapped[datetime] = mapped_column(UtcTime)
     closes_at: Mapped[datetime] = mapped_column(UtcTime)
+    job: Mapped[str | None] = mapped_column(_NAME)
+    """Whose version it evaluates; None: it is about a table, or the job was deleted."""
+    model_digest: Mapped[str | None] = mapped_column(String(64))
+    """Of the evaluated weights."""
+    is_reserved: Mapped[bool | None] = mapped_column()
+    """It is the evaluation that the job has reserved its share of ε for."""
+
+    @property
+    def definition(self) -> Definition | Evaluation:
+        """What vehicles are asked."""
+        is_evaluation = "metric" in self.asked
+        return (
+            Evaluation.model_validate(self.asked) if is_evaluation else read_definition(self.asked)
+        )
 
 
 class Addressee(Table):

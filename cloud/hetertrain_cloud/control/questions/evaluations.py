@@ -1,0 +1,249 @@
+"""Private evaluation: the question "evaluate version N", asked by an operator or at a job's end."""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+from contextlib import suppress
+from dataclasses import dataclass
+
+from pydantic import Field
+from safetensors import SafetensorError
+from sqlalchemy import select
+
+from hetertrain.arrays import HEADLINE_KEY
+from hetertrain.core.evaluation import Headline, denotes_error
+from hetertrain.core.private import PRIVATE_NEED
+from hetertrain.privacy.evaluation import SECONDS_MAX, SECONDS_MIN, Evaluation
+from hetertrain.privacy.records import explain
+from hetertrain.privacy.statistics import Column
+from hetertrain.storage.files import sha256_of
+from hetertrain_cloud.control.fields import Word
+from hetertrain_cloud.control.job_specification import Bounds
+from hetertrain_cloud.control.models import model_file
+from hetertrain_cloud.control.ota.release_files import store_file
+from hetertrain_cloud.control.parameters import headline_of
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.private_jobs import privacy_of
+from hetertrain_cloud.control.problems import ProblemError, conflict, not_found
+from hetertrain_cloud.control.questions import rules
+from hetertrain_cloud.control.questions.tables import Question
+from hetertrain_cloud.control.shared.tables import Placement
+from hetertrain_cloud.control.tables import Job
+from hetertrain_cloud.privacy_options import PrivacyOptions
+from hetertrain_cloud.question_text import UNFINISHED
+from hetertrain_cloud.store.checkpoints import metadata_of
+
+HOURS = 72.0
+"""Long enough for cars that are parked over a weekend."""
+_FRACTION = re.compile(
+    r"((val|test|balanced|macro|micro|mean|roc|pr|top_?\d+)_)*"
+    r"(accuracy|acc|auc|auroc|f1|precision|recall|r2|iou|dice|error_rate)"
+)
+"""Names of metrics that lie between 0 and 1, if the model is of any use."""
+NO_METRIC = "its task declares no headline_metric: set that in the task or in the job's file"
+
+
+class NewEvaluation(rules.Asking):
+    """Which metric to ask for, of whom, and at what cost."""
+
+    metric: Word | None = Field(None, description="unset: the job's headline metric")
+    bounds: Bounds | None = Field(
+        None,
+        description="each vehicle's value is clamped to these; unset: the job's headline_bounds, "
+        "or 0 and 1 for names such as accuracy",
+        examples=[[0, 5]],
+    )
+    epsilon: float | None = Field(
+        None,
+        gt=0,
+        le=100,
+        description="what each vehicle spends, beyond the job's ε; unset: the job's reserve, or "
+        "no noise if the job has none",
+    )
+    seconds: float | None = Field(
+        None,
+        ge=SECONDS_MIN,
+        le=SECONDS_MAX,
+        description="the fixed time of each answer; unset: the job's evaluation_seconds",
+    )
+    hours: float = Field(HOURS, gt=0, le=24 * 90, description="how long it stays open at most")
+
+
+@dataclass(frozen=True, slots=True)
+class Subject:
+    """A private job, and its evaluations so far, oldest first."""
+
+    plane: ControlPlane
+    job: Job
+    privacy: PrivacyOptions
+    questions: list[Question]
+
+    @classmethod
+    def of(cls, plane: ControlPlane, job: Job) -> Subject | None:
+        """Read them; None: the job is plain."""
+        if (privacy := privacy_of(job)) is None:
+            return None
+        query = select(Question).where(Question.job == job.name).order_by(Question.created_at)
+        with plane.database.read() as transaction:
+            return cls(plane, job, privacy, list(transaction.scalars(query)))
+
+    @property
+    def is_due(self) -> bool:
+        """Whether its last version has yet to be evaluated without anybody asking."""
+        return bool(self.privacy.evaluation_share) and not any(
+            each.is_reserved for each in self.questions
+        )
+
+    def headline(self) -> Headline | None:
+        """Return the metric that job or task declare, or that the cloud's data has fixed."""
+        specification = self.job.specification
+        name, direction = map(specification.get, ("headline_metric", "headline_direction"))
+        known = self.plane.history(self.job.name).headline()
+        declared: tuple[str | None, str | None]
+        if known is not None and name in (None, known.name):
+            declared = known.name, known.direction
+        elif specification.get("package"):
+            declared = self._packaged_headline()
+        else:
+            declared = headline_of(specification["task"]) if specification["task"] else (None, None)
+        if name in (None, declared[0]):
+            name, direction = declared[0], direction or declared[1]
+        return None if name is None else guessed(name, direction)
+
+    def _packaged_headline(self) -> tuple[str | None, str | None]:
+        file = self.plane.files.fetch(self.job.specification["initial_model"])
+        with suppress(SafetensorError, OSError, LookupError, TypeError, ValueError):
+            if file is not None:
+                name, direction = json.loads(metadata_of(file)[HEADLINE_KEY])
+                return name, direction
+        return None, None
+
+    def metric(self, name: str | None = None, bounds: tuple[float, ...] | None = None) -> Column:
+        """Complete a metric and its bounds from the job's.
+
+        Raises:
+            ProblemError: 422, one of them is unknown.
+        """
+        headline = self.headline()
+        if name is None and headline is None:
+            raise ProblemError(422, "metric_unknown", NO_METRIC)
+        if headline is not None and name in (None, headline.name):
+            name, bounds = headline.name, bounds or self.job.specification.get("headline_bounds")
+        assert name is not None, "it was given, or is the headline's"
+        if bounds is None and not _FRACTION.fullmatch(name.lower()):
+            text = f"the bounds of {name} are unknown: give --bounds LOW:HIGH"
+            raise ProblemError(422, "bounds_unknown", text)
+        low, high = bounds or (0.0, 1.0)
+        try:
+            return Column(name=name, low=low, high=high)
+        except ValueError as error:
+            raise ProblemError(422, "metric_unknown", explain(error)) from error
+
+    def reserve(self) -> float | None:
+        """Return the ε that the job has set aside; None: it has no noise.
+
+        Raises:
+            ProblemError: 409, there is none to spend now.
+        """
+        if self.privacy.epsilon is None:
+            return None
+        name, advice = self.job.name, "give --epsilon, which adds to the job's ε"
+        if not self.privacy.evaluation_share:
+            raise conflict("no_reserve", f"{name} has reserved no ε for evaluation: {advice}")
+        if spent := [each.name for each in self.questions if has_reserve(each)]:
+            raise conflict("no_reserve", f"{spent[0]} has used the reserve of {name}: {advice}")
+        if self.job.state != "completed" and self.job.wanted != "stopped":
+            raise conflict("no_reserve", f"the reserve of {name} is for its last version: {advice}")
+        return self.privacy.evaluation_epsilon
+
+    def draft(self, version: int, wanted: NewEvaluation) -> rules.Draft:
+        """Work out whom an evaluation would reach, and with how much noise.
+
+        Raises:
+            ProblemError: 404, the model is not kept; 409 or 422, it cannot be asked.
+        """
+        plane, specification = self.plane, self.job.specification
+        if specification["task"] is None:
+            raise conflict("no_task", f"{self.job.name} has no task that vehicles could run")
+        if (row := plane.history(self.job.name).row(version)) is None:
+            raise not_found("version", version)
+        metric = self.metric(wanted.metric, wanted.bounds)
+        epsilon = wanted.epsilon or self.reserve()
+        file = model_file(plane.models(self.job.name), version)
+        definition = Evaluation(
+            job=self.job.name,
+            version=version,
+            model=sha256_of(file),
+            task=specification["task"],
+            package=row["package"] or "",
+            needs=(*specification.get("needs", ()), PRIVATE_NEED),
+            metric=metric,
+            seconds=wanted.seconds or self.privacy.evaluation_seconds,
+        )
+        labels = specification["eligible_labels"]
+        if (labels | wanted.labels) != (wanted.labels | labels):
+            raise conflict("too_few_vehicles", "these labels contradict the job's eligible_labels")
+        name = f"{self.job.name[:32]}-v{version}-{secrets.token_hex(2)}"
+        asking = wanted.model_copy(
+            update={"name": wanted.name or name, "labels": labels | wanted.labels}
+        )
+        if min(asking.enough or asking.sample, asking.sample) < self.privacy.batch_min:
+            text = f"a result needs {self.privacy.batch_min} answers, the job's batch_min"
+            raise ProblemError(422, "terms_invalid", text)
+        cost = rules.Cost(
+            epsilon, self.privacy.delta, self.privacy.key_holder, self.privacy.batch_min
+        )
+        with plane.database.read() as transaction:
+            drafted = rules.draft_any(transaction, asking, definition, cost, plane.key_holders)
+        question = drafted.question
+        question.job, question.model_digest = self.job.name, metadata_of(file)["digest"]
+        is_last = epsilon is not None or self.job.state == "completed"
+        question.is_reserved = wanted.epsilon is None and is_last
+        return drafted
+
+    def ask(self, version: int, wanted: NewEvaluation, actor: str) -> Question:
+        """Store an evaluation, and offer its model to vehicles. The model is kept from then on.
+
+        Raises:
+            ProblemError: as ``draft`` and ``rules.create``.
+        """
+        plane = self.plane
+        drafted = self.draft(version, wanted)  # Refuse before anything is kept.
+        if not drafted.question.is_reserved:  # A reserve has no other use.
+            rules.check_worthwhile(drafted, wanted)
+        store_file(model_file(plane.models(self.job.name), version, is_promoted=True), plane.files)
+        drafted = self.draft(version, wanted)
+        with plane.change(actor) as change:
+            if change.find(Job, self.job.name).created_at != self.job.created_at:  # Locks it.
+                raise not_found("job", self.job.name)
+            reserved = select(Question.name).where(Question.job == self.job.name)
+            now = change.transaction.scalars(reserved.where(Question.is_reserved.is_(True)))
+            if drafted.question.is_reserved and set(now) - {each.name for each in self.questions}:
+                raise conflict("no_reserve", f"{self.job.name} has just been given an evaluation")
+            return rules.create(change, drafted, wanted.hours)
+
+    def last_version(self) -> int | None:
+        """Return the version with which the job has completed; None: it has not, the shared store
+        lacks it so far, or it is the untrained one.
+        """
+        if self.job.state != "completed":
+            return None
+        if self.plane.objects is not None:
+            with self.plane.database.read() as transaction:
+                placement = transaction.get(Placement, self.job.name)
+            if placement is not None and not placement.is_published:
+                return None
+        return self.plane.history(self.job.name).newest() or None
+
+
+def guessed(name: str, direction: str | None = None) -> Headline:
+    """Return a headline; without a direction, an error is minimised."""
+    is_least = denotes_error(name) if direction is None else direction == "min"
+    return Headline(name, "min" if is_least else "max")
+
+
+def has_reserve(question: Question) -> bool:
+    """Tell whether vehicles may have paid, or may yet pay, for a question from a job's reserve."""
+    return bool(question.is_reserved and (question.plan or question.state in UNFINISHED))

@@ -1,0 +1,57 @@
+"""The leader's step that has a private job's last version evaluated when the job has completed.
+
+The question itself records that this was done, so no restart or other replica repeats it.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+
+from sqlalchemy import select
+
+from hetertrain.errors import StoreError
+from hetertrain.logging import get_logger
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.problems import ProblemError
+from hetertrain_cloud.control.questions.evaluations import NewEvaluation, Subject
+from hetertrain_cloud.control.questions.opening import ACTOR
+from hetertrain_cloud.control.questions.tables import Question
+from hetertrain_cloud.control.tables import Job
+
+RETRY = timedelta(seconds=60)
+
+
+class LastVersions:
+    """Of one leader's term; one thread owns it."""
+
+    def __init__(self, plane: ControlPlane) -> None:
+        self._plane, self._log = plane, get_logger(part="control")
+        self._failed: dict[str, tuple[int, datetime, str]] = {}
+        """By job: its revision, and when and why it could not be evaluated."""
+
+    def tick(self) -> None:
+        """Ask for each evaluation that is due."""
+        asked = select(Question.job).where(Question.is_reserved.is_(True), Question.job.is_not(None))
+        query = select(Job).where(Job.state == "completed", Job.name.not_in(asked))
+        with self._plane.database.read() as transaction:
+            found = transaction.scalars(query)
+            jobs = [
+                j for j in found if (j.specification.get("privacy") or {}).get("evaluation_share")
+            ]
+        self._failed = {j.name: self._failed[j.name] for j in jobs if j.name in self._failed}
+        for job in jobs:
+            now = self._plane.now()
+            revision, at, before = self._failed.get(job.name, (None, now, ""))
+            if revision == job.revision and abs(now - at) < RETRY:
+                continue
+            try:
+                self._evaluate(job)
+            except (ProblemError, StoreError) as error:
+                self._failed[job.name] = job.revision, now, str(error)
+                if str(error) != before:
+                    self._log.warning("evaluation_not_asked", job=job.name, error=str(error))
+
+    def _evaluate(self, job: Job) -> None:
+        subject = Subject.of(self._plane, job)
+        if subject is not None and subject.is_due and (version := subject.last_version()):
+            subject.ask(version, NewEvaluation(), ACTOR)

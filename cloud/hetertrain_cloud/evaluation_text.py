@@ -1,0 +1,105 @@
+"""A private evaluation in words. ``figures`` is a ``MetricFigures`` as JSON, and ``question`` the
+API's question with an ``evaluation``.
+"""
+
+from __future__ import annotations
+
+import math
+
+from hetertrain_cloud.question_text import SWAMPED, Json, rounded
+
+CAVEATS = (
+    "It is the mean over vehicles, which weigh equally, of each one's clamped value. The 95 % "
+    "interval covers the privacy noise, not the vehicles that did not answer."
+)
+ASSUMPTION = (
+    "This is the 95 % error if all have a result, and the mean is at a quarter of the range."
+)
+MOST_SHARE = 0.9
+"""If surely fewer of the vehicles that answered had a result, that is worth a warning."""
+
+
+def read_bounds(text: str) -> list[float]:
+    """Read ``LOW:HIGH``.
+
+    Raises:
+        ValueError: it has another form.
+    """
+    try:
+        low, high = map(float, text.split(":"))
+    except ValueError:
+        low = high = math.nan
+    if not -math.inf < low < high < math.inf:
+        raise ValueError(f"write LOW:HIGH with LOW below HIGH, as 0:5, not {text!r}")
+    return [low, high]
+
+
+def subject(question: Json) -> str:
+    """Say what is evaluated."""
+    asked = question["evaluation"]
+    return f"{asked['metric']['name']} of {asked['job']}, version {asked['version']:,}"
+
+
+def terms(question: Json) -> str:
+    """Say how a vehicle answers, and who pays."""
+    asked, metric = question["evaluation"], question["evaluation"]["metric"]
+    text = f"Values are clamped to {metric['low']:g} to {metric['high']:g}."
+    text += f" Each answer takes {asked['seconds']:g} s."
+    if not asked["has_noise"]:
+        return text
+    source = "is the job's reserve" if asked["is_reserved"] else "adds to the job's"
+    return f"{text} Its ε {source}."
+
+
+def value(figures: Json) -> str:
+    """Write the mean with the digits that its interval allows."""
+    mean = figures["mean"]
+    return "unknown" if mean["value"] is None else _number(figures, mean["value"])
+
+
+def interval(figures: Json) -> str:
+    """Write the 95 % interval of the mean."""
+    return " to ".join(_number(figures, figures["mean"][end]) for end in ("low", "high"))
+
+
+def _number(figures: Json, number: float) -> str:
+    error = (figures["mean"]["high"] - figures["mean"]["low"]) / 2
+    return rounded(number, max(error, (figures["high"] - figures["low"]) / 1000))
+
+
+def vehicles(figures: Json) -> str:
+    """Say how many of the vehicles that answered had a result."""
+    low, high = (round(figures["vehicles"][end]) for end in ("low", "high"))
+    count = f"{low:,}" if low == high else f"{low:,} to {high:,}"
+    return f"{count} of {figures['answers']:,} vehicles"
+
+
+def basis(figures: Json) -> str:
+    """Say how exact a mean is, as "95 %: 0.91 to 0.95; 967 to 1,000 of 1,000 vehicles"."""
+    swamped = f", {SWAMPED}" if figures["mean"]["is_swamped"] else ""
+    return f"95 %: {interval(figures)}{swamped}; {vehicles(figures)}"
+
+
+def expected(figures: Json) -> str:
+    """Write the error to expect."""
+    error = (figures["mean"]["high"] - figures["mean"]["low"]) / 2
+    return SWAMPED if figures["mean"]["is_swamped"] else f"± {_number(figures, error)}"
+
+
+def warnings(figures: Json) -> list[str]:
+    """Say what the reader of a result must not overlook."""
+    name, mean, found = figures["name"], figures["mean"], []
+    if figures["vehicles"]["high"] < MOST_SHARE * figures["answers"] or mean["value"] is None:
+        found.append(
+            f"only {vehicles(figures)} had a value of {name}. The others lack held-out data, "
+            "needed more than the evaluation's seconds, or their evaluate failed or has no such "
+            "metric"
+        )
+    if mean["value"] is None:
+        return found
+    if mean["is_swamped"]:
+        return [*found, f"noise swamps {name}, so do not rely on its value"]
+    slack = (figures["high"] - figures["low"]) * 1e-9
+    ends = [figures[end] for end in ("low", "high") if abs(mean[end] - figures[end]) <= slack]
+    beyond = "to which values are clamped: its true mean may lie beyond"
+    return [*found, *(f"{name} is at its bound {end:g}, {beyond}" for end in ends)]
