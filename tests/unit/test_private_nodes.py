@@ -1,15 +1,17 @@
 """What operators are told about a vehicle in a private job."""
 
 from dataclasses import replace
+from unittest.mock import MagicMock
 
 import pytest
 
 from hetertrain.core.messages import NOT_ELIGIBLE, STANDBY
 from hetertrain.core.private import restate
 from hetertrain_cloud.console.screens import node
+from hetertrain_cloud.control.alerts import refusal_alerts
 from hetertrain_cloud.control.diagnosis import explain
 from tests.builders import make_state
-from tests.unit.test_diagnosis import case, job
+from tests.unit.test_diagnosis import NOW, case, job
 from tests.unit.test_events import Fleet
 
 ALL_SENT = "it has sent all 10 reports of the plan"
@@ -91,3 +93,11 @@ def test_a_budget_is_remembered_over_a_last_will_and_a_plain_job():
 def test_a_nodes_page_shows_its_epsilon(spent, left, shown):
     live = {"epsilon_spent": spent, "epsilon_left": left}
     assert list(node.privacy_budget(live).values()) == shown
+
+
+def test_an_alert_that_accuses_a_node_quotes_the_evidence():
+    detail = "car-1 sent PrivateState on ht/1/node/car-1/state/other/cloud"
+    row = {"at": NOW.timestamp(), "reason": "frame_identity", "node": "car-1", "count": 1}
+    history = MagicMock(**{"refusals.return_value": [row | {"detail": detail}]})
+    (alert,) = refusal_alerts("fleet", history, NOW)
+    assert detail in alert.text

@@ -451,11 +451,13 @@ def refusal_alerts(job: str, history: JobHistory, now: datetime) -> Iterator[Ale
     """Look at what a job refused lately; in a flood, at what the newest rows say of it."""
     counts: Counter[tuple[str, str]] = Counter()
     nodes: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
+    newest: dict[tuple[str, str], str] = {}
     since = now.timestamp() - REFUSED_SECONDS
     for row in history.refusals(REFUSALS_MAX):
         if row["at"] >= since:
             # Only the detail says which side to upgrade.
             key = row["reason"], row["detail"] if row["reason"] == "frame_version" else ""
+            newest.setdefault(key, row["detail"])
             counts[key] += row["count"]
             nodes[key] |= {row["node"]} - {""}
     for (reason, detail), count in counts.most_common():
@@ -465,6 +467,8 @@ def refusal_alerts(job: str, history: JobHistory, now: datetime) -> Iterator[Ale
             of = f" of {some_names(names)}" if names else ""
             text = f"{job} refused {many(count, 'message')}{of} in the last 10 minutes ({reason})."
             why = f"{detail.capitalize()}." if detail else means.text
+            if reason == "frame_identity":  # Nobody should revoke a node without the evidence.
+                why += f" The newest: {newest[reason, detail]}."
             yield _alert("updates_refused", f"{text} {why}", name=job, advice=means.advice)
 
 
