@@ -13,7 +13,7 @@ import pytest
 from hetertrain.cli import main
 from hetertrain.core.frames import pack, unpack, unpack_as
 from hetertrain.core.messages import NodeState
-from hetertrain.errors import ControlError, KeyHolderError
+from hetertrain.errors import ControlError, KeyHolderError, SettingsError
 from hetertrain.identity.security import Signer, Verifier, load_or_make_key
 from hetertrain.key_holder.holder import KeyHolder, describe_ledger
 from hetertrain.privacy.masking import make_report
@@ -381,6 +381,30 @@ def test_a_key_holder_that_needs_more_vehicles_refuses_before_any_is_asked(fleet
     shown = fleet.run()
     assert (shown["state"], fleet.asked) == ("failed", [])
     assert "batches of 20 or more, not 3" in shown["problem"]
+
+
+def test_nobody_pays_for_a_question_whose_key_holder_has_lost_its_plan(fleet, monkeypatch):
+    def absent(*_arguments):
+        raise SettingsError("its ledger is missing")
+
+    fleet.online = set()
+    fleet.ask()
+    assert fleet.run()["state"] == "open"
+    fleet.restart()
+    fleet.online = set(fleet.agents)
+    monkeypatch.setattr(KeyHolders, "reach", absent)
+    shown = fleet.run()
+    assert (shown["state"], shown["problem"], fleet.asked) == ("open", "its ledger is missing", [])
+    new = NamedKeyHolder(
+        name="cloud", port=KeyHolder(ledger := MemoryLedger()), is_independent=False
+    )
+    monkeypatch.setattr(KeyHolders, "reach", lambda *_: new)
+
+    shown = fleet.run(seconds=15)
+
+    assert (shown["state"], fleet.asked) == ("failed", [])
+    assert "lost the question's plan" in shown["problem"]
+    assert [plan["state"] for plan in describe_ledger(ledger, 1e-6)["plans"]] == ["ended"]
 
 
 def test_nobody_is_asked_once_refusals_leave_too_few_for_a_result(fleet):

@@ -155,7 +155,8 @@ class Asker:
                 self._waiting[question.instance] = waiting
         if not self._live.broker_error:
             for question in found:
-                self._ask(question, self._waiting[question.instance])
+                if question.instance in self._opener.confirmed:
+                    self._ask(question, self._waiting[question.instance])
 
     def _ask(self, question: Question, waiting: dict[str, Attempt | None]) -> None:
         now, due, num_busy = self._live.clock(), [], 0

@@ -39,14 +39,19 @@ class Opener:
         self._plane, self._log = plane, get_logger(part="control")
         self._failed_at: dict[str, datetime] = {}
         """By key holder."""
+        self.confirmed: set[str] = set()
+        """The instances of the questions whose plans the key holder has shown in this term. Only
+        these may be asked: after a restore, it may have lost or ended the others."""
 
     def tick(self) -> None:
         """Take the next step of each question that has one."""
         with self._plane.database.read() as transaction:
             questions = list(transaction.scalars(select(Question).where(Question.has_key)))
+        self.confirmed &= {question.instance for question in questions}
         for question in questions:
             now, failed_at = self._plane.now(), self._failed_at.get(question.key_holder)
-            if question.state == "open" or _is_over(question, now):
+            is_collecting = question.state == "open" and question.instance in self.confirmed
+            if is_collecting or _is_over(question, now):
                 self._close_if_due(question)
             elif failed_at is None or abs(now - failed_at) >= RETRY:
                 self._step(question)
@@ -72,7 +77,7 @@ class Opener:
                 rules.finish(change, question, "failed", f"{text}, and a result needs {least}")
 
     def _step(self, question: Question) -> None:
-        steps = {"planning": self._plan, "closing": self._open}
+        steps = {"planning": self._plan, "open": self._confirm, "closing": self._open}
         try:
             holder = self._plane.key_holders.reach(question.key_holder).port
             steps.get(question.state, self._end)(question, holder)
@@ -100,6 +105,17 @@ class Opener:
             if (question := _unchanged(change, seen)) is not None:
                 question.plan = plan.encoded
                 rules.move(change, question, "open", "question_opened")
+        self.confirmed.add(seen.instance)
+
+    def _confirm(self, seen: Question, holder: KeyHolderPort) -> None:
+        assert seen.plan is not None, "it is open"
+        if (plan := holder.make_plan(Terms.decode(seen.terms))) != read_plan(seen.plan):
+            holder.end(plan)
+            self._note(seen, "the key holder has lost the question's plan", is_final=True)
+            return
+        if seen.problem:
+            self._note(seen, "", is_final=False)
+        self.confirmed.add(seen.instance)
 
     def _open(self, seen: Question, holder: KeyHolderPort) -> None:
         assert seen.plan is not None, "it was open"
