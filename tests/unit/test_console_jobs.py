@@ -218,7 +218,7 @@ def test_a_running_job_says_of_each_option_when_a_change_takes_effect() -> None:
         for name, option in OPTIONS.items()
         if "next start" not in job_form.hint_of(option, is_running=True)
     }
-    assert at_once == {"eligible_labels", "train_when", "send_when"}
+    assert at_once == {"eligible_labels", "train_when", "send_when", "deadline_days"}
     assert "next start" not in job_form.hint_of(OPTIONS["seed"])
 
 
