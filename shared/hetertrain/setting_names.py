@@ -22,13 +22,13 @@ _RULES = """key_holder_fingerprint max_epsilon privacy_delta privacy_directory
     max_epsilon_per_year allow_without_noise privacy_witness_file job_rule_signals
     train_when send_when install_when accept_jobs accept_publishers megabytes_per_month
     processor_seconds_per_day disk_mib trainer_cpu_share trainer_memory_mib signals_seconds_max
-    reserve_share"""
+    reserve_share trusted_tasks"""
 _KEYS = {
     "aggregator": f"""{_JOB} policy sync_seconds sync_deadline_seconds cut_seconds cut_fraction
         pace_steps server_rate parameters seed keep_journal new_run evaluate_on_nodes max_versions
         stop_when initial_model package evaluation_seconds evaluation_nodes headline_metric
         headline_direction strategy strategy_options compression pace_seconds pacing
-        parked_nodes privacy key_holders_file own_key_holder_state plan_instance""",
+        parked_nodes deadline_days privacy key_holders_file own_key_holder_state plan_instance""",
     "broker": "port",
     "cell": """node control_url claim_file state_directory advertised_host advertised_port
         listen_host listen_port probe_port broker_host broker_port drain_seconds forward

@@ -12,7 +12,7 @@ from hetertrain.doctor.run import Check, Finding, failed, ok, skipped, warning
 from hetertrain.logging import silent_logger
 from hetertrain.ota.sandbox import Sandbox, weaknesses
 from hetertrain.wire.uplink import Uplink
-from hetertrain_vehicle.ota.assignment import Choice, against_packages
+from hetertrain_vehicle.ota.assignment import Choice, against_sandbox
 from hetertrain_vehicle.ota.installed_package import InstalledPackage
 from hetertrain_vehicle.probes import END_SECONDS, Outcome, run_probe
 from hetertrain_vehicle.settings import VehicleSettings
@@ -44,7 +44,7 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
     if not settings.job:
         choice = Choice(settings, silent_logger())
         settings, code = choice.settings(), choice.code
-    sandbox = settings.sandbox(None) if takes_code else None
+    sandbox = settings.sandbox(None) if takes_code or settings.needs_sandbox else None
     state = settings.state()
     uplink = Uplink(state, TIERS[state.tier], is_assigned=is_assigned)
     link = link_check(
@@ -77,11 +77,11 @@ def _default_checks(settings: VehicleSettings) -> list[Check]:
 
 def _check_task(settings: VehicleSettings, code: Path | None, seconds: float) -> Finding:
     """Import the task and build it as a trainer does; ``code``: the folder of its package."""
-    task, sandbox = settings.task, None
+    task, sandbox = settings.task, settings.sandbox(code) if settings.needs_sandbox else None
     if task is None:
         return ok("it comes with the job, or is a loop of your own")
     if code is not None:
-        installed, sandbox = InstalledPackage(code), settings.sandbox(code)
+        installed = InstalledPackage(code)
         if not installed.has_checksums:
             return skipped(f"the agent has yet to fetch the package of {task}")
         if damage := installed.damage():
@@ -99,7 +99,7 @@ def _check_sandbox(settings: VehicleSettings, sandbox: Sandbox | None, seconds: 
     holds = f"this kernel leaves open {weak}" if weak else "this kernel holds all of it"
     if sandbox is None:
         return skipped(f"not used: no code comes over the air; {holds}")
-    if refusal := against_packages(settings):
+    if refusal := against_sandbox(settings):
         return failed(refusal, "use Linux 6.12 with Landlock, or accept this with that setting")
     probed = run_probe("sandbox", "", sandbox, seconds)
     if probed.outcome is Outcome.WORKS:

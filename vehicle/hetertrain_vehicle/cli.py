@@ -104,7 +104,7 @@ def _work_on_own_job(settings: VehicleSettings) -> int:
 
 def _work_as_assigned(settings: VehicleSettings) -> int:
     """Work on the jobs that the control plane names, one after the other."""
-    from hetertrain.errors import TrainError
+    from hetertrain.errors import LayoutError, TrainError
     from hetertrain.logging import get_logger
     from hetertrain.upgrade.formats import check_folder
     from hetertrain_vehicle.agent import Agent
@@ -120,7 +120,7 @@ def _work_as_assigned(settings: VehicleSettings) -> int:
             return 0
         try:
             agent.run()
-        except TrainError as error:
+        except (TrainError, LayoutError) as error:
             choice.give_up(str(error))
 
 

@@ -208,6 +208,11 @@ def _offer(driver: VehicleDriver, outbox: Outbox, pending: Pending) -> None:
 def _load(settings: VehicleSettings) -> Trainer:
     if settings.task is None:
         raise TaskError("there is no task to load: a training loop of your own has the model")
+    if settings.needs_sandbox:
+        raise TaskError(
+            f"the job's task {settings.task} runs only in the sandbox, and inspect has none: if "
+            "you trust its code, name it with --task"
+        )
     torch.set_num_threads(settings.trainer_threads)
     try:
         return Trainer(load_task(settings.task), node_of(settings))

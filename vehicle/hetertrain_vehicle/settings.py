@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, ClassVar, Self
 
-from pydantic import AfterValidator, Field, model_validator
+from pydantic import AfterValidator, Field, PrivateAttr, model_validator
 
 from hetertrain.config import warn
 from hetertrain.core.eligibility import check_rules
-from hetertrain.core.messages import Need, NodeState
+from hetertrain.core.messages import Need, NodeState, WantedJob
 from hetertrain.errors import SettingsError
 from hetertrain.ota.sandbox import Sandbox
 from hetertrain.privacy.accounting import DELTA, DELTA_MAX, DELTA_MIN
@@ -49,6 +50,12 @@ class VehicleSettings(BrokerSettings):
     job: str = Field("", description="the job to work on; unset: the control plane assigns one")
     accept_jobs: tuple[str, ...] = Field(
         ("*",), description="jobs that the control plane may assign, as patterns with * and ?"
+    )
+    trusted_tasks: tuple[str, ...] | None = Field(
+        None,
+        description="installed tasks that a job may run outside the sandbox, as module:Class with "
+        "* and ?; all others run inside it. Unset: all, with a warning. Enrolment sets it to the "
+        "built-in driving task",
     )
     fleet_key: str | None = Field(
         None,
@@ -257,6 +264,9 @@ class VehicleSettings(BrokerSettings):
         "that backup; unset: beside the ledger's folder",
     )
 
+    _named_by: WantedJob | None = PrivateAttr(None)
+    """The order that has set ``task``; None: the owner has, or nobody."""
+
     @model_validator(mode="after")
     def _check_pin(self) -> Self:
         for name in ("max_epsilon", "max_epsilon_per_year"):
@@ -280,9 +290,29 @@ class VehicleSettings(BrokerSettings):
     def _has_budget(self) -> bool:
         return (self.max_epsilon, self.max_epsilon_per_year) != (None, None)
 
+    def assigned(self, wanted: WantedJob) -> Self:
+        """Return the settings for a job that the control plane names; the owner's task stays."""
+        made = self.model_copy(update={"job": wanted.job, "task": self.task or wanted.task})
+        made._named_by = None if self.task else wanted
+        return made
+
+    @property
+    def needs_sandbox(self) -> bool:
+        """Whether ``task`` may be imported only in the sandbox: a job has named it, and it has a
+        package or is not among ``trusted_tasks``.
+        """
+        if (wanted := self._named_by) is None:
+            return False
+        trusted = ("*",) if self.trusted_tasks is None else self.trusted_tasks
+        return bool(wanted.package) or not any(fnmatchcase(wanted.task, each) for each in trusted)
+
     def unsafe_defaults(self) -> list[tuple[str, str]]:
         """Return what unset settings leave open that enrolment would close, and the remedy."""
         found = []
+        takes_named_tasks = self._named_by is not None or not (self.job or self.task)
+        if takes_named_tasks and self.trusted_tasks is None:
+            risk = "a job can have any installed module imported outside the sandbox"
+            found.append((risk, "set trusted_tasks to the installed tasks, or to []"))
         if self.is_pinned and not self._has_budget and self.allow_without_noise is None:
             risk = "the pin has no budget, so the cloud can ask for reports without noise"
             found.append((risk, "set max_epsilon, max_epsilon_per_year or allow_without_noise"))
@@ -341,7 +371,7 @@ class VehicleSettings(BrokerSettings):
         return self.directory / "jobs" / (self.job or topics.NO_JOB)
 
     def sandbox(self, code: Path | None) -> Sandbox:
-        """Return what a task that came over the air may use; ``code`` is its folder."""
+        """Return what a task may use that ``needs_sandbox``; ``code`` is its package's folder."""
         key = () if self.tls_key_file is None else (Path(self.tls_key_file),)
         return Sandbox(
             code=code,

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from hetertrain import config
 from hetertrain.errors import ControlError, HetertrainError, SettingsError
-from hetertrain.identity.acl_folder import AclFolder
+from hetertrain.identity.acl_folder import RIGHTS_BYTES_MAX, AclFolder
 from hetertrain.identity.broker_renewal import CERTIFICATE_FILE as BROKER_CERTIFICATE_FILE
 from hetertrain.identity.check_in import (
     CHECK_IN_SECONDS,
@@ -37,7 +37,7 @@ TIMEOUT_SECONDS = 10.0
 PASSING = frozenset(
     {
         *("control_unreachable", "approval_pending", "too_often", "changed_meanwhile"),
-        *("store_unavailable", "broker_unreachable"),
+        *("store_unavailable", "broker_unreachable", "answer_invalid"),
     }
 )
 """Problems that go away by themselves, like any answer of a proxy."""
@@ -80,6 +80,12 @@ class CheckIns(threading.Thread):
         self._rights = AclFolder(settings.broker_directory)
         self._figures: tuple[State, list[GatewayFigures]] = ("starting", [])
         self._is_due, self._stopping = threading.Event(), threading.Event()
+        saved = saved_instructions(settings)
+        self._named = {
+            gateway_name(settings.node, job.name) for job in (saved.jobs if saved else ())
+        }
+        self._gone: set[str] = set()
+        """The gateways that the last instructions name, and those that only the ones before did."""
         self._is_known = False
         """The control plane has taken a check-in of this process."""
         self.problem = ""
@@ -175,8 +181,8 @@ class CheckIns(threading.Thread):
             settings.control_url, authority_pem=pem, timeout_seconds=TIMEOUT_SECONDS
         ) as client:
             body = {"check_in": text, "signature": signature.hex()}
-            answer = client.ask("POST", "/cell-check-ins", body=body)
-        self._install(Instructions.model_validate_json(answer.content))
+            answer = client.request_as_node("/cell-check-ins", body, RIGHTS_BYTES_MAX)
+        self._install(Instructions.model_validate(answer))
 
     def _install(self, told: Instructions) -> None:
         settings = self._settings
@@ -187,6 +193,7 @@ class CheckIns(threading.Thread):
             self._rights.install(with_plugin_right(told.rights, settings.node), time.monotonic())
             must_reload = True
         try:
+            self._delete_unused(told)
             for job in told.jobs:
                 if job.certificate is not None:
                     name = gateway_name(settings.node, job.name)
@@ -196,3 +203,14 @@ class CheckIns(threading.Thread):
         finally:  # On a full disk too, the broker must learn of a revocation.
             if settings.certificate_of(gateway_name(settings.node, topics.NO_JOB)).exists():
                 self._put(Instructed(told, must_reload, locked_out))
+
+    def _delete_unused(self, told: Instructions) -> None:
+        """Delete the certificates of jobs that are gone and never had a gateway here. One check-in
+        later, because the cell may be starting that gateway just now.
+        """
+        settings = self._settings
+        gone, named = self._gone, {gateway_name(settings.node, job.name) for job in told.jobs}
+        self._gone, self._named = self._named - named, named
+        for name in gone - named:
+            if not (settings.gateways_directory / name).exists():
+                settings.certificate_of(name).unlink(missing_ok=True)

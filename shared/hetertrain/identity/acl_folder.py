@@ -11,14 +11,21 @@ import json
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
+from typing import Annotated
 
 from cryptography import x509
+from pydantic import Field
 
+from hetertrain.core.messages import Digest
 from hetertrain.identity.security import rewrite
 
 ACL_FILE, REVOCATIONS_FILE, SESSIONS_FILE = "acl", "revocations.pem", "sessions.json"
 RELOAD_SHARE, URGENT_SHARE = 0.1, 0.5
 PAUSE_SECONDS_MIN = 1.0
+RELOAD_SECONDS_MAX = 600.0
+"""A longer estimate would hold back revocations without end."""
+RIGHTS_BYTES_MAX = 256 << 20
+"""Of an answer with access rights: far more than Mosquitto could load."""
 _NO_USERS = {
     "defaultACLAccess": dict.fromkeys(
         ("publishClientSend", "publishClientReceive", "subscribe", "unsubscribe"), False
@@ -37,11 +44,11 @@ class AclFiles:
     """Mosquitto's ``acl_file``."""
     revocations: str
     """Its ``crlfile``, PEM."""
-    digest: str
+    digest: Digest
     """Differs whenever the files mean something else."""
-    urgent_digest: str
+    urgent_digest: Digest
     """Differs if the change should not wait."""
-    reload_seconds: float
+    reload_seconds: Annotated[float, Field(ge=0, allow_inf_nan=False)]
     """An estimate of how long Mosquitto takes to load them."""
 
 
@@ -71,8 +78,9 @@ class AclFolder:
         # Last: a broker that has loaded this file has loaded the others too.
         rewrite(self._directory / ACL_FILE, files.acl)
         self._digest, self._urgent_digest = files.digest, files.urgent_digest
-        self.urgent_at = now + files.reload_seconds / URGENT_SHARE
-        self.due_at = now + max(PAUSE_SECONDS_MIN, files.reload_seconds / RELOAD_SHARE)
+        seconds = min(files.reload_seconds, RELOAD_SECONDS_MAX)
+        self.urgent_at = now + seconds / URGENT_SHARE
+        self.due_at = now + max(PAUSE_SECONDS_MIN, seconds / RELOAD_SHARE)
 
 
 def write_sessions_file(directory: Path) -> bool:

@@ -16,11 +16,11 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import fields
 from itertools import pairwise
 from pathlib import Path
 
 from cryptography import x509
+from pydantic import TypeAdapter
 
 from hetertrain.errors import (
     ControlError,
@@ -30,7 +30,13 @@ from hetertrain.errors import (
     StoreError,
     TransportError,
 )
-from hetertrain.identity.acl_folder import ACL_FILE, REVOCATIONS_FILE, AclFiles, AclFolder
+from hetertrain.identity.acl_folder import (
+    ACL_FILE,
+    REVOCATIONS_FILE,
+    RIGHTS_BYTES_MAX,
+    AclFiles,
+    AclFolder,
+)
 from hetertrain.identity.control import TIMEOUT_SECONDS, ControlClient
 from hetertrain.identity.enrolment import AUTHORITY_FILE, install_renewal
 from hetertrain.identity.security import make_request, read_certificate, read_key, rewrite
@@ -167,7 +173,7 @@ class BrokerRenewer:
         body = self._credential()
         if static.exists():
             body["expelled_digest"] = names_digest(_expelled_in(static.read_text("utf-8")))
-        answer = client.post("/broker-renewals", body)
+        answer = client.request_as_node("/broker-renewals", body, RIGHTS_BYTES_MAX)
         if install_renewal(answer, certificate, authority):
             get_logger().info("certificate_renewed", file=str(certificate))
         if answer["expelled"] is not None:
@@ -180,9 +186,9 @@ class BrokerRenewer:
     def _fetch_rights(self, client: ControlClient, acl: AclFolder, seconds: float) -> None:
         asked = {"gateways": self._gateways, "known": acl.known(time.monotonic())}
         body = self._credential() | asked | {"wait_seconds": seconds}
-        if (files := client.post("/broker-rights", body)["files"]) is not None:
-            known = {each.name: files[each.name] for each in fields(AclFiles)}
-            acl.install(AclFiles(**known), time.monotonic())
+        files = client.request_as_node("/broker-rights", body, RIGHTS_BYTES_MAX)["files"]
+        if files is not None:
+            acl.install(TypeAdapter(AclFiles).validate_python(files), time.monotonic())
             get_logger().info("rights_installed", digest=files["digest"])
 
     def _reload_changed(self) -> None:

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, Field
 
-from hetertrain.core.messages import Count, Digest, Name
+from hetertrain.core.messages import Count, Digest, Name, Text
 from hetertrain.identity.acl_folder import AclFiles
 from hetertrain.wire.cells import HOST_PATTERN
 
@@ -17,6 +17,7 @@ CHECK_IN_SECONDS = 5.0
 GATEWAYS_MAX = 64
 """Of one cell, besides the one for vehicles without a job."""
 SIGNED_PREFIX = b"hetertrain check-in\n"
+Pem = Annotated[str, Field(max_length=8192)]
 State = Literal["starting", "serving", "draining", "drained"]
 
 
@@ -53,7 +54,7 @@ class CellJob(BaseModel):
 
     name: Name
     is_running: bool
-    certificate: str | None = Field(description="of the cell's gateway for it; null: it has none")
+    certificate: Pem | None = Field(description="of the cell's gateway for it; null: it has none")
 
 
 class Instructions(BaseModel):
@@ -61,8 +62,8 @@ class Instructions(BaseModel):
 
     is_to_drain: bool
     jobs: list[CellJob] = Field(description="all jobs, the running ones first")
-    broker_host: str = Field(description="the cloud's broker")
-    broker_port: int
-    broker_websocket_path: str | None
-    certificate: str = Field(description="PEM, of the cell's broker")
+    broker_host: str = Field(min_length=1, max_length=253, description="the cloud's broker")
+    broker_port: Annotated[int, Field(ge=1, le=65535)]
+    broker_websocket_path: Text | None
+    certificate: Pem = Field(description="PEM, of the cell's broker")
     rights: AclFiles | None = Field(description="of the cell's broker; null: no change")

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import json
 import ssl
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -24,6 +26,8 @@ from hetertrain.storage.files import reserved_temporary, write_whole
 
 TIMEOUT_SECONDS = 20.0
 PREFIX = "/api/v1"
+ANSWER_BYTES_MAX = 4 << 20
+"""Of what a node takes from its control plane, unless it says otherwise."""
 _LOOPBACK = ("127.0.0.1", "localhost", "::1")
 
 
@@ -77,6 +81,17 @@ class ControlClient:
         """Make or order something; see ``get``."""
         response = self.ask("POST", path, body=body)
         return response.json() if response.content else None
+
+    def request_as_node(
+        self, path: str, body: object, bytes_max: int = ANSWER_BYTES_MAX
+    ) -> dict[str, Any]:
+        """Post something for a node, which does not trust the answer: that must be a JSON object
+        of ``bytes_max`` at most. See ``get``.
+        """
+        try:
+            return _bounded(self._http, "POST", PREFIX + path, body, bytes_max)
+        except httpx2.HTTPError as error:
+            raise _unreachable(self.url, error) from error
 
     def change(self, method: str, path: str, body: object) -> Any:
         """Change what is at ``path``, as it is right now; see ``get``."""
@@ -159,15 +174,36 @@ def fetch_authority(url: str, expected: str) -> str:
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:
         with httpx2.Client(base_url=url, verify=context, timeout=TIMEOUT_SECONDS) as http:
-            response = http.get(f"{PREFIX}/authority")
-            pem = str(response.raise_for_status().json()["certificate"])
-    except (httpx2.HTTPError, ValueError, KeyError) as error:
+            pem = str(_bounded(http, "GET", f"{PREFIX}/authority")["certificate"])
+    except (httpx2.HTTPError, ControlError, ValueError, KeyError) as error:
         raise _unreachable(url, error) from error
     if not hmac.compare_digest(fingerprint(pem).encode(), expected.lower().encode()):
         raise CredentialError(
             f"{url} has another authority than the claim or fingerprint says: check the address"
         )
     return pem
+
+
+def _bounded(
+    http: httpx2.Client,
+    method: str,
+    path: str,
+    body: object = None,
+    bytes_max: int = ANSWER_BYTES_MAX,
+) -> dict[str, Any]:
+    """Return an answer's JSON object. It is never decompressed, which could take any memory."""
+    content = bytearray()
+    with http.stream(method, path, json=body, headers={"Accept-Encoding": "identity"}) as response:
+        for part in response.iter_raw():
+            content += part
+            if len(content) > bytes_max:
+                raise ControlError("answer_invalid", f"{path}: it has over {bytes_max} bytes")
+    if response.is_error:
+        raise _refusal(httpx2.Response(response.status_code, content=bytes(content)))
+    with suppress(ValueError, RecursionError):
+        if isinstance(answer := json.loads(content), dict):
+            return answer
+    raise ControlError("answer_invalid", f"{path}: it is no JSON object")
 
 
 def _unreachable(url: str, error: Exception) -> ControlError:
@@ -178,5 +214,5 @@ def _refusal(response: httpx2.Response) -> ControlError:
     try:
         problem = response.json()
         return ControlError(str(problem["code"]), str(problem["detail"]))
-    except (ValueError, KeyError, TypeError):
+    except (ValueError, KeyError, TypeError, RecursionError):
         return ControlError(f"http_{response.status_code}", response.text[:200])

@@ -15,15 +15,17 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
+from pydantic import BaseModel, Field, ValidationError
 
 from hetertrain.config import PREFIX, read_text
-from hetertrain.core.messages import GATEWAY_ROLE
+from hetertrain.core.messages import GATEWAY_ROLE, Name, Text
 from hetertrain.errors import ControlError, CredentialError, HetertrainError, SettingsError
 from hetertrain.identity.security import (
+    fingerprint,
     is_issued_by,
     load_or_make_key,
     make_request,
@@ -44,7 +46,11 @@ CERTIFICATE_FILE = "node.crt"
 AUTHORITY_FILE = "authority.crt"
 SETTINGS_FILE = "hetertrain.toml"
 CLAIM_PREFIX = "htc"
-SAFE_DEFAULTS: dict[str, object] = {"allow_without_noise": False, "job_rule_signals": []}
+SAFE_DEFAULTS: dict[str, object] = {
+    "allow_without_noise": False,
+    "job_rule_signals": [],
+    "trusted_tasks": ["hetertrain_lab.driving:DrivingTask"],  # No parameter of it is a path.
+}
 """Settings of a vehicle that is enrolled for the first time. They are not the settings' own
 defaults, because those would stop vehicles that are already at work."""
 APPROVAL_POLL_SECONDS = 5.0
@@ -70,6 +76,36 @@ class Enrolled:
     settings: Path
     data_directory: Path | None = None
     """Where a vehicle's task finds its data; None for a gateway."""
+
+
+class _Broker(BaseModel, defer_build=True):
+    host: Annotated[str, Field(min_length=1, max_length=253)]
+    port: Annotated[int, Field(ge=1, le=65535)]
+    is_tls: bool
+    websocket_path: Text | None
+
+
+class _Answer(BaseModel, defer_build=True):
+    """What becomes a setting, of the answer to an enrolment."""
+
+    role: Literal["vehicle", "edge"]
+    """It names a section of the settings."""
+    jobs: list[Name]
+    broker: _Broker
+    authority: str
+    certificate: str
+
+
+def _check_answer(answer: Mapping[str, Any]) -> None:
+    if not isinstance(node := answer.get("node"), str) or not is_name(node):
+        # It becomes the folder of the node's state.
+        raise CredentialError(f"the control plane calls this node {node!r:.128}, which is no name")
+    try:
+        _Answer.model_validate(answer)
+    except ValidationError as error:
+        first = error.errors()[0]
+        where = ".".join(map(str, first["loc"]))
+        raise CredentialError(f"the enrolment is malformed: {where}: {first['msg']}") from error
 
 
 def authority_in(claim: str) -> str:
@@ -109,13 +145,15 @@ def enrol(
     with ControlClient(url, authority_pem=pem) as client:
         while True:
             body = {"claim": ".".join(claim.split(".")[:4]), "request": request}
-            answer = client.post("/enrolments", body)
-            if answer["certificate"] is not None:
+            answer = client.request_as_node("/enrolments", body)
+            if answer.get("certificate", "") is not None:
                 break
             on_waiting()
             if time.monotonic() >= deadline:
                 raise ControlError("approval_pending", "not approved yet: ask again later")
             threading.Event().wait(APPROVAL_POLL_SECONDS)
+    if fingerprint(str(answer.get("authority"))) != fingerprint(pem):
+        raise CredentialError(f"{url} answers with another authority than the claim names")
     # The fleet key's fingerprint is for this machine alone: a server has no say in it.
     fleet_key = (*claim.split("."), None)[4]
     return write_enrolment(directory, url, answer, job, fleet_key)
@@ -132,11 +170,10 @@ def write_enrolment(
     only what the fleet decides is replaced: rules, budgets and comments are the owner's.
 
     Raises:
-        CredentialError: the answer's node has no valid name.
+        CredentialError: the answer is malformed; nothing was written.
         SettingsError: that file cannot be read.
     """
-    if not is_name(node := str(answer["node"])):  # It becomes the folder of the node's state.
-        raise CredentialError(f"the control plane calls this node {node[:128]!r}, which is no name")
+    _check_answer(answer)
     jobs = tuple(str(each) for each in answer["jobs"])
     # A vehicle works on what the control plane says.
     is_clear = len(jobs) == 1 and answer["role"] == GATEWAY_ROLE
@@ -224,7 +261,7 @@ def renew(*, url: str, key_file: Path, certificate_file: Path, authority_file: P
     request = make_request(read_key(key_file), str(name))
     pem = authority_file.read_text(encoding="ascii")
     with ControlClient(url, authority_pem=pem) as client:
-        answer = client.post("/renewals", {"request": request})
+        answer = client.request_as_node("/renewals", {"request": request})
     install_renewal(answer, certificate_file, authority_file)
 
 

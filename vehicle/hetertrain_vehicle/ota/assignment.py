@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import re
 import shutil
+import sys
 from collections import Counter
 from contextlib import suppress
 from fnmatch import fnmatch
@@ -24,9 +25,11 @@ from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.core.private import PRIVATE_FACT, PRIVATE_NEED
 from hetertrain.errors import FrameError, HetertrainError, StoreError
 from hetertrain.logging import Logger
+from hetertrain.ota.downloads import is_file_name
 from hetertrain.ota.messages import TaskPackage
 from hetertrain.ota.sandbox import folder_bytes, kernel_refusal, weaknesses
 from hetertrain.storage.files import write_whole
+from hetertrain.storage.store import FILE as STORE_FILE
 from hetertrain_vehicle.ota.installed_package import InstalledPackage
 from hetertrain_vehicle.ota.trust import check_trust
 from hetertrain_vehicle.settings import VehicleSettings
@@ -89,6 +92,11 @@ class Choice:
     def code(self) -> Path | None:
         """The folder of the present job's code; None: that is installed."""
         return self._packages / self._package if self._package else None
+
+    @property
+    def is_sandboxed(self) -> bool:
+        """Whether the present job's task runs in the sandbox."""
+        return self.job is not None and self._settings.assigned(self.job).needs_sandbox
 
     @property
     def _packages(self) -> Path:
@@ -155,7 +163,7 @@ class Choice:
         """Delete the files of a task that fills the disk, and say so; empty: it does not."""
         scratch = self._settings.directory / "scratch"
         most = int(min(SCRATCH_BYTES_MAX, max(room_bytes, 1 << 20)))
-        if self.code is None or folder_bytes(scratch, most) <= most:
+        if not self.is_sandboxed or folder_bytes(scratch, most) <= most:
             return ""
         shutil.rmtree(scratch, ignore_errors=True)
         return f"its task wrote more than {most >> 20} MiB"
@@ -210,35 +218,40 @@ class Choice:
         module = task.partition(":")[0].partition(".")[0]
         if not task.partition(":")[0].endswith(".py") and find_spec(module) is None:
             return f"task_unsupported: {module} is missing"
+        if settings.assigned(wanted).needs_sandbox and (reason := against_sandbox(settings)):
+            return f"its task is not in trusted_tasks, and {reason}"
         return self._failed.get(wanted.job, "")
 
     def settings(self) -> VehicleSettings:
         """Return the settings with which the vehicle works on its job, or waits for one."""
         if self.job is None:
             return self._settings
-        chosen = {"job": self.job.job, "task": self._settings.task or self.job.task}
+        chosen = self._settings.assigned(self.job)
         facts, rules = facts_of(self._settings), parse_rules(self.job.needs)
         needs_gpu = facts["gpu"] and first_unmet(rules, facts | {"gpu": False})
         if needs_gpu and self._settings.trainer_device == "auto":
-            chosen["trainer_device"] = "cuda"  # "auto" would fall back to the processor unnoticed.
-        return self._settings.model_copy(update=chosen)
+            # "auto" would fall back to the processor unnoticed.
+            return chosen.model_copy(update={"trainer_device": "cuda"})
+        return chosen
 
     def _forget_old(self) -> None:
         """Delete what was not sent of jobs that are long gone, and the code of those that are not
-        named any more.
+        named any more. Whatever else is in these folders is not the agent's.
         """
         old: list[Path] = []
         with suppress(OSError):  # There may be none yet.
-            kept = list(self._settings.job_directory.parent.iterdir())
+            folders = self._settings.job_directory.parent.iterdir()
+            kept = [path for path in folders if (path / STORE_FILE).exists()]
             kept.sort(key=lambda path: path.stat().st_mtime, reverse=True)
             old += kept[JOBS_KEPT:]
         named = {wanted.package for wanted in self._order.jobs}
         self._is_intact = {name: self._is_intact[name] for name in named & self._is_intact.keys()}
         for path in self._packages.glob("*.json"):  # First: half a folder would count as damage.
-            if path.stem not in named:
+            if is_file_name(path.stem) and path.stem not in named:
                 with suppress(OSError):
                     path.unlink()
-        old += [path for path in self._packages.glob("*/") if path.name not in named]
+        unnamed = (path for path in self._packages.glob("*/") if path.name not in named)
+        old += [path for path in unnamed if is_file_name(path.name.removesuffix(".tmp"))]
         for path in old:
             shutil.rmtree(path, ignore_errors=True)
 
@@ -249,12 +262,14 @@ def _accepts(patterns: tuple[str, ...], name: str) -> bool:
 
 def _against_task(wanted: WantedJob, directory: Path) -> str:
     """Say why the control plane may not name a task; empty: it may. To import is to run, and
-    without a package that needs no signature and has no sandbox.
+    a task that the owner trusts needs no signature and has no sandbox.
     """
     module = wanted.task.partition(":")[0]
     top, *below = parts = module.split(".")
     if not _TASK.fullmatch(wanted.task) or module.endswith(".py") or "__main__" in parts:
         return "a job names module:Class; only the vehicle's own settings name a file or a program"
+    if top in sys.stdlib_module_names and not wanted.package:
+        return f"{top} is a module of Python itself"
     if wanted.package or (found := find_spec(top)) is None:
         return ""
     # Any folder counts as a package, so all below the working directory may be in reach.
@@ -270,6 +285,11 @@ def against_packages(settings: VehicleSettings) -> str:
     """Say why code may not come over the air; empty: it may."""
     if settings.fleet_key is None:
         return "its code would come over the air, and fleet_key is not set"
+    return against_sandbox(settings)
+
+
+def against_sandbox(settings: VehicleSettings) -> str:
+    """Say why this kernel's sandbox is not enough for the owner; empty: it is."""
     if settings.allow_weak_sandbox:
         return ""
     refusal = kernel_refusal(allow_older_landlock=settings.allow_older_landlock)

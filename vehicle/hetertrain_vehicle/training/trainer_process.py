@@ -47,10 +47,13 @@ class TrainerProcess:
         settings: VehicleSettings,
         code: Path | None = None,
     ):
-        """``code``: the folder of a task that came over the air; it runs in a sandbox."""
+        """``code``: the folder of a task that came over the air. It runs in a sandbox, as any task
+        does that ``needs_sandbox``.
+        """
         self._context = context
         self._code = code
-        if code is not None:
+        self._is_sandboxed = code is not None or settings.needs_sandbox
+        if self._is_sandboxed:
             adopt_orphans()
         self._settings = settings
         self._process: BaseProcess | None = None
@@ -89,7 +92,7 @@ class TrainerProcess:
         self.stop()
         peak = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss // 1024
         code = process.exitcode
-        if code == REFUSED_EXIT_CODE and self._code is not None:
+        if code == REFUSED_EXIT_CODE and self._is_sandboxed:
             return "the sandbox cannot be entered: hetertrain vehicle doctor says why"
         if code == -signal.SIGKILL:
             return f"killed, perhaps because memory ran out; children had up to {peak} MiB"
@@ -127,7 +130,7 @@ class TrainerProcess:
             self.kill()
             self._process.join()
             self._process = None
-            if self._code is not None:
+            if self._is_sandboxed:
                 kill_orphans()
             self._seconds_before, self._seconds = self._seconds_before + self._seconds, 0.0
 
@@ -203,7 +206,7 @@ def start_trainer(
     """Start the trainer of one vehicle; return its process and the agent's end of the pipe."""
     assert settings.task is not None, "a trainer is started for a task"
     ours, theirs = Pipe()
-    sandbox = None if code is None else settings.sandbox(code)
+    sandbox = settings.sandbox(code) if code is not None or settings.needs_sandbox else None
     folder = settings.job_directory
     if sandbox is not None:  # It can write nowhere else.
         folder = sandbox.scratch / "hetertrain" / folder.name
