@@ -13,6 +13,7 @@ from hetertrain.ota.file_server import FileServer
 from hetertrain.storage.stored_files import DAMAGED
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
+from hetertrain.wire.files import FILE_BYTES_MAX
 from hetertrain.wire.uplink import Uplink
 
 KEPT = 32
@@ -28,7 +29,7 @@ class CellFiles:
         self._uplink = uplink
         self._north = north
         self._log = log
-        self._downloads = Downloads(folder, log)
+        self._downloads = Downloads(folder, log, FILE_BYTES_MAX)
         self._server = FileServer(folder, south.publish, log)
         kept = sorted(folder.glob("*"), key=lambda path: path.stat().st_mtime)
         self._asked = [path.name for path in kept if is_file_name(path.name)][-KEPT:]

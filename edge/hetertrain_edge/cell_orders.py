@@ -7,6 +7,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
 from hetertrain.core.frames import carries, unpack_as
@@ -102,7 +103,7 @@ class CellOrders:
         self._make_room()
 
     def _nodes(self) -> list[str]:
-        return [path.name for path in self._folder.glob("[!.]*")]
+        return [path.name for path in self._folder.glob("*") if topics.is_name(path.name)]
 
     def _make_room(self) -> None:
         """Give up the oldest orders, which are most likely those of vehicles that have left."""
@@ -110,15 +111,20 @@ class CellOrders:
             if (excess := len(nodes := self._nodes()) - self._orders_max) > 0:
                 paths = [self._folder / node for node in nodes]
                 paths.sort(key=lambda path: path.stat().st_mtime)
-                for path in paths[: excess + self._orders_max // 100]:
+                for path in islice(filter(_is_order, paths), excess + self._orders_max // 100):
                     path.unlink()
 
     def _replay(self) -> None:
         for number, node in enumerate({*self._nodes(), *list(self._unwritten)}, 1):
             with self._lock, suppress(OSError):
-                self._pass_on(node, self._newest(node))
+                if carries(frame := self._newest(node), Assignment):
+                    self._pass_on(node, frame)
             if not number % REPLAYED_AT_ONCE and self._is_closed.wait(REPLAY_PAUSE_SECONDS):
                 return
 
     def _pass_on(self, node: str, frame: bytes) -> None:
         self._south.publish((Outgoing(topics.jobs(node), frame, retain=True),))
+
+
+def _is_order(path: Path) -> bool:
+    return path.is_file() and carries(path.read_bytes(), Assignment)

@@ -10,9 +10,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache
 from math import dist, inf, sqrt
+from typing import Annotated
 
 import numpy as np
 from numpy.typing import NDArray
+from pydantic import Field, TypeAdapter
 
 from hetertrain.core.layout import Array, ParameterLayout, Role
 from hetertrain.core.messages import TENSORS_NAMED_MAX
@@ -23,7 +25,15 @@ TOLERANCE = 1e-4
 """Relative to a tensor's norm. Processors round an initialisation differently, so a hash would
 tell equal models apart."""
 TEXT_BYTES_MAX = 16 << 20
+SIZE_MAX = 1 << 30
+"""As many floats as a version can have on its way."""
 _BLOCK = 1 << 14
+_MALFORMED = (
+    *(zlib.error, AttributeError, LookupError, TypeError, ValueError),
+    *(OverflowError, RecursionError),
+)
+_Index = Annotated[int, Field(ge=0, lt=1 << 40)]
+_Place = tuple[str, Annotated[list[_Index], Field(max_length=64)], str, _Index, str, str]
 
 
 def fingerprint(array: Array) -> Fingerprint:
@@ -40,6 +50,11 @@ def fingerprint(array: Array) -> Fingerprint:
         projections = np.einsum("ji,i", _waves()[:, : block.size], block)
         sums[1:] += projections * (1 + np.sin(index**2) / 2)
     return tuple(float(f"{value:.7g}") for value in (sqrt(sums[0]), *sums[1:]))
+
+
+@cache
+def _places() -> TypeAdapter[list[_Place]]:
+    return TypeAdapter(list[_Place])
 
 
 @cache
@@ -89,12 +104,15 @@ class ModelDescription:
             places, frozen, *more = json.loads(text)
             mu = float(more[0].get("proximal_mu", 0.0)) if more else 0.0
             prints = {name: (float(a), float(b), float(c)) for name, (a, b, c) in frozen.items()}
-            blanks = {place[0]: np.empty(0) for place in places}
-        except (zlib.error, AttributeError, LookupError, TypeError, ValueError) as error:
-            raise LayoutError(f"this is no model's description: {error!r}") from error
+            blanks = {place[0]: np.empty(0) for place in _places().validate_python(places)}
+        except _MALFORMED as error:
+            raise LayoutError(f"this is no model's description: {error!r:.200}") from error
         if not 0 <= mu < inf:
             raise LayoutError(f"this is no model's description: proximal_mu is {mu}")
-        return cls(replace(ParameterLayout.from_plain(places, blanks), constants={}), prints, mu)
+        layout = ParameterLayout.from_plain(places, blanks)
+        if layout.size > SIZE_MAX:
+            raise LayoutError(f"this is no model's description: it has over {SIZE_MAX} values")
+        return cls(replace(layout, constants={}), prints, mu)
 
     def mismatch(self, own: ParameterLayout, *, adapts: bool) -> str:
         """Name the first tensor in which a node's layout is not the job's; empty: it fits.

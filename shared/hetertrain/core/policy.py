@@ -66,34 +66,40 @@ FACTOR_GRID = 1 << 20
 sums must not.
 """
 
+# What nodes accept of a version's configuration: wider than any job's options.
+_Label = Annotated[str, Field(max_length=64)]
+_Seconds = Annotated[float, Field(gt=0, le=1 << 40)]
+_Factor = Annotated[float, Field(ge=0, le=1 << 20)]
+_Count = Annotated[int, Field(ge=0, le=1 << 32)]
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncPolicy:
     """When the aggregator cuts and syncs, and how a node paces its updates."""
 
-    name: str = "sap"
+    name: _Label = "sap"
     cut_fraction: float = 0.25
     """A cut needs updates from this share of the active nodes (at least one)."""
-    cut_gather: float = 0.5
+    cut_gather: _Factor = 0.5
     """A cut that has enough waits for this share of the time since the last one, or for all active
     nodes. Nodes pace themselves by the versions, so those that are alike fall into step, and fewer
     versions are broadcast. A gateway waits for this share of its last batch's flight."""
-    cut_seconds: float = 2.0
+    cut_seconds: _Seconds = 2.0
     """A cut comes at the latest this long after the first update of a version."""
-    sync_seconds: float | None = 20.0
+    sync_seconds: _Seconds | None = 20.0
     """Time between global synchronisations; None: never."""
-    sync_deadline_seconds: float = 1.0
+    sync_deadline_seconds: _Seconds = 1.0
     """How long a sync waits for flushes, and a node for the sync's checkpoint."""
     sync_quorum: float = 0.5
     """The share of active nodes whose flush closes a sync before its deadline."""
-    pull_lag: int | None = 16
+    pull_lag: _Count | None = 16
     """A node whose last work started from a version so far back is asked to send what it has
     (urgent pull, as in Port, Su and Li 2022); None: never."""
-    max_lag: int = 64
+    max_lag: _Count = 64
     """Updates of a larger lag are refused; their node puts them back into its unsent progress."""
-    pace_seconds: float | None = 1.0
+    pace_seconds: _Seconds | None = 1.0
     """A node publishes at the latest this long after its last update, if its link is free."""
-    pace_steps: int | None = None
+    pace_steps: _Count | None = None
     """A node publishes after so many local steps."""
     hold_after_update: bool = False
     """A node waits for the next version after each update (synchronous schemes)."""
@@ -106,7 +112,7 @@ class SyncPolicy:
     parameters: str = "{}"
     """What the job sets of its task's ``Parameters``, as JSON. Nodes take it up with the next
     version; older agents only with one that ends a synchronisation."""
-    budget_seconds: float = 1.0
+    budget_seconds: _Seconds = 1.0
     """The time whose share of the link an update may fill, in schemes that pace by steps."""
 
     def __post_init__(self) -> None:
@@ -204,11 +210,11 @@ class Statistics:
 class WeightPolicy:
     """What an update is worth: ``examples · clip · s(lag)``, each factor bounded."""
 
-    lag_exponent: float = 0.25
+    lag_exponent: _Factor = 0.25
     """a in s(lag) = (1 + lag)^-a, as in FedAsync and FedBuff."""
-    server_rate: float = 1.0
+    server_rate: _Factor = 1.0
     """η: how far a cut moves the checkpoint along the weighted mean."""
-    fleet_share: float = 0.5
+    fleet_share: _Factor = 0.5
     """A cut of a smaller share of the fleet moves it less, in proportion: where nodes' data differ,
     the model must not follow a few of them all the way."""
 
@@ -222,16 +228,16 @@ class WeightPolicy:
 class JobConfig:
     """What a node must know of a job to work on it; comes with every model."""
 
-    layout: str
+    layout: _Label
     """Digest of the model's parameters by name and shape."""
-    run_id: str = ""
+    run_id: _Label = ""
     """Names the run of versions. A job that starts again, or from an older version, starts another
     run, in which the same numbers mean other models."""
     policy: SyncPolicy
     weights: WeightPolicy
     statistics: dict[int, Statistics]
     """By version, of those that updates may start from."""
-    num_nodes: int = 0
+    num_nodes: _Count = 0
     """How many train."""
 
     @property

@@ -251,7 +251,7 @@ class Worker:
     def _begin_flush(self, notice: Sync, now: float) -> None:
         if self.state is not State.JOINING:
             self._sync = notice.sync
-            self._hold_until = now + notice.deadline_seconds
+            self._hold_until = now + min(notice.deadline_seconds, HOLD_SECONDS)
             self.state = State.FLUSHING
 
     @property

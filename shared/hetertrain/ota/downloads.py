@@ -5,7 +5,7 @@ What has come of a file stays over a restart.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import filterfalse
 from pathlib import Path
@@ -14,6 +14,7 @@ from hetertrain.core.frames import carries, pack, unpack_as
 from hetertrain.errors import FrameError
 from hetertrain.logging import Logger
 from hetertrain.storage.files import sha256_of, sync
+from hetertrain.storage.stored_files import DAMAGED
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.files import FILE_BYTES_MAX, Download, FileChunk
@@ -24,6 +25,8 @@ RETRY_SECONDS = 60.0
 """After a failure of the disk."""
 RETRY_SECONDS_MAX = 3600.0
 """A source that is damaged itself must not use up the month's traffic."""
+PACKAGE_BYTES_MAX = 80 << 20
+"""A package's 64 MiB of files, with their names and its signatures."""
 _FILE_NAME = re.compile("[0-9a-f]{64}")
 
 
@@ -37,8 +40,12 @@ def is_file_name(name: str) -> bool:
 class Downloads:
     """Fetches the files of one node; the thread that owns its link owns it."""
 
-    def __init__(self, folder: Path, log: Logger) -> None:
+    def __init__(self, folder: Path, log: Logger, bytes_max: int = PACKAGE_BYTES_MAX) -> None:
+        """``bytes_max``: of each file that is not among ``expected_bytes``."""
         self.folder = folder
+        self._bytes_max = bytes_max
+        self.expected_bytes: Mapping[str, int] = {}
+        """The most that files may have whose size follows from a signed manifest."""
         self._log = log
         self._wanted: tuple[str, ...] | None = None
         self._download: Download | None = None
@@ -56,7 +63,8 @@ class Downloads:
         for file in filterfalse(is_file_name, files):
             self._log.error("file_name_refused", file=repr(file[:128]))
         for path in self.folder.glob("*"):
-            if path.name.removesuffix(PART) not in files:
+            name = path.name.removesuffix(PART)
+            if name not in files and is_file_name(name.removesuffix(DAMAGED)):
                 with suppress(OSError):
                     path.unlink()
 
@@ -135,6 +143,12 @@ class Downloads:
         return True
 
     def _add(self, download: Download, chunk: FileChunk, now: float) -> None:
+        most = min(self.expected_bytes.get(download.file, self._bytes_max), FILE_BYTES_MAX)
+        if chunk.file == download.file and chunk.size_bytes > most:
+            self.failure = f"a file has {chunk.size_bytes} bytes, and may have {most}"
+            self._log.error("file_not_kept", file=download.file, error=self.failure)
+            download.ask_at = now + RETRY_SECONDS_MAX
+            return
         content = download.take(chunk, now)
         if not content:
             return
@@ -149,7 +163,7 @@ class Downloads:
             self.failure = ""
         if download.is_whole and is_as_noted:
             self._end(download, part, now)
-        elif not is_as_noted or chunk.size_bytes > FILE_BYTES_MAX:
+        elif not is_as_noted:
             part.unlink()
             self._download = None
 

@@ -34,7 +34,7 @@ JOB_FOLDER_FORMAT = "hetertrain-state-4"
 MODEL_FORMAT, OLD_MODEL_FORMAT = "hetertrain-3", "hetertrain-2"
 MODEL_FORMATS = ("hetertrain-1", OLD_MODEL_FORMAT, MODEL_FORMAT)
 OLD_INBOX, OLD_OUTBOX, OLD_CODEC = "inbox.db", "outbox.db", 2
-_VECTOR_KINDS = {"model.frame": (18,), "progress.frame": (54,), "residual.frame": (16, 55)}
+_VECTOR_KINDS = {"model.frame": (18, 82), "progress.frame": (54,), "residual.frame": (16, 55)}
 
 
 def check_folder(directory: Path) -> None:

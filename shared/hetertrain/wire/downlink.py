@@ -58,6 +58,8 @@ SEQ_BYTES = 12
 """What a number and the heads of its pair take at most in a message."""
 SILENCE_HEARTBEATS = 4
 """A node that was not heard for so many heartbeats counts as gone until it is heard again."""
+PERIOD_SECONDS_MAX = 3600.0
+"""No aggregator asks for a longer period, so no node is awaited for one that it names itself."""
 SILENT_PARAMETERS_PER_SECOND = 5_000_000
 """A node says nothing while it works through a model: with a large one it may be silent longer, by
 a second for so many parameters."""
@@ -89,7 +91,7 @@ DownlinkReady = LinkReady[DownlinkEvent]
 
 def silence_seconds(state: NodeState) -> float:
     """Return how long a node may be silent before it counts as gone."""
-    return SILENCE_HEARTBEATS * state.heartbeat_seconds
+    return SILENCE_HEARTBEATS * min(state.heartbeat_seconds, PERIOD_SECONDS_MAX)
 
 
 @dataclass(slots=True)
@@ -405,8 +407,9 @@ class Downlink:
             if state.node in self._heard_at:
                 self._forget(state.node, now)
             return
-        if state.tier not in self.tiers:
-            raise FrameError("tier", f"unknown tier {state.tier!r}")
+        for tier in (state.tier, state.proposed_tier or state.tier):
+            if tier not in self.tiers:
+                raise FrameError("tier", f"unknown tier {tier!r}")
         before = self.nodes.get(state.node)
         num_active = self._num_active(state)
         if num_active != state.active:

@@ -131,7 +131,12 @@ class EvaluationClient:
         if blob.name() != download.file:
             raise FrameError("digest", f"blob {download.file} was damaged on its way")
         if download.file == self.plan.description:
-            self.description = ModelDescription.from_bytes(blob.tail)
+            described = ModelDescription.from_bytes(blob.tail)
+            try:
+                self.new_memory(described.layout.size)  # It costs nothing until it is written to.
+            except MemoryError:
+                raise FrameError("size", "there is no memory for the described model") from None
+            self.description = described
         self.blobs[download.file], self._download = blob, None
         return True
 

@@ -80,9 +80,11 @@ class Download:
 
     def take(self, chunk: FileChunk, now: float) -> bytes | memoryview:
         """Return what a chunk adds to the end; empty: it is not the next one, which will come
-        again.
+        again, or it reaches beyond the file's end.
         """
         if (chunk.file, chunk.start) != (self.file, self.num_bytes):
+            return b""
+        if chunk.start + len(chunk.payload) > chunk.size_bytes:
             return b""
         self.size_bytes = chunk.size_bytes
         self.num_bytes += len(chunk.payload)

@@ -57,6 +57,8 @@ def read_model(
             raise FrameError("size", "a whole model has at least a byte per parameter")
         return codec.decode_owned(encoded, head.size), integers, None
     assert held is not None, "a held digest has a model"
+    if head.size != held.checkpoint.vector.size:
+        raise FrameError("size", "a difference has as many values as the model that it applies to")
     difference = codec.parse(encoded, head.size)
     vector = held.checkpoint.vector.copy()
     difference.add_to(vector)

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, zip_longest
@@ -27,6 +27,7 @@ from hetertrain.ota.installation import (
     Inventory,
     Offer,
     Order,
+    Progress,
     Report,
     Save,
     Switch,
@@ -47,6 +48,8 @@ RunOnDisk = Callable[[Callable[[], None], Callable[[float], None]], None]
 """Does something with the disk in another thread, and then something in the agent's."""
 UNDISCLOSED = "its owner has pinned a key holder, and has not set share_verdicts"
 STATES_MAX = 2 * RELEASES_MAX
+JOBS_MAX = 48
+"""With state of so many jobs, only a publisher's signature makes a vehicle keep another's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +59,11 @@ class JobModel:
     machine: Installation
     slot: ModelSlot
     reports: ReportFile
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether there is nothing to remember of it, as after an offer that was refused."""
+        return self.machine.progress == Progress() and not self.slot.folder.exists()
 
 
 @dataclass(slots=True)
@@ -156,12 +164,27 @@ class Releases:
             except (HetertrainError, ValidationError) as error:
                 self._log.error("release_refused", reason=str(error))
         self._offers = tuple(offers.values())
-        recalled = recall.releases if recall else ()
+        trusted = {job: offer for job, offer in offers.items() if not offer.refusal}
+        self._downloads.expected_bytes = dict(sorted(chain(*map(_sizes, trusted.values()))))
+        for job in [job for job, each in self._models.items() if each.is_blank]:
+            if job not in offers:
+                del self._models[job]
+        recalled = self._within_limit(recall.releases if recall else (), trusted)
         for job in sorted({*offers, *dict(recalled)} - self._models.keys()):
             self._open(job)
         for job, model in self._models.items():
             own = [name for of, name in recalled if of == job]
             model.machine.take(Order(offers.get(job), own, recall.unfit if recall else None), now)
+
+    def _within_limit(
+        self, recalled: Sequence[tuple[str, str]], trusted: Collection[str]
+    ) -> list[tuple[str, str]]:
+        """Return the recalls to remember. Each job takes a folder, and any name can be recalled."""
+        known = {*trusted, *(job for job, each in self._models.items() if not each.is_blank)}
+        new = [job for job in dict(recalled) if job not in known]
+        if ignored := new[max(0, JOBS_MAX - len(known)) :]:
+            self._log.warning("recalls_ignored", jobs=len(ignored), limit=JOBS_MAX)
+        return [(job, name) for job, name in recalled if job not in ignored]
 
     def _offer(self, release: Release, now: float) -> Offer:
         manifest, refusal = Manifest.model_validate_json(release.manifest), ""
@@ -198,7 +221,7 @@ class Releases:
             return
 
         def end(now: float) -> None:
-            if self._is_closed:
+            if self._is_closed or self._models.get(model.slot.folder.name) is not model:
                 return
             if outcome.is_mismatch:
                 machine.avoid_differences()
@@ -244,6 +267,14 @@ class Releases:
             return FAILED + self._downloads.failure
         files = model.machine.progress.fetching
         return f"{sum(map(self._downloads.share, files)) / max(1, len(files)):.0%}"
+
+
+def _sizes(offer: Offer) -> Iterator[tuple[str, int]]:
+    """Yield what is fetched for a release, and the most that compression makes of its bytes."""
+    sizes = {file.sha256: file.bytes for file in offer.manifest.files.values()}
+    for file, _, packed in offer.packed:
+        if file in sizes:
+            yield packed, sizes[file] + sizes[file] // 64 + 4096
 
 
 _FAILURES = {

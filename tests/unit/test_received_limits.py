@@ -1,0 +1,225 @@
+"""No size, count or number that a node receives makes it grow, wait or delete without a limit."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import zlib
+from dataclasses import replace
+from functools import partial
+
+import httpx2
+import numpy as np
+import pytest
+
+from hetertrain.core.aggregation.update import Checkpoint, Model
+from hetertrain.core.description import ModelDescription
+from hetertrain.core.frames import pack, unpack
+from hetertrain.core.messages import Assignment, ModelContent, NodeState
+from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig
+from hetertrain.core.private import PRIVATE
+from hetertrain.errors import ControlError, CredentialError, FrameError, LayoutError
+from hetertrain.identity.control import ControlClient
+from hetertrain.identity.enrolment import write_enrolment
+from hetertrain.logging import silent_logger
+from hetertrain.ota.downloads import Downloads
+from hetertrain.ota.messages import Recall
+from hetertrain.storage.model_cache import ModelCache
+from hetertrain.upgrade import prepare_gateway
+from hetertrain.wire import topics
+from hetertrain.wire.downlink import Downlink
+from hetertrain.wire.files import FileChunk
+from hetertrain_cloud.options import JobOptions
+from hetertrain_vehicle.ota.releases import Releases
+from hetertrain_vehicle.settings import VehicleSettings
+from tests.unit.releases import make_release
+from tests.unit.test_assignment import choice, order
+from tests.unit.test_enrolment_files import URL, answer
+from tests.unit.test_files import NAME, uplink
+from tests.unit.test_packages import FINGERPRINT
+
+LOG = silent_logger()
+STATE = NodeState(node="car", job="job", cell="cloud", tier="t2", role="vehicle", is_online=True)
+
+
+def fetching(folder):
+    made = Downloads(folder, LOG)
+    made.want([NAME])
+    made.tick(uplink(), 0.0)
+    return made
+
+
+def chunk(start, size_bytes, file=NAME):
+    return pack(FileChunk(file=file, start=start, size_bytes=size_bytes, payload=bytes(1000)))
+
+
+def kept_bytes(folder):
+    return sum(path.stat().st_size for path in folder.glob("*"))
+
+
+def releases_of(folder):
+    def run(do, then):
+        do()
+        then(0.0)
+
+    settings = VehicleSettings(node="car", state_directory=folder, fleet_key=FINGERPRINT)
+    downloads = Downloads(folder / "files", LOG)
+    return Releases(settings, downloads, run, LOG), downloads
+
+
+def test_a_download_does_not_grow_beyond_the_size_that_it_announces(tmp_path):
+    made = fetching(tmp_path)
+
+    for start in range(0, 50_000, 1000):
+        made.take(chunk(start, 1500), 0.0)
+
+    assert kept_bytes(tmp_path) == 1000
+
+
+def test_a_vehicle_fetches_nothing_larger_than_a_package_unless_a_manifest_says_so(tmp_path):
+    made = fetching(tmp_path)
+
+    made.take(chunk(0, 1 << 30), 0.0)
+
+    assert kept_bytes(tmp_path) == 0
+    assert "may have" in made.failure
+
+
+@pytest.mark.parametrize(("size_bytes", "kept"), [(5050, 1000), (1 << 20, 0)])
+def test_a_releases_download_is_no_larger_than_its_manifest_says(tmp_path, size_bytes, kept):
+    made, downloads = releases_of(tmp_path)
+    _, release, _ = make_release(tmp_path / "store", 1, num_bytes=5000)
+    made.take(Assignment(node="car", number=1, releases=(pack(release),)))
+    made.look("", 0.0)
+    downloads.want(made.lacks)
+    downloads.tick(uplink(), 0.0)
+
+    downloads.take(chunk(0, size_bytes, made.lacks[0]), 0.0)
+
+    assert kept_bytes(downloads.folder) == kept
+
+
+def test_recalls_of_ever_new_jobs_fill_no_disk_and_keep_no_signed_release_out(tmp_path):
+    made, _ = releases_of(tmp_path)
+    for number in range(1, 5):
+        recall = Recall(releases=tuple((f"job-{number}-{i}", NAME) for i in range(32)))
+        made.take(Assignment(node="car", number=number, releases=(pack(recall),)))
+        made.look("", 0.0)
+    num_folders = len(list((tmp_path / "car" / "releases").iterdir()))
+
+    _, release, _ = make_release(tmp_path / "store", 1)
+    made.take(Assignment(node="car", number=5, releases=(pack(release),)))
+    made.look("", 0.0)
+
+    assert num_folders == 48
+    assert made.lacks
+
+
+def test_no_order_deletes_what_the_agent_did_not_write(tmp_path):
+    folder = tmp_path / "car-1"
+    names = ("jobs/saved/notes", "packages/saved/notes", "packages/notes.json", "files/notes")
+    owners = [folder / name for name in names]
+    for path in (*owners, *(folder / "jobs" / f"job-{i}" / "state.db" for i in range(9))):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+    os.utime(owners[0].parent, (0, 0))
+
+    choice(tmp_path).take(order(1, "job-0"))
+    Downloads(folder / "files", LOG).want([])
+
+    assert all(path.exists() for path in owners)
+    assert len(list(folder.glob("jobs/job-*"))) == 8
+
+
+def version(policy=SYNC_PRESETS["sap"], weights=WEIGHT_PRESETS["sap"], **more):
+    config = JobConfig(**{"layout": "a"} | more, policy=policy, weights=weights, statistics={})
+    return ModelContent(version=1, sync=None, base="", model="", size=1, integers=(), config=config)
+
+
+@pytest.mark.parametrize(
+    "hostile",
+    [
+        version(replace(SYNC_PRESETS["sap"], pace_seconds=math.nan)),
+        version(replace(SYNC_PRESETS["sap"], budget_seconds=math.inf)),
+        version(replace(SYNC_PRESETS["sap"], cut_seconds=math.nan)),
+        version(weights=replace(WEIGHT_PRESETS["sap"], lag_exponent=-1e308)),
+        version(run_id="x" * 65),
+        version(num_nodes=-1),
+    ],
+)
+def test_a_version_whose_configuration_is_out_of_bounds_is_refused(hostile):
+    with pytest.raises(FrameError, match="config"):
+        unpack(pack(hostile))
+
+
+@pytest.mark.parametrize("seconds", [5e-324, 1e9])
+@pytest.mark.parametrize("policy", sorted(SYNC_PRESETS))
+def test_the_most_extreme_options_of_a_job_are_accepted(policy, seconds):
+    times = ("sync_seconds", "sync_deadline_seconds", "cut_seconds", "pace_seconds")
+    options = JobOptions(
+        policy=policy, pace_steps=1 << 31, server_rate=100, **dict.fromkeys(times, seconds)
+    )
+    honest = version(options.sync_policy(), options.weight_policy())
+
+    assert unpack(pack(honest)).config == honest.config
+
+
+@pytest.mark.parametrize(
+    ("shape", "start"),
+    [([1 << 62], 0), ([1 << 20] * 2, 0), ([9] * 5000, 0), ([-1], 0), ([1], 1e400)],
+)
+def test_a_description_of_a_model_that_cannot_be_is_refused(shape, start):
+    text = json.dumps([[["w", shape, "parameter", start, "", "<f4"]], {}])
+
+    with pytest.raises(LayoutError):
+        ModelDescription.from_bytes(zlib.compress(text.encode()))
+
+
+def test_a_gateway_starts_again_with_the_private_version_that_it_has_kept(tmp_path):
+    config = version(replace(SYNC_PRESETS["sap"], name=PRIVATE)).config
+    model = Model(Checkpoint(1, np.ones(4, np.float32), np.ones(0, np.int64)), config)
+    cache = ModelCache(tmp_path / "model.frame", lambda write, _now: write(), LOG)
+    cache.write(model, 0.0)
+
+    prepare_gateway(tmp_path, 4096)
+
+    assert cache.load().config == config
+
+
+def test_a_heartbeat_that_proposes_an_unknown_tier_is_not_kept_to_end_a_gateway_later():
+    made = Downlink("job", "cloud")
+
+    made.received(topics.state("car", "job", "cloud"), pack(replace(STATE, proposed_tier="x")), 0.0)
+
+    assert not made.nodes
+
+
+def test_a_node_is_not_awaited_for_ever_because_it_names_a_long_period():
+    made = Downlink("job", "cloud")
+    frame = pack(replace(STATE, heartbeat_seconds=1e300))
+    made.received(topics.state("car", "job", "cloud"), frame, 0.0)
+
+    for now in np.arange(0.0, 20_000.0, 10.0):
+        made.tick(now)
+
+    assert not made.nodes
+
+
+@pytest.mark.parametrize(
+    "hostile", [answer() | {"role": "common"}, answer("../x"), answer(port=0), answer(host=None)]
+)
+def test_a_malformed_enrolment_writes_nothing(tmp_path, hostile):
+    with pytest.raises(CredentialError, match="malformed"):
+        write_enrolment(tmp_path, URL, hostile, None)
+
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("parts", [iter(lambda: b" " * 65536, None), [b"[]"], [b"[" * 100_000]])
+def test_an_answer_that_is_endless_or_no_object_is_refused(monkeypatch, parts):
+    transport = httpx2.MockTransport(lambda _request: httpx2.Response(200, content=iter(parts)))
+    monkeypatch.setattr(httpx2, "Client", partial(httpx2.Client, transport=transport))
+
+    with ControlClient(URL) as client, pytest.raises(ControlError, match="answer_invalid"):
+        client.request_as_node("/renewals", {})
