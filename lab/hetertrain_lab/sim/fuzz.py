@@ -2,7 +2,7 @@
 
 A seed alone decides the scenario and all that happens in it, so a seed replays a failure. A failing
 scenario is made smaller by taking away one kind of trouble after the other, as long as it still
-fails.
+fails. Some seeds also send hostile values to a real node (``hostile``).
 """
 
 from __future__ import annotations
@@ -21,6 +21,9 @@ from hetertrain_lab.sim.simulator import simulate
 Plain = dict[str, Any]
 PRIVATE_SHARE = 0.25
 """Of the seeds give a private job."""
+HOSTILE_EVERY, HOSTILE_SHARE = 25, 0.15
+"""The last of so many seeds also sends this share of each field's hostile values to one node."""
+HOSTILE = "hostile values: "
 
 
 def random_scenario(seed: int, drops: tuple[str, ...] = ()) -> Scenario:
@@ -225,11 +228,24 @@ def fuzz_one(seed: int, drops: tuple[str, ...] = ()) -> Failure | None:
         simulate(random_scenario(seed, drops), seed)
     except ViolationError as violation:
         return Failure(seed, drops, str(violation))
+    number, rest = divmod(seed + 1, HOSTILE_EVERY)
+    return None if rest else _send_hostile_values(seed, number)
+
+
+def _send_hostile_values(seed: int, number: int) -> Failure | None:
+    from hetertrain_lab.sim.hostile.story import ROLES, play_story  # It loads all three nodes.
+
+    try:
+        play_story(ROLES[number % len(ROLES)], seed, HOSTILE_SHARE)
+    except ViolationError as violation:
+        return Failure(seed, (), f"{HOSTILE}{violation}")
     return None
 
 
 def minimise(failure: Failure) -> Failure:
     """Take away what the failure does not need."""
+    if failure.message.startswith(HOSTILE):
+        return failure  # It names its one value, and needs nothing of the scenario.
     for name in DROPS:
         smaller = fuzz_one(failure.seed, (*failure.drops, name))
         if smaller is not None:
