@@ -196,6 +196,11 @@ class World:
         while self.fleet.clock.step(until):
             continue
 
+    def skip(self, seconds: float) -> None:
+        """Pass over days without their heartbeats."""
+        self.fleet.clock.skip(seconds)
+        self.run(0.5)
+
     def until(self, condition, seconds: float = 600.0) -> None:
         deadline = self.now + seconds
         while not condition():

@@ -6,6 +6,7 @@ from contextlib import closing
 import numpy as np
 import pytest
 
+from hetertrain.privacy.masking import make_report
 from hetertrain.privacy.plan import LEVELS, Terms
 from hetertrain.privacy.reports import WORD
 from hetertrain.storage.store import FILE
@@ -22,7 +23,7 @@ def batches_of(world, car):
 
 def wait(world, seconds):
     world.run(4)
-    world.run(seconds, seconds / 4)
+    world.skip(seconds)
     world.run(6)
 
 
@@ -32,14 +33,13 @@ def time_left(world):
 
 def make_hostile(car, monkeypatch, clips=100):
     """Have a vehicle add so many clipping norms to each value of its reports."""
-    budget, made = car.budget, car.budget.report
 
-    def report(*arguments, **more):
-        honest = made(*arguments, **more)
-        masked = np.frombuffer(honest.masked, WORD) + np.uint32(clips * LEVELS)
+    def report(plan, node, number, values):
+        honest = make_report(plan, node, number, values)
+        masked = np.frombuffer(honest.masked, WORD) + np.uint32(clips * LEVELS * (node == car.name))
         return honest.model_copy(update={"masked": masked.tobytes()})
 
-    monkeypatch.setattr(budget, "report", report)
+    monkeypatch.setattr("hetertrain_vehicle.rules.privacy.make_report", report)
 
 
 @pytest.mark.parametrize("who", ["cloud", "gateway", "vehicle"])
@@ -94,7 +94,7 @@ def test_a_fleet_that_is_all_online_never_waits_for_the_spread(
     world = World(tmp_path, **privacy).start()
     world.online(vehicles)
     world.until(lambda: world.cloud.outcome, HOUR / 4)
-    assert world.version == world.options.privacy.schedule().versions
+    assert world.version == world.fleet.options.privacy.schedule().versions
 
 
 def test_a_job_uses_its_waiting_reports_at_its_deadline_and_says_why_it_has_ended(tmp_path):
@@ -123,7 +123,7 @@ def test_a_last_batch_is_never_below_the_plans_minimum(tmp_path):
 def test_nobody_is_invited_whose_report_could_miss_the_deadline(tmp_path):
     world = World(tmp_path, {"deadline_days": 1}).start()
     wait(world, 23 * HOUR)
-    world.run(HOUR - 300, 60)
+    world.run(HOUR - 300)
     cars = world.online(5)
     world.finish()
     assert [car.spent for car in cars] == [0] * 5
@@ -141,7 +141,7 @@ def test_the_deadline_counts_running_time_through_pauses_kills_and_changes(tmp_p
     assert time_left(world) == pytest.approx(15 * DAY, abs=700)
     for days, is_over in ((16, False), (14, True)):
         world.stop()
-        world.options = world.options.model_copy(update={"deadline_days": days})
+        world.fleet.options = world.fleet.options.model_copy(update={"deadline_days": days})
         world.start().run(5)
         assert bool(world.cloud.outcome) is is_over
 
@@ -158,7 +158,7 @@ def test_a_job_that_began_without_a_deadline_has_none_until_it_is_given_one(tmp_
         wait(world, 16 * DAY)
         assert (world.cloud.outcome, time_left(world)) == ("", None)
         world.stop()
-    world.options = world.options.model_copy(update={"deadline_days": 33})
+    world.fleet.options = world.fleet.options.model_copy(update={"deadline_days": 33})
     world.start().run(5)
     assert time_left(world) == pytest.approx(DAY, abs=700)
 
@@ -180,7 +180,7 @@ def test_the_server_rate_decays_to_the_end_that_the_job_will_reach(tmp_path, lac
         world.run(3)
         for car in pair:
             car.kill()
-        world.step({"nothing": 60, "reports": HOUR * 3, "time": DAY}[lacks])
+        world.skip({"nothing": 60, "reports": HOUR * 3, "time": DAY}[lacks])
         if world.cloud.outcome:
             break
 
@@ -217,7 +217,7 @@ def test_a_vehicle_that_keeps_spoiling_batches_is_excluded_and_no_other(
     for condition in (lambda: batches_of(world, hostile)[1:], lambda: world.cloud.batches.excluded):
         world.until(condition, HOUR)
         world.kill()  # The counts and the exclusion are durable.
-        world.start().step()
+        world.start().run(0.5)
     assert f"1 excluded for spoiling batches: {hostile.name}" in world.waiting[1]
     world.until(lambda: world.cloud.outcome, HOUR)
 

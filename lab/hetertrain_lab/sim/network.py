@@ -55,6 +55,12 @@ class Clock:
         action()
         return True
 
+    def skip(self, seconds: float) -> None:
+        """Let time pass as if all machines were suspended: what falls due meanwhile is late."""
+        self.now += seconds
+        self._heap = [(max(time, self.now), count, action) for time, count, action in self._heap]
+        heapq.heapify(self._heap)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkShape:

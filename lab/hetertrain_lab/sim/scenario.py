@@ -202,8 +202,9 @@ class Scenario(_Part):
     pace_seconds: Positive | None = None
     pace_steps: int | None = None
     server_rate: float | None = None
+    deadline_days: float | None = None
     privacy: PrivacyOptions | None = None
-    """These nine are a job's options of the same names. ``privacy.vehicles`` unset: all."""
+    """These ten are a job's options of the same names. ``privacy.vehicles`` unset: all."""
     sync: dict[str, Any] = {}
     """Changes to the policy's rules of cut, sync and pace."""
     weights: dict[str, Any] = {}
@@ -275,7 +276,7 @@ class Scenario(_Part):
             SettingsError: a job would be refused with them.
         """
         names = {"policy", "strategy", "strategy_options", "pacing", "compression", "pace_seconds"}
-        options = self.model_dump(include=names | {"pace_steps", "server_rate"})
+        options = self.model_dump(include=names | {"pace_steps", "server_rate", "deadline_days"})
         if self.privacy is not None:
             count = self.privacy.vehicles or sum(group.count for group in self.vehicles)
             options["privacy"] = self.privacy.model_dump(exclude_unset=True) | {"vehicles": count}

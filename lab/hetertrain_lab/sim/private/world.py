@@ -38,6 +38,7 @@ class PrivateWorld(World):
         assert self.options.privacy is not None, "the job is private"
         super().__init__(scenario, seed, directory, num_vehicles, is_checked=is_checked)
         self.broker.has_secrets = True
+        self.write_meter = None  # It would miss the privacy ledgers, which are in memory.
         self.ledger = ReportLedger(self.options.privacy.epsilon)
         self.key_holder = SimulatedKeyHolder(self, self.ledger)
 
