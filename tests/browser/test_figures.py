@@ -26,3 +26,18 @@ def test_the_headlines_direction_can_be_left_unset(page: Page) -> None:
     go(page, "new-job")
     options = page.get_by_label("Headline direction").get_by_role("option")
     expect(options).to_have_text(["not set", "min", "max"])
+
+
+def test_a_page_says_that_it_is_loading_until_it_is_built(page: Page) -> None:
+    before = "getComputedStyle(document.getElementById('app'), '::before').content"
+    go(page, "jobs")
+    assert page.evaluate(before) == "none"
+    assert "Loading" in page.evaluate(
+        f"""() => {{
+            const app = document.getElementById('app'), parts = [...app.childNodes];
+            app.replaceChildren();
+            const shown = {before};
+            app.replaceChildren(...parts);
+            return shown;
+        }}"""
+    )

@@ -9,7 +9,7 @@ from tests.control import JOB
 from tests.integration.test_releases_api import create, keep_versions
 from tests.unit.test_console_figures import printed as printed
 
-SPENT = "3.11 of 4 (δ = 1e-06)"
+SPENT = "3.11 of 4 (δ = 10⁻⁶)"
 TRUSTED = "own (the cloud is trusted)"
 
 

@@ -2,13 +2,18 @@
 
 import pytest
 
+from hetertrain_cloud import figure_text
+from hetertrain_cloud.console import evaluations
 from hetertrain_cloud.console.client import ProblemAnswer
-from hetertrain_cloud.console.screens import job_form, jobs
+from hetertrain_cloud.console.screens import job_form, jobs, questions
 from hetertrain_cloud.console.specification import Form
-from tests.integration.test_private_jobs_api import OPTIONS, create
+from hetertrain_cloud.control.tables import Job
+from tests.control import enrol
+from tests.integration.test_private_jobs_api import OPTIONS, TASK, create
 from tests.integration.test_private_jobs_api import bench as bench
 from tests.simulation.private_world import JOB, World
 from tests.unit.test_console_figures import printed as printed
+from tests.unit.test_private_nodes import private
 
 
 @pytest.mark.parametrize(("epsilon", "spent"), [(4, "2.1"), (None, "unbounded")])
@@ -39,3 +44,63 @@ def test_the_form_shows_a_refusal_at_the_field_that_it_is_about(bench, privacy, 
     errors = tuple((each["where"], each["message"]) for each in said.get("errors", ()))
     problem = ProblemAnswer(422, said["code"], said["detail"], errors)
     assert job_form.errors_of(problem, Form(OPTIONS, {})).keys() == fields
+
+
+def test_a_private_job_that_has_ended_is_not_offered_a_start(bench, tmp_path, printed):
+    client, path = bench.client(), f"/api/v1/jobs/{JOB}"
+    assert "start" in jobs.actions_of(create(client, JOB, epsilon=4).json())
+    with bench.plane.change("test") as change:
+        row = change.find(Job, JOB)
+        row.wanted, row.state = "running", "completed"
+    assert jobs.actions_of(client.get(path).json()) == ("delete",)
+
+    world = World(tmp_path / "world", epsilon=4)
+    world.start(bench.plane.jobs_directory / JOB).online(5)
+    world.finish()
+    world.stop()
+    with bench.plane.change("test") as change:
+        row = change.find(Job, JOB)
+        row.wanted = row.state = "stopped"
+    job = client.get(path).json()
+    assert jobs.actions_of(job) == ("delete",)
+    assert "needs another job" in (text := printed("job status", JOB, job))
+    assert "start" not in text
+
+
+def test_job_create_counts_the_vehicles_that_cannot_afford_it_also_parked_ones(bench):
+    client, left = bench.client(), {"rich": 4.0, "poor": 3.9, "parked": 0.0, "unlimited": None}
+    enrol(bench, client, list(left), labels={"kind": "car"})
+    enrol(bench, client, ["truck"])
+    for name, epsilon in (left | {"truck": 0.0}).items():
+        said = {"epsilon_spent": 2.0, "epsilon_left": epsilon, "is_online": name != "parked"}
+        bench.plane.live.see(private(name=name, **said))
+
+    def warnings(name, **privacy):
+        job = {"task": TASK, "privacy": privacy, "eligible_labels": {"kind": "car"}}
+        made = client.post("/api/v1/jobs", json={"name": name, "specification": job})
+        return " ".join(made.json()["warnings"])
+
+    assert "2 of the 4 eligible vehicles have less than ε = 4" in warnings("noise", epsilon=4)
+    assert "3 of the 4 eligible vehicles have a privacy budget" in warnings("masks")
+    live = client.get("/api/v1/nodes/poor").json()["live"]
+    assert (live["epsilon_spent"], live["epsilon_left"]) == (2, 3.9)
+
+
+@pytest.mark.parametrize(("share", "promise"), [(None, "last version"), (0, "only on request")])
+def test_a_job_without_a_curve_promises_only_the_evaluation_that_will_come(bench, share, promise):
+    job = create(bench.client(), epsilon=4, evaluation_share=share).json()
+    assert promise in evaluations.unmeasured(job)[1]
+
+
+@pytest.mark.parametrize(
+    ("value", "text"), [(1e-6, "10⁻⁶"), (2.5e-10, "2.5×10⁻¹⁰"), (1e-3, "0.001")]
+)
+def test_delta_has_no_hyphen_at_which_a_line_could_break(value, text):
+    assert figure_text.delta(value) == text
+
+
+@pytest.mark.parametrize("is_swamped", [False, True])
+def test_scaling_is_offered_unless_it_would_be_refused(is_swamped):
+    figure = {"value": 1.0, "is_swamped": False}
+    result = [{"mean": figure, "std": figure | {"is_swamped": is_swamped}}]
+    assert questions.can_scale({"result": result}) is not is_swamped

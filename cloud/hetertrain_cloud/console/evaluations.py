@@ -7,7 +7,7 @@ from typing import Any
 
 from hetertrain_cloud import evaluation_text, figure_text
 from hetertrain_cloud.console import words
-from hetertrain_cloud.console.charts import titled
+from hetertrain_cloud.console.charts import UNMEASURED, titled
 from hetertrain_cloud.console.elements import Stat, Tone, callout
 from hetertrain_cloud.figure_text import Evaluation, Headline
 
@@ -116,6 +116,17 @@ def candidate_text(job: Mapping[str, Any]) -> str:
     if (candidate := job["candidate"]) is None:
         return ""
     return f"Evaluation of version {candidate['version']:,}: {figure_text.waiting(candidate)}."
+
+
+def unmeasured(job: Mapping[str, Any]) -> tuple[str, str]:
+    """Return what stands in place of a job's curve while no version has a metric."""
+    privacy = job["specification"]["privacy"]
+    if privacy is None:
+        return UNMEASURED
+    if privacy.get("evaluation_share"):
+        text = "Vehicles evaluate a private job's last version, and any other on request."
+        return "No measurement yet", text
+    return "No measurement", "Vehicles evaluate a version of this private job only on request."
 
 
 def curve_note(rows: Sequence[Mapping[str, Any]], evaluation: Evaluation) -> str:

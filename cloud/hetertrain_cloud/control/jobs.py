@@ -46,6 +46,7 @@ OWN_REASONS = (
     *("fleet_small", "reports_spent", "reports_overdue"),
 )
 """What an aggregator may wait for while no node trains."""
+PLAN_ENDED = "its privacy plan has ended, so further training needs another job"
 DELETED_PREFIX = ".deleted-"
 """Begins the names of folders that are being deleted; no job's name begins like this."""
 
@@ -305,7 +306,7 @@ def why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
 
 def _after_completion(job: Job) -> str:
     if job.specification.get("privacy") is not None:
-        return "its plan's key is deleted, so further training needs another job"
+        return PLAN_ENDED
     is_at_limit = job.reason == f"version {job.specification.get('max_versions')} is there"
     return f"{'raise max_versions and ' * is_at_limit}{_next_start(job)}"
 

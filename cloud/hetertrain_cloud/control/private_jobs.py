@@ -15,6 +15,7 @@ from hetertrain.logging import get_logger
 from hetertrain.privacy.accounting import mu_of
 from hetertrain.privacy.learning import USED_SHARE
 from hetertrain.privacy.plan import NOISE_MAX, read_plan
+from hetertrain_cloud.control.fleet import Census
 from hetertrain_cloud.control.job_specification import JobSpecification
 from hetertrain_cloud.control.problems import ProblemError, conflict
 from hetertrain_cloud.control.tables import Job, Node
@@ -117,6 +118,23 @@ def privacy_warnings(job: Job, num_eligible: int, key_holders: KeyHolders) -> li
     if not _is_independent(key_holders, privacy.key_holder):
         found.append("the cloud is trusted: the job has no independent key holder")
     return [*found, POISONING]
+
+
+def budget_warnings(job: Job, census: Census) -> list[str]:
+    """Say how many of a private job's vehicles cannot afford it, by their last heartbeats. Each
+    states its budget at its owner's δ, which is taken for the job's.
+    """
+    privacy = privacy_of(job)
+    if privacy is None or not (num := census.num_short_of(job, privacy.epsilon or math.inf)):
+        return []
+    who = f"{num:,} of the {census.num_eligible(job):,} eligible vehicles"
+    has = "has" if num == 1 else "have"
+    if privacy.epsilon is None:
+        return [f"{who} {has} a privacy budget, and will refuse a job without epsilon"]
+    return [
+        f"{who} {has} less than ε = {privacy.epsilon:g} of the owner's budget left, and will send "
+        "fewer reports or none"
+    ]
 
 
 def _vehicles_needed(epsilon: float, privacy: PrivacyOptions) -> int:

@@ -87,9 +87,9 @@ def _job_step(job: Row) -> str:
         return f"release list --job {name}" if may_be_released else f"release create {name}"
     if question := (job.get("candidate") or {}).get("question"):
         return f"question show {question} --wait"
-    if job["wanted"] != "running":
+    if job["wanted"] != "running" and job.get("can_continue", True):
         return f"job start {name}"
-    if state == "completed":
+    if state == "completed" or job["wanted"] != "running":
         return f"version list {name}"
     if not job["nodes_eligible"]:
         labels = job["specification"]["eligible_labels"].items()

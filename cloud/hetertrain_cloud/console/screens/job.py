@@ -13,7 +13,6 @@ from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.charts import (
     ACROSS,
     TIME,
-    UNMEASURED,
     Plot,
     bars,
     by_metric,
@@ -42,10 +41,6 @@ from hetertrain_cloud.console.view import Screen, View, crumbs, to
 CURVE_POINTS = 500
 CURVE_SECONDS = 6.0
 LAGS_SHOWN = 12
-UNEVALUATED = (
-    "No measurement yet",
-    "Vehicles evaluate a private job's last version, and any other on request: see its page.",
-)
 ON_NODES = (
     Column("Metric", "title"),
     Column("Version", "version", "number"),
@@ -124,10 +119,10 @@ class Curves:
         with card():
             with tag("div", "", "row"):
                 self._title = Region(lambda text: tag("h2", text))
-                with tag("div", "", "row row-end"):
+                with tag("div", "", "row row-end") as self._menus:
                     self._metric = Field("Metric", kind="select", on_value=self._redraw)
                     self._across = axis_field(self._redraw)
-            self._plot = Plot(UNEVALUATED if job["specification"]["privacy"] else UNMEASURED)
+            self._plot = Plot(evaluations.unmeasured(job))
             self._note = Region(lambda text: text and tag("p", text, "note"), "stack")
 
     async def refresh(self) -> None:
@@ -137,6 +132,7 @@ class Curves:
         headline = self.job["headline"]
         names = figure_text.ordered(by_metric(self._rows), headline)
         self._title.show(evaluations.quality_title(self.job["newest_evaluation"]))
+        self._menus.set_visibility(bool(names))
         self._metric.change(options=[(n, evaluations.metric_title(n, headline)) for n in names])
         first = next(iter(names), "")
         if self._metric.value not in names or first != self._first:
@@ -168,7 +164,7 @@ async def build(view: View) -> None:
         job = await view.api.get(path)
         live = job["live"] or {}
         state.show(job["state"])
-        orders.show({key: job[key] for key in ("name", "state", "wanted")})
+        orders.show({key: job[key] for key in ("name", "state", "wanted", "can_continue")})
         waits.show(status(job))
         restarts.show(job["restarts"])
         rollback.show(rollback_of(job))

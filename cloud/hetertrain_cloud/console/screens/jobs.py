@@ -42,7 +42,8 @@ def actions_of(job: Job) -> tuple[str, ...]:
     if job["wanted"] == "running" and job["state"] != "completed":
         # A failed job is tried again by itself, less and less often: a start does so at once.
         return (*(("start",) if job["state"] == "failed" else ()), "pause", "stop")
-    return ("start", "stop", "delete") if job["wanted"] == "paused" else ("start", "delete")
+    start = ("start",) if job.get("can_continue", True) else ()
+    return (*start, "stop", "delete") if job["wanted"] == "paused" else (*start, "delete")
 
 
 def job_actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Action]:

@@ -9,7 +9,6 @@ from hetertrain_cloud import figure_text
 from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.charts import (
     TIME,
-    UNMEASURED,
     Plot,
     by_metric,
     metric_curve,
@@ -53,7 +52,7 @@ HOURS = 24
 class JobCard:
     """One job: how it stands, its figures and its curve."""
 
-    def __init__(self, view: View, name: str) -> None:
+    def __init__(self, view: View, name: str, unmeasured: tuple[str, str]) -> None:
         self._name = name
         self._headline: figure_text.Headline = None
         with card():
@@ -66,7 +65,7 @@ class JobCard:
             with tag("div", "", "split"):
                 with tag("div", "", "stack"):
                     self._metric = Region(lambda text: tag("h3", text, "muted"))
-                    self._plot = Plot(UNMEASURED)
+                    self._plot = Plot(unmeasured)
                 with tag("div", "", "stack"):
                     self._figures = Region(stats)
                     self._nodes = Region(work_shares)
@@ -171,16 +170,16 @@ class Overview:
         page = await self._view.api.get("/jobs", sort="state", limit=JOBS)
         names = [job["name"] for job in page["items"]]
         are_others = names != list(self._cards)
-        self._jobs.show(names)
+        self._jobs.show([(job["name"], evaluations.unmeasured(job)) for job in page["items"]])
         self._more.set_visibility(page["next_cursor"] is not None)
         for job in page["items"]:
             self._cards[job["name"]].show(job)
         if are_others:
             await self._draw()
 
-    def _make_cards(self, names: list[str]) -> None:
-        self._cards = {name: JobCard(self._view, name) for name in names}
-        if not names:
+    def _make_cards(self, jobs: list[tuple[str, tuple[str, str]]]) -> None:
+        self._cards = {name: JobCard(self._view, name, unmeasured) for name, unmeasured in jobs}
+        if not jobs:
             with card():
                 empty(*self._view.offer("jobs:write", *NOTHING))
 

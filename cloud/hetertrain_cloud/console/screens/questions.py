@@ -273,7 +273,7 @@ def _question(question: Json) -> None:
         )
         for reason, count in question["refusals"].items():
             tag("p", f"{count:,} refused: {reason}", "note")
-        if state == "done" and not asked:
+        if state == "done" and not asked and can_scale(question):
             command = f"hetertrain job create JOB --task task.py --scaling {question['name']}"
             Copy("To standardise a task's inputs", command)
     if state in UNFINISHED:
@@ -292,6 +292,12 @@ def _metric(question: Json, figures: Json) -> None:
             callout(words.sentence(warning), tone="warning")
         stats([(figures["name"], evaluation_text.value(figures), evaluation_text.basis(figures))])
         tag("p", f"{evaluation_text.CAVEATS} {evaluation_text.terms(question)}", "note")
+
+
+def can_scale(question: Json) -> bool:
+    """Tell whether ``--scaling`` takes a result: it refuses a swamped mean or deviation."""
+    figures = [column[kind] for column in question["result"] or () for kind in ("mean", "std")]
+    return bool(figures) and not any(f["value"] is None or f["is_swamped"] for f in figures)
 
 
 def _replies(question: Json) -> None:

@@ -41,6 +41,7 @@ from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.parameters import check_parameters, schema_of
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.private_jobs import (
+    budget_warnings,
     check_key_holder,
     end_plan,
     privacy_of,
@@ -194,6 +195,9 @@ class JobShown(Body):
     )
     state_at: datetime = Field(description="since when")
     reason: str = Field(description="why it failed or completed")
+    can_continue: bool = Field(
+        True, description="false: it is private and its plan has ended, so a start trains no more"
+    )
     restarts: int = Field(description="how often its aggregator failed since the start")
     version: int | None = Field(description="the newest version; null: none yet")
     versions_per_hour: float | None = Field(
@@ -483,8 +487,15 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     on_nodes = next((each for each in rounds if each.is_complete), None)
     version, num_eligible = history.newest(), census.num_eligible(job)
     cost = None if version is None else history.costs([version]).get(version)
+    is_spent = cost is not None and cost.batch >= cost.batches
+    can_continue = privacy_of(job) is None or not (is_spent or job.state == "completed")
+    if not can_continue and job.wanted != "running":
+        text = f"the job is {job.wanted}: {rules.PLAN_ENDED}"
+    # From its first report on, the job itself lowers what its vehicles have left.
+    is_unspent = not version and not (status and status.open_updates)
     return JobShown.of(
         job,
+        can_continue=can_continue,
         state=standing.state,
         supervisor=standing.supervisor,
         version=version,
@@ -499,6 +510,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         candidate=evaluation_shown(next((e for e in rounds[:1] if not e.is_complete), None)),
         warnings=[
             *filter(None, (standing.problem, standing.loss)),
+            *(budget_warnings(job, census) if is_unspent else ()),
             *(() if version else privacy_warnings(job, num_eligible, plane.key_holders)),
             *history.warnings(),
             *_pending(job, history),
