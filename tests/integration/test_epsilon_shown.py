@@ -2,6 +2,7 @@
 
 from hetertrain_cloud import figure_text
 from hetertrain_cloud.console.screens import versions
+from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.store.history import open_store
 from hetertrain_cloud.store.privacy_record import VersionPrivacy, note_privacy
 from hetertrain_vehicle.cli import _show_privacy
@@ -20,6 +21,9 @@ def test_a_version_and_its_release_say_what_was_spent_and_who_holds_the_key(benc
     plain = client.get("/api/v1/jobs/fleet/versions").json()["items"]
     assert "epsilon" not in printed("version list", "fleet", plain)
 
+    with bench.plane.change("test") as change:
+        job = change.find(Job, "fleet")
+        job.specification = job.specification | {"privacy": {"epsilon": 4.0, "vehicles": 200}}
     store = open_store(bench.directory / "jobs" / "fleet")
     counts = {"batch_size": 20, "batch": 7, "batches": 80}
     names = {"key_holder": TRUSTED, "fingerprint": "f" * 64, "plan": "a" * 64}
