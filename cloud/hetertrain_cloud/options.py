@@ -43,6 +43,7 @@ TaskReference = Annotated[
 Seconds = Annotated[float | None, Field(gt=0, le=1e9, allow_inf_nan=False)]
 StrategyOption = Annotated[float, Field(strict=False, allow_inf_nan=False)]
 """Forms and flags give it as text."""
+DEADLINE_DAYS = 30
 PRESET_OPTIONS = (
     "sync_seconds",
     "sync_deadline_seconds",
@@ -193,7 +194,7 @@ class JobOptions(BaseModel):
         le=3650,
         allow_inf_nan=False,
         description="end a private job when it has run for this long, with a short last batch; "
-        "unset: 30, or never if it began under a release without deadlines",
+        f"unset: {DEADLINE_DAYS}, or never if it began under a release without deadlines",
     )
     stop_when: Annotated[str | None, AfterValidator(_check_rule)] = Field(
         None,

@@ -6,7 +6,9 @@ import pytest
 
 from hetertrain_cloud.control.fleet import Counts
 from hetertrain_cloud.control.jobs import why_waiting
+from hetertrain_cloud.control.private_jobs import privacy_warnings
 from hetertrain_cloud.control.tables import Job
+from hetertrain_cloud.key_holders import KeyHolders
 from hetertrain_cloud.operator import publishing
 from tests.builders import make_status
 from tests.unit.test_alerts import LONG_AGO, ago, of_job
@@ -46,3 +48,23 @@ def test_a_release_can_wait_for_the_end_of_a_budget(monkeypatch):
     client = MagicMock(**{"get.side_effect": answers})
     publishing._wait_for_end(client, "co2", 1e6)
     assert client.get.call_count == 2
+
+
+@pytest.mark.parametrize(
+    ("eligible", "days", "noise", "said"),
+    [
+        (1000, None, "independent", ""),
+        (800, 4, "independent", ""),
+        (700, None, "independent", "after 70 of 80, and it will wait for its deadline"),
+        (50, None, "independent", "can make only one short batch"),
+        (1000, 3, "independent", "need about 4 days for its 80 versions"),
+        (1000, 5, "correlated", "need about 8 days for its 160 versions"),
+    ],
+)
+def test_a_new_job_is_warned_of_a_fleet_or_a_deadline_too_small_for_its_versions(
+    tmp_path, eligible, days, noise, said
+):
+    privacy = {"epsilon": 4, "vehicles": 1000, "noise": noise}
+    new = Job(specification={"privacy": privacy, "deadline_days": days})
+    warnings = privacy_warnings(new, eligible, KeyHolders(None, tmp_path))
+    assert [said in each for each in warnings if "deadline" in each] == [True] * bool(said)

@@ -13,17 +13,19 @@ from hetertrain.errors import HetertrainError, PrivacyError, SettingsError
 from hetertrain.key_holder.noise import check_sampler
 from hetertrain.logging import get_logger
 from hetertrain.privacy.accounting import mu_of
-from hetertrain.privacy.learning import USED_SHARE
 from hetertrain.privacy.plan import NOISE_MAX, read_plan
 from hetertrain_cloud.control.fleet import Census
 from hetertrain_cloud.control.job_specification import JobSpecification
 from hetertrain_cloud.control.problems import ProblemError, conflict
 from hetertrain_cloud.control.tables import Job, Node
 from hetertrain_cloud.key_holders import OWN, KeyHolders
+from hetertrain_cloud.options import DEADLINE_DAYS
 from hetertrain_cloud.privacy_options import VEHICLES_MAX, PrivacyOptions
 
 SIGNAL_MIN = 400.0
 """Vehicles times μ. The driving task, with 5,889 weights, reaches R² 0.88 at 450 and half at 85."""
+TRIPS_PER_DAY = 2
+"""With a report on each, or on every other with correlated noise."""
 POISONING = (
     "masked updates cannot be checked for poisoning: one hostile vehicle can spoil or steer each "
     "version that it reports to"
@@ -97,14 +99,8 @@ def privacy_warnings(job: Job, num_eligible: int, key_holders: KeyHolders) -> li
     privacy = privacy_of(job)
     if privacy is None:
         return []
-    found, vehicles = [], max(privacy.vehicles or 0, privacy.batch_min)
-    if num_eligible < privacy.batch_min:
-        found.append(f"a version needs {privacy.batch_min} vehicles; {num_eligible} are eligible")
-    elif num_eligible < USED_SHARE * vehicles:
-        found.append(
-            f"the job is planned for {vehicles:,} vehicles; the reports of the {num_eligible:,} "
-            "eligible ones will run out before its last version"
-        )
+    vehicles = max(privacy.vehicles or 0, privacy.batch_min)
+    found = _schedule_warnings(privacy, num_eligible, job.specification.get("deadline_days"))
     if privacy.epsilon is None:
         found.append("without epsilon, a dishonest cloud can still read single updates")
     elif vehicles < (least := _vehicles_needed(privacy.epsilon, privacy)):
@@ -118,6 +114,32 @@ def privacy_warnings(job: Job, num_eligible: int, key_holders: KeyHolders) -> li
     if not _is_independent(key_holders, privacy.key_holder):
         found.append("the cloud is trusted: the job has no independent key holder")
     return [*found, POISONING]
+
+
+def _schedule_warnings(privacy: PrivacyOptions, num_eligible: int, days: float | None) -> list[str]:
+    """Say why a job cannot make all its versions. ``days``: its ``deadline_days``."""
+    schedule, vehicles = privacy.schedule(), max(privacy.vehicles or 0, privacy.batch_min)
+    found, planned = [], f"the job is planned for {vehicles:,} vehicles"
+    if num_eligible < privacy.batch_min:
+        found.append(f"a version needs {privacy.batch_min} vehicles; {num_eligible} are eligible")
+    elif num_eligible < schedule.batch:
+        found.append(
+            f"{planned}, in batches of {schedule.batch:,}; the {num_eligible:,} eligible ones can "
+            "make only one short batch, at its deadline: set privacy.vehicles to their number"
+        )
+    elif (most := num_eligible * privacy.reports // schedule.batch) < schedule.versions:
+        found.append(
+            f"{planned}; the reports of the {num_eligible:,} eligible ones will run out before its "
+            f"last version, after {most} of {schedule.versions}, and it will wait for its deadline"
+        )
+    reports = schedule.versions * schedule.batch / vehicles
+    needed = reports / TRIPS_PER_DAY * (1 if schedule.gap is None else 2)
+    if (days := days or DEADLINE_DAYS) < needed:
+        found.append(
+            f"deadline_days = {days:g} may end the job early: vehicles that make {TRIPS_PER_DAY} "
+            f"trips a day need about {needed:.2g} days for its {schedule.versions} versions"
+        )
+    return found
 
 
 def budget_warnings(job: Job, census: Census) -> list[str]:

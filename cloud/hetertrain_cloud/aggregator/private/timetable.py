@@ -10,9 +10,9 @@ from math import inf
 
 from hetertrain.core.turns import STUCK_SECONDS
 from hetertrain.storage.store import Store
+from hetertrain_cloud.options import DEADLINE_DAYS
 
 DAY_SECONDS = 86_400.0
-DEADLINE_DAYS = 30.0
 PATIENCE_SECONDS_MAX = DAY_SECONDS / 2
 SAVE_SECONDS = 600.0
 """A crash puts the deadline off by this much at most."""

@@ -125,6 +125,9 @@ class JobLive(Body):
     cut_in_seconds: float | None = Field(
         description="until the open version is made, however few its updates; null: it has none"
     )
+    deadline_in_seconds: float | None = Field(
+        None, description="running time until a private job's deadline; null: it has none"
+    )
     nodes_for_cut: int = Field(
         description="how many nodes' updates make the open version at once; 0: not said",
         examples=[25],
