@@ -113,7 +113,8 @@ def test_a_question_reaches_every_kind_of_vehicle_and_survives_a_killed_cloud(fl
         claim = fleet.run("claim", "create", "--uses", "21").strip()
         agents = {node: fleet.settings_of(node, claim) for node in AGENTS}
         for node in LIGHT:
-            fleet.light(fleet.settings_of(node, claim, key_holder_fingerprint=pin), stack)
+            pinned = fleet.settings_of(node, claim, key_holder_fingerprint=pin, max_epsilon=60.0)
+            fleet.light(pinned, stack)
         question = ("trips.csv", "--column", "metres=0:2000", "--bins", "4", "--epsilon", "50")
         fleet.run("stats", *question, "--key-holder", "trustee", "--name", "q", "--no-wait")
         wait_until(lambda: fleet.json("question", "show", "q")["answered"] == 18, "18 answers")
