@@ -24,6 +24,7 @@ from hetertrain.core.private import STEPS_MAX, TURN_SECONDS_MAX, TURN_SECONDS_MI
 from hetertrain.core.strategies import AUTO, BUILT_IN, FEDAVG, StrategyConfig
 from hetertrain.core.turns import TURN_STEPS
 from hetertrain.errors import SettingsError
+from hetertrain_cloud.option_kinds import Applies, Section, names_of, option
 from hetertrain_cloud.privacy_options import PrivacyOptions
 
 _COMPARISONS = {">=": operator.ge, ">": operator.gt, "<=": operator.le, "<": operator.lt}
@@ -53,12 +54,6 @@ PRESET_OPTIONS = (
     "pace_seconds",
 )
 """Options that replace the value of the same name in a scheme's preset."""
-PLAIN_OPTIONS = (
-    *(name for name in PRESET_OPTIONS if not name.startswith("pace_")),
-    *("policy", "pacing", "strategy", "strategy_options", "evaluate_on_nodes"),
-    *("compression", "new_run"),
-)
-"""Options that have no effect in a private job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,113 +92,163 @@ def _check_rule(text: str | None) -> str | None:
 class JobOptions(BaseModel):
     """A job's options beside its task."""
 
-    policy: Literal["sap", "fedavg", "fedbuff", "fedasync", "ssgd", "asgd", "ssp"] = Field(
-        "sap", description="the synchronisation scheme; it sets the defaults of the timing options"
+    policy: Literal["sap", "fedavg", "fedbuff", "fedasync", "ssgd", "asgd", "ssp"] = option(
+        "sap",
+        Section.MERGING,
+        jobs="plain",
+        description="the synchronisation scheme; it sets the defaults of the timing options",
     )
-    sync_seconds: Seconds = Field(None, description="time between synchronisations of all nodes")
-    sync_deadline_seconds: Seconds = Field(
-        None, description="how long a synchronisation waits for the nodes' updates"
+    sync_seconds: Seconds = option(
+        None, Section.MORE, jobs="plain", description="time between synchronisations of all nodes"
     )
-    cut_seconds: Seconds = Field(
-        None, description="longest time from a version's first update to its aggregation"
-    )
-    cut_fraction: float | None = Field(
+    sync_deadline_seconds: Seconds = option(
         None,
+        Section.MORE,
+        jobs="plain",
+        description="how long a synchronisation waits for the nodes' updates",
+    )
+    cut_seconds: Seconds = option(
+        None,
+        Section.MORE,
+        jobs="plain",
+        description="longest time from a version's first update to its aggregation",
+    )
+    cut_fraction: float | None = option(
+        None,
+        Section.MORE,
+        jobs="plain",
         gt=0,
         le=1,
         description="share of the active nodes whose updates trigger an aggregation step",
     )
-    pace_steps: int | None = Field(
-        None, ge=1, le=1 << 31, description="local steps per update, and per turn"
+    pace_steps: int | None = option(
+        None, Section.MORE, ge=1, le=1 << 31, description="local steps per update, and per turn"
     )
-    pace_seconds: Seconds = Field(
+    pace_seconds: Seconds = option(
         None,
+        Section.MORE,
         description="time between a node's updates; replaces the scheme's count of steps. In a "
         "private job: the fixed time of a pinned vehicle's turn",
     )
-    pacing: Literal["auto", "adaptive", "fixed"] = Field(
+    pacing: Literal["auto", "adaptive", "fixed"] = option(
         "auto",
+        Section.MERGING,
+        jobs="plain",
         description="adaptive: vehicles take turns and rest; fixed: they train all the time; auto: "
         "adaptive with sap, unless pace_seconds or max_versions is set",
     )
-    compression: Literal["auto", "on", "off"] = Field(
-        "auto", description="compress updates and versions: on, off, or auto (only with sap)"
+    compression: Literal["auto", "on", "off"] = option(
+        "auto",
+        Section.MERGING,
+        jobs="plain",
+        description="compress updates and versions: on, off, or auto (only with sap)",
     )
-    server_rate: float | None = Field(
+    server_rate: float | None = option(
         None,
+        Section.MORE,
         gt=0,
         le=100,
         description="server learning rate: the factor on the weighted mean of the updates",
     )
-    strategy: str = Field(
+    strategy: str = option(
         AUTO,
+        Section.MERGING,
+        jobs="plain",
         max_length=200,
         description=f"the optimisation method: {', '.join(BUILT_IN)}, or module:Class; auto: "
         "momentum or an annealed rate with sap, unless server_rate is set, else fedavg",
     )
-    strategy_options: dict[str, StrategyOption] = Field(
+    strategy_options: dict[str, StrategyOption] = option(
         {},
+        Section.MERGING,
+        jobs="plain",
         max_length=32,
         description="the strategy's hyperparameters: server_momentum and server_learning_rate "
         "(fedavgm); eta, beta_1, beta_2 and tau (fedadam, fedyogi); proximal_mu (all)",
         examples=[{"proximal_mu": 0.1}],
     )
-    parameters: dict[str, bool | int | float | str] = Field(
+    parameters: dict[str, bool | int | float | str] = option(
         {},
+        Section.TASK,
         max_length=64,
         description="the task's own parameters; a change takes effect with the next version",
         examples=[{"learning_rate": 0.0003}],
     )
-    seed: int = Field(0, ge=0, lt=1 << 63, description="random seed of the initial model")
-    keep_journal: bool = Field(
-        False, description="keep every update, so that the whole job can be replayed"
+    seed: int = option(
+        0,
+        Section.MORE,
+        Applies.BEGINNING,
+        ge=0,
+        lt=1 << 63,
+        description="random seed of the initial model",
     )
-    new_run: bool = Field(
-        False, description="start the job even if nodes hold versions of an earlier run of it"
+    keep_journal: bool = option(
+        False, Section.MORE, description="keep every update, so that the whole job can be replayed"
     )
-    evaluate_on_nodes: bool = Field(
-        False, description="nodes evaluate versions on their own held-out data"
+    new_run: bool = option(
+        False,
+        Section.MORE,
+        jobs="plain",
+        description="start the job even if nodes hold versions of an earlier run of it",
     )
-    evaluation_seconds: Seconds = Field(
-        None, description="time between evaluations on nodes; unset: it grows with the job's age"
+    evaluate_on_nodes: bool = option(
+        False,
+        Section.EVALUATION,
+        jobs="plain",
+        description="nodes evaluate versions on their own held-out data",
     )
-    evaluation_nodes: int | None = Field(
+    evaluation_seconds: Seconds = option(
         None,
+        Section.EVALUATION,
+        jobs="plain",
+        description="time between evaluations on nodes; unset: it grows with the job's age",
+    )
+    evaluation_nodes: int | None = option(
+        None,
+        Section.EVALUATION,
+        jobs="plain",
         ge=1,
         le=1_000_000,
         description="answers that complete an evaluation; unset: more than half of the nodes that "
         "took part in the last week",
     )
-    headline_metric: str | None = Field(
+    headline_metric: str | None = option(
         None,
+        Section.EVALUATION,
         pattern=r"^[^\x00-\x1f\x7f]{1,64}$",
         description="the metric that picks the best version; unset: the task's, else the first",
         examples=["mae"],
     )
-    headline_direction: Literal["min", "max"] | None = Field(
+    headline_direction: Literal["min", "max"] | None = option(
         None,
+        Section.EVALUATION,
         description="whether min or max of the headline metric is better; unset: the task's "
         "choice, else inferred from the metric's name",
     )
-    max_versions: int | None = Field(
-        None, ge=1, lt=1 << 62, description="end the job at this version; unset: never"
+    max_versions: int | None = option(
+        None, Section.END, ge=1, lt=1 << 62, description="end the job at this version; unset: never"
     )
-    deadline_days: float | None = Field(
+    deadline_days: float | None = option(
         None,
+        Section.END,
+        jobs="private",
         gt=0,
         le=3650,
         allow_inf_nan=False,
         description="end a private job when it has run for this long, with a short last batch; "
         f"unset: {DEADLINE_DAYS}, or never if it began under a release without deadlines",
     )
-    stop_when: Annotated[str | None, AfterValidator(_check_rule)] = Field(
+    stop_when: Annotated[str | None, AfterValidator(_check_rule)] = option(
         None,
+        Section.END,
         max_length=128,
         description="end the job when a rule holds: METRIC >= VALUE for TIMES",
         examples=["accuracy >= 0.9 for 3"],
     )
-    privacy: PrivacyOptions | None = Field(
+    privacy: PrivacyOptions | None = option(
         None,
+        Section.PRIVACY,
+        Applies.NEVER,
         description="mask each vehicle's updates, and with epsilon add noise; unset: a plain job",
         examples=[{"epsilon": 4}],
     )
@@ -241,12 +286,13 @@ class JobOptions(BaseModel):
 
     @model_validator(mode="after")
     def _check_privacy(self) -> Self:
+        fields = type(self).model_fields
+        others = names_of(type(self), "private" if self.privacy is None else "plain")
+        given = [name for name in others if getattr(self, name) != fields[name].default]
         if self.privacy is None:
-            if self.deadline_days is not None:
-                raise ValueError("deadline_days needs [privacy]: end a plain job with max_versions")
+            if given:
+                raise ValueError(f"{given[0]} needs [privacy]: a plain job does not take it")
             return self
-        defaults = JobOptions.model_fields
-        given = [n for n in PLAIN_OPTIONS if getattr(self, n) != defaults[n].default]
         if self.strategy == FEDAVG.name:  # It is what a private job does, and stored ones name it.
             given.remove("strategy")
         if given:
@@ -295,3 +341,7 @@ class JobOptions(BaseModel):
         if self.server_rate is None:
             return weights
         return replace(weights, server_rate=self.server_rate)
+
+
+PLAIN_OPTIONS = names_of(JobOptions, "plain")
+"""Options that have no effect in a private job."""

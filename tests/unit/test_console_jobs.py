@@ -23,6 +23,7 @@ from hetertrain_cloud.console.charts import (
 from hetertrain_cloud.console.screens import job, job_form, jobs, versions
 from hetertrain_cloud.console.view import View
 from hetertrain_cloud.control.jobs import JobSpecification
+from hetertrain_cloud.option_kinds import Section
 from hetertrain_lab.driving import DrivingParameters
 
 OPTIONS = spec.options_of(JobSpecification.model_json_schema())
@@ -44,8 +45,11 @@ def test_what_is_written_as_toml_is_read_as_it_was(specification: dict[str, Any]
 
 
 def test_each_option_has_its_place_in_the_form_with_what_it_does_and_its_bounds() -> None:
-    placed = {name for _, _, names in spec.SECTIONS for name in names}
-    assert placed <= OPTIONS.keys()
+    placed = [
+        name for part in (*spec.SECTIONS, Section.MORE) for name in spec.names_in(part, OPTIONS)
+    ]
+    assert sorted(placed) == sorted(OPTIONS)
+    assert placed[0] == "task"
     assert all(option.description for option in OPTIONS.values())
     assert OPTIONS["cut_fraction"].bounds == "More than 0, at most 1."
     assert OPTIONS["policy"].choices[0] == "sap"
@@ -67,7 +71,7 @@ def test_a_tasks_parameters_are_fields_of_their_own_with_its_bounds() -> None:
     assert "parameters" not in form.options
     assert (form.options[rate].label, form.options[rate].kind) == ("Learning rate", "number")
     assert form.options[rate].bounds == "More than 0, at most 1."
-    assert rate in spec.names_in(spec.SECTIONS[0][2], form.options)
+    assert rate in spec.names_in(Section.TASK, form.options)
     entries = spec.entries_of({"task": TASK, "parameters": {"learning_rate": 0.5}}, form.options)
     assert entries[rate] == "0.5"
     found, errors = spec.read_entries(entries, form.options)
@@ -213,13 +217,12 @@ def test_what_compression_saved_is_said_in_the_words_that_fit(
 
 
 def test_a_running_job_says_of_each_option_when_a_change_takes_effect() -> None:
-    at_once = {
-        name
-        for name, option in OPTIONS.items()
-        if "next start" not in job_form.hint_of(option, is_running=True)
-    }
-    assert at_once == {"eligible_labels", "train_when", "send_when", "deadline_days"}
-    assert "next start" not in job_form.hint_of(OPTIONS["seed"])
+    hints = {name: job_form.hint_of(option, is_running=True) for name, option in OPTIONS.items()}
+    assert hints["train_when"].endswith("A change takes effect within seconds.")
+    assert "aggregator restarts" in hints["headline_metric"]
+    assert "Only for plain jobs." in hints["policy"]
+    assert hints["privacy.epsilon"].endswith("It cannot be changed.")
+    assert "change" not in job_form.hint_of(OPTIONS["seed"])
 
 
 def test_updates_by_lag_show_each_lag_and_the_tail_together() -> None:

@@ -15,58 +15,48 @@ from typing import Any, Literal
 
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ApiClient
+from hetertrain_cloud.control.job_specification import JobSpecification
+from hetertrain_cloud.option_kinds import Declaration, Section, declarations
 
 TEXT_CHARACTERS_MAX = 60_000
 """The API takes no more than 64 KiB."""
 SHOWN_BOUND_MAX = 1_000_000
 """Larger bounds are limits of machines, and tell people nothing."""
-SECTIONS = (
-    (
+SECTIONS = {
+    Section.TASK: (
         "Task",
         "The code that defines the model. To send it to the vehicles, use 'hetertrain job create'.",
-        ("task", "parameters", "eligible_labels", "priority", "needs"),
     ),
-    (
+    Section.RULES: (
         "When vehicles train and send",
         "One rule per line, SIGNAL OPERATOR VALUE; all must hold. Join alternatives with 'or'. "
         "Signals have the names of the Vehicle Signal Specification; network and time work, too.",
-        ("train_when", "send_when"),
     ),
-    (
+    Section.EVALUATION: (
         "Evaluation",
         "The headline metric and its direction pick the best version.",
-        (
-            "headline_metric",
-            "headline_direction",
-            "evaluation_seconds",
-            "evaluation_nodes",
-            "evaluate_on_nodes",
-        ),
     ),
-    (
+    Section.END: (
         "When the job ends",
         "Without these, a plain job trains until you stop it. A private job also ends when its "
         "budget is spent, or at its deadline.",
-        ("max_versions", "stop_when", "deadline_days"),
     ),
-    (
+    Section.PRIVACY: (
         "Privacy",
         "Vehicles mask their updates, so that the cloud sees only sums. With epsilon, a key holder "
-        "also adds noise. You can't change this later. Of the merging options, only server rate "
-        "and pace steps apply.",
-        ("privacy",),
+        "also adds noise. You can't change this later.",
     ),
-    (
+    Section.MERGING: (
         "Merging",
         "A scheme sets all options at once; sap is Heter-Train's own. Its values are shown in grey "
         "where you set nothing.",
-        ("policy", "pacing", "compression", "strategy", "strategy_options"),
     ),
-)
-"""Title, explanation and options of each part; all other options are folded."""
+}
+"""Title and explanation of each part of the form; ``Section.MORE`` is folded into the last."""
 
 PARAMETER = "parameters."
 """Begins the name of an option that is a parameter of the job's task."""
+DECLARED = declarations(JobSpecification)
 Specification = dict[str, Any]
 Entries = Mapping[str, str | bool]
 Kind = Literal["text", "whole", "number", "choice", "switch", "lines", "pairs", "table"]
@@ -90,6 +80,11 @@ class Option:
     def label(self) -> str:
         """Its name, for people."""
         return words.plain(self.name.rpartition(".")[2]).capitalize()
+
+    @property
+    def declared(self) -> Declaration:
+        """Its declaration; a key of a table has the table's."""
+        return DECLARED[self.name.partition(".")[0]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,10 +173,9 @@ def _found(specification: Specification, name: str) -> Any:
     return found.get(key) if isinstance(found, dict) else None
 
 
-def names_in(section: Sequence[str], options: Iterable[str]) -> list[str]:
-    """Return the options of a section that there are."""
-    found = [name for name in options if name.rpartition(".")[0] in section]
-    return [name for name in section if name in options] + found
+def names_in(section: Section, options: Mapping[str, Option]) -> list[str]:
+    """Return the options of a section, in the order of the form."""
+    return in_order(name for name, each in options.items() if each.declared.section == section)
 
 
 def write_toml(specification: Specification) -> str:
@@ -251,8 +245,10 @@ def without_defaults(specification: Specification, options: Mapping[str, Option]
 
 def in_order(names: Iterable[str]) -> list[str]:
     """Put options in the order of the form."""
-    placed = [name for _, _, of_section in SECTIONS for name in of_section]
-    return sorted(names, key=lambda name: placed.index(name) if name in placed else len(placed))
+    sections = list(Section)
+    placed = sorted(DECLARED, key=lambda n: (sections.index(DECLARED[n].section), n != "task"))
+    place = {name: number for number, name in enumerate(placed)}
+    return sorted(names, key=lambda name: place.get(name.partition(".")[0], len(place)))
 
 
 def written(value: object) -> list[str]:

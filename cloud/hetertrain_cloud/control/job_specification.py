@@ -9,6 +9,7 @@ from pydantic import AfterValidator, ConfigDict, Field, model_validator
 from hetertrain.core.eligibility import RULE_CHARACTERS_MAX, RULES_MAX, check_rules
 from hetertrain.privacy.statistics import BOUND_MAX, Bound
 from hetertrain_cloud.control.fields import like
+from hetertrain_cloud.option_kinds import Applies, Section, option
 from hetertrain_cloud.options import TASK_PATTERN, JobOptions, TaskReference
 
 Rules = Annotated[
@@ -40,46 +41,66 @@ class JobSpecification(JobOptions):
     task: (
         Annotated[TaskReference, like(TASK_PATTERN, "module:Class, such as fleet.task:Traffic")]
         | None
-    ) = Field(
+    ) = option(
         None,
+        Section.TASK,
+        Applies.NEVER,
         description="the task to train, as module:Class; unset: nodes run their own training loops",
         examples=["hetertrain_lab.driving:DrivingTask"],
     )
-    package: FileName | None = Field(
-        None, description="SHA-256 of the uploaded task package; unset: nodes have it installed"
+    package: FileName | None = option(
+        None,
+        Section.MORE,
+        description="SHA-256 of the uploaded task package; unset: nodes have it installed",
     )
-    initial_model: FileName | None = Field(
-        None, description="SHA-256 of the uploaded initial model; unset: the task builds it"
+    initial_model: FileName | None = option(
+        None,
+        Section.MORE,
+        Applies.NEVER,
+        description="SHA-256 of the uploaded initial model; unset: the task builds it",
     )
-    eligible_labels: dict[str, str] = Field(
+    eligible_labels: dict[str, str] = option(
         {},
+        Section.TASK,
+        Applies.LIVE,
         max_length=16,
         description="only nodes with all of these labels; none: every node",
         examples=[{"region": "north"}],
     )
-    priority: int = Field(
+    priority: int = option(
         0,
+        Section.TASK,
+        Applies.LIVE,
         ge=-100,
         le=100,
         description="a vehicle that is eligible for several jobs takes the highest priority",
     )
-    needs: Rules = Field(
+    needs: Rules = option(
         (),
+        Section.TASK,
+        Applies.LIVE,
         description="what a vehicle must have: memory_mib, cores, gpu, torch",
         examples=[["memory_mib >= 4000", "torch >= 2.4"]],
     )
-    train_when: Rules = Field(
+    train_when: Rules = option(
         (),
+        Section.RULES,
+        Applies.LIVE,
         description="a vehicle trains only while all of these hold",
         examples=[["Vehicle.Powertrain.TractionBattery.Charging.IsCharging == true"]],
     )
-    send_when: Rules = Field(
+    send_when: Rules = option(
         (),
+        Section.RULES,
+        Applies.LIVE,
         description="a vehicle uses its link only while all of these hold",
         examples=[["network in wifi, ethernet"]],
     )
-    headline_bounds: Bounds | None = Field(
+    headline_bounds: Bounds | None = option(
         None,
+        Section.EVALUATION,
+        Applies.LIVE,
+        jobs="private",
         description="of a private job: each vehicle's value of the headline metric is clamped to "
         "these two; unset: 0 and 1 for names such as accuracy, auc, f1 and r2",
         examples=[[0, 5]],
@@ -91,8 +112,6 @@ class JobSpecification(JobOptions):
             raise ValueError("give a task, or an initial_model for loops of your own")
         if self.package is not None and self.initial_model is None:
             raise ValueError("a package needs an initial_model: its code never runs in the cloud")
-        if self.privacy is None and self.headline_bounds is not None:
-            raise ValueError("headline_bounds needs [privacy]: a plain job clamps no metric")
         is_packaged = self.package is not None or self.task is None
         if self.privacy is not None and is_packaged and self.stop_when is not None:
             raise ValueError(

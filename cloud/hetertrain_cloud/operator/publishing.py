@@ -249,10 +249,26 @@ def _check_private_metric(specification: Any, metrics: tuple[str, ...] | None) -
 
 
 def change_job(client: Any, a: argparse.Namespace) -> Any:
-    """Change the options that are given; all others stay."""
+    """Change the options that are given, and say when each takes effect; all others stay."""
     wanted, before = _specification(a), client.get(f"/jobs/{a.name}")["specification"]
     wanted["parameters"] = before["parameters"] | wanted["parameters"]
-    return client.change("PUT", f"/jobs/{a.name}", before | wanted)
+    job = client.change("PUT", f"/jobs/{a.name}", before | wanted)
+    sys.stderr.writelines(f"{line}\n" for line in _effects(before, job))
+    return job
+
+
+def _effects(before: Mapping[str, Any], job: Mapping[str, Any]) -> Iterator[str]:
+    """Say when the options take effect in which a job differs from the specification before."""
+    from hetertrain_cloud.control.job_specification import JobSpecification
+    from hetertrain_cloud.option_kinds import Applies, names_of
+
+    after, runs = job["specification"], job["wanted"] == "running" and job["state"] != "completed"
+    for applies in Applies:
+        names = [n for n in names_of(JobSpecification, applies) if before.get(n) != after.get(n)]
+        waits = applies == Applies.RESTART and not runs
+        text = "A change takes effect when you start the job." if waits else applies.text
+        if names:
+            yield f"{', '.join(names)}: {text}"
 
 
 def create_release(client: Any, a: argparse.Namespace) -> Any:

@@ -48,6 +48,7 @@ from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.shared.opening import check_store, open_objects
 from hetertrain_cloud.control.shared_authority import bind, open_authority
 from hetertrain_cloud.control.tables import Job
+from hetertrain_cloud.option_kinds import Applies, names_of
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.server import bootstrap
 from hetertrain_cloud.server.children import run_aggregator, run_child, run_control, run_files
@@ -224,7 +225,7 @@ class Supervisor:
             self._note(job, "failed", f"its options are invalid: {error}")
             return
         child = self._children.get(name)
-        if child is not None and _parameters(child.argument) != _parameters(settings):
+        if child is not None and _restarting(child.argument) != _restarting(settings):
             self._end(name)  # The next one goes on from the journal, and tells the nodes.
         if name not in self._children:
             with self._database.read() as transaction:
@@ -356,10 +357,9 @@ class Supervisor:
                 note_change(row, row.state_at)
 
 
-def _parameters(settings: Any) -> Any:
-    """Return the options whose change takes effect while the job runs."""
-    evaluation = ("evaluation_seconds", "evaluation_nodes", "headline_metric", "headline_direction")
-    return [settings[name] for name in ("parameters", "pacing", "deadline_days", *evaluation)]
+def _restarting(settings: Any) -> list[Any]:
+    """Return the values of the options whose change restarts an aggregator."""
+    return [settings[name] for name in names_of(JobSpecification, Applies.RESTART)]
 
 
 def _child(job: str) -> str:

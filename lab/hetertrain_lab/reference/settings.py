@@ -14,6 +14,7 @@ from hetertrain.service import ConnectionSettings
 from hetertrain_cloud.aggregator.service import AggregatorSettings
 from hetertrain_cloud.console.specification import SHOWN_BOUND_MAX
 from hetertrain_cloud.control.jobs import JobSpecification, presets
+from hetertrain_cloud.option_kinds import declarations
 from hetertrain_cloud.options import JobOptions
 from hetertrain_lab.reference.markdown import code, codes, sentence, table
 
@@ -84,6 +85,9 @@ def _job_options() -> Iterator[str]:
         "and the console. Flags and variables are those of a standalone `hetertrain aggregator`."
     )
     described = _descriptions(JobSpecification)
+    for name, declared in declarations(JobSpecification).items():
+        only = "" if declared.jobs == "all" else f"Only for {declared.jobs} jobs. "
+        described[name] += f"<br>{only}{declared.applies.text}"
     own = [name for name in described if name not in JobOptions.model_fields]
     rows = [(f"**{code(name)}**", described[name]) for name in own]
     rows += [(_names(AggregatorSettings, n), described[n]) for n in JobOptions.model_fields]

@@ -24,6 +24,7 @@ from hetertrain_cloud.console.specification import (
     write_toml,
 )
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
+from hetertrain_cloud.option_kinds import Applies, Section
 
 KINDS = {
     "choice": "select",
@@ -33,13 +34,6 @@ KINDS = {
     "pairs": "textarea",
 }
 FORM, TOML = "Form", "TOML"
-AT_ONCE = {
-    "eligible_labels": "Takes effect at once: nodes without these labels lose the job.",
-    "train_when": "Takes effect when a vehicle hears of it, within seconds.",
-    "send_when": "Takes effect when a vehicle hears of it, within seconds.",
-    "deadline_days": "Takes effect at once: a job that has run for longer ends for good.",
-}
-"""Changes that a running job takes at once; all others take effect at its next start."""
 ABOUT = {
     "task_fixed": "task",
     "privacy_fixed": "privacy",
@@ -58,8 +52,9 @@ def errors_of(problem: ProblemAnswer, form: Form) -> dict[str, str]:
 def hint_of(option: Option, *, is_running: bool = False) -> str:
     """Say what an option does, its bounds, and for a running job, when a change takes effect."""
     lines = {"lines": "One per line.", "pairs": "One per line, KEY=VALUE."}
-    since = AT_ONCE.get(option.name, "Takes effect at the next start.") if is_running else ""
-    parts = (option.description, lines.get(option.kind, ""), option.bounds, since)
+    since = option.declared.applies.text if is_running else ""
+    only = "" if option.declared.jobs == "all" else f"Only for {option.declared.jobs} jobs."
+    parts = (option.description, lines.get(option.kind, ""), option.bounds, only, since)
     return " ".join(part for part in parts if part)
 
 
@@ -78,17 +73,16 @@ class SpecificationForm:
         self._is_new = is_new
         self._fields: dict[str, Field] = {}
         entries = entries_of(specification, form.options)
-        placed = {name for _, _, names in SECTIONS for name in names_in(names, form.options)}
-        folded = form.options.keys() - placed
+        folded = names_in(Section.MORE, form.options)
         switch("How it is written", (FORM, TOML), self._switch)
         with tag("div", "", "stack") as self._form_side:
-            for title, text, names in SECTIONS:
+            for part, (title, text) in SECTIONS.items():
                 with section(title, text):
-                    self._section(names_in(names, form.options), entries)
-                    if "policy" in names:
+                    self._section(names_in(part, form.options), entries)
+                    if part == Section.MERGING:
                         with tag("details") as fold:
                             tag("summary", "More options")
-                            self._section([n for n in form.options if n in folded], entries)
+                            self._section(folded, entries)
                         if any(entries[name] != form.options[name].default for name in folded):
                             fold.props["open"] = True
         with card() as self._toml_side:
@@ -163,7 +157,7 @@ class SpecificationForm:
             more["inputmode"] = "decimal"
         if option.name == "policy":
             more["on_value"] = lambda _: self._suggest()
-        if is_fixed := not self._is_new and option.name.partition(".")[0] == "privacy":
+        if is_fixed := not self._is_new and option.declared.applies == Applies.NEVER:
             more["disabled"] = option.kind != "table"  # A disabled checkbox is too faint.
         is_long = option.kind in ("lines", "pairs")
         if is_long:
@@ -254,7 +248,7 @@ async def build_edit(view: View) -> None:
     view.head(f"Edit {name}")
     is_running = job["wanted"] == "running"
     if is_running:
-        text = "Labels and rules take effect within seconds, all else at the next start."
+        text = "Changes take effect as soon as you save them; each option says how."
         callout("This job is running.", text)
     kept = without_defaults(job["specification"], form.options)
     written = SpecificationForm(form, kept, is_running=is_running, is_new=False)

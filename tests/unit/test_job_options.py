@@ -1,0 +1,134 @@
+"""A change to a job option takes effect when its declaration says so."""
+
+from types import SimpleNamespace
+
+import pytest
+from pydantic import ValidationError
+
+from hetertrain.identity.security import utc_now
+from hetertrain_cloud.control import jobs
+from hetertrain_cloud.control.audit import Change
+from hetertrain_cloud.control.job_specification import JobSpecification
+from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.control.tables import Job
+from hetertrain_cloud.operator.publishing import _effects
+from hetertrain_cloud.option_kinds import Applies, declarations, names_of
+from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.server.supervisor import Supervisor
+
+TASK = "hetertrain_lab.driving:DrivingTask"
+
+
+class Process:
+    """Stands for a child process, which runs until it is ended."""
+
+    pid, exitcode = 0, None
+
+    def __init__(self, *, args, **_others):
+        self.argument = args[1]
+
+    def is_alive(self):
+        return self.exitcode is None
+
+    def terminate(self):
+        self.exitcode = 0
+
+    def start(self): ...
+    def join(self, seconds): ...
+    def close(self): ...
+
+
+class Supervised:
+    """A supervisor with one running job, and the aggregators that it has started."""
+
+    def __init__(self, directory):
+        settings = CloudSettings(state_directory=directory)
+        self.supervisor, self.started = Supervisor(settings), []
+        pipe = self.supervisor._context.Pipe
+        self.supervisor._context = SimpleNamespace(Pipe=pipe, Process=self._start)
+        self.database = self.supervisor._database
+        self.database.migrate()
+        with self.database.begin() as transaction:
+            change = Change(transaction, "operator", utc_now())
+            jobs.create(change, jobs.NewJob(name="a", specification=JobSpecification(task=TASK)))
+            jobs.order(change, "a", "start")
+        self.poll()
+
+    def _start(self, **arguments):
+        self.started.append(Process(**arguments))
+        return self.started[-1]
+
+    def job(self):
+        with self.database.read() as transaction:
+            return transaction.get(Job, "a")
+
+    def poll(self, moment=0.0):
+        self.supervisor._look_at(self.job(), moment)
+
+    def change(self, **options):
+        with self.database.begin() as transaction:
+            change = Change(transaction, "operator", utc_now())
+            wanted = JobSpecification(task=TASK, **options)
+            jobs.reconfigure(change, change.find(Job, "a"), wanted)
+        self.poll()
+
+
+@pytest.fixture
+def supervised(tmp_path):
+    found = Supervised(tmp_path)
+    yield found
+    found.database.close()
+
+
+def test_every_option_is_declared():
+    assert declarations(JobSpecification).keys() == JobSpecification.model_fields.keys()
+
+
+def test_an_option_that_only_the_control_plane_reads_restarts_nothing():
+    own = JobSpecification.model_fields.keys() - JobOptions.model_fields.keys()
+    restarting = own & set(names_of(JobSpecification, Applies.RESTART))
+    assert restarting <= {"task", "package", "initial_model"}
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("evaluate_on_nodes", True),
+        ("headline_metric", "mae"),
+        ("stop_when", "r2 >= 0.9"),
+        ("policy", "fedbuff"),
+        ("max_versions", 9),
+    ],
+)
+def test_a_running_aggregator_gets_a_changed_option_at_once(supervised, name, value):
+    supervised.change(**{name: value})
+    assert name in names_of(JobSpecification, Applies.RESTART)
+    assert [each.is_alive() for each in supervised.started] == [False, True]
+    assert supervised.started[-1].argument[name] == value
+
+
+def test_a_live_option_leaves_the_aggregator_running(supervised):
+    supervised.change(priority=3, train_when=("Vehicle.Speed < 1",))
+    assert [each.is_alive() for each in supervised.started] == [True]
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"headline_bounds": (0, 1)}, r"headline_bounds needs \[privacy\]"),
+        ({"privacy": {}, "compression": "off"}, "a private job cannot have compression"),
+    ],
+)
+def test_an_option_of_the_other_kind_of_job_is_refused(options, text):
+    with pytest.raises(ValidationError, match=text):
+        JobSpecification(task=TASK, **options)
+
+
+@pytest.mark.parametrize(("wanted", "text"), [("running", "restarts"), ("stopped", "you start")])
+def test_job_change_says_when_each_change_takes_effect(wanted, text):
+    after = {"priority": 1, "policy": "fedavg", "seed": 0}
+    job = {"specification": after, "wanted": wanted, "state": wanted}
+    live, restart = _effects({"priority": 0, "policy": "sap", "seed": 0}, job)
+    assert live == "priority: A change takes effect within seconds."
+    assert restart.startswith("policy: ")
+    assert text in restart
