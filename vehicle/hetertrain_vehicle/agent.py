@@ -56,6 +56,7 @@ from hetertrain_vehicle.rules.signals import (
 )
 from hetertrain_vehicle.rules.sources import SignalSource, open_source
 from hetertrain_vehicle.settings import VehicleSettings
+from hetertrain_vehicle.statistics.evaluations import Evaluations
 from hetertrain_vehicle.statistics.questions import Answered, AnsweringProcess, Questions
 from hetertrain_vehicle.training.trainer_supervisor import Said, TrainerSource, TrainerSupervisor
 
@@ -180,7 +181,10 @@ class Agent:
         self._driver: Driver = build(store)
         self._answering = AnsweringProcess(settings, self._mailbox.put)
         keys = self._driver.uplink.sign, self._driver.uplink.check
-        self._questions = Questions(settings, self._answering.start, keys, self._log)
+        owners = settings if self._choice is None else self._choice.owner_settings
+        self._evaluations = Evaluations(owners, self._downloads)
+        start = self._answering.start
+        self._questions = Questions(settings, start, keys, self._log, self._evaluations)
         self._trainer.driver = self._driver
         self._driver.on_order = self._take_order
         self._driver.await_trainer()
@@ -320,7 +324,9 @@ class Agent:
     def _fetch(self, now: float) -> None:
         """Fetch the files that are lacking, the task's code first, and install that."""
         code = "" if self._choice is None else self._choice.lacks
-        self._downloads.want([*([code] if code else ()), *self._releases.lacks])
+        self._downloads.want(
+            [*([code] if code else ()), *self._releases.lacks, *self._evaluations.lacks]
+        )
         file = self._downloads.find(code) if code else None
         if self._choice is not None and file is not None:
             self._choice.install(file)
@@ -401,12 +407,19 @@ class Agent:
         )
         self._driver.permit(permission.train, now)
         self._use_link(permission, self._wanted_cell(now), now)
+        self._evaluate(now, may_evaluate=self._link.is_open and not permission.train)
         self._driver.notice(now)
         ledger.save(now, self._driver.store)
         if self._choice is not None:
             self._check_scratch(self._choice, now)
             if self._choice.job == self._job and self._driver.refusal:
                 self._choice.pass_over(self._driver.refusal)
+
+    def _evaluate(self, now: float, *, may_evaluate: bool) -> None:
+        """Begin a private evaluation that is ready, or end one that the owner's rules forbid."""
+        if self._questions.is_evaluating and not may_evaluate:
+            self._answering.interrupt()
+        self._link.publish(self._questions.look(now, may_evaluate=may_evaluate))
 
     def _check_scratch(self, choice: Choice, now: float) -> None:
         """Stop a task that fills the disk. What it writes depends on the data, so a pinned vehicle
@@ -431,6 +444,7 @@ class Agent:
         settings, shown = self._settings, self._driver.shown_cpu_seconds
         cores = settings.trainer_cpu_share or settings.trainer_threads
         used = self._trainer.cpu_seconds if shown is None else cores * shown
+        used += settings.trainer_threads * self._questions.evaluated_seconds
         seconds = max(self._seconds_counted, used)
         self._permissions.ledger.count_processor(seconds - self._seconds_counted, wall)
         self._seconds_counted = seconds

@@ -117,7 +117,9 @@ class AggregatorSettings(JobOptions, BrokerSettings):
                         return from_file(warm_start)
                 return first
             case None, Path() as path:
-                for name in ("stop_when", "headline_metric", "headline_direction"):
+                # A private job's headline is that of the control plane's private evaluation.
+                headline = () if self.privacy else ("headline_metric", "headline_direction")
+                for name in ("stop_when", *headline):
                     if getattr(self, name) is not None and not self.evaluate_on_nodes:
                         raise SettingsError(
                             f"{name} needs metrics: set a task or evaluate_on_nodes"

@@ -188,7 +188,7 @@ class Choice:
         self.job, self.refused = None, {}
         for wanted in self._order.jobs:
             try:
-                reason = self._refusal(wanted)
+                reason = job_refusal(self._settings, wanted) or self._failed.get(wanted.job, "")
             except ValueError as error:  # The order is kept, so this would end every start.
                 reason = f"its order is malformed: {error}"
             if reason:
@@ -198,29 +198,10 @@ class Choice:
         if self._package not in self._is_intact:
             self.verify()
 
-    def _refusal(self, wanted: WantedJob) -> str:
-        """Say why the vehicle does not take a job; empty: it does."""
-        settings = self._settings
-        if not _accepts(settings.accept_jobs, wanted.job):
-            return f"its owner accepts only {', '.join(settings.accept_jobs) or 'none'}"
-        if settings.plain_refusal and PRIVATE_NEED not in wanted.needs:
-            return settings.plain_refusal
-        unmet = first_unmet(parse_rules(wanted.needs), facts_of(settings))
-        if unmet:
-            return f"the job needs {unmet}"
-        task = settings.task or wanted.task
-        if not task:
-            return "its nodes train in loops of their own: hetertrain.join"
-        if not settings.task and (reason := _against_task(wanted, settings.directory)):
-            return f"task_unsupported: {reason}"
-        if wanted.package and not settings.task:
-            return self._failed.get(wanted.job, "") or against_packages(settings)
-        module = task.partition(":")[0].partition(".")[0]
-        if not task.partition(":")[0].endswith(".py") and find_spec(module) is None:
-            return f"task_unsupported: {module} is missing"
-        if settings.assigned(wanted).needs_sandbox and (reason := against_sandbox(settings)):
-            return f"its task is not in trusted_tasks, and {reason}"
-        return self._failed.get(wanted.job, "")
+    @property
+    def owner_settings(self) -> VehicleSettings:
+        """The settings without any job that the control plane names."""
+        return self._settings
 
     def settings(self) -> VehicleSettings:
         """Return the settings with which the vehicle works on its job, or waits for one."""
@@ -256,6 +237,34 @@ class Choice:
             shutil.rmtree(path, ignore_errors=True)
 
 
+def job_refusal(settings: VehicleSettings, wanted: WantedJob) -> str:
+    """Say why a vehicle with its owner's settings does not take a job; empty: it does.
+
+    Raises:
+        ValueError: the order is malformed.
+    """
+    if not _accepts(settings.accept_jobs, wanted.job):
+        return f"its owner accepts only {', '.join(settings.accept_jobs) or 'none'}"
+    if settings.plain_refusal and PRIVATE_NEED not in wanted.needs:
+        return settings.plain_refusal
+    unmet = first_unmet(parse_rules(wanted.needs), facts_of(settings))
+    if unmet:
+        return f"the job needs {unmet}"
+    task = settings.task or wanted.task
+    if not task:
+        return "its nodes train in loops of their own: hetertrain.join"
+    if not settings.task and (reason := _against_task(wanted, settings.directory)):
+        return f"task_unsupported: {reason}"
+    if wanted.package and not settings.task:
+        return against_packages(settings)
+    module = task.partition(":")[0].partition(".")[0]
+    if not task.partition(":")[0].endswith(".py") and find_spec(module) is None:
+        return f"task_unsupported: {module} is missing"
+    if settings.assigned(wanted).needs_sandbox and (reason := against_sandbox(settings)):
+        return f"its task is not in trusted_tasks, and {reason}"
+    return ""
+
+
 def _accepts(patterns: tuple[str, ...], name: str) -> bool:
     return any(fnmatch(name, pattern) for pattern in patterns)
 
@@ -275,7 +284,7 @@ def _against_task(wanted: WantedJob, directory: Path) -> str:
     # Any folder counts as a package, so all below the working directory may be in reach.
     places = [Path(each, *below) for each in found.submodule_search_locations or ()]
     places += [Path(found.origin)] if found.origin else []
-    confined = [(directory / name).resolve() for name in ("packages", "scratch")]
+    confined = [(directory / name).resolve() for name in ("packages", "scratch", "evaluation")]
     if any(place.resolve().is_relative_to(folder) for place in places for folder in confined):
         return "code that came over the air runs only in the sandbox"
     return ""

@@ -29,7 +29,7 @@ LINK_TYPES = ("ethernet", "wifi", "cellular", "other", "none", ANY)
 DISK_SECONDS = 10.0
 UNSAVED_SHARE = 0.002
 """This share of a budget is saved at once, so that short trips that end in a power cut count."""
-_DATA, _SCRATCH = "data", "scratch"
+_DATA, _SCRATCH, _EVALUATION = "data", "scratch", "evaluation"
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +166,8 @@ class Ledger:
         if now >= self._disk_at + DISK_SECONDS:
             self._disk_at = now
             skipped = (_DATA,) if self._limits.counts_scratch else (_DATA, _SCRATCH)
-            self._disk_mib = _state_bytes(self._directory, skipped) / (1 << 20)
+            # What a private evaluation writes is gone with its answer, and must never show.
+            self._disk_mib = _state_bytes(self._directory, (*skipped, _EVALUATION)) / (1 << 20)
 
     @property
     def month_bytes(self) -> int:

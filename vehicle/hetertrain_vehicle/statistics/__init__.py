@@ -1,5 +1,7 @@
-"""Answers questions about the vehicle's tables (docs/statistics.md).
+"""Answers questions about the vehicle's tables (docs/statistics.md), and about a private job's
+model (docs/evaluation.md).
 
-The agent holds only ``questions``. That starts ``answering`` as a short-lived process, which in
-turn starts ``reading``: a table that exhausts time or memory must still give an answer.
+The agent holds only ``questions`` and ``evaluations``. It starts ``answering`` as a short-lived
+process, which in turn starts ``reading`` or ``measuring``: a table or a task that exhausts time or
+memory must still give an answer.
 """

@@ -3,27 +3,43 @@ settings as a line of JSON and then one frame on standard input, and writes the 
 
 Whether there is a report, its length and the time that it takes all depend on no data: whatever
 goes wrong with the table, the vehicle reports zeros, and always after ``statistics_seconds``.
+
+An evaluation takes two runs. The first writes nothing if the vehicle would answer. The second has
+the command of ``measuring`` as its arguments, and takes the seconds that the question states.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import shutil
+import signal
 import subprocess
 import sys
+import tempfile
+import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import IO
 
 from hetertrain.core.frames import pack, unpack
 from hetertrain.errors import PrivacyError, StoreError
+from hetertrain.ota.sandbox import adopt_orphans, kill_orphans
+from hetertrain.privacy.evaluation import Evaluation, answer_vector
 from hetertrain.privacy.plan import Scope, read_plan
 from hetertrain.privacy.records import sha256
 from hetertrain.privacy.statistics import Definition, read_definition
+from hetertrain.service import end_with_process
 from hetertrain.wire.questions import Question, Reply, ReplyTaken
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.statistics import reading
+from hetertrain_vehicle.statistics import evaluations, reading
 
 Read = Callable[[VehicleSettings, Definition], Sequence[float]]
+Measure = Callable[[VehicleSettings, Evaluation], float | None]
+LAST_FAILURE_FILE = "evaluation/last-failure.txt"
+"""Says why the last evaluation gave zeros. The log does not, since it may be shared."""
 RESERVE_SECONDS = 2.0
 """The reader is killed so long before the answer is due; at most a quarter of the time."""
 _LEAN = {"OMP_NUM_THREADS": "1", "ARROW_DEFAULT_MEMORY_POOL": "system"}
@@ -69,6 +85,61 @@ def _run_reader(request: bytes, ends_at: float, seconds: float) -> bytes:
         raise
 
 
+class InterruptionError(Exception):
+    """The vehicle may not train any more, so it gives no answer and spends nothing."""
+
+
+def measure_apart(
+    command: Sequence[str],
+    interrupt: threading.Event,
+    settings: VehicleSettings,
+    evaluation: Evaluation,
+) -> float | None:
+    """Run ``measuring``; return its value, or None, when the evaluation's time is up.
+
+    Raises:
+        InterruptionError: a fixed time after ``interrupt`` was set.
+    """
+    ends_at = time.monotonic() + evaluation.seconds
+    reserve_seconds = min(RESERVE_SECONDS, evaluation.seconds / 4)
+    with tempfile.TemporaryFile(dir=settings.directory) as output:
+        null = subprocess.DEVNULL
+        process = subprocess.Popen(  # noqa: S603  # our own program
+            command, stdin=null, stdout=output, stderr=null, start_new_session=True
+        )
+        if interrupt.wait(ends_at - reserve_seconds - time.monotonic()):
+            ends_at = min(ends_at, time.monotonic() + reserve_seconds)
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        value, failure = _outcome(output, evaluation)
+    # In a thread: a task with much memory or many files may be slow to go.
+    threading.Thread(target=_tidy, args=(process, settings, failure), daemon=True).start()
+    time.sleep(max(0.0, ends_at - time.monotonic()))
+    if interrupt.is_set():
+        raise InterruptionError
+    return value
+
+
+def _outcome(output: IO[bytes], evaluation: Evaluation) -> tuple[float | None, str]:
+    try:
+        value, failure = json.loads(os.pread(output.fileno(), 4096, 0))
+        return None if value is None else float(value), str(failure)
+    except (OSError, ValueError, TypeError, OverflowError, RecursionError):
+        return None, f"it crashed, or did not end within its {evaluation.seconds:g} s"
+
+
+def _tidy(process: subprocess.Popen[bytes], settings: VehicleSettings, failure: str) -> None:
+    process.wait()
+    kill_orphans()
+    shutil.rmtree(settings.directory / evaluations.FOLDER, ignore_errors=True)
+    with suppress(OSError):
+        path = settings.directory / LAST_FAILURE_FILE
+        path.unlink(missing_ok=True)
+        if failure:
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(f"It sent zeros: {failure}\n", encoding="utf-8", errors="replace")
+
+
 def answer(settings: VehicleSettings, question: Question, read: Read = read_apart) -> Reply:
     """Return the reply to a question, which is charged once however often it is asked.
 
@@ -76,18 +147,43 @@ def answer(settings: VehicleSettings, question: Question, read: Read = read_apar
         StoreError: the privacy ledger cannot be written.
     """
     try:
-        report = _report(settings, question, read)
+        definition = read_definition(question.definition)
+        if reason := reading.refusal(definition.file, settings.statistics_files):
+            raise PrivacyError("plan_refused", reason)
+        report = _report(settings, question, definition.size, partial(read, settings, definition))
     except PrivacyError as error:
         return Reply(node=settings.node, name=question.name, refusal=error.detail[:200])
     return Reply(node=settings.node, name=question.name, report=report)
 
 
-def _report(settings: VehicleSettings, question: Question, read: Read) -> bytes:
-    definition, plan = read_definition(question.definition), read_plan(question.plan)
-    if reason := reading.refusal(definition.file, settings.statistics_files):
-        raise PrivacyError("plan_refused", reason)
-    terms, budget = plan.terms, settings.privacy_budget()
-    if (terms.size, terms.reports) != (definition.size, 1):
+def answer_evaluation(
+    settings: VehicleSettings, question: Question, measure: Measure | None
+) -> Reply | None:
+    """Return the reply to an evaluation of a job that the vehicle may train, as ``answer`` does.
+    None: it would answer, and has nothing to ``measure`` with yet.
+    """
+    try:
+        evaluation = Evaluation.decode(question.definition)
+
+        def vector() -> list[float]:
+            assert measure is not None, "else it is not called"
+            return answer_vector(evaluation.metric, measure(settings, evaluation))
+
+        report = _report(settings, question, evaluation.size, None if measure is None else vector)
+    except PrivacyError as error:
+        return Reply(node=settings.node, name=question.name, refusal=error.detail[:200])
+    return Reply(node=settings.node, name=question.name, report=report) if report else None
+
+
+def _report(
+    settings: VehicleSettings,
+    question: Question,
+    size: int,
+    compute: Callable[[], Sequence[float]] | None,
+) -> bytes:
+    """Return the pending report, or charge a new one; empty: that needs ``compute``."""
+    plan, budget = read_plan(question.plan), settings.privacy_budget()
+    if (plan.terms.size, plan.terms.reports) != (size, 1):
         raise PrivacyError("plan_refused", "the plan does not fit the question")
     scope = Scope(purpose="statistics", subject=question.name, digest=sha256(question.definition))
     if reason := budget.refusal(plan, scope):
@@ -95,7 +191,7 @@ def _report(settings: VehicleSettings, question: Question, read: Read) -> bytes:
     for earlier, report in budget.pending():
         if earlier == plan:
             return report.encode()
-    return budget.report(plan, scope, read(settings, definition)).encode()
+    return b"" if compute is None else budget.report(plan, scope, compute()).encode()
 
 
 def settle(settings: VehicleSettings, taken: ReplyTaken) -> None:
@@ -111,12 +207,27 @@ def main() -> None:
     settings = VehicleSettings(**json.loads(sys.stdin.buffer.readline()))
     try:
         match unpack(sys.stdin.buffer.read()):
+            case Question() as question if Evaluation.read(question.definition):
+                if (reply := answer_evaluation(settings, question, _measurer())) is not None:
+                    sys.stdout.buffer.write(pack(reply))
             case Question() as question:
                 sys.stdout.buffer.write(pack(answer(settings, question)))
             case ReplyTaken() as taken:
                 settle(settings, taken)
+    except InterruptionError:
+        pass
     except StoreError as error:
         sys.exit(str(error))
+
+
+def _measurer() -> Measure | None:
+    if not (command := sys.argv[1:]):
+        return None
+    interrupt = threading.Event()
+    signal.signal(signal.SIGTERM, lambda _number, _frame: interrupt.set())
+    adopt_orphans()
+    end_with_process(os.getppid())
+    return partial(measure_apart, command, interrupt)
 
 
 if __name__ == "__main__":

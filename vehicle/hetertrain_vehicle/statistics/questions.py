@@ -1,31 +1,40 @@
 """The agent's part in fleet statistics: verifies questions, has them answered one at a time beside
 training, and signs the replies. It loads neither the table reader nor the privacy mechanism.
+
+An evaluation is first put to the budget. If it would be answered, it waits in ``Evaluations``, and
+comes back as a ``Run``.
 """
 
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from hetertrain.core.frames import carries, pack, unpack, unpack_as
-from hetertrain.errors import FrameError
+from hetertrain.errors import FrameError, PrivacyError
 from hetertrain.logging import Logger
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.questions import Question, Reply, ReplyTaken
 from hetertrain.wire.signing import Check, Sign, check_signature, signed
 from hetertrain_vehicle.settings import BUDGET_SETTINGS, VehicleSettings
+from hetertrain_vehicle.statistics.evaluations import Evaluations, Run
+
+if TYPE_CHECKING:
+    from hetertrain.privacy.evaluation import Evaluation
 
 QUEUE_MAX = 16
 """Further questions are dropped; the control plane asks again."""
 OVERHEAD_SECONDS = 180.0
 """For the start of a process and the ledger's lock, beyond the time for reading."""
 _NEEDED = {*BUDGET_SETTINGS, "statistics_files", "statistics_seconds"}
-Work = Question | ReplyTaken
+Work = Question | ReplyTaken | Run
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,16 +58,24 @@ class AnsweringProcess:
         threading.Thread(target=self._run, args=(work,), name="question", daemon=True).start()
 
     def stop(self) -> None:
-        """Kill the process, which its ledger survives."""
+        """End the process, which its ledger survives, and start no other."""
         with self._lock:
             self._is_stopped = True
+        self.interrupt()
+
+    def interrupt(self) -> None:
+        """Have the process end without an answer, if it has started."""
+        with self._lock:
             if self._process is not None:
-                self._process.kill()
+                self._process.terminate()
 
     def _run(self, work: Work) -> None:
         settings, pipe = self._settings, subprocess.PIPE
         given = json.dumps(settings.model_dump(mode="json", include=_NEEDED)).encode()
-        command = (sys.executable, "-P", "-m", f"{__package__}.answering")
+        command = [sys.executable, "-P", "-m", f"{__package__}.answering"]
+        seconds = settings.statistics_seconds
+        if isinstance(work, Run):
+            command, seconds, work = [*command, *work.command], work.seconds, work.question
         try:
             with self._lock:
                 if self._is_stopped:
@@ -67,7 +84,7 @@ class AnsweringProcess:
                 self._process = process
             with process:
                 try:
-                    seconds = settings.statistics_seconds + OVERHEAD_SECONDS
+                    seconds += OVERHEAD_SECONDS
                     output, errors = process.communicate(given + b"\n" + pack(work), seconds)
                 finally:
                     process.kill()
@@ -75,7 +92,8 @@ class AnsweringProcess:
             self._put(Answered(b"", str(error)))
             return
         last_words = errors.decode(errors="replace").strip().rpartition("\n")[2]
-        failure = f"exit code {process.returncode}: {last_words}" if process.returncode else ""
+        has_failed = process.returncode not in (0, -signal.SIGTERM)
+        failure = f"exit code {process.returncode}: {last_words}" if has_failed else ""
         self._put(Answered(output, failure))
 
 
@@ -88,7 +106,12 @@ class Questions:
         start: Callable[[Work], None],
         keys: tuple[Sign | None, Check | None],
         log: Logger,
+        evaluations: Evaluations | None = None,
     ) -> None:
+        """Without ``evaluations``, the vehicle refuses those."""
+        self._evaluations, self._now, self._run_since = evaluations, 0.0, 0.0
+        self.evaluated_seconds = 0.0
+        """The fixed times of all evaluations so far: their real CPU time would show the data."""
         self._settings, self._start, self._log = settings, start, log
         self._sign, self._check = keys
         self._queue: list[Work] = []
@@ -112,11 +135,42 @@ class Questions:
             if self._num_unsettled:
                 self._num_unsettled -= 1
                 self._enqueue(work)
+        elif (evaluation := _evaluation_in(work)) is not None and self._evaluations is not None:
+            if refusal := self._evaluations.refusal(evaluation):
+                return self._send(Reply(node=work.node, name=work.name, refusal=refusal[:200]))
+            if may_send and not self._evaluations.renew(work, self._now):
+                self._enqueue(work)
         elif not self._settings.statistics_files:
             refusal = "its owner lists no statistics_files"
             return self._send(Reply(node=work.node, name=work.name, refusal=refusal))
         elif may_send:
-            self._enqueue(replace(work, signature=b"", certificate=b""))  # Repeats differ in these.
+            self._enqueue(work)
+        return ()
+
+    @property
+    def is_evaluating(self) -> bool:
+        """Whether a task's code is running, or about to."""
+        return bool(self._queue) and isinstance(self._queue[0], Run)
+
+    def look(self, now: float, *, may_evaluate: bool) -> tuple[Outgoing, ...]:
+        """Begin an evaluation that is ready, if the vehicle may train and send; return what to
+        publish. Call it about once a second.
+        """
+        self._now, evaluations = now, self._evaluations
+        if evaluations is None or self._queue:
+            return ()
+        evaluations.expire(now)
+        if not may_evaluate or (question := evaluations.ready()) is None:
+            return ()
+        try:
+            run = evaluations.prepare(question)
+        except PrivacyError as error:
+            evaluations.drop(question)
+            refusal = error.detail[:200]
+            return self._send(Reply(node=question.node, name=question.name, refusal=refusal))
+        if run is not None:
+            self._run_since = now
+            self._enqueue(run)
         return ()
 
     def finish(self, answered: Answered) -> tuple[Outgoing, ...]:
@@ -124,6 +178,8 @@ class Questions:
         work = self._queue.pop(0)
         if self._queue:
             self._start(self._queue[0])
+        if self._evaluations is not None and self._keeps(work, answered, self._evaluations):
+            return ()
         if answered.failure:
             self._log.error("question_failed", error=answered.failure[:300])
         if answered.failure or isinstance(work, ReplyTaken):
@@ -134,13 +190,28 @@ class Questions:
             self._log.error("question_failed", error=str(error))
             return ()
 
-    def _verified(self, frame: bytes) -> Work:
+    def _keeps(self, work: Work, answered: Answered, evaluations: Evaluations) -> bool:
+        """Tell whether the work was an evaluation that has yet to be answered, and so waits."""
+        is_silent = not answered.output and not answered.failure
+        if isinstance(work, Run):
+            ran_seconds = work.seconds if answered.output else self._now - self._run_since
+            self.evaluated_seconds += min(ran_seconds, work.seconds)
+            if not is_silent:
+                evaluations.drop(work.question)
+            return is_silent
+        if is_silent and isinstance(work, Question) and (evaluation := _evaluation_in(work)):
+            evaluations.hold(work, evaluation, self._now)
+            return True
+        return False
+
+    def _verified(self, frame: bytes) -> Question | ReplyTaken:
         work = unpack(frame)
         assert isinstance(work, Question | ReplyTaken), "its head said so"
         if work.node != self._settings.node:
             raise FrameError("identity", f"it is for {work.node}")
         if isinstance(work, Question):
             check_signature(work, "", "", self._check)
+            return replace(work, signature=b"", certificate=b"")  # Repeats differ in these.
         return work
 
     def _enqueue(self, work: Work) -> None:
@@ -153,3 +224,9 @@ class Questions:
         self._num_unsettled += bool(reply.report)
         self._log.info("question_answered", question=reply.name, refusal=reply.refusal)
         return (Outgoing(topics.log(reply.node), pack(signed(reply, "", "", self._sign))),)
+
+
+def _evaluation_in(question: Question) -> Evaluation | None:
+    from hetertrain.privacy.evaluation import Evaluation  # Late: most agents are never asked.
+
+    return Evaluation.read(question.definition)

@@ -489,7 +489,9 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     rounds = history.newest_evaluations("nodes", 3)
     on_nodes = next((each for each in rounds if each.is_complete), None)
     version, num_eligible = history.newest(), census.num_eligible(job)
-    cost = None if version is None else history.costs([version]).get(version)
+    cost = None
+    if version is not None and history.subject is not None:
+        cost = history.costs([version]).get(version)
     is_spent = cost is not None and cost.batch >= cost.batches
     can_continue = privacy_of(job) is None or not (is_spent or job.state == "completed")
     if not can_continue and job.wanted != "running":

@@ -143,8 +143,9 @@ class JobResults(JobHistory):
 
     def costs(self, versions: Iterable[int]) -> dict[int, VersionPrivacy]:
         """Return what versions have cost, with the evaluations of them and of earlier ones."""
+        found = privacy_of(self._history, versions)
         if self.subject is None:
-            return {}
+            return found
         privacy = self.subject.privacy
         reserve = privacy.evaluation_mu
         asked = [
@@ -152,7 +153,6 @@ class JobResults(JobHistory):
             for each in self.questions
             if each.plan is not None
         ]
-        found = privacy_of(self._history, versions)
         for version, cost in found.items():
             if cost.epsilon is not None and cost.epsilon_max is not None:
                 mine = [(each, mu) for each, mu in asked if each.asked["version"] <= version]

@@ -1,0 +1,170 @@
+"""The evaluations that a vehicle has agreed to, while they wait for their files and for a time at
+which it may train. They are kept in memory only, since the control plane repeats them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+from dataclasses import asdict, dataclass, replace
+from typing import TYPE_CHECKING
+
+from hetertrain.core.frames import unpack_as
+from hetertrain.errors import HetertrainError, PrivacyError
+from hetertrain.ota.downloads import Downloads
+from hetertrain.ota.messages import TaskPackage
+from hetertrain.ota.sandbox import python_command
+from hetertrain.wire.questions import EVALUATION_REPEAT_SECONDS, Question
+from hetertrain_vehicle.ota.assignment import job_refusal
+from hetertrain_vehicle.ota.installed_package import InstalledPackage
+from hetertrain_vehicle.ota.trust import check_trust
+from hetertrain_vehicle.settings import VehicleSettings
+from hetertrain_vehicle.statistics import measuring
+from hetertrain_vehicle.training.trainer_process import node_of
+
+if TYPE_CHECKING:
+    from hetertrain.privacy.evaluation import Evaluation
+
+FOLDER = "evaluation/run"
+"""Has the code and the scratch folder of the one that runs, and is deleted afterwards."""
+HELD_MAX, HELD_SECONDS = 8, 1.1 * EVALUATION_REPEAT_SECONDS
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """An evaluation that can begin."""
+
+    question: Question
+    command: tuple[str, ...]
+    """Starts ``measuring``, in the sandbox if the code came over the air."""
+    seconds: float
+
+
+@dataclass(slots=True)
+class _Held:
+    evaluation: Evaluation
+    asked_at: float
+    files: tuple[str, ...] = ()
+    """To fetch; empty until the vehicle may train, since a restart discards them."""
+
+
+class Evaluations:
+    """The agent's thread owns it."""
+
+    def __init__(self, settings: VehicleSettings, downloads: Downloads) -> None:
+        """``settings`` are the owner's, without the job and task of an assignment."""
+        self._settings, self._downloads = settings, downloads
+        self._folder = settings.directory.absolute() / FOLDER
+        self._held: dict[Question, _Held] = {}
+        self._tidy()
+
+    def refusal(self, evaluation: Evaluation) -> str:
+        """Say why the owner would not let the vehicle train this job; empty: it may evaluate."""
+        settings = self._settings
+        if not settings.job:
+            try:
+                return job_refusal(settings, evaluation.wanted)
+            except ValueError as error:
+                return f"the question is malformed: {error}"
+        if settings.job != evaluation.job:
+            return "its owner has set another job"
+        return "" if settings.task else "it trains in a loop of its own: hetertrain.join"
+
+    def hold(self, question: Question, evaluation: Evaluation, now: float) -> None:
+        """Keep a question that the vehicle would answer."""
+        if len(self._held) < HELD_MAX:
+            self._held[question] = _Held(evaluation, now)
+
+    def renew(self, question: Question, now: float) -> bool:
+        """Note that a question was repeated; False: it is not held."""
+        if question in self._held:
+            self._held[question].asked_at = now
+        return question in self._held
+
+    def drop(self, question: Question) -> None:
+        """Forget a question, and with it its files."""
+        self._held.pop(question, None)
+
+    def expire(self, now: float) -> None:
+        """Forget the questions that are not repeated any more."""
+        self._held = {
+            q: held for q, held in self._held.items() if now < held.asked_at + HELD_SECONDS
+        }
+
+    @property
+    def lacks(self) -> list[str]:
+        """The files to fetch and keep."""
+        return [file for held in self._held.values() for file in held.files]
+
+    def ready(self) -> Question | None:
+        """Return a question whose files have come, and want those of the others. Call it only
+        while the vehicle may train and send.
+        """
+        for question, held in self._held.items():
+            if not held.files:
+                lacking = [] if self._is_installed(held.evaluation) else [held.evaluation.package]
+                held.files = (*lacking, held.evaluation.model)
+            if all(map(self._downloads.find, held.files)):
+                return question
+        return None
+
+    def prepare(self, question: Question) -> Run | None:
+        """Make a question ``ready`` to run; None: a file was damaged or lost, and is fetched again.
+
+        Raises:
+            PrivacyError: its package is refused.
+        """
+        held, settings = self._held[question], self._settings
+        evaluation, sandbox = held.evaluation, None
+        model = self._downloads.folder.absolute() / evaluation.model
+        is_fetched = evaluation.package in held.files
+        if not all(map(self._downloads.verify, held.files)):
+            return None
+        if not is_fetched and not self._is_installed(evaluation):
+            held.files = ()
+            return None
+        code = None
+        if evaluation.package and not settings.task:
+            code = self._install(evaluation.package) if is_fetched else self._installed(evaluation)
+        chosen = settings if settings.job else settings.assigned(evaluation.wanted)
+        if code is not None or chosen.needs_sandbox:
+            usual = chosen.sandbox(None if code is None else code.folder)
+            sandbox = replace(usual, reads=(*usual.reads, model), scratch=self._folder / "scratch")
+        order = measuring.Order(
+            task=settings.task or evaluation.task,
+            model=str(model),
+            metric=evaluation.metric.name,
+            node=asdict(node_of(settings)),
+            import_path=sys.path if sandbox is None else [],
+            seconds=evaluation.seconds,
+            threads=settings.trainer_threads,
+            nice=settings.trainer_nice,
+            memory_mib=settings.trainer_memory_mib,
+        )
+        text = json.dumps(asdict(order), default=os.path.abspath)
+        command = python_command(sandbox, measuring.__name__, text)
+        return Run(question, tuple(command), evaluation.seconds)
+
+    def _tidy(self) -> None:
+        """Delete what a run has left that was killed."""
+        shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _installed(self, evaluation: Evaluation) -> InstalledPackage:
+        return InstalledPackage(self._settings.directory / "packages" / evaluation.package)
+
+    def _is_installed(self, evaluation: Evaluation) -> bool:
+        needs_package = evaluation.package and not self._settings.task
+        return not (needs_package and self._installed(evaluation).damage())
+
+    def _install(self, package: str) -> InstalledPackage:
+        self._tidy()
+        installed = InstalledPackage(self._folder / package)
+        try:
+            signed = unpack_as(TaskPackage, (self._downloads.folder / package).read_bytes())
+            check_trust(signed, self._settings)
+            installed.install(signed.payload)
+        except (HetertrainError, OSError, ValueError) as error:
+            raise PrivacyError("plan_refused", f"package refused: {error}") from error
+        return installed
