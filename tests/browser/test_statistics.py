@@ -53,7 +53,7 @@ def test_the_expected_errors_come_before_a_question_is_asked(parked: Looker) -> 
         # The button moves when the error goes, and a click in that moment would miss it.
         expect(page.get_by_text("with LOW below HIGH")).to_be_hidden()
         page.get_by_role("button", name="Show the expected errors").click()
-        expect(page.get_by_text("Noise will swamp the whole result.")).to_be_visible()
+        expect(page.get_by_text("Noise will swamp all but the counts.")).to_be_visible()
         assert parked.ask("GET", "/questions")["items"] == []
 
         page.get_by_role("button", name="Ask anyway, and spend ε").click()

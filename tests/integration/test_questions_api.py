@@ -331,7 +331,6 @@ def test_what_cannot_be_asked_is_refused_with_its_cause(fleet, monkeypatch):
         ({"file": "../node.key"}, "within the vehicles' data folder"),
         ({"file": "logs/**/*.csv"}, "cannot have **"),
         ({"file": "logs/*.mf4"}, "CSV and Parquet"),
-        ({"epsilon": 0.5}, "allow_swamped"),
         ({"columns": [column | {"low": 2000}]}, "must be below the upper"),
         ({"columns": [column, column | {"name": "Metres"}]}, "named twice"),
         ({"epsilon": 1e-9}, "raise epsilon"),
@@ -354,10 +353,10 @@ def test_what_cannot_be_asked_is_refused_with_its_cause(fleet, monkeypatch):
             assert code(fleet.client.post(PATH, json=ASKED | {"name": "r"})) == "too_many_questions"
 
 
-def test_a_swamped_question_is_previewed_and_asked_only_on_request(fleet):
+def test_a_swamped_question_is_previewed_as_such_and_may_still_be_asked(fleet):
     preview = fleet.client.post("/api/v1/question-previews", json=ASKED | {"epsilon": 0.5})
     assert preview.json()["is_swamped"]
-    assert fleet.ask(epsilon=0.5, allow_swamped=True)["state"] == "planning"
+    assert fleet.ask(epsilon=0.5)["state"] == "planning"
 
 
 def test_three_vehicles_answer_about_a_file_for_each_trip(fleet):
@@ -478,9 +477,7 @@ def test_the_commands_show_errors_first_and_then_progress_a_result_and_a_plot(
     monkeypatch.setattr(question_commands, "sleep", lambda _: fleet.run(1))
     words, plot = ["stats", "trips.csv", "--column", "metres=0:2000"], tmp_path / "plot.svg"
     assert main([*words, "--epsilon", "0.5", "--dry-run"]) == 0
-    assert "noise will swamp some figures" in capsys.readouterr().out
-    assert main([*words, "--epsilon", "0.5", "--yes"]) != 0
-    assert "--allow-swamped" in capsys.readouterr().err
+    assert "noise will swamp all but the counts" in capsys.readouterr().out
     plot.write_text("mine")
     words += ["--column", "<b>=0:1", "--epsilon", "50", "--name", "q", "--plot", str(plot)]
     assert main(words) != 0

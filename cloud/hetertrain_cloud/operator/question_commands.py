@@ -62,9 +62,10 @@ def _preview_and_ask(
     _show_preview(preview, sys.stdout if a.dry_run else sys.stderr)
     if a.dry_run:
         return
-    if a.allow_swamped:
+    asked = preview.get("evaluation")
+    if asked and a.allow_swamped:
         body["allow_swamped"] = True
-    elif preview.get("is_swamped") and not (preview.get("evaluation") or {}).get("is_reserved"):
+    elif asked and preview["is_swamped"] and not asked["is_reserved"]:
         text = "noise would swamp the whole result, so nothing was asked"
         raise ControlError("result_swamped", f"{text}: to ask anyway, add --allow-swamped")
     if sys.stdin.isatty() and not a.yes:
@@ -197,7 +198,8 @@ def _show_preview(preview: Row, stream: TextIO) -> None:
     _say(stream, words.ASSUMPTION)
     if any(column["swamped"] for column in preview["expected"]):
         advice = "raise --epsilon, or ask more vehicles about fewer columns"
-        _say(stream, f"warning: noise will swamp some figures: {advice}")
+        what = "all but the counts" if preview.get("is_swamped") else "some figures"
+        _say(stream, f"warning: noise will swamp {what}: {advice}")
     if caveat := words.few_vehicles(preview):
         _say(stream, caveat)
 
@@ -270,9 +272,6 @@ AUDIENCE = (
 ASKING = (
     argument("--name", help="the question's name (a random one)"),
     argument("--dry-run", action="store_true", help="show the expected errors; ask nobody"),
-    argument(
-        "--allow-swamped", action="store_true", help="ask even if noise swamps the whole result"
-    ),
     argument("--yes", action="store_true", help="do not ask for confirmation in a terminal"),
     argument("--no-wait", action="store_true", help="return once the question is asked"),
 )
@@ -322,6 +321,9 @@ QUESTION_COMMANDS = (
         argument("--seconds", type=float, help="the fixed time of each answer (the job's, or 60)"),
         *AUDIENCE,
         argument("--hours", type=float, help="how long it stays open at most (72)"),
+        argument(
+            "--allow-swamped", action="store_true", help="ask even if noise swamps the result"
+        ),
         *ASKING,
     ),
     listing(

@@ -160,7 +160,9 @@ def _review(
 
         async def ask() -> None:
             confirmation.close()
-            asked = body | {"allow_swamped": preview["is_swamped"]}
+            asked = body | (
+                {"allow_swamped": preview["is_swamped"]} if preview["evaluation"] else {}
+            )
             if made := await forms.send(view, fields, ("POST", path), asked, about=ABOUT):
                 view.go(f"/questions/{made['name']}")
 
@@ -203,7 +205,7 @@ def _expected(question: Json) -> None:
         return
     if any(column["swamped"] for column in question["expected"]):
         advice = "Raise ε, or ask more vehicles about fewer columns."
-        what = "the whole result" if question["is_swamped"] else "some figures"
+        what = "all but the counts" if question["is_swamped"] else "some figures"
         callout(f"Noise will swamp {what}.", advice, "warning")
     if caveat := question_text.few_vehicles(question):
         callout(caveat, tone="warning")

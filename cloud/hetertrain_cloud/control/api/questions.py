@@ -195,7 +195,6 @@ def create_question(body: NewQuestion, caller: Caller, plane: Plane) -> Question
     """Ask the fleet about a table. Each vehicle that answers spends ε for good."""
     with plane.database.read() as transaction:
         drafted = rules.draft(transaction, body, plane.key_holders)
-    rules.check_worthwhile(drafted, body)
     with plane.change(caller.name) as change:
         question = rules.create(change, drafted, body.hours)
     return _shown(question)

@@ -69,6 +69,7 @@ class NewEvaluation(rules.Asking):
         description="the fixed time of each answer; unset: the job's evaluation_seconds",
     )
     hours: float = Field(HOURS, gt=0, le=24 * 90, description="how long it stays open at most")
+    allow_swamped: bool = Field(False, description="ask even if noise will swamp the result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,8 +212,10 @@ class Subject:
         """
         plane = self.plane
         drafted = self.draft(version, wanted)  # Refuse before anything is kept.
-        if not drafted.question.is_reserved:  # A reserve has no other use.
-            rules.check_worthwhile(drafted, wanted)
+        # A reserve has no other use.
+        if drafted.is_swamped and not (wanted.allow_swamped or drafted.question.is_reserved):
+            advice = "raise epsilon, ask more vehicles, or set allow_swamped"
+            raise conflict("result_swamped", f"noise would swamp the whole result: {advice}")
         store_file(model_file(plane.models(self.job.name), version, is_promoted=True), plane.files)
         drafted = self.draft(version, wanted)
         with plane.change(actor) as change:

@@ -54,7 +54,6 @@ class Asking(Body):
     labels: Labels = Field({}, description="only vehicles with all of these")
     sample: Vehicles = Field(BATCH_MAX, description="of more vehicles, so many are drawn at random")
     enough: Vehicles | None = Field(None, description="close at so many answers; unset: at all")
-    allow_swamped: bool = Field(False, description="ask even if noise will swamp the whole result")
 
 
 class NewQuestion(Asking):
@@ -191,14 +190,6 @@ def draft_any(
         return Draft(question, nodes, figures.mean.is_swamped)
     expected = expected_errors(definition, question.enough, terms.noise_deviation)
     return Draft(question, nodes, is_wholly_swamped(expected))
-
-
-def check_worthwhile(drafted: Draft, wanted: Asking) -> None:
-    """Raise a ``ProblemError`` (409) if vehicles would pay for noise alone, unless allowed."""
-    if drafted.is_swamped and not wanted.allow_swamped:
-        more = " about fewer columns" * isinstance(wanted, NewQuestion)
-        text = f"noise would swamp the whole result: raise epsilon, ask more vehicles{more}"
-        raise conflict("result_swamped", f"{text}, or set allow_swamped")
 
 
 def _key_holder(key_holders: KeyHolders, name: str | None) -> NamedKeyHolder:
