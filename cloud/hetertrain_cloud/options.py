@@ -212,6 +212,13 @@ class JobOptions(BaseModel):
         description="answers that complete an evaluation; unset: more than half of the nodes that "
         "took part in the last week",
     )
+    outliers: Literal["alert", "suspend", "ignore"] = option(
+        "alert",
+        Section.EVALUATION,
+        jobs="plain",
+        description="a node whose results differ from the fleet's: alert names it; suspend also "
+        "leaves out one whose data the model does not explain; ignore compares no nodes",
+    )
     headline_metric: str | None = option(
         None,
         Section.EVALUATION,
@@ -282,6 +289,8 @@ class JobOptions(BaseModel):
     def _check_evaluation(self) -> Self:
         if (self.evaluation_seconds or self.evaluation_nodes) and not self.evaluate_on_nodes:
             raise ValueError("evaluation_seconds and evaluation_nodes need evaluate_on_nodes")
+        if self.outliers == "suspend" and not self.evaluate_on_nodes and self.privacy is None:
+            raise ValueError('outliers = "suspend" needs evaluate_on_nodes')
         return self
 
     @model_validator(mode="after")
@@ -318,6 +327,11 @@ class JobOptions(BaseModel):
         given["evaluate_on_nodes"] = self.evaluate_on_nodes
         given["parameters"] = self.parameters_json()
         return replace(SYNC_PRESETS[self.policy], **given)
+
+    @property
+    def compares_nodes(self) -> bool:
+        """Whether each node's results are compared with the fleet's."""
+        return self.evaluate_on_nodes and self.outliers != "ignore"
 
     def parameters_json(self) -> str:
         """Return the task's parameters as nodes get them."""

@@ -27,7 +27,7 @@ _KEYS = {
     "aggregator": f"""{_JOB} policy sync_seconds sync_deadline_seconds cut_seconds cut_fraction
         pace_steps server_rate parameters seed keep_journal new_run evaluate_on_nodes max_versions
         stop_when initial_model package evaluation_seconds evaluation_nodes headline_metric
-        headline_direction strategy strategy_options compression pace_seconds pacing
+        headline_direction strategy strategy_options compression pace_seconds pacing outliers
         parked_nodes deadline_days privacy key_holders_file own_key_holder_state plan_instance""",
     "broker": "port",
     "cell": """node control_url claim_file state_directory advertised_host advertised_port

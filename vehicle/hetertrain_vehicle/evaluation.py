@@ -7,6 +7,7 @@ from math import isfinite
 from hetertrain.core.evaluation import Result
 from hetertrain.core.local_model import Memory
 from hetertrain.core.messages import TrainCommand, Trained
+from hetertrain.core.outliers import AGREEMENT
 from hetertrain.core.worker import Worker
 from hetertrain.logging import Logger
 from hetertrain.wire.evaluation import Candidate
@@ -64,4 +65,5 @@ class Evaluations:
             self._log.error("evaluation_failed", version=candidate.version, reason=report.failure)
         if candidate.version >= self.version:
             self.version = candidate.version
-            self.metrics = {n: value for n, value in report.metrics.items() if isfinite(value)}
+            metrics = report.metrics.items()
+            self.metrics = {n: value for n, value in metrics if isfinite(value) and n != AGREEMENT}

@@ -113,9 +113,10 @@ class JobDriver:
         self.updates_by_lag: Counter[int] = Counter()
         self._machine_wakes_at = 0.0
         frozen = {} if evaluation is None else evaluation.frozen
+        asks_agreement = evaluation is not None and evaluation.options.compares_nodes
         self.versions = versions = JobVersions(
             directory,
-            ModelDescription(layout, frozen, strategy.proximal_mu),
+            ModelDescription(layout, frozen, strategy.proximal_mu, asks_agreement),
             downlink,
             run_id=run_id,
             keep_journal=keep_journal,

@@ -19,6 +19,7 @@ from functools import partial
 from hetertrain.core.aggregation.update import Contribution
 from hetertrain.core.evaluation import NAMED_MAX, Result
 from hetertrain.core.messages import GATEWAY_ROLE, STANDBY
+from hetertrain.core.outliers import with_agreement
 from hetertrain.link.cell import Cell
 from hetertrain.storage.store import Store
 from hetertrain.wire.evaluation import Blob, Candidate, EvaluationPlan, EvaluationReport
@@ -32,10 +33,12 @@ from hetertrain_cloud.evaluation.rounds import (
     spacing_seconds,
 )
 from hetertrain_cloud.evaluation.standing import Standing
+from hetertrain_cloud.evaluation.watch import Watch
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.checkpoints import BEST, EVALUATED, kept_versions
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import JobHistory, add_result, add_row, forget_results
+from hetertrain_cloud.store.suspects import SUSPECTS_NOTE, read_suspects, write_suspects
 
 ROUNDS_NOTE = "rounds"
 SPACING_SECONDS_MIN = 10.0
@@ -77,6 +80,9 @@ class NodeEvaluation:
         self._examples: dict[str, int] = {}
         """Their training examples, which only their updates say."""
         self._is_last = self._is_over = False
+        self._noted_suspects = read_suspects(store.noted(SUSPECTS_NOTE))
+        suspects = dict(self._noted_suspects) if options.compares_nodes else {}
+        self.watch = Watch(options.outliers == "suspend", suspects)
         self._recover()
         entries = self.rounds.entries
         self._stops_after = max((v for v in entries if entries[v].is_complete), default=0)
@@ -117,7 +123,8 @@ class NodeEvaluation:
     @property
     def kept(self) -> set[int]:
         """The versions whose files are needed."""
-        return {*self.rounds.entries, *(() if self._opening is None else (self._opening,))}
+        opening = () if self._opening is None else (self._opening,)
+        return {*self.rounds.entries, *opening, *self.watch.kept}
 
     def has_older_agents(self, now: float) -> bool:
         """Tell whether candidates must be versions that end a synchronisation."""
@@ -137,7 +144,7 @@ class NodeEvaluation:
 
     def take(self, report: EvaluationReport, now: float) -> None:
         """Store results; they count from the next ``tick``."""
-        for result in report.results:
+        for result in map(with_agreement, report.results):
             if result.request is None:
                 self._older[result.node], self._older_at = result, now
             else:
@@ -155,6 +162,8 @@ class NodeEvaluation:
 
     def _enlist(self, node: str, now: float) -> None:
         at, roster = self._elapsed(now), self.rounds.roster
+        if node not in roster:
+            self.watch.meet(node, self.rounds.challenger or 0)
         if node not in roster or at > roster[node] + FRESH_SECONDS:
             roster[node] = at
             self._changed |= {entry.candidate.version for entry in self.rounds.on_offer}
@@ -300,6 +309,7 @@ class NodeEvaluation:
     def _record(self, now: float) -> None:
         rounds, standing = self.rounds, self._standing
         changed, self._changed = self._changed & rounds.entries.keys(), set()
+        self._compare_nodes(changed, now)
         for version in sorted(changed):
             self._record_entry(rounds.entries[version], now)
         best = rounds.winner(standing.headline)
@@ -309,6 +319,16 @@ class NodeEvaluation:
             self._best = best
             crown = partial(self._crown, best)
             self._store.then(lambda now: self._store.write_file(crown, now), now)
+
+    def _compare_nodes(self, versions: Iterable[int], now: float) -> None:
+        """Let the watch judge what is new of these versions' results, and store its suspects."""
+        watch, headline = self.watch, self._standing.headline
+        if headline is not None and self._options.compares_nodes:
+            entries = [self.rounds.entries[version] for version in versions]
+            watch.judge(entries, headline, self._elapsed(now), ())
+        if watch.suspects != self._noted_suspects:
+            self._noted_suspects = dict(watch.suspects)
+            self._store.note(SUSPECTS_NOTE, write_suspects(watch.suspects))
 
     def _crown(self, version: int) -> None:
         if not self._files.crown(version):

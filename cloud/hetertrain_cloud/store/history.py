@@ -22,6 +22,7 @@ from pydantic import TypeAdapter
 
 from hetertrain.core.aggregator import NewVersion
 from hetertrain.core.evaluation import Headline, Result, denotes_error
+from hetertrain.core.outliers import Probed
 from hetertrain.errors import StoreError
 from hetertrain.logging import get_logger
 from hetertrain.storage.database import read_database, store_errors
@@ -69,7 +70,8 @@ _JSON = ("contributions", "metrics", "parameters", "record", "result", "traffic"
 _LATEST = ALL
 T = TypeVar("T")
 HEADLINE_NOTE, JUDGED_NOTE = "headline", "judged from"
-_RECORD, _RESULT = TypeAdapter(Record), TypeAdapter(Result)
+_RECORD = TypeAdapter(Record)
+_RESULT: TypeAdapter[Result] = TypeAdapter(Probed | Result)
 
 
 def open_store(directory: Path) -> Store:

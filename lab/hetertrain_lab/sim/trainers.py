@@ -15,6 +15,7 @@ import torch
 
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.description import ModelDescription
 from hetertrain.core.evaluation import Result, summarise
 from hetertrain.core.layout import WHOLE, Array, Integers, ParameterLayout, Range, Vector
 from hetertrain.core.local_model import Memory
@@ -326,6 +327,9 @@ class SimulatedTrainer:
         self._command = None
         if callable(self.learner):
             self.learner = self.learner()
+        honest = self.learner.honest if isinstance(self.learner, Attacker) else self.learner
+        if command.description and isinstance(honest, Trainer):
+            honest.asks_agreement = ModelDescription.from_bytes(command.description).asks_agreement
         if command.measures:
             self.on_trained(self.learner.evaluate(command, local[:]))
             return

@@ -84,12 +84,15 @@ class ModelDescription:
     frozen: Mapping[str, Fingerprint] = field(default_factory=dict)
     proximal_mu: float = 0.0
     """The weight of FedProx's term in local training; 0: there is none."""
+    asks_agreement: bool = False
+    """Nodes are to report an agreement with each evaluation (``core.outliers``)."""
 
     def to_bytes(self) -> bytes:
         """Return it as compressed JSON, without the values of constants."""
         parts: list[object] = [self.layout.to_plain(), dict(self.frozen)]
-        if self.proximal_mu:
-            parts.append({"proximal_mu": self.proximal_mu})
+        more = {"proximal_mu": self.proximal_mu, "asks_agreement": self.asks_agreement}
+        if any(more.values()):
+            parts.append({name: value for name, value in more.items() if value})
         return zlib.compress(json.dumps(parts).encode())
 
     @classmethod
@@ -103,6 +106,7 @@ class ModelDescription:
             text = zlib.decompressobj().decompress(content, TEXT_BYTES_MAX)
             places, frozen, *more = json.loads(text)
             mu = float(more[0].get("proximal_mu", 0.0)) if more else 0.0
+            asks_agreement = bool(more) and more[0].get("asks_agreement") is True
             prints = {name: (float(a), float(b), float(c)) for name, (a, b, c) in frozen.items()}
             blanks = {place[0]: np.empty(0) for place in _places().validate_python(places)}
         except _MALFORMED as error:
@@ -112,7 +116,7 @@ class ModelDescription:
         layout = ParameterLayout.from_plain(places, blanks)
         if layout.size > SIZE_MAX:
             raise LayoutError(f"this is no model's description: it has over {SIZE_MAX} values")
-        return cls(replace(layout, constants={}), prints, mu)
+        return cls(replace(layout, constants={}), prints, mu, asks_agreement)
 
     def mismatch(self, own: ParameterLayout, *, adapts: bool) -> str:
         """Name the first tensor in which a node's layout is not the job's; empty: it fits.

@@ -61,6 +61,7 @@ from hetertrain.transport.pipe import (
     TrainerReady,
     TrainFailed,
 )
+from hetertrain_vehicle.training.agreement import probe
 from hetertrain_vehicle.training.cpu_limit import CpuLimit
 from hetertrain_vehicle.training.data_watch import SCAN_SECONDS, DataWatch
 from hetertrain_vehicle.training.device import called_from_processor, device_of, find_device, move
@@ -86,6 +87,8 @@ class Trainer:
     """Trained on instead of the node's own."""
     job_frozen: Mapping[str, Fingerprint] = field(default_factory=dict)
     """What the job's frozen tensors are; empty: not known."""
+    asks_agreement: bool = False
+    """The job wants an agreement with each evaluation."""
     num_steps: int = 0
     examples: int = 0
     """Counted again after a change of data or parameters; 0: as ``ready`` said at the start."""
@@ -193,8 +196,12 @@ class Trainer:
                 with torch.random.fork_rng(()):
                     trainer = self.with_parameters(command.parameters)
             trainer.load(vector, np.asarray(command.integers, np.int64))
+            started = time.monotonic()
             with called_from_processor(trainer.model):
                 metrics, examples = evaluate(trainer.task, trainer.model, trainer.node)
+            if self.asks_agreement:
+                seconds = time.monotonic() - started
+                metrics |= probe(trainer.task, trainer.model, trainer.node, metrics, seconds)
         except Exception as error:  # the user's code may raise anything
             cause = explain(error, self.node.data_directory) or error
             failure = f"evaluate raised {type(error).__name__}: {cause}"
@@ -398,7 +405,8 @@ def _carry_out(
 
 def _prepared(trainer: Trainer, command: TrainCommand) -> Trainer:
     if command.description:
-        trainer.job_frozen = ModelDescription.from_bytes(command.description).frozen
+        job = ModelDescription.from_bytes(command.description)
+        trainer.job_frozen, trainer.asks_agreement = job.frozen, job.asks_agreement
     if command.measures or command.parameters == trainer.parameters:
         return trainer
     return trainer.with_parameters(command.parameters)

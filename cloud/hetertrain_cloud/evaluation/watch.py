@@ -1,0 +1,122 @@
+"""Which nodes differ from the fleet, and which of them are suspended. Pure.
+
+::
+
+    sound --differs twice in a row--> named --unrelated twice in a row, if the job asks--> suspended
+      ^                                 |                                                     |
+      +--------------------------- two good results in a row ---------------------------------+
+
+A round brings up to two results of a node: for the challenger and for the best version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field, replace
+
+from hetertrain.core.evaluation import Headline
+from hetertrain.core.outliers import Evidence, compare
+from hetertrain_cloud.evaluation.rounds import ROSTER_SECONDS, Entry
+from hetertrain_cloud.store.suspects import Suspect
+
+IN_A_ROW = 2
+SUSPECTS_MAX = 1000
+"""Further nodes are not followed: so many are a fault of the task, not of single nodes."""
+VERSIONS_KEPT = 8
+
+
+@dataclass(slots=True)
+class Watch:
+    """One job's judgement of its nodes. Only ``suspects`` need outlive a restart."""
+
+    suspends: bool
+    suspects: dict[str, Suspect] = field(default_factory=dict)
+    _sound: dict[str, int] = field(default_factory=dict)
+    """By node, the newest candidate that it cannot have harmed."""
+    _newest: dict[str, tuple[int, int]] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self._newest = {node: each.newest for node, each in self.suspects.items()}
+        if not self.suspends:
+            self.suspects = {n: replace(s, is_suspended=False) for n, s in self.suspects.items()}
+
+    @property
+    def suspended(self) -> frozenset[str]:
+        """The nodes whose work is not to count."""
+        return frozenset(node for node, each in self.suspects.items() if each.is_suspended)
+
+    @property
+    def kept(self) -> set[int]:
+        """The versions that an operator may want to go back to."""
+        versions = {s.sound_version for s in self.suspects.values() if s.sound_version is not None}
+        return set(sorted(versions)[:VERSIONS_KEPT])
+
+    def meet(self, node: str, version: int) -> None:
+        """Note that a node joins when ``version`` is the newest candidate."""
+        self._sound.setdefault(node, version)
+
+    def judge(
+        self, entries: Iterable[Entry], headline: Headline, now: float, trusted: Collection[str]
+    ) -> None:
+        """Take the results that are new in these entries.
+
+        Args:
+            entries: open ones wait, and the untrained version says nothing about a node.
+            headline: the job's metric.
+            now: the job's elapsed seconds.
+            trusted: nodes that the operator has included, and that are never suspects.
+        """
+        for entry in sorted(entries, key=lambda each: each.candidate.version):
+            if not entry.is_complete or not entry.candidate.version:
+                continue
+            for node, evidence in compare(headline, entry.results.values()).items():
+                request, version = before = self._newest.get(node, (0, 0))
+                newest = (
+                    max(request, entry.results[node].request or 0),
+                    max(version, evidence.version),
+                )
+                if newest != before:
+                    self._newest[node] = newest
+                    self._take(node, evidence, now)
+        self.suspects = {
+            node: each
+            for node, each in self.suspects.items()
+            if node not in trusted and (each.is_suspended or now - each.at <= ROSTER_SECONDS)
+        }
+
+    def _take(self, node: str, evidence: Evidence, now: float) -> None:
+        known, newest = self.suspects.get(node), self._newest[node]
+        if evidence.differs:
+            if known is None and len(self.suspects) >= SUSPECTS_MAX:
+                return
+            sound = self._sound.get(node)
+            known = known or Suspect(evidence=evidence, sound_version=sound, at=now, newest=newest)
+            differing = known.num_differing + 1
+            unrelated = known.num_unrelated + 1 if evidence.is_unrelated else 0
+            self.suspects[node] = replace(
+                known,
+                evidence=evidence,
+                at=now,
+                newest=newest,
+                num_differing=differing,
+                num_unrelated=unrelated,
+                num_good=0,
+                is_named=known.is_named or differing >= IN_A_ROW,
+                is_suspended=known.is_suspended or (self.suspends and unrelated >= IN_A_ROW),
+            )
+        elif known is None:
+            if evidence.agreement is not None or not evidence.is_worse:
+                self._sound[node] = max(self._sound.get(node, 0), evidence.version)
+        elif _clears(evidence, known.evidence):
+            self.suspects[node] = replace(
+                known, newest=newest, num_differing=0, num_unrelated=0, num_good=known.num_good + 1
+            )
+            if known.num_good + 1 >= IN_A_ROW:
+                del self.suspects[node]
+
+
+def _clears(evidence: Evidence, against: Evidence) -> bool:
+    """Tell whether a result in which a node does not differ speaks for it: a missing agreement
+    does not refute a low one.
+    """
+    return evidence.agreement is not None or against.agreement is None

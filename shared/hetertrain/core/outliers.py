@@ -1,0 +1,145 @@
+"""Whether a model fits one node's data much worse than the fleet's. It cannot tell why: a broken
+sensor and the only bus in a fleet of cars can look alike.
+
+The size of an error is weak evidence, since honest nodes differ by factors of hundreds. So a node
+also reports its *agreement*, 1 - error / chance error, where the chance error is that of the same
+outputs matched to other examples. It is 1 for exact outputs, 0 for outputs that are unrelated to
+the targets, and negative for contrary ones. For accuracy it is Cohen's kappa.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, fields
+from math import isfinite
+from statistics import median_high, median_low
+
+from hetertrain.core.evaluation import Headline, Result
+
+AGREEMENT = "~agreement"
+"""The agreement travels under this name among a result's metrics, which gateways of earlier
+releases relay unchanged. It is no metric of the task."""
+NODES_MIN = 3
+"""With fewer there is no majority to differ from."""
+USUAL_AGREEMENT_MIN = 0.25
+"""Below this median the model has not learnt enough for a low agreement to mean anything."""
+UNRELATED_SHARE = 0.1
+WEAK_SHARE, WEAK_FACTOR = 0.5, 3.0
+"""Shares of the median agreement, and a multiple of the median error."""
+ALONE_FACTOR = 10.0
+"""The multiple of the median error at which a node without an agreement differs."""
+SCORE_ERROR_MIN = 0.02
+"""Of a score's ceiling: where most nodes have no error, one miss must not be a multiple of it."""
+_CEILINGS = (0.0, 1.0, 100.0)
+"""Of a negated loss, a share or R², and a percentage."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Probed(Result):
+    """A result with its agreement, as the cloud keeps it. It never travels."""
+
+    agreement: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evidence:
+    """One node's result for one version, beside the fleet's medians."""
+
+    version: int
+    metric: str
+    value: float
+    usual_value: float
+    nodes: int
+    """How many have a value, this one included."""
+    agreement: float | None = None
+    usual_agreement: float | None = None
+    """Both None: the node sent none, or the fleet's does not say anything yet."""
+    is_worse: bool = False
+    """Its error is above the median."""
+    differs: bool = False
+    is_unrelated: bool = False
+    """It differs, and the model's outputs are unrelated or contrary to its targets."""
+
+
+def with_agreement(result: Result) -> Result:
+    """Take the agreement out of a received result's metrics; an impossible one is dropped."""
+    if AGREEMENT not in result.metrics:
+        return result
+    plain = {each.name: getattr(result, each.name) for each in fields(Result)}
+    plain["metrics"] = metrics = dict(result.metrics)
+    value = metrics.pop(AGREEMENT)
+    return Probed(**plain, agreement=value) if -1 <= value <= 1 else Result(**plain)
+
+
+def agreement(headline: Headline, value: float, chance: float) -> float | None:
+    """Return the agreement of a metric's value, from -1 to 1; None: it is not defined.
+
+    Args:
+        headline: the metric.
+        value: what the model measures.
+        chance: what it measures when its outputs are matched to other examples.
+    """
+    if not (isfinite(value) and isfinite(chance)):
+        return None
+    errors = _errors(headline, [value, chance])
+    if errors is None or min(errors[0]) < 0 or not errors[0][1]:
+        return None
+    error, chance_error = errors[0]
+    return round(max(1 - error / chance_error, -1.0), 3)
+
+
+def compare(headline: Headline, results: Iterable[Result]) -> dict[str, Evidence]:
+    """Compare each node's result for one version with the fleet's medians.
+
+    Returns:
+        The evidence by node. A node without a finite value has none, and nobody has any if the
+        nodes are too few or the metric has no known best value.
+    """
+    found = [(r, v) for r in results if (v := r.value(headline.name)) is not None]
+    if len(found) < NODES_MIN or (measured := _errors(headline, [v for _, v in found])) is None:
+        return {}
+    errors, least = measured
+    # Of two middle values, the one that accuses fewer nodes.
+    usual_error = median_high(errors)
+    if max(usual_error, least) <= 0:
+        return {}
+    usual_value = found[errors.index(usual_error)][1]
+    agreements = [r.agreement for r, _ in found if isinstance(r, Probed)]
+    usual = median_low(agreements) if len(agreements) >= NODES_MIN else None
+    evidence = {}
+    for (result, value), error in zip(found, errors, strict=True):
+        factor, own = error / max(usual_error, least), None
+        differs, is_unrelated = factor > ALONE_FACTOR, False
+        if isinstance(result, Probed) and usual is not None and usual >= USUAL_AGREEMENT_MIN:
+            own = result.agreement
+            # A node with one class has no agreement, however well the model classifies it.
+            is_served = headline.direction == "max" and factor <= 1
+            is_unrelated = own < UNRELATED_SHARE * usual and not is_served
+            differs = is_unrelated or (own < WEAK_SHARE * usual and factor > WEAK_FACTOR)
+        elif isinstance(result, Probed) and usual is not None:
+            differs = differs and result.agreement < WEAK_SHARE * usual
+        evidence[result.node] = Evidence(
+            version=result.version,
+            metric=headline.name,
+            value=value,
+            usual_value=usual_value,
+            nodes=len(found),
+            agreement=own,
+            usual_agreement=None if own is None else usual,
+            is_worse=factor > 1,
+            differs=differs,
+            is_unrelated=is_unrelated,
+        )
+    return evidence
+
+
+def _errors(headline: Headline, values: list[float]) -> tuple[list[float], float] | None:
+    """Return the distances from the metric's best possible value, and the least that is taken for
+    usual; None: that value is unknown. A minority cannot move it.
+    """
+    if headline.direction == "min":
+        return values, 0.0
+    ceiling = next((each for each in _CEILINGS if median_high(values) <= each), None)
+    if ceiling is None:
+        return None
+    return [ceiling - value for value in values], SCORE_ERROR_MIN * ceiling
