@@ -37,7 +37,7 @@ VIOLATED = 1
 """Exit code of a simulation in which a promise was broken."""
 BENCHES = (
     *("agent", "aggregate", "car", "codec", "console", "control", "edge", "fidelity", "large"),
-    *("month", "privacy", "sessions", "stability"),
+    *("month", "privacy", "private-fleets", "sessions", "stability"),
     *("models", "niid", "parts", "poison", "rivals", "speedup", "strategies", "tables"),
     *("transfer", "wire"),
 )
@@ -339,7 +339,7 @@ def run_bench(arguments: argparse.Namespace) -> int:
     if table_file is not None and name != "month":
         raise SettingsError("only 'bench month' takes --table")
     try:
-        module = importlib.import_module(f"hetertrain_lab.bench.{name}")
+        module = importlib.import_module(f"hetertrain_lab.bench.{name.replace('-', '_')}")
     except ModuleNotFoundError as error:
         raise SettingsError(f"this benchmark needs {error.name}: pip install it") from error
     with track(name, 1.0) as on_progress:

@@ -144,7 +144,9 @@ class World:
             "batch_min": 2,
             "clip": CLIP,
         } | privacy
-        scenario = parse_scenario({"name": "test", "vehicles": [], "privacy": privacy})
+        scenario = parse_scenario(
+            {"name": "test", "vehicles": [], "privacy": {"evaluation_share": 0} | privacy}
+        )
         self.fleet = fleet = SimulatedPrivateFleet(scenario, 1, directory)
         fleet.options = JobOptions(privacy=privacy, **{"server_rate": 1.0} | (options or {}))
         fleet.layout, fleet.initial = LAYOUT, Checkpoint(0, *LAYOUT.flatten(TENSORS))

@@ -105,7 +105,7 @@ def test_a_plan_above_the_jobs_epsilon_is_found(monkeypatch):
         return terms(self.model_copy(update={"epsilon": 8}), *arguments)
 
     monkeypatch.setattr(PrivacyOptions, "terms", generous)
-    with pytest.raises(ViolationError, match=r"spends ε = .* of 4"):
+    with pytest.raises(ViolationError, match=r"spends ε = .* of 3.9"):
         run()
 
 

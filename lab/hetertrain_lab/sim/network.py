@@ -12,10 +12,11 @@ from __future__ import annotations
 import hashlib
 import heapq
 import random
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import count
 
 from hetertrain.core.frames import HEAD, KINDS, MAGIC
 from hetertrain.core.messages import Chunk
@@ -58,7 +59,7 @@ class Clock:
     def skip(self, seconds: float) -> None:
         """Let time pass as if all machines were suspended: what falls due meanwhile is late."""
         self.now += seconds
-        self._heap = [(max(time, self.now), count, action) for time, count, action in self._heap]
+        self._heap = [(max(time, self.now), order, action) for time, order, action in self._heap]
         heapq.heapify(self._heap)
 
 
@@ -231,7 +232,7 @@ class VirtualLink:
     def resubscribe(self, subscriptions: tuple[str, ...]) -> None:
         """Subscribe to these topics and no others."""
         self.subscriptions = subscriptions
-        self._broker.resubscribed()
+        self._broker.resubscribed(self)
 
     def receive(self, event: mqtt.Event) -> None:
         """Hand an event to the client."""
@@ -271,6 +272,33 @@ class SimulatedCrashError(Exception):
     """A process died in the middle of a step."""
 
 
+class _Subscribers:
+    """Finds a topic's clients without walking over a fleet that keeps coming and going."""
+
+    def __init__(self) -> None:
+        self._clients: dict[str, tuple[int, tuple[str, ...]]] = {}
+        """Each one's place in the order of delivery, and its topic filters."""
+        self._exact: defaultdict[str, set[str]] = defaultdict(set)
+        self._wild: defaultdict[str, set[str]] = defaultdict(set)
+        self._places = count()
+
+    def put(self, client_id: str, patterns: tuple[str, ...]) -> None:
+        """Replace a client's filters; it keeps its place."""
+        place, _ = self._clients.get(client_id) or (next(self._places), ())
+        self.remove(client_id)
+        self._clients[client_id] = place, patterns
+        for pattern in patterns:
+            (self._wild if "+" in pattern else self._exact)[pattern].add(client_id)
+
+    def remove(self, client_id: str) -> None:
+        for pattern in self._clients.pop(client_id, (0, ()))[1]:
+            (self._wild if "+" in pattern else self._exact)[pattern].discard(client_id)
+
+    def of(self, topic: str) -> list[str]:
+        wild = (clients for pattern, clients in self._wild.items() if matches(pattern, topic))
+        return sorted(self._exact[topic].union(*wild), key=self._clients.__getitem__)
+
+
 class VirtualBroker:
     """Routes frames by topic."""
 
@@ -298,7 +326,7 @@ class VirtualBroker:
         self._known: dict[str, VirtualLink] = {}
         self._sessions: dict[str, _Pipe] = {}
         self._retained: dict[str, bytes] = {}
-        self._routes: dict[str, tuple[str, ...]] = {}
+        self._subscribers = _Subscribers()
         self._digest = hashlib.blake2b(digest_size=16)
 
     def pipe(self, shape: LinkShape) -> _Pipe:
@@ -324,9 +352,8 @@ class VirtualBroker:
 
     def joined(self, link: VirtualLink) -> None:
         """Take a client in, and give it what is retained."""
-        if self._known.get(link.client_id) is not link:
-            self._routes.clear()
         self._online[link.client_id] = self._known[link.client_id] = link
+        self._subscribers.put(link.client_id, link.subscriptions)
         for topic in filter(_matcher(link.subscriptions), self._retained):
             self._deliver(link.client_id, topic, self._retained[topic])
 
@@ -334,11 +361,12 @@ class VirtualBroker:
         """Keep nothing more for a client that will come back with a clean start."""
         self._known.pop(client_id, None)
         self._sessions[client_id].clear()
-        self._routes.clear()
+        self._subscribers.remove(client_id)
 
-    def resubscribed(self) -> None:
+    def resubscribed(self, link: VirtualLink) -> None:
         """Note that a client's subscriptions are others now."""
-        self._routes.clear()
+        if self._known.get(link.client_id) is link:
+            self._subscribers.put(link.client_id, link.subscriptions)
 
     def left(self, link: VirtualLink, will_after_seconds: float) -> None:
         """Note that a client's connection broke; its will follows, unless it is back before."""
@@ -362,13 +390,7 @@ class VirtualBroker:
         """Pass a frame to all subscribers of its topic, or keep it for them."""
         if item.retain:
             self._retained[item.topic] = item.frame
-        if item.topic not in self._routes:
-            self._routes[item.topic] = tuple(
-                link.client_id
-                for link in self._known.values()
-                if _matcher(link.subscriptions)(item.topic)
-            )
-        for client_id in self._routes[item.topic]:
+        for client_id in self._subscribers.of(item.topic):
             self._deliver(client_id, item.topic, item.frame)
 
     def _deliver(self, client_id: str, topic: str, frame: bytes) -> None:
@@ -390,6 +412,7 @@ def _matcher(patterns: tuple[str, ...]) -> Callable[[str], bool]:
     return lambda topic: topic in exact or any(matches(pattern, topic) for pattern in wild)
 
 
+@lru_cache(maxsize=1 << 16)
 def matches(pattern: str, topic: str) -> bool:
     """Tell whether a topic filter with ``+`` matches a topic."""
     wanted, found = pattern.split("/"), topic.split("/")

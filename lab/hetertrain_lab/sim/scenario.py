@@ -204,7 +204,7 @@ class Scenario(_Part):
     server_rate: float | None = None
     deadline_days: float | None = None
     privacy: PrivacyOptions | None = None
-    """These ten are a job's options of the same names. ``privacy.vehicles`` unset: all."""
+    """These ten are a job's options of the same names. ``privacy`` gets a new job's defaults."""
     sync: dict[str, Any] = {}
     """Changes to the policy's rules of cut, sync and pace."""
     weights: dict[str, Any] = {}
@@ -279,7 +279,7 @@ class Scenario(_Part):
         options = self.model_dump(include=names | {"pace_steps", "server_rate", "deadline_days"})
         if self.privacy is not None:
             count = self.privacy.vehicles or sum(group.count for group in self.vehicles)
-            options["privacy"] = self.privacy.model_dump(exclude_unset=True) | {"vehicles": count}
+            options["privacy"] = self.privacy.for_new_job().model_dump() | {"vehicles": count}
         # As with a job's max_versions: a fleet that rests might never get there.
         elif self.pacing == "auto" and self.steps is not None:
             options["pacing"] = "fixed"

@@ -170,10 +170,11 @@ class Selection:
 
     def _eligible(self, guest: _Guest, batch: int) -> list[tuple[int, int]]:
         """Return a node's vehicles that may join a batch: since which batch, and how many."""
-        if guest.current is None:
+        current = guest.current
+        if current is None or min(current.ready, default=inf) > batch:
             return []
         known, room, found = self.earliest(guest.state.node), guest.most - guest.busy, []
-        for said, count in sorted(guest.current.ready.items()):
+        for said, count in sorted(current.ready.items()):
             if max(said, known) <= batch and min(count, room) > 0:
                 found.append((max(said, known), min(count, room)))
                 room -= count

@@ -12,13 +12,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 
 DELTA = 1e-6
 DELTA_MIN, DELTA_MAX = 1e-15, 1e-3
 _TAIL = 40.0
 """Standard deviations beyond which a normal tail is below the smallest float."""
+_CACHED = 256
+"""Results of bisections: a vehicle asks for the same few whenever it reads its budget."""
 
 
+@lru_cache(maxsize=_CACHED)
 def epsilon_of(mu: float, delta: float) -> float:
     """Return the least ε at ``delta``, rounded up. Without noise, μ and ε are infinite.
 
@@ -35,6 +39,7 @@ def epsilon_of(mu: float, delta: float) -> float:
     return mu * (excess + mu / 2)
 
 
+@lru_cache(maxsize=_CACHED)
 def mu_of(epsilon: float, delta: float) -> float:
     """Return the greatest μ that is within (``epsilon``, ``delta``), rounded down.
 

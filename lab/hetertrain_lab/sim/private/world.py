@@ -39,7 +39,7 @@ class PrivateWorld(World):
         super().__init__(scenario, seed, directory, num_vehicles, is_checked=is_checked)
         self.broker.has_secrets = True
         self.write_meter = None  # It would miss the privacy ledgers, which are in memory.
-        self.ledger = ReportLedger(self.options.privacy.epsilon)
+        self.ledger = ReportLedger(self.options.privacy.training_epsilon)
         self.key_holder = SimulatedKeyHolder(self, self.ledger)
 
     def credentials(self, name: str) -> dict[str, Any]:
