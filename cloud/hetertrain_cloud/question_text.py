@@ -8,7 +8,7 @@ from decimal import Decimal
 from typing import Any
 
 from hetertrain.privacy.plan import BATCH_MIN
-from hetertrain_cloud.figure_text import delta
+from hetertrain.text import delta_text
 
 Json = Mapping[str, Any]
 FIGURES = {"vehicles": "vehicles", "rows": "rows", "mean": "mean", "std": "standard deviation"}
@@ -94,7 +94,7 @@ def few_vehicles(question: Json) -> str:
 
 def cost(question: Json) -> str:
     """Say what a question costs, and who is trusted."""
-    spent = f"ε = {question['epsilon']:.4g} (δ = {delta(question['delta'])}) for each vehicle"
+    spent = f"ε = {question['epsilon']:.4g} (δ = {delta_text(question['delta'])}) for each vehicle"
     if not question["epsilon"]:
         spent = "masks without noise"
     return f"{spent}; key holder: {question['key_holder']}"

@@ -42,3 +42,12 @@ def epsilon_text(epsilon: float) -> str:
     """Write a privacy loss with two decimals, rounded up so that it is never understated."""
     # Rounded first: in binary, 100 times 1.1 is more than 110.
     return f"{math.ceil(round(100 * epsilon, 6)) / 100 if math.isfinite(epsilon) else epsilon:.2f}"
+
+
+def delta_text(value: float) -> str:
+    """Write a δ as "10⁻⁶" or "2.5×10⁻⁷": browsers break a line after the hyphen of "1e-06"."""
+    factor, _, exponent = f"{value:g}".partition("e")
+    if not exponent:
+        return factor
+    power = "10" + str(int(exponent)).translate(str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹"))
+    return power if factor == "1" else f"{factor}×{power}"

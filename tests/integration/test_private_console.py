@@ -2,7 +2,7 @@
 
 import pytest
 
-from hetertrain_cloud import figure_text
+from hetertrain.text import delta_text
 from hetertrain_cloud.console import evaluations
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.screens import job_form, jobs, questions
@@ -96,7 +96,7 @@ def test_a_job_without_a_curve_promises_only_the_evaluation_that_will_come(bench
     ("value", "text"), [(1e-6, "10⁻⁶"), (2.5e-10, "2.5×10⁻¹⁰"), (1e-3, "0.001")]
 )
 def test_delta_has_no_hyphen_at_which_a_line_could_break(value, text):
-    assert figure_text.delta(value) == text
+    assert delta_text(value) == text
 
 
 @pytest.mark.parametrize("is_swamped", [False, True])

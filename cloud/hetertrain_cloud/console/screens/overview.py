@@ -35,7 +35,7 @@ RULES = 6
 HELD = {
     "offline": ("is offline", "are offline"),
     "no_job": ("has no job", "have no job"),
-    "resting": ("waits for its job to run", "wait for their job to run"),
+    "resting": ("rests while its job does not run", "rest while their job does not run"),
     "standby": ("rests until its next turn", "rest until their next turn"),
     "link_closed": ("keeps its link closed", "keep their links closed"),
     "train_failed": ("has a failing trainer", "have failing trainers"),
