@@ -13,10 +13,10 @@ import httpx2
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.update import Checkpoint, Model
+from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Assignment, ModelContent, NodeState
+from hetertrain.core.messages import Assignment, Invitation, ModelContent, NodeState
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig
 from hetertrain.core.private import PRIVATE
 from hetertrain.errors import ControlError, CredentialError, FrameError, LayoutError
@@ -30,6 +30,8 @@ from hetertrain.upgrade import prepare_gateway
 from hetertrain.wire import topics
 from hetertrain.wire.downlink import Downlink
 from hetertrain.wire.files import FileChunk
+from hetertrain.wire.model_content import head_of, whole_content
+from hetertrain.wire.transfer import Sender
 from hetertrain_cloud.options import JobOptions
 from hetertrain_vehicle.ota.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
@@ -84,6 +86,13 @@ def test_a_vehicle_fetches_nothing_larger_than_a_package_unless_a_manifest_says_
 
     assert kept_bytes(tmp_path) == 0
     assert "may have" in made.failure
+    assert not made.tick(uplink(), 60.0)
+
+    made.expect({NAME: 1 << 30})
+
+    assert made.tick(uplink(), 60.0)
+    made.take(chunk(0, 1 << 30), 60.0)
+    assert (kept_bytes(tmp_path), made.failure) == (1000, "")
 
 
 @pytest.mark.parametrize(("size_bytes", "kept"), [(5050, 1000), (1 << 20, 0)])
@@ -174,6 +183,28 @@ def test_a_description_of_a_model_that_cannot_be_is_refused(shape, start):
 
     with pytest.raises(LayoutError):
         ModelDescription.from_bytes(zlib.compress(text.encode()))
+
+
+def test_a_version_of_another_size_in_the_same_run_is_refused():
+    node, config = uplink(), version(run_id="run").config
+    held, other = (
+        Model(Checkpoint(size, np.ones(size, np.float32), np.ones(0, np.int64)), config)
+        for size in (4, 5)
+    )
+    node.hold(held)
+    vector, integers = other.checkpoint.vector, other.checkpoint.integers
+    whole = whole_content(head_of(other, digest=model_digest(vector, integers, "run")), vector)
+    sender = Sender("cloud", 1, bytes(whole.part(0, len(whole))), 4096, 8, 0.0)
+
+    heard = [node.received(topics.inbox("car"), pack(each), 0.0) for each in sender.due(0.0)]
+
+    assert [event.reason for event in heard[-1].events] == ["frame_size"]
+    assert node.model is held
+
+
+def test_an_invitation_whose_number_no_heartbeat_could_repeat_is_refused():
+    with pytest.raises(FrameError, match="number"):
+        unpack(pack(Invitation(number=1 << 61, mode="rest")))
 
 
 def test_a_gateway_starts_again_with_the_private_version_that_it_has_kept(tmp_path):

@@ -59,7 +59,7 @@ class MeteredCar:
     def trip(self) -> Iterator[None]:
         """Run the agent for the time of a ``with`` block; then kill it, and so its trainer."""
         command = [sys.executable, "-m", "hetertrain", "vehicle", f"--config={self._settings}"]
-        command.append(f"--broker-port={self._proxy.port}")
+        command += [f"--broker-port={self._proxy.port}", "--trusted-tasks=hetertrain_lab.bench.*"]
         self._last = Cost(time.monotonic(), self._proxy.bytes_up, self._proxy.bytes_down, 0)
         with self._log.open("ab") as log:
             self.agent = subprocess.Popen(command, stdout=log, stderr=log)  # noqa: S603  # ours

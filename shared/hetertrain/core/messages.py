@@ -199,7 +199,7 @@ class NodeState(Message):
 class Invitation(Message):
     """Tells a node how to take part, before its first model and whenever that changes."""
 
-    number: Count
+    number: Annotated[int, Field(ge=0, lt=1 << 61)]
     """A later one has a greater number."""
     mode: ShortText
     """A ``Mode``."""

@@ -41,11 +41,10 @@ class Downloads:
     """Fetches the files of one node; the thread that owns its link owns it."""
 
     def __init__(self, folder: Path, log: Logger, bytes_max: int = PACKAGE_BYTES_MAX) -> None:
-        """``bytes_max``: of each file that is not among ``expected_bytes``."""
+        """``bytes_max``: of each file that is not named to ``expect``."""
         self.folder = folder
         self._bytes_max = bytes_max
-        self.expected_bytes: Mapping[str, int] = {}
-        """The most that files may have whose size follows from a signed manifest."""
+        self._expected: Mapping[str, int] = {}
         self._log = log
         self._wanted: tuple[str, ...] | None = None
         self._download: Download | None = None
@@ -67,6 +66,15 @@ class Downloads:
             if name not in files and is_file_name(name.removesuffix(DAMAGED)):
                 with suppress(OSError):
                     path.unlink()
+
+    def expect(self, bytes_max: Mapping[str, int]) -> None:
+        """Set the most that files may have, by a signed manifest. After a restart, a download may
+        have been refused as too large before its order came again.
+        """
+        if bytes_max != self._expected:
+            self._expected = bytes_max
+            if self._download is not None and self._download.file in bytes_max:
+                self._download, self.failure = None, ""
 
     def verify(self, file: str) -> bool:
         """Tell whether a fetched file is still intact; if not, delete it to be fetched again. Any
@@ -143,7 +151,7 @@ class Downloads:
         return True
 
     def _add(self, download: Download, chunk: FileChunk, now: float) -> None:
-        most = min(self.expected_bytes.get(download.file, self._bytes_max), FILE_BYTES_MAX)
+        most = min(self._expected.get(download.file, self._bytes_max), FILE_BYTES_MAX)
         if chunk.file == download.file and chunk.size_bytes > most:
             self.failure = f"a file has {chunk.size_bytes} bytes, and may have {most}"
             self._log.error("file_not_kept", file=download.file, error=self.failure)

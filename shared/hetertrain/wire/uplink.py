@@ -475,6 +475,17 @@ class Uplink:
         if is_old and self.check is not None:
             raise FrameError("age", f"version {head.version} is older than the one before")
 
+    def _check_size(self, head: ModelContent) -> None:
+        """Refuse a model that has changed its size within a run, or under the same layout."""
+        if (held := self.model) is None:
+            return
+        is_same = (
+            head.config.run_id == held.config.run_id or head.config.layout == held.config.layout
+        )
+        sizes = held.checkpoint.vector.size, held.checkpoint.integers.size
+        if is_same and (head.size, len(head.integers)) != sizes:
+            raise FrameError("size", f"version {head.version} has another size than the one before")
+
     def _move(self, confirmed: TierConfirmed) -> None:
         """Go over to another tier; what is under way goes on with its chunks, and its window."""
         tier = self.tiers.get(confirmed.tier)
@@ -533,6 +544,7 @@ class Uplink:
         self._check_layout(head.config.layout)
         self._check(head)
         self._check_age(head)
+        self._check_size(head)
         if head.base and head.base != self._digest:
             if len(self._early) < EARLY_MAX:
                 self._early[head.base] = content

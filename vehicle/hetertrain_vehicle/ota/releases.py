@@ -165,7 +165,7 @@ class Releases:
                 self._log.error("release_refused", reason=str(error))
         self._offers = tuple(offers.values())
         trusted = {job: offer for job, offer in offers.items() if not offer.refusal}
-        self._downloads.expected_bytes = dict(sorted(chain(*map(_sizes, trusted.values()))))
+        self._downloads.expect(dict(sorted(chain(*map(_sizes, trusted.values())))))
         for job in [job for job, each in self._models.items() if each.is_blank]:
             if job not in offers:
                 del self._models[job]

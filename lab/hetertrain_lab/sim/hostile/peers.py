@@ -78,6 +78,7 @@ class Peers:
         self._kinds, self._numbers = message_kinds(), count(1)
         self.case: Case | None = None
         self._version, self._vector, self._digest = 0, np.zeros(LAYOUT.size, np.float32), ""
+        self._run = "run-0"
         self._publishers = name_publishers(
             1, {PUBLISHER: public_bytes(key_of(PUBLISHER))}, key_of(FLEET)
         )
@@ -153,7 +154,12 @@ class Peers:
         kind, is_north = self._kinds[subject], side == "north"
         node, cell = (self._node, topics.CLOUD_CELL) if is_north else (MEMBER, self._node)
         named = {"node": node, "job": JOB, "cell": cell, "tier": "t2", "state": "running"}
-        named |= {"layout": LAYOUT.digest, "run_id": "run", "role": "vehicle", "mode": "continuous"}
+        named |= {
+            "layout": LAYOUT.digest,
+            "run_id": self._run,
+            "role": "vehicle",
+            "mode": "continuous",
+        }
         numbers = {"number": next(self._numbers), "base_version": self._version}
         plain = self.document(subject, example(kind, named | numbers) | given)
         message = kind.__new__(kind)
@@ -211,7 +217,12 @@ class Peers:
         self._version, self._vector = self._version + 1, self._vector + 1
         vector = self._vector
         sent = vector if is_whole else np.ones_like(vector)
-        config = example(self._kinds[subject], {"layout": LAYOUT.digest, "run_id": "run"})["config"]
+        named = {"layout": LAYOUT.digest, "run_id": self._run}
+        if self.case is not None and self.case.place == ("size",) and self._rng.random() < 0.5:
+            # Another run may have another model, and the honest one after it has too.
+            named = {"layout": "other", "run_id": f"run-{next(self._numbers):09}"}
+            self._run = f"run-{next(self._numbers):09}"
+        config = example(self._kinds[subject], named)["config"]
         config["statistics"] = {self._version: config["statistics"][1]}
         config["policy"]["name"] = PRIVATE if self._is_private else "sap"
         given = {"version": self._version, "size": LAYOUT.size, "integers": [1], "config": config}

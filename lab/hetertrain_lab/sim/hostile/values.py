@@ -95,7 +95,8 @@ def _made(value: Plain, honest: Plain, rng: random.Random) -> Plain:
     if not isinstance(value, Change):
         return value
     is_bytes = value in (Change.CUT, Change.FLIPPED)
-    if not honest or not isinstance(honest, bytes if is_bytes else list | dict):
+    fits = isinstance(honest, bytes if is_bytes else list | dict)
+    if not (fits and honest):
         return honest
     if value is Change.CUT:
         return honest[: len(honest) // 2]
