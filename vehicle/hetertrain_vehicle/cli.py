@@ -290,6 +290,9 @@ def _show(report: dict[str, Any]) -> None:
         for row in report["frames"]
     }
     _print(console, "What is published for both, and nothing else", rows)
+    if report["evaluation"] is not None:
+        title = "For each version, if the job evaluates on nodes; here of the local model"
+        _print(console, title, report["evaluation"])
     local = stays["local_tensors"]
     tensors = f"unknown: {stays['unknown_because']}" if local is None else ", ".join(local)
     console.print(

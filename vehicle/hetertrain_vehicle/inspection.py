@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout
 from dataclasses import asdict, dataclass
+from math import isfinite
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,7 @@ from hetertrain.core.frames import header_of, pack, unpack, unpack_as
 from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.core.local_model import Memory
 from hetertrain.core.messages import NodeState, Pull, TrainCommand, Trained, Update
+from hetertrain.core.outliers import AGREEMENT
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig
 from hetertrain.core.tiers import TIERS
 from hetertrain.core.worker import Worker
@@ -78,6 +80,8 @@ class Leaving:
     layout: ParameterLayout | None
     """None: the task cannot be loaded, ``reason`` says why."""
     reason: str = ""
+    evaluation: Trained | None = None
+    """What it would report of a version; None: the task cannot be loaded."""
 
 
 class Nowhere:
@@ -120,27 +124,35 @@ def inspect(settings: VehicleSettings, *, steps: int, is_dry_run: bool) -> Leavi
     pending = None if is_dry_run or not file.exists() else read_pending(file)
     # What the user's code prints is not ours to print.
     with redirect_stdout(sys.stderr):
-        trainer, layout, reason = None, None, ""
-        if pending is None:
-            trainer = _load(settings)
-            layout = trainer.layout
-        else:
-            layout, reason = _try_layout(settings)
+        trainer, reason = (_load(settings), "") if pending is None else _try_load(settings)
         with _driver(settings) as (driver, outbox, nowhere):
-            if trainer is not None:
+            if pending is None:
+                assert trainer is not None, "else loading has raised"
                 _train(driver, trainer, steps)
             else:
-                assert pending is not None, "else there is a trainer"
                 _offer(driver, outbox, pending)
             update = outbox.pending()
             assert update is not None, "an update was put there"
             frames = _publish_all(driver, nowhere)
+        layout, evaluation = (trainer.layout, _evaluate(trainer)) if trainer else (None, None)
     heartbeat = unpack(frames[-1].frame)
     assert isinstance(heartbeat, NodeState), "it was asked for last"
-    source = f"the outbox {file}" if trainer is None else f"a dry run of {steps} steps"
+    source = f"the outbox {file}" if pending is not None else f"a dry run of {steps} steps"
     data_directory = node_of(settings).data_directory
     assert data_directory is not None, "a vehicle has one"
-    return Leaving(source, update.content, heartbeat, frames, data_directory, layout, reason)
+    return Leaving(
+        source, update.content, heartbeat, frames, data_directory, layout, reason, evaluation
+    )
+
+
+def _evaluate(trainer: Trainer) -> Trained:
+    """Evaluate the trainer's own model as it would a version."""
+    vector, integers = trainer.vector()
+    trainer.asks_agreement = True
+    command = TrainCommand(
+        steps=0, is_fresh=False, measures=True, integers=plain_integers(integers)
+    )
+    return trainer.evaluate(command, vector)
 
 
 @contextmanager
@@ -222,9 +234,9 @@ def _load(settings: VehicleSettings) -> Trainer:
         raise TaskError(f"{settings.task}: {type(error).__name__}: {error}") from error
 
 
-def _try_layout(settings: VehicleSettings) -> tuple[ParameterLayout | None, str]:
+def _try_load(settings: VehicleSettings) -> tuple[Trainer | None, str]:
     try:
-        return _load(settings).layout, ""
+        return _load(settings), ""
     except HetertrainError as error:
         return None, str(error)
 
@@ -311,11 +323,22 @@ def describe(leaving: Leaving, *, num_values: int) -> dict[str, Any]:
         "values": _values(decoded, layout if is_known else None, num_values),
         "frames": _frames(leaving.frames),
         "heartbeat": asdict(leaving.heartbeat),
+        "evaluation": None if leaving.evaluation is None else _evaluation(leaving.evaluation),
         "stays": {
             "data_directory": str(leaving.data_directory),
             "local_tensors": local,
             "unknown_because": reason,
         },
+    }
+
+
+def _evaluation(report: Trained) -> dict[str, Any]:
+    metrics = {n: value if isfinite(value) else None for n, value in report.metrics.items()}
+    return {
+        "agreement": metrics.pop(AGREEMENT, None),
+        "metrics": metrics,
+        "examples": report.evaluated_examples,
+        "failure": report.failure,
     }
 
 

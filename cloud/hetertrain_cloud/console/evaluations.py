@@ -77,12 +77,14 @@ def headline_stats(job: Mapping[str, Any]) -> list[Stat]:
 
 
 def job_notices(job: Mapping[str, Any]) -> list[Notice]:
-    """Return a job's divergence, its warnings, and the nodes that lack a value."""
+    """Return a job's divergence, its warnings, and the nodes that differ or lack a value."""
     found: list[Notice] = [("Warning", text, "warning") for text in job["warnings"]]
     if divergence := job.get("divergence"):
         causes = (cause["text"] for cause in divergence["causes"])
         text = " ".join([f"{divergence['text']}.", *causes, divergence["recovery"]])
         found.insert(0, ("The job has diverged", text, "warning"))
+    for each in job.get("outliers", ()):
+        found.append((f"{each['node']} differs", f"{each['text']}. {each['advice']}", "warning"))
     for versions, text in figure_text.job_problems(job).items():
         found.append((f"Missing values in {versions}", text, "warning"))
     return found

@@ -27,6 +27,7 @@ from hetertrain_cloud.control.fleet import EXPIRING, Counts, NodeFilter
 from hetertrain_cloud.control.job_state import job_state
 from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.ota.release_alerts import release_alerts
+from hetertrain_cloud.control.outliers import outliers
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import many, some_names, time_text
 from hetertrain_cloud.control.shared.placement import SILENT
@@ -123,6 +124,12 @@ KNOWN: dict[str, tuple[str, Severity, str]] = {
         "job",
         "warning",
         "Check whether enough nodes are online and may train now, and whether updates are refused.",
+    ),
+    "node_differs": (
+        "job",
+        "warning",
+        "Check the node's sensors and units; an unusual but sound vehicle looks alike. Exclude it "
+        "from the job, or include it explicitly.",
     ),
     "job_diverging": (
         "job",
@@ -346,6 +353,7 @@ def alerts(plane: ControlPlane) -> list[Alert]:
         times = plane.history(job.name).times(TIMES)
         found += job_alerts(job, waiting, times, plane.live, now)
         found += _divergence(plane, job, now)
+        found += _outliers(plane, job, now)
         found += refusal_alerts(job.name, plane.history(job.name), now)
     if not jobs:
         found.append(_alert("no_job", "There is no job yet."))
@@ -436,11 +444,24 @@ def _progress(
             yield _alert("job_stalled", stalled, name=name, since=since)
 
 
+def _is_watched(job: Job, now: datetime) -> bool:
+    # Whoever pauses or stops a job has seen to it; its status still says what was found.
+    is_over = job.state == "completed" and now - job.state_at > COMPLETED
+    return job.wanted == "running" and not is_over
+
+
+def _outliers(plane: ControlPlane, job: Job, now: datetime) -> Iterator[Alert]:
+    if _is_watched(job, now) and (found := outliers(plane, job)):
+        text = f"In {job.name}, {found[0].text}."
+        if others := [each.node for each in found[1:]]:
+            text += (
+                f" Also differing: {some_names(others)}; see `hetertrain job status {job.name}`."
+            )
+        yield _alert("node_differs", text, name=job.name, advice=found[0].advice)
+
+
 def _divergence(plane: ControlPlane, job: Job, now: datetime) -> Iterator[Alert]:
-    # Whoever pauses or stops a job has seen to it; its status still says that it diverged.
-    if job.wanted != "running" or (job.state == "completed" and now - job.state_at > COMPLETED):
-        return
-    if (found := diverging(plane, job)) is not None:
+    if _is_watched(job, now) and (found := diverging(plane, job)) is not None:
         verb = "diverged before it completed" if job.state == "completed" else "is diverging"
         text = f"{job.name} {verb}: {found.text}."
         advice = " ".join([*(cause.text for cause in found.causes), found.recovery])

@@ -105,9 +105,10 @@ def listing(
     columns: str,
     *arguments: Argument,
     readable: Callable[[Row], Row] = dict,
+    note: Callable[[Row], str] = lambda _row: "",
 ) -> Command:
     """Return the command that lists what is at a path; other arguments are the query.
-    ``readable`` rewrites a row for the table.
+    ``readable`` rewrites a row for the table; ``note`` gives what to say of a row below it.
     """
 
     def run(client: Any, a: argparse.Namespace) -> None:
@@ -119,6 +120,8 @@ def listing(
             return
         if rows or not found:
             print_table([readable(row) for row in rows], columns.split())
+        for line in filter(None, map(note, rows)):
+            sys.stdout.write(f"{printable(line)}\n")
         if len(found) > a.limit:
             sys.stderr.write(f"there are more than {a.limit}: raise --limit to see them\n")
 

@@ -44,6 +44,7 @@ from hetertrain_cloud.operator.scaling import SCALING
 from hetertrain_cloud.operator.summaries import (
     group_row,
     latest_figures,
+    node_note,
     node_row,
     show_job,
     show_version,
@@ -351,10 +352,11 @@ COMMANDS = (
         "version results",
         "list each node's evaluation of a version",
         "/jobs/{job}/versions/{version}/results",
-        "node metrics basis? examples problem question?",
+        "node metrics basis? examples agreement? differs? problem question?",
         JOB,
         VERSION,
         readable=node_row,
+        note=node_note,
     ),
     call(
         "version show",

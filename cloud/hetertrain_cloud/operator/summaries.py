@@ -51,6 +51,8 @@ def _job_lines(job: Row) -> Iterator[Line]:
         for cause in divergence["causes"]:
             yield "Likely cause", cause["text"]
         yield "Recovery", divergence["recovery"]
+    for outlier in job.get("outliers", ()):
+        yield "Differs", _outlier_text(outlier)
     yield "Refused", _pairs((job["live"] or {}).get("refused", {}))
     yield "Supervisor", job.get("supervisor") or ""
     yield "Restarts", str(job["restarts"] or "")
@@ -134,8 +136,18 @@ def group_row(group: Row) -> Row:
 
 
 def node_row(node: Row) -> Row:
-    """Replace one node's metrics with text."""
-    return node | {"metrics": figure_text.listed(node["metrics"]) or None}
+    """Replace one node's metrics with text, and say whether it differs."""
+    differs = "yes" if node.get("outlier") else None
+    return node | {"metrics": figure_text.listed(node["metrics"]) or None, "differs": differs}
+
+
+def node_note(node: Row) -> str:
+    """Say how a node differs from the fleet; empty: it does not."""
+    return _outlier_text(node["outlier"]) if node.get("outlier") else ""
+
+
+def _outlier_text(outlier: Row) -> str:
+    return f"{outlier['text']}. {outlier['advice']}"
 
 
 def show_release(a: argparse.Namespace, release: Row) -> None:

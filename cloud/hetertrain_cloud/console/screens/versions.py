@@ -246,7 +246,8 @@ RESULTS = (
     Column("Node", lambda each: node_cell(each["node"]), "link"),
     Column("Metrics", lambda each: figure_text.listed(each["metrics"])),
     Column("Examples", "examples", "number"),
-    Column("Problem", "problem"),
+    Column("Agreement", lambda each: figure_text.number(each["agreement"])),
+    Column("Problem", lambda each: each["problem"] or (each["outlier"] or {}).get("text", "")),
 )
 PRIVATE_RESULTS = (
     Column(

@@ -11,6 +11,7 @@ from hetertrain.privacy.estimates import MetricFigures
 from hetertrain_cloud import evaluation_text
 from hetertrain_cloud.control.divergence import Diverging
 from hetertrain_cloud.control.fields import Body
+from hetertrain_cloud.control.outliers import Outlier
 from hetertrain_cloud.control.questions.job_results import PrivateRecord
 from hetertrain_cloud.store.evaluation_record import Record
 
@@ -92,6 +93,33 @@ class DivergenceShown(Body):
     text: str = Field(description="the same in words")
     causes: list[CauseShown] = Field(description="those for which there is evidence first")
     recovery: str = Field(description="how to get back to the job's best version")
+
+
+class OutlierShown(Body):
+    """A node whose results differ from the fleet's. It may be faulty, or only unusual."""
+
+    node: str
+    is_suspended: bool = Field(description="its work does not count, until it agrees again")
+    version: int = Field(description="the newest on which it differed")
+    metric: str = Field(examples=["mae"])
+    value: float = Field(description="on this node")
+    usual_value: float = Field(description="the median")
+    nodes: int = Field(description="how many were compared")
+    agreement: float | None = Field(
+        description="of the model with its data: 1 is exact, 0 unrelated; null: not compared"
+    )
+    usual_agreement: float | None = Field(description="the median")
+    sound_version: int | None = Field(
+        description="the last kept version from before it began to differ; null: there is none"
+    )
+    text: str = Field(description="the same in words")
+    advice: str = Field(description="how to exclude it, and to go back")
+
+
+def outlier_shown(found: Outlier) -> OutlierShown:
+    """Describe a node that differs."""
+    same = ("node", "is_suspended", "sound_version", "text", "advice")
+    return OutlierShown.of(found.evidence, **{name: getattr(found, name) for name in same})
 
 
 def divergence_shown(found: Diverging | None) -> DivergenceShown | None:

@@ -10,7 +10,7 @@ from fastapi import APIRouter, Path, Query, Response
 from pydantic import Field
 from sqlalchemy import select
 
-from hetertrain.core.evaluation import Headline
+from hetertrain.core.evaluation import NAMED_MAX, Headline
 from hetertrain_cloud.control import jobs as rules
 from hetertrain_cloud.control.api.convention import (
     Caller,
@@ -29,8 +29,10 @@ from hetertrain_cloud.control.api.evaluations import (
     DivergenceShown,
     EvaluationShown,
     HeadlineShown,
+    OutlierShown,
     divergence_shown,
     evaluation_shown,
+    outlier_shown,
 )
 from hetertrain_cloud.control.database import find
 from hetertrain_cloud.control.divergence import diverging
@@ -38,6 +40,7 @@ from hetertrain_cloud.control.fields import Body, Name, like
 from hetertrain_cloud.control.fleet import most, position_of
 from hetertrain_cloud.control.job_state import job_state
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
+from hetertrain_cloud.control.outliers import outliers
 from hetertrain_cloud.control.parameters import check_parameters, schema_of
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.private_jobs import (
@@ -230,6 +233,9 @@ class JobShown(Body):
         [],
         description="only in the answer that creates a private job: what in its model may not "
         "train privately",
+    )
+    outliers: list[OutlierShown] = Field(
+        [], description=f"the first {NAMED_MAX} nodes whose results differ from the fleet's"
     )
     divergence: DivergenceShown | None = Field(
         None, description="null: the headline metric has not become clearly worse"
@@ -521,6 +527,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
             *_pending(job, history),
             *_warnings(job, headline, of_newest),
         ],
+        outliers=[outlier_shown(each) for each in outliers(plane, job)[:NAMED_MAX]],
         divergence=divergence_shown(diverging(plane, job)),
         versions_per_hour=_versions_per_hour(job, history, plane.now()),
         waiting_for=WaitingFor(code=code, text=text),

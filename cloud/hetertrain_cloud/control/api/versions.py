@@ -11,6 +11,7 @@ from fastapi import APIRouter, Path, Query
 from fastapi.responses import FileResponse
 from pydantic import Field
 
+from hetertrain.core.outliers import Probed
 from hetertrain_cloud import evaluation_text
 from hetertrain_cloud.control import jobs as rules
 from hetertrain_cloud.control.api.convention import (
@@ -25,7 +26,9 @@ from hetertrain_cloud.control.api.convention import (
 )
 from hetertrain_cloud.control.api.evaluations import (
     EvaluationShown,
+    OutlierShown,
     evaluation_shown,
+    outlier_shown,
 )
 from hetertrain_cloud.control.api.jobs import (
     JobName,
@@ -40,6 +43,7 @@ from hetertrain_cloud.control.database import find
 from hetertrain_cloud.control.fields import Body, LabelKey
 from hetertrain_cloud.control.groups import read_groups
 from hetertrain_cloud.control.models import kept, model_file
+from hetertrain_cloud.control.outliers import outliers
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError, not_found
 from hetertrain_cloud.control.questions.job_results import JobResults
@@ -129,6 +133,12 @@ class ResultShown(Body):
     problem: str = Field(description="why it lacks a value; empty: it does not")
     question: str | None = Field(None, description="of a private evaluation; else null")
     basis: str | None = Field(None, description="its 95 % interval and its vehicles, in words")
+    agreement: float | None = Field(
+        None, description="of the model with its data: 1 is exact, 0 unrelated; null: not measured"
+    )
+    outlier: OutlierShown | None = Field(
+        None, description="the newest evidence that the node differs; null: it does not"
+    )
 
 
 @router.get("/jobs/{name}/versions", dependencies=READ)
@@ -264,6 +274,7 @@ def list_results(
     names = [] if record is None else list(record.summary.figures)
     rows = history.results(version, cursor or "", limit + 1)
     results, next_cursor = page_of(rows, limit, lambda result: result.node)
+    differing = {each.node: outlier_shown(each) for each in outliers(plane, job)}
     items = [
         ResultShown.of(
             each,
@@ -271,6 +282,8 @@ def list_results(
             problem=each.problem(dict.fromkeys([*names, *each.metrics])),
             question=None,
             basis=None,
+            agreement=each.agreement if isinstance(each, Probed) else None,
+            outlier=differing.get(each.node),
         )
         for each in results
     ]

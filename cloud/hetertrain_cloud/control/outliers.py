@@ -1,0 +1,75 @@
+"""The nodes whose results differ from their fleet's: what the alert, the job's status and a
+version's results say of them. The job's aggregator decides (``evaluation.watch``).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from sqlalchemy import select
+
+from hetertrain.core.outliers import Evidence
+from hetertrain_cloud.control.models import kept
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.tables import Job, Node
+from hetertrain_cloud.figure_text import number
+from hetertrain_cloud.store.suspects import SUSPECTS_NOTE, Suspect, read_suspects
+
+
+@dataclass(frozen=True, slots=True)
+class Outlier:
+    """A node that differs, for people."""
+
+    node: str
+    is_suspended: bool
+    evidence: Evidence
+    sound_version: int | None
+    """The newest version from before it began to differ whose model is kept; None: there is none."""
+    text: str
+    advice: str
+
+
+def outliers(plane: ControlPlane, job: Job) -> list[Outlier]:
+    """Return a job's nodes that differ, by name, without those that the operator has seen to."""
+    given = job.specification
+    if not given.get("evaluate_on_nodes") or given.get("outliers") == "ignore":
+        return []
+    note = plane.history(job.name).notes([SUSPECTS_NOTE]).get(SUSPECTS_NOTE)
+    named = {node: each for node, each in read_suspects(note).items() if each.is_named}
+    if not named:
+        return []
+    with plane.database.read() as transaction:
+        query = select(Node.name).where(Node.name.in_(named), Node.state != "active")
+        gone = set(transaction.scalars(query))
+    versions = kept(plane.models(job.name))
+    return [_outlier(job.name, node, named[node], versions) for node in sorted(named.keys() - gone)]
+
+
+def _outlier(job: str, node: str, suspect: Suspect, versions: set[int]) -> Outlier:
+    limit = -1 if suspect.sound_version is None else suspect.sound_version
+    sound = max((version for version in versions if version <= limit), default=None)
+    state = "differs from the fleet" + (" and is suspended" if suspect.is_suspended else "")
+    advice = (
+        "Check its sensors and units; an unusual but sound vehicle looks alike. To leave it out: "
+        f"`hetertrain job exclude {job} {node}`. If it is sound: `hetertrain job include {job} "
+        f"{node}`. "
+    )
+    if sound:
+        advice += f"Version {sound} is the last from before it began to differ. If training has "
+        advice += f"suffered since: `hetertrain version rollback {job} {sound}`."
+    else:
+        advice += "No trained version from before it began to differ is kept."
+    text = f"{node} {state}: {evidence_text(suspect.evidence)}"
+    return Outlier(node, suspect.is_suspended, suspect.evidence, sound, text, advice)
+
+
+def evidence_text(found: Evidence) -> str:
+    """Say how a node's result compares with the fleet's."""
+    text = f"at version {found.version} its {found.metric} is {number(found.value)}, and the "
+    text += f"median of {found.nodes:,} nodes is {number(found.usual_value)}"
+    if found.agreement is None or found.usual_agreement is None:
+        return text
+    return (
+        f"{text}; the model's agreement with its data is {found.agreement:.2f}, and the median "
+        f"is {found.usual_agreement:.2f} (1 is exact, 0 is unrelated)"
+    )
