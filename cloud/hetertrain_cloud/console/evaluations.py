@@ -83,8 +83,10 @@ def job_notices(job: Mapping[str, Any]) -> list[Notice]:
         causes = (cause["text"] for cause in divergence["causes"])
         text = " ".join([f"{divergence['text']}.", *causes, divergence["recovery"]])
         found.insert(0, ("The job has diverged", text, "warning"))
-    for each in job.get("outliers", ()):
-        found.append((f"{each['node']} differs", f"{each['text']}. {each['advice']}", "warning"))
+    found += [
+        (f"{each['node']} differs", f"{each['text']}. {each['advice']}", "warning")
+        for each in job.get("outliers", ())
+    ]
     for versions, text in figure_text.job_problems(job).items():
         found.append((f"Missing values in {versions}", text, "warning"))
     return found

@@ -24,7 +24,7 @@ class Outlier:
     is_suspended: bool
     evidence: Evidence
     sound_version: int | None
-    """The newest version from before it began to differ whose model is kept; None: there is none."""
+    """The newest kept version from before it began to differ; None: there is none."""
     text: str
     advice: str
 

@@ -92,7 +92,9 @@ class Watch:
             sound = self._sound.get(node)
             known = known or Suspect(evidence=evidence, sound_version=sound, at=now, newest=newest)
             differing = known.num_differing + 1
-            unrelated = known.num_unrelated + 1 if evidence.is_unrelated else 0
+            unrelated = known.num_unrelated
+            if evidence.agreement is not None:
+                unrelated = unrelated + 1 if evidence.is_unrelated else 0
             self.suspects[node] = replace(
                 known,
                 evidence=evidence,

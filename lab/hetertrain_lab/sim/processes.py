@@ -341,6 +341,8 @@ class CloudProcess(Process):
         downlink.turns.steps = fleet.scenario.options().turn_steps()
         downlink.turns.expect(fleet.enrolled if self.num_starts == 1 else (), fleet.clock.now)
         self.links = [link := self.new_link(self.name, downlink.subscriptions, self.shape)]
+        on_nodes = fleet.policy.evaluate_on_nodes
+        options = JobOptions(evaluate_on_nodes=on_nodes, outliers=fleet.scenario.options().outliers)
         self.driver = WatchedJobDriver(
             downlink=downlink,
             layout=fleet.layout,
@@ -351,9 +353,7 @@ class CloudProcess(Process):
             run_id=fleet.run_id(),
             directory=self.directory,
             new_run=True,
-            evaluation=EvaluationSetup(JobOptions(evaluate_on_nodes=fleet.policy.evaluate_on_nodes))
-            if fleet.policy.evaluate_on_nodes or fleet.strategy.proximal_mu
-            else None,
+            evaluation=EvaluationSetup(options) if on_nodes or fleet.strategy.proximal_mu else None,
             link=link,
             on_version=fleet.version_made,
             wall_seconds=lambda: fleet.wall_milliseconds() / 1000,
@@ -617,6 +617,7 @@ class VehicleProcess(Vehicle):
             lambda steps: fleet.stepped(self.name, steps),
             fleet.scenario.learning.names.get(self.name, self.name),
             lambda: worker.local.model,
+            lambda: uplink.evaluation.description,
         )
         self.driver = VehicleDriver(worker, uplink, outbox, link, self.trainer, fleet.log)
         self.driver.recover(fleet.clock.now, self.writer)

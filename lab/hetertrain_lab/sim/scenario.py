@@ -199,12 +199,13 @@ class Scenario(_Part):
     strategy_options: dict[str, float] = {}
     pacing: str = "auto"
     compression: str = "auto"
+    outliers: str = "alert"
     pace_seconds: Positive | None = None
     pace_steps: int | None = None
     server_rate: float | None = None
     deadline_days: float | None = None
     privacy: PrivacyOptions | None = None
-    """These ten are a job's options of the same names. ``privacy`` gets a new job's defaults."""
+    """These eleven are a job's options of the same names. ``privacy`` gets a new job's defaults."""
     sync: dict[str, Any] = {}
     """Changes to the policy's rules of cut, sync and pace."""
     weights: dict[str, Any] = {}
@@ -277,6 +278,9 @@ class Scenario(_Part):
         """
         names = {"policy", "strategy", "strategy_options", "pacing", "compression", "pace_seconds"}
         options = self.model_dump(include=names | {"pace_steps", "server_rate", "deadline_days"})
+        if self.outliers != "alert":
+            on_nodes = self.privacy is None and bool(self.sync.get("evaluate_on_nodes"))
+            options |= {"outliers": self.outliers, "evaluate_on_nodes": on_nodes}
         if self.privacy is not None:
             count = self.privacy.vehicles or sum(group.count for group in self.vehicles)
             options["privacy"] = self.privacy.for_new_job().model_dump() | {"vehicles": count}

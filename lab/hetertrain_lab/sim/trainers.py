@@ -282,6 +282,8 @@ class SimulatedTrainer:
     """What errors call it."""
     version: Callable[[], Vector | None] = lambda: None
     """Returns the fleet's version that the vehicle holds."""
+    description: Callable[[], ModelDescription | None] = lambda: None
+    """Returns the job's, once the vehicle has it."""
     _version: Vector | None = None
     _command: TrainCommand | None = None
     _vector: Memory | None = None
@@ -328,8 +330,8 @@ class SimulatedTrainer:
         if callable(self.learner):
             self.learner = self.learner()
         honest = self.learner.honest if isinstance(self.learner, Attacker) else self.learner
-        if command.description and isinstance(honest, Trainer):
-            honest.asks_agreement = ModelDescription.from_bytes(command.description).asks_agreement
+        if isinstance(honest, Trainer) and (job := self.description()) is not None:
+            honest.asks_agreement = job.asks_agreement
         if command.measures:
             self.on_trained(self.learner.evaluate(command, local[:]))
             return

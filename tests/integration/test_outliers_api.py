@@ -1,0 +1,66 @@
+"""A node that differs is named: from its results, through the aggregator, to the API and commands."""
+
+import json
+import re
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+
+from hetertrain.cli import main
+from hetertrain_cloud.console.evaluations import job_notices
+from hetertrain_cloud.control.tables import Job
+from hetertrain_cloud.operator import calls
+from tests.control import TASK, control_plane
+from tests.simulation.outlier_fleet import FAULTY, OutlierFleet
+
+
+@pytest.fixture
+def bench(tmp_path, monkeypatch):
+    with control_plane(tmp_path) as made:
+        client = made.client()
+        job = {"name": "fleet", "specification": {"task": TASK, "evaluate_on_nodes": True}}
+        assert client.post("/api/v1/jobs", json=job).is_success
+        assert client.post("/api/v1/jobs/fleet/start").is_success
+        with made.plane.database.begin() as transaction:
+            transaction.get_one(Job, "fleet").state = "running"
+        made.get = lambda path, **_: client.get(f"/api/v1{path}").json()
+        monkeypatch.setattr(calls, "connect", lambda _: nullcontext(SimpleNamespace(get=made.get)))
+        fleet = OutlierFleet(tmp_path / "simulated")
+        fleet.cloud.directory = made.directory / "jobs" / "fleet"
+        fleet.begin()
+        fleet.run_for(25)
+        fleet.fault = {"mse": 900.0, "~agreement": 0.0}
+        fleet.run_for(25)
+        yield made
+
+
+def alerted(bench):
+    return [alert for alert in bench.get("/alerts")["items"] if alert["code"] == "node_differs"]
+
+
+def test_alert_page_status_and_results_give_the_evidence_and_the_commands(bench, capsys):
+    job = bench.get("/jobs/fleet")
+    (outlier,) = job["outliers"]
+    sound = outlier["sound_version"]
+    assert (outlier["node"], outlier["value"], outlier["agreement"]) == (FAULTY, 900, 0)
+    assert 0 < sound < outlier["version"]
+
+    texts = [" ".join(notice[1] for notice in job_notices(job))]
+    texts += [f"{alert['text']} {alert['advice']}" for alert in alerted(bench)]
+    for command in (["job", "status", "fleet"], ["version", "results", "fleet", str(sound)]):
+        assert main(command) == 0
+        texts.append(re.sub(r"\s+", " ", capsys.readouterr().out))
+
+    assert len(texts) == 4
+    for text in texts:
+        assert f"{FAULTY} differs from the fleet" in text
+        assert "its mse is 900" in text
+        assert f"hetertrain job exclude fleet {FAULTY}" in text
+        assert f"hetertrain version rollback fleet {sound}" in text
+    results = bench.get(f"/jobs/fleet/versions/{sound}/results")["items"]
+    assert [each["node"] for each in results if each["outlier"]] == [FAULTY]
+    assert "~agreement" not in json.dumps([job, results])
+    assert bench.client().post("/api/v1/jobs/fleet/stop").is_success
+    assert not alerted(bench)
+    assert bench.get("/jobs/fleet")["outliers"] == [outlier]

@@ -1,0 +1,57 @@
+"""Four simulated cars whose results a test dictates; the drivers are those of production."""
+
+from hetertrain.core.messages import Trained
+from hetertrain.core.outliers import AGREEMENT
+from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.suspects import SUSPECTS_NOTE, read_suspects
+from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.simulator import SimulatedFleet
+from hetertrain_lab.sim.trainers import SyntheticLearner
+
+SIZE, FAULTY = 20, "vehicle-003"
+
+
+class Car(SyntheticLearner):
+    def __init__(self, fleet, index):
+        super().__init__(SIZE, index)
+        self.fleet, self.index = fleet, index
+
+    def evaluate(self, command, _vector):
+        metrics = {"mse": 1 + 1 / (1 + command.version), AGREEMENT: 0.9}
+        if self.index == 3 and self.fleet.fault is not None:
+            metrics = self.fleet.fault
+        return Trained(steps=0, seconds=0, metrics=dict(metrics), evaluated_examples=50)
+
+
+class OutlierFleet(SimulatedFleet):
+    fault = None
+    """What the last car reports; None: what the others do."""
+
+    def __init__(self, directory, **more):
+        plain = {
+            "name": "outliers",
+            "pacing": "fixed",
+            "pace_seconds": 3.0,
+            "sync": {"evaluate_on_nodes": True},
+            "vehicles": [{"count": 4, "step_seconds": (1.0, 1.0)}],
+            "learning": {"parameters": SIZE},
+        }
+        super().__init__(parse_scenario(plain | more), 1, directory, is_checked=False)
+        self.lesson.learner = lambda index, _life: Car(self, index)
+
+    def begin(self):
+        for process in self.processes:
+            process.start()
+
+    def run_for(self, seconds):
+        until = self.clock.now + seconds
+        while self.clock.step(until):
+            pass
+
+    @property
+    def history(self):
+        return JobHistory(self.cloud.directory)
+
+    @property
+    def suspects(self):
+        return read_suspects(self.history.notes([SUSPECTS_NOTE]).get(SUSPECTS_NOTE))
