@@ -5,8 +5,8 @@ aggregator's settings have the same options.
 from __future__ import annotations
 
 import json
-import operator
 import re
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Annotated, Literal, Self
 
@@ -19,6 +19,7 @@ from pydantic import (
     model_validator,
 )
 
+from hetertrain.core.comparison import Comparison, holds, split_ending
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain.core.private import STEPS_MAX, TURN_SECONDS_MAX, TURN_SECONDS_MIN
 from hetertrain.core.strategies import AUTO, BUILT_IN, FEDAVG, StrategyConfig
@@ -27,11 +28,6 @@ from hetertrain.errors import SettingsError
 from hetertrain_cloud.option_kinds import Applies, Section, names_of, option
 from hetertrain_cloud.privacy_options import PrivacyOptions
 
-_COMPARISONS = {">=": operator.ge, ">": operator.gt, "<=": operator.le, "<": operator.lt}
-_RULE = re.compile(
-    r"(?P<metric>[A-Za-z_][\w.]{0,63}) *(?P<sign>>=|<=|>|<) *(?P<value>-?\d{1,12}(\.\d{1,12})?)"
-    r"( +for +(?P<times>[1-9]\d{0,4}))?"
-)
 TASK_PATTERN = r"[A-Za-z_][\w.]{0,127}:[A-Za-z_]\w{0,63}"
 TaskReference = Annotated[
     str,
@@ -64,6 +60,8 @@ class StopRule:
     sign: str
     value: float
     times: int
+    others: tuple[float, ...] = ()
+    """The further values of ``in``."""
 
     @classmethod
     def parse(cls, text: str) -> StopRule:
@@ -72,15 +70,17 @@ class StopRule:
         Raises:
             ValueError: it is not of this form.
         """
-        found = _RULE.fullmatch(text.strip())
-        if found is None:
-            raise ValueError("write METRIC >= VALUE for TIMES, as 'accuracy >= 0.9 for 3'")
-        return cls(found["metric"], found["sign"], float(found["value"]), int(found["times"] or 1))
+        compared, times = split_ending(text, "for")
+        with suppress(ValueError):
+            found = Comparison.parse(compared).checked(numbers_only=True)
+            if re.fullmatch(r"([1-9]\d{0,4})?", times):
+                value, *others = map(float, found.values)
+                return cls(found.name, found.sign, value, int(times or 1), tuple(others))
+        raise ValueError("write METRIC >= VALUE for TIMES, as 'accuracy >= 0.9 for 3'")
 
     def holds(self, metrics: dict[str, float]) -> bool:
         """Tell whether one evaluation satisfies it; a metric that is not there does not."""
-        value = metrics.get(self.metric)
-        return value is not None and bool(_COMPARISONS[self.sign](value, self.value))
+        return holds(metrics.get(self.metric), self.sign, (self.value, *self.others))
 
 
 def _check_rule(text: str | None) -> str | None:

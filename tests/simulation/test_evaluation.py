@@ -217,3 +217,22 @@ def test_an_older_agents_reports_count_and_are_marked_as_approximate(make):
         run(fleet, 1)
     record = fleet.history.evaluations(synced)[synced[-2]]
     assert (record.is_complete, record.summary.answered, record.summary.approximate) == (True, 4, 1)
+
+
+def test_stop_when_keeps_its_count_over_restarts_until_it_has_ended_the_job(make):
+    fleet = make({"stop_when": "mse < 1e3 for 3", "evaluation_seconds": 20})
+
+    def run_until_rounds(num):
+        for _ in range(200):
+            if sum(row["version"] > 0 for row in fleet.history.metrics()) >= num:
+                break
+            run(fleet, 1)
+        return fleet.cloud.driver.evaluation.standing.outcome
+
+    run(fleet, 1, *fleet.processes)
+    outcomes = []
+    for num in (1, 2, 3, 4):
+        outcomes.append(bool(run_until_rounds(num)))
+        fleet.cloud.crash()
+        run(fleet, 1, fleet.cloud)
+    assert outcomes == [False, False, True, False]

@@ -5,11 +5,13 @@ model is bad in one region, or for one type of vehicle.
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from sqlalchemy import select
 
+from hetertrain.core.comparison import Comparison, split_ending
 from hetertrain.core.evaluation import Result, summarise
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.problems import conflict
@@ -18,7 +20,6 @@ from hetertrain_cloud.store.history import JobHistory
 
 VALUES_MAX = 50
 """A label with more values than that tells nodes apart, and no groups."""
-WORST_PATTERN = r"[A-Za-z]\w{0,63} (<=|>=) -?\d+(\.\d+)? by [A-Za-z0-9][A-Za-z0-9._/-]{0,63}"
 Groups = dict[str, dict[str, Any]]
 
 
@@ -60,13 +61,33 @@ def _group(results: list[Result]) -> dict[str, Any]:
     }
 
 
+def parse_worst(rule: str) -> tuple[Comparison, str]:
+    """Read ``METRIC >= NUMBER by LABEL``; return the comparison and the label's key.
+
+    Raises:
+        ValueError: it is not of this form.
+    """
+    compared, key = split_ending(rule, "by")
+    with suppress(ValueError):
+        if len(key.split()) == 1:
+            return Comparison.parse(compared).checked(numbers_only=True), key
+    raise ValueError("write METRIC >= NUMBER by LABEL, as 'r2 >= 0.8 by region'")
+
+
+def valid_worst(rule: str) -> str:
+    """Return a rule that ``parse_worst`` can read, as it is; for validated fields."""
+    parse_worst(rule)
+    return rule
+
+
 def check_worst(groups: Groups, rule: str) -> None:
     """Insist that the worst group is good enough, as ``r2 >= 0.8 by region``.
 
     Raises:
         ProblemError: 409, naming it; or a group has no value of the metric.
     """
-    metric, sign, limit, _, key = rule.split(" ")
+    compared, key = parse_worst(rule)
+    metric = compared.name
     found = {label: each for label, each in groups.items() if label.startswith(f"{key}=")}
     values = [
         (n, each["metrics"][metric]) for n, each in found.items() if metric in each["metrics"]
@@ -74,9 +95,9 @@ def check_worst(groups: Groups, rule: str) -> None:
     if not values:
         text = f"nodes have not measured {metric} by {key} for this version: choose another one"
         raise conflict("groups_unknown", text)
-    is_least = sign == ">="
-    label, value = (min if is_least else max)(values, key=lambda each: each[1])
-    if value < float(limit) if is_least else value > float(limit):
+    if failing := [each for each in values if not compared.holds(each[1])]:
+        worst = min if compared.sign.startswith(">") else max
+        label, value = worst(failing, key=lambda each: each[1])
         raise conflict("group_too_bad", f"{metric} is {value:.4g} where {label}: {rule}")
     if lacking := sorted(found.keys() - dict(values).keys()):
         text = f"no node has a value of {metric} where {', '.join(lacking)}, so {rule} is not shown"

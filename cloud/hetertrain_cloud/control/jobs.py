@@ -20,6 +20,7 @@ from typing import Any, Literal
 
 from sqlalchemy import ColumnElement, and_, case
 
+from hetertrain.core.eligibility import parse_rules
 from hetertrain.core.messages import ASSIGNED_MAX, JobOrder, WantedJob
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS
 from hetertrain.core.private import PRIVATE_NEED
@@ -31,7 +32,7 @@ from hetertrain_cloud.control.fleet import Census, Counts
 from hetertrain_cloud.control.job_specification import JobSpecification as JobSpecification
 from hetertrain_cloud.control.live import STATUS_SECONDS_MAX, LiveFleet
 from hetertrain_cloud.control.private_jobs import check_unchanged, completed
-from hetertrain_cloud.control.problems import conflict, many
+from hetertrain_cloud.control.problems import ProblemError, conflict, many
 from hetertrain_cloud.control.questions.rules import detach
 from hetertrain_cloud.control.shared import placement
 from hetertrain_cloud.control.tables import Job, Node, number_after
@@ -67,6 +68,22 @@ def presets() -> dict[str, dict[str, float | int | None]]:
     }
 
 
+def check_portable(specification: JobSpecification) -> None:
+    """Refuse rules that not all agents can read: those would train against them, or fail.
+
+    Raises:
+        ProblemError: 422, naming the condition.
+    """
+    for name in ("needs", "train_when", "send_when"):
+        rules = parse_rules(getattr(specification, name))
+        for each in (c for rule in rules for c in rule.conditions if not c.is_portable):
+            text = (
+                f"{name}: agents of 9600e20 and 2f97f46 cannot read {each.text!r}. In a job's "
+                "rules, a name has letters, digits, _ and . only, and no quotes"
+            )
+            raise ProblemError(422, "rule_unreadable", text)
+
+
 def create(change: Change, wanted: NewJob) -> Job:
     """Add a job, which does not run yet. One with the same name and options is returned as it is.
 
@@ -75,6 +92,7 @@ def create(change: Change, wanted: NewJob) -> Job:
     """
     if wanted.name == topics.NO_JOB:
         raise conflict("name_reserved", f"{wanted.name} stands for having no job: use another name")
+    check_portable(wanted.specification)
     specification = completed(change.transaction, wanted.name, wanted.specification)
     known = change.transaction.get(Job, wanted.name)
     if known is not None:
@@ -111,6 +129,7 @@ def reconfigure(change: Change, job: Job, specification: JobSpecification) -> No
     fixed = (specification.task, specification.initial_model)
     if fixed != (before["task"], before.get("initial_model")):
         raise conflict("task_fixed", "a job keeps its task: create another job for another task")
+    check_portable(specification)
     specification = completed(change.transaction, job.name, specification)
     check_unchanged(job, specification)
     with change.to(job, "job_changed"):

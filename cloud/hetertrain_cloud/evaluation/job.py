@@ -68,6 +68,7 @@ class JobEvaluation:
         if newest is not None and newest["rolled_back_to"] is not None:
             # Noted, because the version's row is deleted in time, and costly to search for.
             self.standing.judge_from(newest["version"])
+            self.standing.count_from(newest["version"])
         self.on_nodes: NodeEvaluation | None = None
         if options.evaluate_on_nodes:
             self.on_nodes = NodeEvaluation(cell, store, files, self.standing, options, elapsed)

@@ -15,6 +15,8 @@ from hetertrain_cloud.options import JobOptions, StopRule
 from hetertrain_cloud.store.evaluation_record import Record, Source
 from hetertrain_cloud.store.history import HEADLINE_NOTE, JUDGED_NOTE, add_evaluation, add_metrics
 
+HELD_NOTE = "stop rule held"
+
 
 class Standing:
     """Of one job; only evaluations from its ``source`` decide anything."""
@@ -31,6 +33,12 @@ class Standing:
         self._rule = None if options.stop_when is None else StopRule.parse(options.stop_when)
         self._held_before = self._held = 0
         """For how many evaluations in a row the rule held, before the newest and with it."""
+        self._counted_until = -1
+        """Evaluations up to this version do not change the count: they are in it, or outdated."""
+        text, version, held = json.loads(store.noted(HELD_NOTE) or "[null, -1, 0]")
+        if self._rule is not None and text == options.stop_when:
+            # A full count has ended the job before; whoever starts it again wants a new one.
+            self._counted_until, self._held = version, held if held < self._rule.times else 0
         self.headline: Headline | None = None
         self._name, direction = options.headline_metric, options.headline_direction
         if (noted := store.noted(HEADLINE_NOTE)) is not None:
@@ -52,6 +60,15 @@ class Standing:
         """Note that the versions before this one are no measure of whether the job diverges."""
         if version > int(self._store.noted(JUDGED_NOTE) or 0):
             self._store.note(JUDGED_NOTE, str(version))
+
+    def count_from(self, version: int) -> None:
+        """Begin the count of ``stop_when`` anew with a version that continues another model."""
+        if self._rule is not None and version > self._counted_until:
+            self._counted_until, self._held = version - 1, 0
+            self._note_held(version - 1)
+
+    def _note_held(self, version: int) -> None:
+        self._store.note(HELD_NOTE, json.dumps([self._options.stop_when, version, self._held]))
 
     def fix_headline(self, results: Collection[Result]) -> None:
         """Fix the headline for the job's life, unless that is done or cannot be yet."""
@@ -83,5 +100,8 @@ class Standing:
             self._version, self._held_before = version, self._held
         if version == self._version:
             self.metrics = metrics
+        if version == self._version > self._counted_until:
             holds = may_stop and rule is not None and rule.holds(metrics)
-            self._held = self._held_before + 1 if holds else 0
+            before, self._held = self._held, self._held_before + 1 if holds else 0
+            if self._held != before:
+                self._note_held(version)

@@ -42,7 +42,7 @@ from hetertrain.ota.packages import (
     unpack_archive,
 )
 from hetertrain.ota.packages import sign_release as signed_release
-from hetertrain.ota.release import Manifest
+from hetertrain.ota.release import Manifest, portable_watch
 from hetertrain.ota.task_process import INITIAL_MODEL, try_task
 from hetertrain.storage.files import write_whole
 from hetertrain.task.private import origin_of
@@ -305,6 +305,7 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
     if release["state"] == "failed":
         raise TaskError(f"{release['name']} cannot be exported: {release['reason']}")
     asked = {name: body[name] for name in ("job", "version", "watch", "reports")}
+    asked["watch"] = a.watch and portable_watch(a.watch)  # As the cloud writes it for vehicles.
     return _sign(client, release, keys, asked)
 
 

@@ -9,13 +9,13 @@ signal whose value is not known satisfies no condition.
 
 from __future__ import annotations
 
-import math
-import operator
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-Value = bool | float | str
+from hetertrain.core.comparison import Comparison, holds
+from hetertrain.core.comparison import Value as Value
+
 Signals = Mapping[str, Value]
 """What a vehicle knows, by name; ``time`` is in minutes since midnight."""
 
@@ -38,17 +38,8 @@ ORDINARY_SIGNALS = (
     "Vehicle.Powertrain.TractionBattery.Charging.IsChargingCableConnected",
 )
 
-_SIGNS = {
-    "==": operator.eq,
-    "!=": operator.ne,
-    ">=": operator.ge,
-    ">": operator.gt,
-    "<=": operator.le,
-    "<": operator.lt,
-}
-_CONDITION = re.compile(
-    r"(?P<signal>[A-Za-z][\w.]{0,127})\s*(?P<sign>==|!=|>=|<=|>|<|\sin\s)\s*(?P<value>\S[^<>=!]*)"
-)
+_OLDER_BEGINNING = re.compile(r"[A-Za-z][\w.]{0,127}(\s|[<>=!])")
+"""Agents of 9600e20 and 2f97f46 read only conditions that begin like this."""
 _WINDOW = re.compile(r"([01]\d|2[0-3]):([0-5]\d)-([01]\d|2[0-3]):([0-5]\d)")
 _OR, _IS = "; or ", ": it is "
 """What stands between conditions, and between one and what is the case, where they are shown."""
@@ -76,24 +67,19 @@ class Condition:
             ValueError: it is not of this form.
         """
         text = " ".join(text.split())
-        found = _CONDITION.fullmatch(text)
-        if found is None:
-            raise ValueError(f"condition {text!r} is malformed: {_HELP}")
-        signal, sign = found["signal"], found["sign"].strip()
-        values = tuple(_value(part.strip()) for part in found["value"].split(","))
-        if signal == TIME:
-            window = _WINDOW.fullmatch(found["value"].strip())
-            if window is None or sign != "in":
-                raise ValueError(f"condition {text!r}: write time in HH:MM-HH:MM")
-            hour, minute, to_hour, to_minute = map(int, window.groups())
-            values = (hour * 60.0 + minute, to_hour * 60.0 + to_minute)
-        elif signal == TORCH:
-            values = (version_number(found["value"]),)
-        elif sign != "in" and len(values) > 1:
-            raise ValueError(f"condition {text!r}: only 'in' takes several values")
-        elif sign in (">=", ">", "<=", "<") and not _is_number(values[0]):
-            raise ValueError(f"condition {text!r}: {sign} compares numbers")
-        return cls(text, signal, sign, values)
+        try:
+            found = Comparison.parse(text)
+        except ValueError:
+            raise ValueError(f"condition {text!r} is malformed: {_HELP}") from None
+        try:
+            return cls(text, found.name, found.sign, _values(found))
+        except ValueError as error:
+            raise ValueError(f"condition {text!r}: {error}") from None
+
+    @property
+    def is_portable(self) -> bool:
+        """Whether agents of every release can read it."""
+        return _OLDER_BEGINNING.match(self.text) is not None
 
     @property
     def is_ordinary(self) -> bool:
@@ -112,11 +98,7 @@ class Condition:
             # A window may go over midnight; one that ends where it starts is the whole day.
             length = (float(end) - float(start)) % DAY_MINUTES or DAY_MINUTES
             return (float(value) - float(start)) % DAY_MINUTES < length
-        if self.sign == "in":
-            return any(_is_same_kind(value, other) and value == other for other in self.values)
-        if not _is_same_kind(value, self.values[0]):
-            return False
-        return bool(_SIGNS[self.sign](value, self.values[0]))
+        return holds(value, self.sign, self.values)
 
     def shown(self, signals: Signals) -> str:
         """Say what it asks for, and what is the case."""
@@ -222,28 +204,17 @@ def names_in(rules: Sequence[Rule]) -> frozenset[str]:
     return frozenset(c.signal for rule in rules for c in rule.conditions)
 
 
-def _value(text: str) -> Value:
-    if text in ("true", "false"):
-        return text == "true"
-    try:
-        number = float(text)
-    except ValueError:
-        return text
-    return number if math.isfinite(number) else text
+def _values(found: Comparison) -> tuple[Value, ...]:
+    if found.name == TIME:
+        window = _WINDOW.fullmatch(found.operand)
+        if window is None or found.sign != "in":
+            raise ValueError("write time in HH:MM-HH:MM")
+        hour, minute, to_hour, to_minute = map(int, window.groups())
+        return hour * 60.0 + minute, to_hour * 60.0 + to_minute
+    return (version_number(found.operand),) if found.name == TORCH else found.checked().values
 
 
 def _shown(value: Value) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     return f"{value:g}" if isinstance(value, float | int) else str(value)[:64]
-
-
-def _is_number(value: Value) -> bool:
-    return isinstance(value, float | int) and not isinstance(value, bool)
-
-
-def _is_same_kind(value: Value, other: Value) -> bool:
-    """A truth is not 1, and text is no number: what is of another kind satisfies nothing."""
-    return _is_number(value) == _is_number(other) and isinstance(value, bool) == isinstance(
-        other, bool
-    )

@@ -7,36 +7,33 @@ mean under the release before. ``error <= 0.2 for 1d`` compares with a number.
 
 from __future__ import annotations
 
-import operator
 import re
-from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
-from math import sqrt
+from functools import partial
+from math import inf, sqrt
 from typing import Annotated
 
+import numpy as np
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
+from hetertrain.core.comparison import ORDERS, Comparison, holds, split_ending
 from hetertrain.core.messages import NAME_PATTERN, Metrics, Name, ShortText
 
 MANIFEST_BYTES_MAX = 8192
 """Of a manifest as JSON: it goes to vehicles in a retained message."""
 FILES_MAX = 32
+WATCH_CHARACTERS_MAX = 128
 SURE_ERRORS = 4.0
 """A mean that is worse by so many of its standard errors is worse before the time is over."""
 SILENT, FAILED, RECALLED = "no reports lately: ", "failed: ", "the control plane took it back"
 """Protocol: how ``ReleaseState.why`` begins, or for the last one ends. Older gateways would drop a
 field of its own."""
-_RULE = re.compile(
-    r"(?P<metric>[A-Za-z]\w{0,63})\s*(?P<sign><=|>=|<|>)\s*"
-    r"(?:(?P<factor>\d+(?:\.\d+)?)\s*\*\s*)?(?P<limit>current|-?\d+(?:\.\d+)?(?:e-?\d+)?)"
-    r"\s+for\s+(?P<time>\d+(?:\.\d+)?)\s*(?P<unit>[smhd])"
+_OLDER_RULE = re.compile(
+    r"[A-Za-z]\w{0,63}\s*(<=|>=|<|>)\s*(\d+(\.\d+)?\s*\*\s*)?(current|-?\d+(\.\d+)?(e-?\d+)?)"
+    r"\s+for\s+\d+(\.\d+)?\s*[smhd]"
 )
-_SIGNS: dict[str, Callable[[float, float], bool]] = {
-    "<=": operator.le,
-    "<": operator.lt,
-    ">=": operator.ge,
-    ">": operator.gt,
-}
+"""Agents of 9600e20 and 2f97f46 refuse a release whose rule is written in any other way."""
 _SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 
 
@@ -89,12 +86,18 @@ class WatchRule:
         Raises:
             ValueError: it is malformed.
         """
-        found = _RULE.fullmatch(" ".join(text.split()))
-        if found is None:
-            raise ValueError(f"rule {text!r}: write it as 'error <= 1.05 * current for 2h'")
-        limit = None if found["limit"] == "current" else float(found["limit"])
-        seconds = float(found["time"]) * _SECONDS[found["unit"]]
-        return cls(found["metric"], found["sign"], float(found["factor"] or 1), limit, seconds)
+        compared, time = split_ending(text, "for")
+        with suppress(ValueError, KeyError):
+            found = Comparison.parse(compared)
+            times, star, limit = (part.strip() for part in found.operand.rpartition("*"))
+            factor = _number(times) if star else 1.0
+            seconds = _number(time[:-1]) * _SECONDS[time[-1]]
+            if found.sign in ORDERS and 0 <= factor < inf and 0 <= seconds < inf:
+                number = None if limit == "current" else _number(limit)
+                return cls(found.name, found.sign, factor, number, seconds)
+        raise ValueError(
+            f"rule {text!r}: write it as 'error <= 1.05 * current for 2h', with <, <=, > or >="
+        )
 
     def judge(self, here: Mean, before: Mean, seconds: float, reports_min: int) -> Judgement:
         """Judge a release by what was reported in its first ``seconds``, and under the one before.
@@ -114,7 +117,35 @@ class WatchRule:
         return Judgement(False if is_sure else None, text)
 
     def _holds(self, value: float, limit: float) -> bool:
-        return _SIGNS[self.sign](value, limit)
+        return holds(value, self.sign, (limit,))
+
+
+def _number(text: str) -> float:
+    if not any(map(str.isdigit, text)):  # As nan and inf.
+        raise ValueError(f"{text!r} is no number")
+    return float(text.strip())
+
+
+def is_portable_watch(text: str) -> bool:
+    """Tell whether agents of every release can read a rule, or there is none."""
+    return not text or _OLDER_RULE.fullmatch(text.strip()) is not None
+
+
+def portable_watch(text: str) -> str:
+    """Return a rule as agents of every release can read it. One that they can, or whose metric
+    they cannot name, is returned as it is.
+
+    Raises:
+        ValueError: it is malformed.
+    """
+    if is_portable_watch(check_watch(text)):
+        return text
+    rule, plain = WatchRule.parse(text), partial(np.format_float_positional, trim="-")
+    factor = "" if rule.factor == 1 else f"{plain(rule.factor)} * "
+    limit = "current" if rule.limit is None else repr(rule.limit).replace("e+", "e")
+    time = split_ending(text, "for")[1]
+    written = f"{rule.metric} {rule.sign} {factor}{limit} for {plain(_number(time[:-1]))}{time[-1]}"
+    return written if is_portable_watch(written) and len(written) <= WATCH_CHARACTERS_MAX else text
 
 
 def check_watch(text: str) -> str:

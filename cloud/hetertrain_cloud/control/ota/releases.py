@@ -23,11 +23,11 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.frames import pack
 from hetertrain.ota.messages import Release as SignedRelease
-from hetertrain.ota.release import check_watch
+from hetertrain.ota.release import WATCH_CHARACTERS_MAX, is_portable_watch, portable_watch
 from hetertrain.ota.rollout import OFFERED, UNDISCLOSED, Fleet, Rollout, Step, fill_stage, step
 from hetertrain_cloud.control.audit import Change
-from hetertrain_cloud.control.fields import Body, Labels, Name, like
-from hetertrain_cloud.control.groups import WORST_PATTERN
+from hetertrain_cloud.control.fields import Body, Labels, Name
+from hetertrain_cloud.control.groups import valid_worst
 from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.problems import conflict, many
 from hetertrain_cloud.control.tables import Json, Node, Release, ReleaseVerdict
@@ -36,6 +36,10 @@ LATER_SHARES = (0.25, 1.0)
 UNDER_WAY = ("exporting", "unsigned", "waiting_for_approval", "rolling_out")
 IS_VEHICLE = (Node.state == "active") & (Node.role == "vehicle")
 UNWATCHED = "it has no --watch rule, so nothing will roll it back automatically"
+UNREADABLE = (
+    "agents of 9600e20 and 2f97f46 cannot read the metric's name in its --watch rule, so they "
+    "refuse the release and give no verdict: upgrade them, or use a name of letters, digits and _"
+)
 
 
 class NewRelease(Body):
@@ -49,7 +53,9 @@ class NewRelease(Body):
     share: float = Of(
         1.0, gt=0, le=1, description="of these vehicles, to begin with; then a quarter, then all"
     )
-    watch: Annotated[str, StringConstraints(max_length=128), AfterValidator(check_watch)] = Of(
+    watch: Annotated[
+        str, StringConstraints(max_length=WATCH_CHARACTERS_MAX), AfterValidator(portable_watch)
+    ] = Of(
         "",
         description="the rule by which each vehicle keeps it; empty: none",
         examples=["error <= 1.05 * current for 2h"],
@@ -58,10 +64,12 @@ class NewRelease(Body):
     vehicles: int = Of(
         1, ge=1, le=1_000_000, description="a stage has no fewer, and waits for so many of them"
     )
-    worst: Annotated[str, like(WORST_PATTERN, "METRIC >= NUMBER by LABEL")] | None = Of(
-        None,
-        description="what the version must have measured in the worst group of nodes",
-        examples=["r2 >= 0.8 by region"],
+    worst: Annotated[str, StringConstraints(max_length=256), AfterValidator(valid_worst)] | None = (
+        Of(
+            None,
+            description="what the version must have measured in the worst group of nodes",
+            examples=["r2 >= 0.8 by region"],
+        )
     )
     without_metrics: bool = Of(
         False,
@@ -230,6 +238,7 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
     """Say where a release is less protected than its creator may think."""
     found = [UNWATCHED] if not release.watch and release.state in (*UNDER_WAY, *OFFERED) else []
     if release.state in UNDER_WAY:
+        found += [] if is_portable_watch(release.watch) else [UNREADABLE]
         fits = rollout_of(release).fits
         nodes = {node for node, labels in active_vehicles(transaction).items() if fits(labels)}
         if not (num := len(nodes)):
