@@ -172,6 +172,17 @@ def test_a_release_waits_for_the_evaluation_and_has_its_metric(fleet, monkeypatc
     assert release["origin"]["privacy"]["epsilon"] == pytest.approx(100, 1e-4)
 
 
+def test_three_vehicles_give_a_release_with_a_metric_that_is_called_swamped(fleet):
+    fleet.train({"epsilon": 4, "batch_min": 3}, eligible_labels={"region": "south"})
+    fleet.run()
+    origin = fleet.release().json()["origin"]
+    assert 0 <= origin["metrics"]["mae"] <= 4
+    assert fleet.questions()[0]["answered"] == 3
+    # Once in some hundred runs, the noise happens to look like an exact result.
+    is_swamped = origin["evaluation"]["figures"]["mae"]["private"]["mean"]["is_swamped"]
+    assert ("noise swamps mae" in origin["caveat"]) == is_swamped
+
+
 def test_a_job_without_epsilon_is_evaluated_without_noise(fleet):
     fleet.train({})
     fleet.values = lambda node, _: None if node < "car-2" else 1.0

@@ -1,8 +1,10 @@
 """A vehicle's part in a private evaluation: what it agrees to, fetches, runs and shows."""
 
 import json
+import queue
 import subprocess
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -21,7 +23,10 @@ from hetertrain.storage.ledger import MemoryLedger
 from hetertrain.wire.questions import EVALUATION_REPEAT_SECONDS, Question, Reply
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.statistics import answering, measuring
+from hetertrain_vehicle.statistics.evaluations import Run
+from hetertrain_vehicle.statistics.questions import Answered, AnsweringProcess
 from tests.evaluating import Evaluator
+from tests.integration.waiting import WAIT_SECONDS, wait_until
 
 needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel cannot hold a sandbox")
 TASK = """
@@ -226,6 +231,21 @@ def test_an_answer_takes_its_time_whatever_the_task_does(
         assert answering.measure_apart(*arguments) == value
     assert clock.now == (7 if is_interrupted else 30)
     assert started[0].wait(60) is not None
+
+
+@pytest.mark.slow
+def test_an_interrupt_ends_the_tasks_process_and_gives_no_answer(cloud):
+    vehicle, ended, mark = cloud.vehicle(), queue.Queue(), cloud.directory / "pid"
+    program = f"import os, time; open({str(mark)!r}, 'w').write(str(os.getpid())); time.sleep(600)"
+    question = unpack_as(Question, cloud.question(seconds=540))
+    process = AnsweringProcess(vehicle.settings, ended.put)
+    process.start(Run(question, (sys.executable, "-c", program), 540))
+    try:
+        wait_until(lambda: mark.exists() and mark.read_text(), "the task's start")
+    finally:
+        process.interrupt()
+    assert (ended.get(timeout=WAIT_SECONDS), spent(vehicle)) == (Answered(b""), 0)
+    wait_until(lambda: not Path("/proc", mark.read_text()).exists(), "the task's end")
 
 
 def version_file(cloud, frozen_bias=0.5):

@@ -212,7 +212,7 @@ class VehicleSettings(BrokerSettings):
     statistics_files: tuple[Annotated[str, AfterValidator(_check_listed)], ...] = Field(
         (),
         description="files of the data folder that fleet statistics may ask about, as shell "
-        "patterns, whose * and ? do not match /; none: every question is refused",
+        "patterns, whose * and ? do not match /; none: all such questions are refused",
     )
     statistics_seconds: float = Field(
         20.0,

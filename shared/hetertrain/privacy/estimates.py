@@ -121,7 +121,7 @@ def estimate_metric(
     count, first = map(float, total)
     margin = Z * noise_deviation + answers * CLIP / LEVELS
     mean = _within(_ratio(first, count, margin), -1.0, 1.0)
-    if mean[0] is None and count + margin >= answers:
+    if mean[0] is None and max(count, 0.0) + margin >= answers:
         # A fleet so small that the noise hides whether none or all had a value: assume all.
         mean = min(max(first / answers, -1.0), 1.0), -1.0, 1.0
     half = (metric.high - metric.low) / 2

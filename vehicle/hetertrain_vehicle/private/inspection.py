@@ -43,6 +43,7 @@ def rows_of(described: dict[str, Any]) -> dict[str, str]:
     rows = {
         "each report": "its number, the plan, the version that it trained on, the clipped and "
         "masked delta, and the mask's seed, encrypted to the key holder",
+        "each evaluation": "one clamped metric and whether it has a value, both masked",
         "the heartbeat": ", ".join(described["heartbeat"]),
         "withheld from it": ", ".join(described["withheld"]),
         "releases": "state, metrics and verdict, which no budget counts"

@@ -28,7 +28,7 @@ def describe(settings: VehicleSettings) -> dict[str, Any]:
     names = sorted(set(patterns)) + sorted(files - set(patterns))
     return {
         "statistics_files": list(patterns),
-        "answer": CONTENT if patterns else "none: every question is refused",
+        "answer": CONTENT if patterns else "none: questions about tables are refused",
         "files": [_file(settings, name) for name in islice(names, FILES_SHOWN)],
         "more_files": max(0, len(names) - FILES_SHOWN),
     }

@@ -47,6 +47,7 @@ VEHICLE_TONES: dict[str, Tone] = {
     "ready": "busy",
     "waiting": "warning",
     "in_use": "good",
+    "undisclosed": "quiet",
     "damaged": "bad",
     "replaced": "quiet",
     "taken_back": "bad",
