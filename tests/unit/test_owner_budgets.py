@@ -126,9 +126,10 @@ def test_a_budget_and_plans_without_noise_exclude_each_other():
 
 
 @pytest.mark.parametrize("owner", [{}, PIN])
-def test_what_a_task_writes_never_pauses_a_pinned_vehicle(tmp_path, owner):
+@pytest.mark.parametrize("file", ["scratch/cache", "jobs/a/personal.npz", "releases/a/0/model"])
+def test_what_depends_on_the_data_never_pauses_a_pinned_vehicle(tmp_path, owner, file):
     settings = VehicleSettings(node="a", state_directory=tmp_path, disk_mib=1, **owner)
-    (settings.directory / "scratch").mkdir(parents=True)
-    (settings.directory / "scratch" / "cache").write_bytes(bytes(2 << 20))
+    (settings.directory / file).parent.mkdir(parents=True)
+    (settings.directory / file).write_bytes(bytes(2 << 20))
     ledger = Ledger(settings.directory, settings.limits, silent_logger())
     assert bool(ledger.train_refusal(0.0, datetime(2027, 3, 1))) == (not owner)

@@ -45,6 +45,7 @@ from hetertrain.wire.uplink import Heard, Uplink
 from hetertrain_vehicle.evaluation import Evaluations
 from hetertrain_vehicle.interface import NO_JOB, Driver, TrainerPort
 from hetertrain_vehicle.participation import Participation
+from hetertrain_vehicle.rules.permission import Circumstances  # noqa: F401  # released here
 from hetertrain_vehicle.saved_progress import SavedProgress
 
 FAILURE_CHARACTERS_MAX, FAILURE_END_CHARACTERS = 200, 40

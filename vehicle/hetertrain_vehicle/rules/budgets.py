@@ -29,7 +29,10 @@ LINK_TYPES = ("ethernet", "wifi", "cellular", "other", "none", ANY)
 DISK_SECONDS = 10.0
 UNSAVED_SHARE = 0.002
 """This share of a budget is saved at once, so that short trips that end in a power cut count."""
-_DATA, _SCRATCH, _EVALUATION = "data", "scratch", "evaluation"
+_NEVER_COUNTED = ("data", "evaluation")
+_OF_THE_DATA = ("scratch", "releases", "starts", "personal.npz")
+"""Folders and files whose sizes depend on the data: the task's, the trainer's, and the releases
+that verdicts have kept."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +46,7 @@ class Limits:
     reserve_share: float = RESERVE_SHARE
     """Of each monthly budget: training leaves it to releases and rollbacks."""
     counts_scratch: bool = True
-    """Whether ``disk_mib`` covers what a task writes, whose size depends on the data."""
+    """Whether ``disk_mib`` covers scratch, and all else whose size depends on the data."""
 
 
 class Ledger:
@@ -165,9 +168,8 @@ class Ledger:
     def _measure_disk(self, now: float) -> None:
         if now >= self._disk_at + DISK_SECONDS:
             self._disk_at = now
-            skipped = (_DATA,) if self._limits.counts_scratch else (_DATA, _SCRATCH)
-            # What a private evaluation writes is gone with its answer, and must never show.
-            self._disk_mib = _state_bytes(self._directory, (*skipped, _EVALUATION)) / (1 << 20)
+            skipped = _NEVER_COUNTED + (() if self._limits.counts_scratch else _OF_THE_DATA)
+            self._disk_mib = _state_bytes(self._directory, skipped) / (1 << 20)
 
     @property
     def month_bytes(self) -> int:
@@ -209,7 +211,7 @@ def _links(kind: str) -> str:
 
 
 def _state_bytes(directory: Path, skipped: tuple[str, ...]) -> int:
-    """Count the bytes of a node's state, without the ``skipped`` folders. Of a database what it
+    """Count the bytes of a node's state, without ``skipped`` entries. Of a database what it
     holds counts, and not what its file and log keep free for the next update: else one large update
     would stop training for good.
     """
@@ -218,7 +220,7 @@ def _state_bytes(directory: Path, skipped: tuple[str, ...]) -> int:
         if Path(root) == directory:
             folders[:] = [name for name in folders if name not in skipped]
         for name in files:
-            if not name.endswith((".db-wal", ".db-shm")):
+            if name not in skipped and not name.endswith((".db-wal", ".db-shm")):
                 total += _held_bytes(Path(root) / name)
     return total
 
