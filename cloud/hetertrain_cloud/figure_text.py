@@ -49,7 +49,10 @@ def basis(evaluation: Evaluation, name: str) -> str:
     """Say whose data, and how much of it, a metric rests on."""
     if evaluation is None or name not in evaluation["figures"]:
         return NOT_RECORDED
-    text: str = evaluation["figures"][name]["basis"]
+    figure = evaluation["figures"][name]
+    text: str = figure["basis"]
+    if node := figure.get("dominant"):
+        text += f"; {node} dominates: {number(figure['mean_without'])} without it"
     return text if evaluation["is_complete"] else f"{text}, provisional"
 
 

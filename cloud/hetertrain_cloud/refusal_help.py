@@ -33,6 +33,11 @@ EXPLANATIONS: dict[str, Explanation] = {
         "Nothing: the node takes the present model and goes on from there.",
         is_usual=True,
     ),
+    "left_out": Explanation(
+        "The work is of a vehicle that is excluded or suspended, or has left the job.",
+        "Nothing. A gateway sends the other vehicles' work again; upgrade it if this is frequent.",
+        is_usual=True,
+    ),
     "counts": Explanation(
         "The update names no examples or no steps, or implausibly many.",
         "Look at the number of examples that the node's task or training loop gives.",

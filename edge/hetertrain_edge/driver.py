@@ -27,6 +27,7 @@ from typing import Literal
 from hetertrain.core.aggregation.gate import Gate, quarantine
 from hetertrain.core.aggregation.update import Model, Partial
 from hetertrain.core.events import Tick, Waiting
+from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.frames import pack
 from hetertrain.core.gateway import Batch, Event, Gateway, Ready, Rhythm
 from hetertrain.core.messages import (
@@ -144,7 +145,7 @@ class GatewayDriver:
         self._started_at = self._down_since = now
         self._writer = writer
         if (noted := self.store.noted(INVITATION_NOTE)) is not None:
-            self.cell.downlink.turns.follow(Invitation(**json.loads(noted)), now)
+            self._follow(Invitation(**json.loads(noted)), now)
         machine = self._recollect(now)
         model = None if machine is None else self._versions.recover(machine, now)
         if model is not None:
@@ -376,10 +377,15 @@ class GatewayDriver:
 
     def _take_invitation(self, invitation: Invitation, now: float) -> None:
         """Schedule the cell by it, also after a restart without the cloud."""
-        self.cell.downlink.turns.follow(invitation, now)
+        self._follow(invitation, now)
         self.cell.tick(now)
         if not self._stores.failure:
             self.store.note(INVITATION_NOTE, json.dumps(asdict(invitation)), can_wait=True)
+
+    def _follow(self, invitation: Invitation, now: float) -> None:
+        downlink = self.cell.downlink
+        downlink.turns.follow(invitation, now)
+        downlink.leave_out(Exclusions(excluded=frozenset(invitation.left_out)), now)
 
     def _relay_order(self) -> None:
         """Pass the newest order on; a cell's broker that started again has forgotten it."""
@@ -417,6 +423,7 @@ class GatewayDriver:
         if self.machine is None or self._stores.failure:
             self._machine_wakes_at = now + 1.0
             return  # There is no version yet to work on, or nothing to write it down.
+        self.machine.left_out = self.cell.downlink.turns.left_out
         self._apply(self.machine.handle(event, now), self.machine, now)
 
     def _apply(self, ready: Ready, machine: Gateway, now: float) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import sqlite3
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -23,6 +23,7 @@ from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.aggregator import Aggregator, Event, NewVersion
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.events import SkipRecord, SyncOrdered, Tick, Waiting
+from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, Bundle, Content, NodeState, PartialSums
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
@@ -230,6 +231,13 @@ class JobDriver:
         """
         self.cell.take(event, now)
 
+    def leave_out(self, exclusions: Exclusions, now: float) -> None:
+        """Go on without the nodes that the control plane names; suspensions stay as they are."""
+        suspended = self.cell.downlink.turns.exclusions.suspended
+        self.cell.leave_out(replace(exclusions, suspended=suspended), now)
+        if self.evaluation is not None:
+            self.evaluation.wake()
+
     def written(self, done: Done, now: float) -> None:
         """Learn from the writer that the disk has something, and say what waited for it.
 
@@ -358,6 +366,7 @@ class JobDriver:
             self._machine_wakes_at = inf
             return
         if isinstance(event, Content):
+            self.machine.left_out = self.cell.downlink.turns.left_out
             self._adapt_weights()
         accepted_into = self.machine.checkpoint.version
         ready = self.machine.handle(event, now)
@@ -368,6 +377,8 @@ class JobDriver:
             self.cell.send_receipts((ready.receipt,), now)
         if ready.verdict is not None:
             verdict = ready.verdict
+            if verdict.known:
+                self.cell.downlink.turns.tell_gateways((node for node, _ in verdict.known), now)
             self.store.then(lambda now: self.cell.answer(verdict, now), now)
         for refused in ready.refused:
             self.cell.note(refused)

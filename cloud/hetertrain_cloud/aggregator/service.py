@@ -40,6 +40,7 @@ from hetertrain_cloud.evaluation.evaluator import Evaluated
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
 from hetertrain_cloud.options import JobOptions, TaskReference
 from hetertrain_cloud.store.checkpoints import CheckpointStore
+from hetertrain_cloud.store.exclusions_file import ExclusionsReader
 
 if TYPE_CHECKING:
     from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
@@ -281,6 +282,18 @@ class AggregatorService:
         if self._fence is not None:
             self._fence.attach(self._driver.store, self._newest)
         self._driver.start(time.monotonic(), WriterThreads(self._mailbox.put))
+        self._exclusions = ExclusionsReader(self._settings.directory)
+        self._poll_exclusions(time.monotonic())
+
+    def _poll_exclusions(self, now: float) -> None:
+        """Apply what the supervisor has written since; a damaged file changes nothing."""
+        try:
+            found = self._exclusions.poll()
+        except StoreError as error:
+            self._log.error("exclusions_unreadable", error=str(error))
+            return
+        if found is not None:
+            self._driver.leave_out(found, now)
 
     def _newest(self) -> tuple[str, int]:
         run_id, checkpoint = self._driver.newest
@@ -359,6 +372,7 @@ class AggregatorService:
         if self._mailbox.is_empty or now >= self._driver.wakes_at:
             self._driver.tick(now)
         if now >= self._status_at:
+            self._poll_exclusions(now)
             self._publish_status(now)
         return not self._is_complete()
 

@@ -28,6 +28,8 @@ def read_groups(database: Database, history: JobHistory, job: str, version: int)
     nodes take part and have not answered is there too, without metrics.
     """
     results = {result.node: result for result in history.results(version)}
+    record = history.evaluations([version], "nodes").get(version)
+    left_out = set(() if record is None else record.left_out)
     with database.read() as transaction:
         if not results:
             mine = (VersionGroups.job == job) & (VersionGroups.version == version)
@@ -37,6 +39,8 @@ def read_groups(database: Database, history: JobHistory, job: str, version: int)
     roster, is_own = history.roster(), bool(summarise(results.values()).differing)
     by_label: defaultdict[str, dict[str, list[Result]]] = defaultdict(dict)
     for name, labels, state in nodes:
+        if name in left_out:
+            continue
         result = results.get(name)
         if result is not None and result.differing and not is_own:
             result = replace(result, metrics={})  # As in the fleet's figure.

@@ -18,6 +18,7 @@ from functools import partial
 
 from hetertrain.core.aggregation.update import Contribution
 from hetertrain.core.evaluation import NAMED_MAX, Result
+from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import GATEWAY_ROLE, STANDBY
 from hetertrain.core.outliers import with_agreement
 from hetertrain.link.cell import Cell
@@ -83,6 +84,7 @@ class NodeEvaluation:
         self._noted_suspects = read_suspects(store.noted(SUSPECTS_NOTE))
         suspects = dict(self._noted_suspects) if options.compares_nodes else {}
         self.watch = Watch(options.outliers == "suspend", suspects)
+        self._followed = Exclusions()
         self._recover()
         entries = self.rounds.entries
         self._stops_after = max((v for v in entries if entries[v].is_complete), default=0)
@@ -180,6 +182,7 @@ class NodeEvaluation:
     def tick(self, now: float) -> None:
         """Complete the round, record what has changed, and open the next round if it is due."""
         rounds = self.rounds
+        self._follow_exclusions(now)
         for state in self._cell.downlink.nodes.values():
             if (state.active or state.doing == STANDBY) and state.role != GATEWAY_ROLE:
                 if state.plan is None:
@@ -188,12 +191,22 @@ class NodeEvaluation:
                     self._enlist(state.node, now)
         if rounds.is_open and len(rounds.answered()) >= self._needed(now) and not self._awaits(now):
             for entry in rounds.on_offer:
-                entry.is_complete = bool(entry.results)
+                entry.is_complete = bool(rounds.counted(entry, entry.results))
                 self._changed.add(entry.candidate.version)
             self._save()
         if self._changed:
             self._record(now)
         self._go_on(now)
+
+    def _follow_exclusions(self, now: float) -> None:
+        """Have the cell leave out the suspended nodes, and count without all that it leaves out."""
+        turns, suspended = self._cell.downlink.turns, frozenset(self.watch.suspended)
+        if suspended != turns.exclusions.suspended:
+            self._cell.leave_out(replace(turns.exclusions, suspended=suspended), now)
+        if turns.exclusions is not self._followed:
+            self._followed, rounds = turns.exclusions, self.rounds
+            rounds.left_out, rounds.distrusted = turns.left_out, turns.exclusions.distrusted()
+            self._changed |= rounds.entries.keys()
 
     def _go_on(self, now: float) -> None:
         if self._is_last:
@@ -215,7 +228,8 @@ class NodeEvaluation:
         """Tell whether a node that is online may still answer in time."""
         downlink, age = self._cell.downlink, self.rounds.age(self._elapsed(now))
         num_bytes = PATIENCE_AIRTIMES * 4 * self._files.description.layout.size
-        tiers = {downlink.tiers[downlink.nodes[node].tier] for node in self._server.awaited()}
+        awaited = set(self._server.awaited()) - self.rounds.left_out
+        tiers = {downlink.tiers[downlink.nodes[node].tier] for node in awaited}
         if any(age < PATIENCE_SECONDS + tier.seconds_for(num_bytes) for tier in tiers):
             return True
         if not self.has_older_agents(now) or age >= OLDER_PATIENCE_SECONDS:
@@ -235,7 +249,8 @@ class NodeEvaluation:
             if not (self.has_older_agents(now) and is_missed) or self._awaits(now):
                 return False
             results = rounds.on_offer[0].results
-            return not results or self._needed(now) > len(rounds.roster.keys() | results.keys())
+            able = (rounds.roster.keys() | results.keys()) - rounds.left_out
+            return not results or self._needed(now) > len(able)
         if self._has_only_older_agents(now) and not self._options.evaluation_seconds:
             return True  # Their reports cost no download.
         least = min(self._sync_seconds or SPACING_SECONDS_MIN, SPACING_SECONDS_MIN)
@@ -270,6 +285,7 @@ class NodeEvaluation:
 
     def _begin(self, candidate: Candidate, digest: str, now: float) -> None:
         rounds, elapsed = self.rounds, self._elapsed(now)
+        self._follow_exclusions(now)
         before = {entry.candidate.version: entry for entry in rounds.on_offer}
         rounds.begin(candidate, digest, self._standing.headline, elapsed)
         for entry in before.values():
@@ -308,8 +324,9 @@ class NodeEvaluation:
 
     def _record(self, now: float) -> None:
         rounds, standing = self.rounds, self._standing
+        self._compare_nodes(self._changed & rounds.entries.keys(), now)
+        self._follow_exclusions(now)
         changed, self._changed = self._changed & rounds.entries.keys(), set()
-        self._compare_nodes(changed, now)
         for version in sorted(changed):
             self._record_entry(rounds.entries[version], now)
         best = rounds.winner(standing.headline)
@@ -325,7 +342,7 @@ class NodeEvaluation:
         watch, headline = self.watch, self._standing.headline
         if headline is not None and self._options.compares_nodes:
             entries = [self.rounds.entries[version] for version in versions]
-            watch.judge(entries, headline, self._elapsed(now), ())
+            watch.judge(entries, headline, self._elapsed(now), self._followed.included)
         if watch.suspects != self._noted_suspects:
             self._noted_suspects = dict(watch.suspects)
             self._store.note(SUSPECTS_NOTE, write_suspects(watch.suspects))
@@ -338,20 +355,22 @@ class NodeEvaluation:
         rounds, standing, version = self.rounds, self._standing, entry.candidate.version
         if entry.inherited and not entry.results:
             return
+        results = rounds.counted(entry, entry.results)
         if entry.is_complete and standing.source == "nodes":
-            standing.fix_headline(entry.results.values())
+            standing.fix_headline(results.values())
         absent = rounds.absent(entry.results, self._elapsed(now))
         record = Record(
             version=version,
             source="nodes",
             digest=entry.digest,
-            summary=standing.summarise(entry.results.values()),
+            summary=standing.summarise(results.values()),
             is_complete=entry.is_complete,
             is_open=version in (rounds.challenger, rounds.incumbent),
             needed=self._needed(now),
             num_absent=len(absent),
             absent=tuple(absent[:NAMED_MAX]),
+            left_out=tuple(sorted(entry.results.keys() - results.keys())),
         )
-        num_failed = sum(bool(result.failure) for result in entry.results.values())
-        is_sound = 2 * num_failed < len(entry.results)
+        num_failed = sum(bool(result.failure) for result in results.values())
+        is_sound = 2 * num_failed < len(results)
         standing.record(record, may_stop=is_sound and version > self._stops_after)

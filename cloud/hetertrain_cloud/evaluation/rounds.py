@@ -13,7 +13,7 @@ seconds: they stand still while it is stopped.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
 from hetertrain.core.evaluation import Headline, Result, is_better
@@ -60,6 +60,10 @@ class Rounds:
     incumbent: int | None = None
     roster: dict[str, float] = field(default_factory=dict)
     """When each node last took part."""
+    left_out: frozenset[str] = frozenset()
+    """Nodes whose results are kept, and count for nothing."""
+    distrusted: frozenset[str] = frozenset()
+    """Those of them that are left out because of their data."""
 
     @property
     def on_offer(self) -> list[Entry]:
@@ -105,11 +109,20 @@ class Rounds:
         entry.results[result.node] = result
         return True
 
+    def counted(self, entry: Entry, results: Mapping[str, Result]) -> dict[str, Result]:
+        """Return those of an entry's results that count. A complete evaluation stands if all of
+        its nodes have left since: else a fleet's replacement would undo the best version.
+        """
+        found = {node: each for node, each in results.items() if node not in self.left_out}
+        if found or not entry.is_complete:
+            return found
+        return {node: each for node, each in results.items() if node not in self.distrusted}
+
     def answered(self) -> set[str]:
         """Name the nodes that have answered all of the round, as far as their agents can."""
         if self.challenger is None:
             return set()
-        first, *others = (entry.current() for entry in self.on_offer)
+        first, *others = (self.counted(entry, entry.current()) for entry in self.on_offer)
         return {
             node
             for node, result in first.items()
@@ -119,7 +132,7 @@ class Rounds:
     def absent(self, answered: Collection[str], now: float) -> list[str]:
         """Name the nodes of the roster that are not among those."""
         recent = (node for node, at in self.roster.items() if now - at <= ROSTER_SECONDS)
-        return sorted(node for node in recent if node not in answered)
+        return sorted(node for node in recent if node not in answered and node not in self.left_out)
 
     def needed(self, now: float) -> int:
         """Return how many answers are enough by default."""
@@ -134,6 +147,9 @@ class Rounds:
         known: dict[str, Result] = {}
         for best in others:
             inherited = {"": Result(node="", metrics=best.inherited)}
-            known = best.current() or best.results or inherited
-        wins = is_better(headline, first.current(), known)
+            known = (
+                self.counted(best, best.current()) or self.counted(best, best.results) or inherited
+            )
+        results = self.counted(first, first.current())
+        wins = is_better(headline, results, known, is_untrained=self.incumbent == 0)
         return self.challenger if wins else self.incumbent

@@ -8,7 +8,7 @@ import json
 from collections.abc import Collection
 from dataclasses import asdict
 
-from hetertrain.core.evaluation import Headline, Result, Summary, choose_headline, summarise
+from hetertrain.core.evaluation import Figure, Headline, Result, Summary, choose_headline, summarise
 from hetertrain.logging import Logger
 from hetertrain.storage.store import Store
 from hetertrain_cloud.options import JobOptions, StopRule
@@ -29,6 +29,7 @@ class Standing:
         self.source = source
         self.metrics: dict[str, float] = {}
         """Of the newest version whose evaluation is complete."""
+        self._figures: dict[str, Figure] = {}
         self._version = -1
         self._rule = None if options.stop_when is None else StopRule.parse(options.stop_when)
         self._held_before = self._held = 0
@@ -54,7 +55,11 @@ class Standing:
         """Why the job is complete; empty: it is not."""
         if self._rule is None or self._held < self._rule.times:
             return ""
-        return f"{self._options.stop_when} holds: {self.metrics[self._rule.metric]:g}"
+        figure, text = self._figures[self._rule.metric], f"{self._options.stop_when} holds"
+        if figure.mean_without is None:
+            return f"{text}: {figure.mean:g}"
+        without = f"without {figure.dominant}, which dominates the mean"
+        return f"{text}: {figure.mean_without:g} {without}"
 
     def judge_from(self, version: int) -> None:
         """Note that the versions before this one are no measure of whether the job diverges."""
@@ -99,9 +104,9 @@ class Standing:
         if version > self._version:
             self._version, self._held_before = version, self._held
         if version == self._version:
-            self.metrics = metrics
+            self.metrics, self._figures = metrics, record.summary.figures
         if version == self._version > self._counted_until:
-            holds = may_stop and rule is not None and rule.holds(metrics)
+            holds = may_stop and rule is not None and rule.holds(record.summary.undominated)
             before, self._held = self._held, self._held_before + 1 if holds else 0
             if self._held != before:
                 self._note_held(version)

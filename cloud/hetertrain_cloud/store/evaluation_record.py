@@ -29,3 +29,5 @@ class Record:
     num_absent: int = 0
     absent: tuple[str, ...] = ()
     """The first nodes of the roster that have not answered."""
+    left_out: tuple[str, ...] = ()
+    """Nodes whose results are stored, and no part of the summary."""

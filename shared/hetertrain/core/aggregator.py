@@ -15,7 +15,7 @@ sync's version. Nobody is waited for without a deadline. The machine does no IO:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from math import inf
 from typing import Any
@@ -318,6 +318,17 @@ class Aggregator(Collector):
                 return reject(content, Reason.PARTIAL, detail, base)
         return None
 
+    def _refuse_left_out(self, content: Content, keys: Iterable[tuple[str, int]]) -> Verdict | None:
+        """Have a gateway drop the updates of nodes that do not count, and send the others again:
+        gateways of every release do that with ``known`` ones. So the journal has none of them.
+        """
+        known = tuple(sorted(key for key in keys if key[0] in self.left_out))
+        if not known:
+            return None
+        names = ", ".join(dict.fromkeys(node for node, _ in known))
+        refusal = reject(content, Reason.LEFT_OUT, f"it has work that does not count, of {names}")
+        return replace(refusal, known=known)
+
     def _accept_bundle(self, bundle: Bundle) -> Verdict:
         """Examine each update as if its node had sent it here. The gateway has admitted it in time,
         and held its node to its share, so none is too late or too much; one that was merged before
@@ -329,6 +340,7 @@ class Aggregator(Collector):
         bases = {update.base_version for update in updates} & statistics.keys()
         caps = {base: statistics[base].examples_cap for base in bases}
         refusal = self._refuse_relayed(bundle, len(updates), caps)
+        refusal = refusal or self._refuse_left_out(bundle, ((u.node, u.seq) for u in updates))
         if refusal is not None:
             return refusal
         gate = replace(self.gate, max_lag=self.checkpoint.version)
@@ -349,6 +361,8 @@ class Aggregator(Collector):
         partial = examine_partial(sums, self.gate, self.checkpoint.version, self.statistics)
         if isinstance(partial, Verdict):
             return partial
+        if (refusal := self._refuse_left_out(sums, partial.contributions)) is not None:
+            return refusal
         known = tuple(sorted(key for key in partial.contributions if key in self.seen))
         if known:
             refusal = reject(sums, Reason.KNOWN, "contributions were merged before")

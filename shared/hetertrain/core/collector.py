@@ -7,10 +7,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from hetertrain import codec
-from hetertrain.core.aggregation.gate import Gate, Seen
+from hetertrain.core.aggregation.gate import Gate, Seen, quarantine
 from hetertrain.core.aggregation.norm_budget import NormBudget
+from hetertrain.core.exclusions import LEFT_OUT
 from hetertrain.core.members import Members
-from hetertrain.core.messages import Content, Outcome, Update, Verdict
+from hetertrain.core.messages import Content, Outcome, Reason, Update, Verdict
 from hetertrain.core.policy import OLDER_GATHER_MAX, Statistics, SyncPolicy, WeightPolicy
 
 
@@ -26,6 +27,8 @@ class Collector:
     seen: Seen = field(default_factory=Seen)
     members: Members = field(default_factory=Members)
     norm_budget: NormBudget = field(default_factory=NormBudget)
+    left_out: frozenset[str] = frozenset()
+    """Nodes whose updates are refused. The driver sets it after a replay, which merges them all."""
 
     @property
     def gather_share(self) -> float:
@@ -40,6 +43,8 @@ class Collector:
         delta = self.gate.examine(update, version, self.statistics, self.seen)
         if isinstance(delta, Verdict):
             return delta
+        if update.node in self.left_out:
+            return quarantine(update, Reason.LEFT_OUT, LEFT_OUT)  # A rejected one would come again.
         usual = self.statistics[update.base_version]
         newest = self.statistics.get(version, usual)
         return self.norm_budget.refuse(update, delta, usual, newest) or delta

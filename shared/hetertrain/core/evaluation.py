@@ -6,8 +6,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import fsum, isfinite
+from statistics import median_low
 from typing import Annotated, Literal
 
 from pydantic import Field
@@ -18,6 +19,10 @@ from hetertrain.core.metrics import EXAMPLES, METRICS_MAX
 Direction = Literal["min", "max"]
 NAMED_MAX = 20
 """A summary counts all nodes that lack a value, and names this many."""
+WEIGHT_MEDIANS_MAX = 4
+"""In a comparison, a node's examples count up to this many times the median node's."""
+DOMINANCE_NODES_MIN = 3
+"""Of two nodes that disagree, neither is the exception."""
 _ERROR_WORD = re.compile(
     r"(.*loss|errors?|err|n?r?msl?e|n?mae|[sw]?mape|medae|nll|b?ce|(cross)?entropy|perplexity|ppl"
     r"|[wc]er|(min)?[af]de|brier|huber|crps)\d*|l[12]"
@@ -89,6 +94,11 @@ class Figure:
     most: float
     nodes: int
     examples: int
+    dominant: str = ""
+    """The node that alone doubles or halves the mean's distance from a perfect value, and moves it
+    by more than the others differ; empty: none does."""
+    mean_without: float | None = None
+    """The mean of the others; None: no node dominates."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +124,14 @@ class Summary:
     def metrics(self) -> dict[str, float]:
         """The means."""
         return {name: figure.mean for name, figure in self.figures.items()}
+
+    @property
+    def undominated(self) -> dict[str, float]:
+        """The means, each without the node that dominates it."""
+        return {
+            name: figure.mean if figure.mean_without is None else figure.mean_without
+            for name, figure in self.figures.items()
+        }
 
     def basis(self, metric: str) -> str:
         """Say what a metric's figure rests on, as "2 of 3 nodes, 410 examples"."""
@@ -151,9 +169,22 @@ def choose_headline(
 
 def denotes_error(name: str) -> bool:
     """Tell whether a metric's name suggests that lower is better, as ``val_loss`` or ``MAE``."""
-    words = set(re.findall(r"[a-z0-9]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()))
+    words = _words(name)
     is_inverted = name.startswith(("-", "1-", "1 -")) or words & (_INVERTING_WORDS | _SCORE_WORDS)
     return not is_inverted and any(_ERROR_WORD.fullmatch(word) for word in words)
+
+
+def _words(name: str) -> set[str]:
+    return set(re.findall(r"[a-z0-9]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()))
+
+
+def _perfect(name: str, usual: float, *, is_maximised: bool = False) -> float:
+    """Guess a metric's best possible value from its name and a usual value: 1 for a score, 100 for
+    one in per cent, else 0. An accuracy that rises from 0.98 to 0.99 has halved its error.
+    """
+    if _words(name) & _SCORE_WORDS and not denotes_error(name):
+        return 1.0 if usual <= 1 else 100.0
+    return 1.0 if is_maximised and 0 < usual <= 1 else 0.0
 
 
 def summarise(results: Iterable[Result], first: str | None = None) -> Summary:
@@ -167,11 +198,9 @@ def summarise(results: Iterable[Result], first: str | None = None) -> Summary:
     listed = list(names)[:METRICS_MAX]
     figures = {}
     for name in listed:
-        pairs = [(v, r.examples) for r in counted if (v := r.value(name)) is not None]
+        pairs = {r.node: (v, r.examples) for r in counted if (v := r.value(name)) is not None}
         if pairs:
-            values, examples = zip(*pairs, strict=True)
-            mean = _mean([(v, 1) for v in values] if name == EXAMPLES else pairs)
-            figures[name] = Figure(mean, min(values), max(values), len(pairs), sum(examples))
+            figures[name] = _figure(name, pairs)
     problems = [(result.node, text) for result in found if (text := result.problem(listed))]
     return Summary(
         figures=figures,
@@ -184,14 +213,45 @@ def summarise(results: Iterable[Result], first: str | None = None) -> Summary:
     )
 
 
+def _figure(name: str, pairs: Mapping[str, tuple[float, int]]) -> Figure:
+    """Combine the nodes' values of a metric, each with its examples."""
+    values, examples = zip(*pairs.values(), strict=True)
+    mean = _mean([(v, 1) for v in values] if name == EXAMPLES else list(pairs.values()))
+    figure = Figure(mean, min(values), max(values), len(pairs), sum(examples))
+    if name == EXAMPLES or len(pairs) < DOMINANCE_NODES_MIN:
+        return figure
+    perfect = _perfect(name, median_low(values))
+    for node in (max(pairs, key=pairs.__getitem__), min(pairs, key=pairs.__getitem__)):
+        others = [pair for other, pair in pairs.items() if other != node]
+        without, spread = _mean(others), max(others)[0] - min(others)[0]
+        distance = max(abs(mean - perfect), abs(without - perfect))
+        if abs(mean - without) > max(distance / 2, spread):
+            return replace(figure, dominant=node, mean_without=without)
+    return figure
+
+
 def is_better(
-    headline: Headline, challenger: Mapping[str, Result], incumbent: Mapping[str, Result]
+    headline: Headline,
+    challenger: Mapping[str, Result],
+    incumbent: Mapping[str, Result],
+    *,
+    is_untrained: bool = False,
 ) -> bool:
     """Compare two models' results, by node, on the nodes that evaluated both. A tie goes to the
-    challenger, which is the newer one. Without a common node, the means decide.
+    challenger, which is the newer one. Without a common node, the medians decide.
+
+    Each node has a say between -1 and 1, the relative change of its distance from a perfect value,
+    with a bounded weight. So a node whose values are a thousand times the others' counts as one.
 
     A value that only one of the two lacks on a node counts as the worst that either has anywhere,
     so a model never gains by failing on difficult data. A crash says nothing about the incumbent.
+
+    Args:
+        headline: the metric to compare.
+        challenger: the newer model's results.
+        incumbent: those of the best model so far.
+        is_untrained: the incumbent is the initial model. It also loses if the challenger is better
+            on half of the nodes, by however little.
     """
     new, old = (_scores(headline, results) for results in (challenger, incumbent))
     common = challenger.keys() & incumbent.keys() & (new.keys() | old.keys())
@@ -199,19 +259,39 @@ def is_better(
     if not new or not old:
         return bool(new)
     if not common:
-        means = (
-            summarise(each.values(), headline.name).metrics for each in (challenger, incumbent)
-        )
-        ours, theirs = (headline.score(each[headline.name]) for each in means)
-        return ours >= theirs
+        return median_low(new.values()) >= median_low(old.values())
     worst = min([*new.values(), *old.values()])
-    weights = {node: max(challenger[node].examples, incumbent[node].examples) for node in common}
+    scores = {node: (new.get(node, worst), old.get(node, worst)) for node in common}
+    if is_untrained and 2 * sum(ours > theirs for ours, theirs in scores.values()) >= len(scores):
+        return True
+    says = _says(headline, scores)
+    weights = _bounded({n: max(challenger[n].examples, incumbent[n].examples, 1) for n in common})
+    balance = fsum(weights[node] * says[node] for node in common)
+    return (balance, len(common & new.keys())) >= (0, len(common & old.keys()))
 
-    def rank(scores: Mapping[str, float]) -> tuple[float, int]:
-        pairs = [(scores.get(node, worst), weight) for node, weight in weights.items()]
-        return _mean(pairs), len(common & scores.keys())
 
-    return rank(new) >= rank(old)
+def _says(headline: Headline, scores: Mapping[str, tuple[float, float]]) -> dict[str, float]:
+    """Turn each node's new and old score into its relative gain, from -1 to 1."""
+    usual = median_low(max(pair) for pair in scores.values())
+    is_maximised = headline.direction == "max"
+    perfect = _perfect(headline.name, usual, is_maximised=True) if is_maximised else 0.0
+    # Quartered, because a sum of the largest floats overflows.
+    gaps = {node: [(score - perfect) / 4 for score in pair] for node, pair in scores.items()}
+    sizes = {node: abs(new) + abs(old) for node, (new, old) in gaps.items()}
+    # Next to a perfect value, noise would be a large relative change.
+    least = median_low(sizes.values())
+    return {
+        node: (new - old) / max(sizes[node], least) if sizes[node] else 0.0
+        for node, (new, old) in gaps.items()
+    }
+
+
+def _bounded(examples: Mapping[str, int]) -> dict[str, int]:
+    """Cap weights at ``WEIGHT_MEDIANS_MAX`` medians, and at those of all other nodes together."""
+    cap = WEIGHT_MEDIANS_MAX * median_low(examples.values())
+    capped = {node: min(count, cap) for node, count in examples.items()}
+    total = sum(capped.values())
+    return {node: min(count, total - count) or count for node, count in capped.items()}
 
 
 def _scores(headline: Headline, results: Mapping[str, Result]) -> dict[str, float]:

@@ -31,6 +31,7 @@ GATEWAY_ROLE = "edge"
 NO_UPDATE = -1
 """In place of an update's number."""
 DETAIL_CHARACTERS_MAX = 512
+LEFT_OUT_MAX = 256
 ASSIGNED_MAX = 16
 """The jobs that a vehicle may choose among."""
 RELEASES_MAX = 8
@@ -216,6 +217,8 @@ class Invitation(Message):
     is_learning: bool = False
     """These three are for gateways: how the whole fleet stands. To a vehicle that rests, ``fleet``
     says how many nodes its cell has online."""
+    left_out: Annotated[tuple[Name, ...], Field(max_length=LEFT_OUT_MAX)] = ()
+    """For gateways: vehicles that get no turn, and whose updates are refused."""
 
 
 @message(2)
@@ -292,6 +295,7 @@ class Reason(StrEnum):
     REPEATED = "repeated"
     ENDED = "ended"
     BATCH_NORM = "batch_norm"
+    LEFT_OUT = "left_out"
 
 
 @message(5)
@@ -306,7 +310,7 @@ class Verdict(Message):
     detail: Text = ""
     """The same in words."""
     known: tuple[tuple[Name, Count], ...] = ()
-    """For a refused partial: the updates in it that were merged before."""
+    """For a refused partial: the updates in it that were merged before, or are left out."""
     base_version: int | None = None
     measured: float | None = None
     """What was over a limit; None: nothing was."""

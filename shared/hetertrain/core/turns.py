@@ -21,7 +21,8 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 from hetertrain.core.events import Waiting
-from hetertrain.core.messages import GATEWAY_ROLE, Invitation, Mode, Need, NodeState
+from hetertrain.core.exclusions import Exclusions
+from hetertrain.core.messages import GATEWAY_ROLE, LEFT_OUT_MAX, Invitation, Mode, Need, NodeState
 
 HOUR, DAY = 3600.0, 86_400.0
 TURN_STEPS = 8
@@ -47,6 +48,7 @@ REVIEW_SECONDS, REVIEW_NODES = 0.25, 500
 
 AWAITS_OTHERS = "its next turn: most of the fleet is away, and is to be heard first"
 AWAITS_DATA = "its next turn, or new data: the job has stopped improving"
+AWAITS_INCLUSION = "its inclusion: it is excluded or suspended, or has left the job"
 AWAITS_ROOM = "its next turn: enough others are training"
 
 
@@ -106,6 +108,11 @@ class Turns:
     """In a gateway: how the fleet stands, by the cloud's last word."""
     present: Votes = field(default_factory=Votes)
     wake_at: float = inf
+    exclusions: Exclusions = field(default_factory=Exclusions, init=False)
+    left_out: frozenset[str] = field(default=frozenset(), init=False)
+    """Those that ``exclusions`` leaves out: they rest, and are no part of the fleet."""
+    _named: tuple[str, ...] = ()
+    """Those of them that gateways are told of."""
     _members: dict[str, _Member] = field(default_factory=dict)
     _remembered: Votes = field(default_factory=Votes)
     _guests: dict[str, _Guest] = field(default_factory=dict)
@@ -134,6 +141,22 @@ class Turns:
     def follow(self, above: Invitation, now: float) -> None:
         """Schedule a gateway's cell by what the cloud says."""
         self.above, self.steps = above, above.steps
+        self._changed(now)
+
+    def leave_out(self, exclusions: Exclusions, now: float) -> None:
+        """Count the fleet without these nodes. Those that are online and for which this changes
+        something must be ``gone`` before, and be heard again after.
+        """
+        self.exclusions, self.left_out = exclusions, exclusions.left_out()
+        for node in self.left_out & self._members.keys():
+            votes = self._members.pop(node).votes
+            self._remembered = self._remembered.replaced(votes, Votes())
+        self.tell_gateways(sorted(exclusions.distrusted()), now)
+
+    def tell_gateways(self, nodes: Iterable[str], now: float) -> None:
+        """Name these first to gateways, if they are left out. All that have left are too many."""
+        named = [node for node in dict.fromkeys((*nodes, *self._named)) if node in self.left_out]
+        self._named = tuple(sorted(named[:LEFT_OUT_MAX]))
         self._changed(now)
 
     def expect(self, nodes: Iterable[str], now: float) -> None:
@@ -169,11 +192,15 @@ class Turns:
             if (state.invitation or 0) >= held.number:
                 guest.invitation = replace(held, number=(state.invitation or 0) + 1)
             self._untold[state.node] = None
-        return state.need is None or guest.invitation is None or guest.mode != Mode.REST
+        is_invited = state.need is None or guest.invitation is None or guest.mode != Mode.REST
+        return is_invited and state.node not in self.left_out
+
+    def _votes(self, state: NodeState | None) -> Votes:
+        return Votes() if state is None or state.node in self.left_out else Votes.of(state)
 
     def _count(self, before: NodeState | None, state: NodeState, now: float) -> None:
-        old, new = Votes() if before is None else Votes.of(before), Votes.of(state)
-        if state.active and state.need is None and state.votes is None:
+        old, new = self._votes(before), self._votes(state)
+        if new.able and state.need is None and state.votes is None:
             self._unscheduled.add(state.node)
         else:
             self._unscheduled.discard(state.node)
@@ -187,7 +214,7 @@ class Turns:
     def gone(self, node: str, now: float) -> None:
         """A node is offline; it stays a member of the fleet."""
         if (guest := self._guests.pop(node, None)) is not None:
-            self.present = self.present.replaced(Votes.of(guest.state), Votes())
+            self.present = self.present.replaced(self._votes(guest.state), Votes())
             self._cohort.discard(node)
             self._unscheduled.discard(node)
             self._untold.pop(node, None)
@@ -236,6 +263,8 @@ class Turns:
             yield node, invitation
 
     def _member(self, node: str, at: float) -> _Member:
+        if node in self.left_out:
+            return _Member(at)
         member = self._members[node] = self._members.get(node) or _Member(at)
         member.seen_at = max(member.seen_at, at)
         return member
@@ -299,7 +328,9 @@ class Turns:
 
     def _decide(self, guest: _Guest, now: float, *, has_room: bool) -> None:
         need, learns = guest.state.need, self._is_together and self._plateau_at is None
-        if need is None or not self.steps:
+        if need is not None and guest.state.node in self.left_out:
+            self._invite(guest, Mode.REST, now, AWAITS_INCLUSION)
+        elif need is None or not self.steps:
             self._invite(guest, Mode.FIXED, now)
         elif need == Need.NOTHING:
             self._invite(guest, Mode.REST, now, AWAITS_ROOM)
@@ -341,6 +372,8 @@ class Turns:
         if state.invitation is None:
             return
         wanted = self._invitation(state, mode, reason, held.number if held else state.invitation)
+        if state.role == GATEWAY_ROLE:
+            wanted = replace(wanted, left_out=self._named)
         # A gateway may remember another one from before its restart.
         is_assumed = state.votes is None and wanted == Invitation(number=0, mode=Mode.FIXED)
         if wanted == held or is_assumed:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.events import NodeGone
+from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import Content, Flushed, NodeState, Receipt, Sync, Verdict
 from hetertrain.errors import TransportError
 from hetertrain.link.upstream import Link
@@ -84,6 +85,11 @@ class Cell:
     def tick(self, now: float) -> None:
         """Send what is due, and notice who fell silent."""
         self._apply(self.downlink.tick(now), now)
+
+    def leave_out(self, exclusions: Exclusions, now: float) -> None:
+        """Go on without these nodes, and with all others."""
+        self.downlink.leave_out(exclusions, now)
+        self.tick(now)
 
     def answer(self, verdict: Verdict, now: float) -> None:
         """Acknowledge a content; what the verdict says is durable by now."""

@@ -13,6 +13,7 @@ from hetertrain.core.aggregation.gate import quarantine
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.clocks import Clocks
 from hetertrain.core.events import NodeGone
+from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.frames import HEADER_BYTES_MAX, Message, pack, unpack
 from hetertrain.core.messages import (
     GATEWAY_ROLE,
@@ -205,6 +206,16 @@ class Downlink:
         self.selection, self._misplaced = selection, {}
         for state in list(self.nodes.values()):
             self.turns.gone(state.node, now)
+            self._hear(state, now)
+
+    def leave_out(self, exclusions: Exclusions, now: float) -> None:
+        """Schedule and count without these nodes; the next ``tick`` tells those concerned."""
+        changed = (self.turns.left_out ^ exclusions.left_out()) & self.nodes.keys()
+        states = [self.nodes[node] for node in sorted(changed)]
+        for state in states:
+            (self.selection or self.turns).gone(state.node, now)
+        self.turns.leave_out(exclusions, now)
+        for state in states:
             self._hear(state, now)
 
     def begin_sync(self, sync: Sync, now: float) -> DownlinkReady:

@@ -22,6 +22,7 @@ from hetertrain.core.aggregation.update import Checkpoint, Contribution
 from hetertrain.core.aggregator import NewVersion
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.events import Waiting
+from hetertrain.core.exclusions import LEFT_OUT, Exclusions
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import GATEWAY_ROLE, Content, NodeState, Outcome, Reason, Verdict
@@ -74,6 +75,8 @@ from hetertrain_cloud.store.privacy_record import VersionPrivacy, note_plan, not
 INSTANCE_NOTE = "privacy instance"
 BATCH_BYTES_MAX = 2 << 30
 """A batch's reports are in memory until it is opened."""
+NEVER = 1 << 61
+"""A batch that no plan has."""
 DIAGNOSIS_SECONDS = 2.0
 """Saying what a batch waits for walks over the fleet."""
 
@@ -262,6 +265,14 @@ class PrivateJobDriver:
         """
         self.cell.take(event, now)
 
+    def leave_out(self, exclusions: Exclusions, now: float) -> None:
+        """Neither invite these vehicles nor use their reports, but for those of a batch that has
+        been chosen: the key holder may have it.
+        """
+        self.cell.leave_out(exclusions, now)
+        if self.batches is not None:
+            self._go_on(now)
+
     def written(self, done: Done, now: float) -> None:
         """Learn how a job for the disk, or a call of the key holder, has ended.
 
@@ -314,6 +325,8 @@ class PrivateJobDriver:
         self.cell.limit(0 if is_full or self.store.waiting_bytes > WAITING_BYTES_MAX else None)
 
     def _earliest(self, node: str) -> int:
+        if node in self.cell.downlink.turns.left_out:
+            return NEVER
         return 0 if self.batches is None else self.batches.earliest(node)
 
     def _take_cell(self, event: CellEvent, now: float) -> None:
@@ -337,6 +350,8 @@ class PrivateJobDriver:
             content = read_report(frame, self.cell.downlink.job, self.cell.downlink.check)
         except FrameError as error:
             return quarantine(carrier, Reason.REPORT, str(error))
+        if content.node in self.cell.downlink.turns.left_out:
+            return quarantine(content, Reason.LEFT_OUT, LEFT_OUT)
         verdict, report = batches.examine(content)
         if report is not None:
             (record,) = self._inbox.append([frame])
@@ -348,6 +363,8 @@ class PrivateJobDriver:
         """Have the next batch opened if it is full, end the plan if it is over, or invite."""
         batches = self.batches
         assert batches is not None, "there is a plan"
+        if not batches.chosen:
+            self._drop_reports(batches, self.cell.downlink.turns.left_out)
         if (progress := (batches.opened, len(batches.waiting))) != self._progress:
             self._progress, self._progress_at = progress, now
         self._rule_met = self._rule_met or self.evaluation.standing.outcome
@@ -451,10 +468,14 @@ class PrivateJobDriver:
             self.cell.refuse(FrameRefused(Reason.BATCH_NORM.value, detail))
         for node in self._spoilers.judge(closed, has_passed=has_passed):
             self._note_excluded(node, batches.excluded[node])
-            unused = [each for each in batches.waiting.values() if each.key[0] == node]
+            self._drop_reports(batches, (node,))
+        return has_passed
+
+    def _drop_reports(self, batches: Batches, nodes: Collection[str]) -> None:
+        """Delete these vehicles' waiting reports, while no batch is chosen."""
+        if nodes and (unused := [each for key, each in batches.waiting.items() if key[0] in nodes]):
             self._inbox.delete([each.record for each in unused])
             batches.close(each.key for each in unused)
-        return has_passed
 
     def _note_excluded(self, node: str, why: str) -> None:
         detail = f"the vehicle is excluded: {why}"
@@ -568,7 +589,8 @@ class PrivateJobDriver:
                 n for n, each in self.cell.downlink.nodes.items() if each.role != GATEWAY_ROLE
             )
             under_way, idle_seconds = self._selection.under_way(now), now - self._progress_at
-            found = batches.waiting_for(under_way, {*online, *self._parked}, idle_seconds)
+            known = {*online, *self._parked} - self.cell.downlink.turns.left_out
+            found = batches.waiting_for(under_way, known, idle_seconds)
             self._diagnosis = now + DIAGNOSIS_SECONDS, found
         return self._diagnosis[1]
 

@@ -32,6 +32,10 @@ class FigureShown(Body):
     nodes: int
     examples: int = Field(description="0: the task does not say")
     basis: str = Field(description="the same in words", examples=["2 of 3 nodes, 410 examples"])
+    dominant: str = Field(
+        "", description="the node that alone decides the mean; empty: none", examples=["car-4"]
+    )
+    mean_without: float | None = Field(None, description="of the other nodes; null: none dominates")
     private: MetricFigures | None = Field(
         None,
         description="of a private evaluation, with 95 % intervals. Then vehicles weigh equally, "

@@ -36,6 +36,7 @@ from hetertrain_cloud.control.api.evaluations import (
 )
 from hetertrain_cloud.control.database import find
 from hetertrain_cloud.control.divergence import diverging
+from hetertrain_cloud.control.doubts import dominated, far_behind
 from hetertrain_cloud.control.fields import Body, Name, like
 from hetertrain_cloud.control.fleet import most, position_of
 from hetertrain_cloud.control.job_state import job_state
@@ -525,6 +526,8 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
             *(() if version else privacy_warnings(job, num_eligible, plane.key_holders)),
             *history.warnings(),
             *_pending(job, history),
+            *(() if top is None else far_behind(history, top)),
+            *dominated(job.name, of_newest),
             *_warnings(job, headline, of_newest),
         ],
         outliers=[outlier_shown(each) for each in outliers(plane, job)[:NAMED_MAX]],

@@ -33,6 +33,7 @@ from hetertrain_cloud.control.api.evaluations import (
 )
 from hetertrain_cloud.control.api.jobs import PrivacyShown
 from hetertrain_cloud.control.database import find
+from hetertrain_cloud.control.doubts import release_doubts
 from hetertrain_cloud.control.fields import Body, LongLine, Name, like
 from hetertrain_cloud.control.groups import check_worst
 from hetertrain_cloud.control.jobs import promote
@@ -85,6 +86,7 @@ class Origin(Body):
         None, description="what the metrics rested on when the release was created"
     )
     caveat: str = Field("", description="why it has no metrics, or approximate ones")
+    doubts: list[str] = Field([], description="why the version may not be the one to release")
     without_metrics: bool = Field(False, description="whoever created it has waived them")
     privacy: PrivacyShown | None = Field(None, description="null: the job is not private")
 
@@ -132,7 +134,7 @@ class ReleaseStory(ReleaseShown):
     stages: list[StageEnded]
     waiting_for: str = Field(description="why its stage has not ended; empty: none is under way")
     is_stalled: bool = Field(description="its stage cannot end, or has not moved for a day")
-    warnings: list[str] = Field(description="where it is less protected than one may think")
+    warnings: list[str] = Field(description="doubts of its version, and gaps in its protection")
 
 
 class NewSignature(Body):
@@ -203,6 +205,7 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
         "headline": headline and HeadlineShown.of(headline).model_dump(),
         "evaluation": shown and shown.model_dump(),
         "caveat": evidence.caveat,
+        "doubts": release_doubts(history, body.job, version),
         "without_metrics": body.without_metrics,
     }
     with plane.change(caller.name) as change:
@@ -327,6 +330,6 @@ def _story(plane: ControlPlane, release: Release) -> ReleaseStory:
             publisher=None if signed is None else signed.publisher,
             waiting_for="" if step is None or step.ends_stage else step.reason,
             is_stalled=step is not None and step.is_stalled,
-            warnings=rules.warnings(transaction, release),
+            warnings=[*release.origin.get("doubts", ()), *rules.warnings(transaction, release)],
             **_standing(transaction, release),
         )

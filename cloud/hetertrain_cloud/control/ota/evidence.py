@@ -71,7 +71,10 @@ def _weakness(record: Record) -> str:
         return "; ".join(note for each in figures for note in evaluation_text.warnings(each))
     if summary.approximate:
         return f"approximate metrics: {summary.approximate} older agents evaluated their own copies"
-    nodes = next((figure.nodes for figure in summary.figures.values()), 0)
+    first = next(iter(summary.figures.values()), None)
+    if first is not None and first.dominant:
+        return "one node dominates the mean of the headline metric"
+    nodes = 0 if first is None else first.nodes
     fleet = summary.answered + record.num_absent
     return f"the metrics rest on only {nodes} of {fleet} nodes" if 2 * nodes <= fleet else ""
 

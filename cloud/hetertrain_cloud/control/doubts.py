@@ -1,0 +1,57 @@
+"""Why a version may not be the one to release. These texts name nodes, so they are for operators,
+and no part of a release's manifest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from hetertrain_cloud.control.problems import some_names
+from hetertrain_cloud.figure_text import number
+from hetertrain_cloud.store.evaluation_record import Record
+from hetertrain_cloud.store.history import JobHistory
+
+BEHIND_VERSIONS_MIN = 20
+"""A version is far behind once the job has made this many more, and twice as many in all."""
+
+
+def release_doubts(history: JobHistory, job: str, version: int) -> list[str]:
+    """Return the warnings for a release of a job's version, each with its reason."""
+    found = list(far_behind(history, version))
+    if not version and not found:
+        found.append(f"version 0 is untrained: it is the initial model, and {_why(history, 0)}")
+    return [*found, *dominated(job, history.evaluations([version]).get(version))]
+
+
+def far_behind(history: JobHistory, version: int) -> Iterator[str]:
+    """Warn if most of a job's training came after a version."""
+    newest = history.newest() or 0
+    if newest - version >= max(version, BEHIND_VERSIONS_MIN):
+        what = "is" if version else "is untrained, and"
+        yield f"version {version} {what} far behind the newest, {newest}: {_why(history, version)}"
+
+
+def dominated(job: str, record: Record | None) -> Iterator[str]:
+    """Warn if one node decides the mean of an evaluation's first metric, the headline."""
+    if record is None:
+        return
+    for name, figure in list(record.summary.figures.items())[:1]:
+        if figure.dominant:
+            yield (
+                f"{figure.dominant} dominates the mean {name} of version {record.version}: "
+                f"{number(figure.mean)} with it, {number(figure.mean_without)} without. "
+                f"See hetertrain version results {job} {record.version}"
+            )
+
+
+def _why(history: JobHistory, version: int) -> str:
+    """Say what is known of the versions after one."""
+    for waiting in history.newest_evaluations("nodes", 1):
+        if waiting.version > version and not waiting.is_complete:
+            have = f"{waiting.summary.answered} of the {waiting.needed} answers that it needs"
+            absent = f" (none from {some_names(waiting.absent)})" if waiting.absent else ""
+            return f"the evaluation of version {waiting.version} has {have}{absent}"
+    last = max((row["version"] for row in history.metrics(1)), default=0)
+    if last <= version:
+        return "no later version has been evaluated"
+    return f"versions up to {last} have been evaluated; compare them with hetertrain version list"

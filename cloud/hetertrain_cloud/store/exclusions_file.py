@@ -1,0 +1,54 @@
+"""The file in a job's folder through which its running aggregator learns who does not count. The
+supervisor writes it from the control database.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from hetertrain.core.exclusions import Exclusions
+from hetertrain.errors import StoreError
+from hetertrain.storage.files import write_whole
+
+EXCLUSIONS_FILE = "exclusions.json"
+_EXCLUSIONS = TypeAdapter(Exclusions)
+
+
+def write_exclusions(directory: Path, exclusions: Exclusions) -> None:
+    """Replace a job's file atomically.
+
+    Raises:
+        StoreError: the disk is full or broken.
+    """
+    keys = ("excluded", "included", "departed")
+    text = json.dumps({key: sorted(getattr(exclusions, key)) for key in keys})
+    write_whole(directory / EXCLUSIONS_FILE, [text.encode()])
+
+
+class ExclusionsReader:
+    """Follows one job's file."""
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / EXCLUSIONS_FILE
+        self._stamp: tuple[int, int, int] | None = None
+
+    def poll(self) -> Exclusions | None:
+        """Return what the file says; None: it has not changed since the last call, or is absent.
+
+        Raises:
+            StoreError: it has changed, and cannot be read.
+        """
+        try:
+            status = self._path.stat()
+            stamp = status.st_ino, status.st_mtime_ns, status.st_size
+            if stamp == self._stamp:
+                return None
+            self._stamp = stamp
+            return _EXCLUSIONS.validate_json(self._path.read_bytes())
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError) as error:
+            raise StoreError(f"cannot read {self._path}: {error}") from error
