@@ -6,13 +6,12 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from hetertrain.core.metrics import EXAMPLES
-from hetertrain.text import epsilon_text
+from hetertrain.text import delta_text, epsilon_text
 
 Evaluation = Mapping[str, Any] | None
 """None: metrics that an earlier release stored or serves have no evaluation record."""
 Headline = Mapping[str, str] | None
 NOT_RECORDED = "nodes and examples not recorded"
-_SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 
 def number(value: float | None) -> str:
@@ -115,15 +114,6 @@ def waiting(evaluation: Evaluation) -> str:
     return f"{text}; {verb} {absent}" if absent else text
 
 
-def delta(value: float) -> str:
-    """Write a δ as "10⁻⁶" or "2.5×10⁻⁷": browsers break a line after the hyphen of "1e-06"."""
-    factor, _, exponent = f"{value:g}".partition("e")
-    if not exponent:
-        return factor
-    power = "10" + str(int(exponent)).translate(_SUPERSCRIPTS)
-    return power if factor == "1" else f"{factor}×{power}"
-
-
 def epsilon(privacy: Mapping[str, Any] | None) -> str:
     """Write what a version has spent, as "3.10 of 4 (δ = 10⁻⁶)"; empty: its job is plain."""
     if privacy is None:
@@ -131,7 +121,7 @@ def epsilon(privacy: Mapping[str, Any] | None) -> str:
     if privacy["epsilon"] is None:
         return "unbounded: masks without noise"
     spent = epsilon_text(privacy["epsilon"])
-    return f"{spent} of {privacy['epsilon_max']:.4g} (δ = {delta(privacy['delta'])})"
+    return f"{spent} of {privacy['epsilon_max']:.4g} (δ = {delta_text(privacy['delta'])})"
 
 
 def key_holder(privacy: Mapping[str, Any] | None) -> str:
