@@ -144,7 +144,7 @@ def test_try_shows_what_noise_costs_a_small_fleet(tmp_path):
     assert 0 < results["epsilon"] <= 0.1
     assert (results["batch"], results["versions"]) == (20, 15)
     assert any("noise costs more than" in text for text in results["warnings"])
-    assert any("gets no metrics from vehicles" in text for text in results["warnings"])
+    assert any("evaluate only its last version" in text for text in results["warnings"])
     page = (tmp_path / "report.html").read_text()
     assert "reports = 15" in page
     assert "each from 20 of the 25 vehicles" in page
