@@ -68,3 +68,10 @@ def test_a_new_job_is_warned_of_a_fleet_or_a_deadline_too_small_for_its_versions
     new = Job(specification={"privacy": privacy, "deadline_days": days})
     warnings = privacy_warnings(new, eligible, KeyHolders(None, tmp_path))
     assert [said in each for each in warnings if "deadline" in each] == [True] * bool(said)
+
+
+def test_a_rule_that_pinned_vehicles_would_not_follow_is_named():
+    rules = {"train_when": ["Vehicle.Speed < 1"], "send_when": ["network == wifi or Tank > 3"]}
+    made = Job(specification={"privacy": {}} | rules)
+    (warning,) = [w for w in privacy_warnings(made, 20, KeyHolders(None, None)) if "rules" in w]
+    assert "would reveal Tank:" in warning

@@ -7,7 +7,7 @@ import math
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from hetertrain.core.eligibility import RULES_MAX
+from hetertrain.core.eligibility import RULES_MAX, Rule
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.errors import HetertrainError, PrivacyError, SettingsError
 from hetertrain.key_holder.noise import check_sampler
@@ -111,6 +111,15 @@ def privacy_warnings(job: Job, num_eligible: int, key_holders: KeyHolders) -> li
         )
     if rules := [name for name in ("max_versions", "stop_when") if job.specification.get(name)]:
         found.append(f"once {' or '.join(rules)} has ended the job, it cannot be continued")
+    texts = (
+        each for name in ("train_when", "send_when") for each in job.specification.get(name, ())
+    )
+    conditions = (each for text in texts for each in Rule.parse(text).conditions)
+    if names := sorted({each.signal for each in conditions if not each.is_ordinary}):
+        found.append(
+            f"its rules would reveal {', '.join(names)}: a pinned vehicle does not train under "
+            "them unless its owner's job_rule_signals allow that"
+        )
     if not _is_independent(key_holders, privacy.key_holder):
         found.append("the cloud is trusted: the job has no independent key holder")
     return [*found, POISONING]
