@@ -25,6 +25,7 @@ pytestmark = [
 
 JOB = """
 server_rate = 0.1
+pace_seconds = 4
 
 [privacy]
 epsilon = 8
