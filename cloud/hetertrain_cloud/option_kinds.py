@@ -21,6 +21,7 @@ class Applies(StrEnum):
 
     LIVE = "live"
     RESTART = "restart"
+    CODE = "code"
     BEGINNING = "beginning"
     NEVER = "never"
 
@@ -31,7 +32,9 @@ class Applies(StrEnum):
             Applies.LIVE: "A change takes effect within seconds.",
             Applies.RESTART: "A change takes effect within seconds: the job's aggregator restarts, "
             "and loses no work.",
-            Applies.BEGINNING: "A change has no effect once the job has started.",
+            Applies.CODE: "A change takes effect within seconds, also if the job does not run: "
+            "its model becomes a new version, and vehicles move to the new code.",
+            Applies.BEGINNING: "A change takes effect only if the job begins with a new model.",
             Applies.NEVER: "It cannot be changed.",
         }[self]
 

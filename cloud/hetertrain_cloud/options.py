@@ -182,6 +182,15 @@ class JobOptions(BaseModel):
         lt=1 << 63,
         description="random seed of the initial model",
     )
+    generation: int = option(
+        0,
+        Section.MORE,
+        Applies.CODE,
+        jobs="plain",
+        ge=0,
+        le=1_000_000,
+        description="raise it to go on from a new initial model, under the same name and history",
+    )
     keep_journal: bool = option(
         False, Section.MORE, description="keep every update, so that the whole job can be replayed"
     )

@@ -26,7 +26,8 @@ _RULES = """key_holder_fingerprint max_epsilon privacy_delta privacy_directory
 _KEYS = {
     "aggregator": f"""{_JOB} policy sync_seconds sync_deadline_seconds cut_seconds cut_fraction
         pace_steps server_rate parameters seed keep_journal new_run evaluate_on_nodes max_versions
-        stop_when initial_model package evaluation_seconds evaluation_nodes headline_metric
+        stop_when initial_model package code_number generation
+        evaluation_seconds evaluation_nodes headline_metric
         headline_direction strategy strategy_options compression pace_seconds pacing outliers
         parked_nodes deadline_days privacy key_holders_file own_key_holder_state plan_instance""",
     "broker": "port",

@@ -87,7 +87,7 @@ def test_every_option_is_declared():
 def test_an_option_that_only_the_control_plane_reads_restarts_nothing():
     own = JobSpecification.model_fields.keys() - JobOptions.model_fields.keys()
     restarting = own & set(names_of(JobSpecification, Applies.RESTART))
-    assert restarting <= {"task", "package", "initial_model"}
+    assert not restarting
 
 
 @pytest.mark.parametrize(

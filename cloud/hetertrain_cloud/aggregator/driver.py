@@ -47,6 +47,7 @@ from hetertrain_cloud.aggregator.run_id import is_plausible, later_run_id
 from hetertrain_cloud.aggregator.versions import JobVersions
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
 from hetertrain_cloud.store.checkpoints import BEST, EVALUATED, PROMOTED, kept_versions
+from hetertrain_cloud.store.code_record import Code
 from hetertrain_cloud.store.history import forget_versions
 from hetertrain_cloud.store.thinning import Thinning
 
@@ -81,6 +82,8 @@ class JobDriver:
         keep_journal: bool = False,
         new_run: bool = False,
         package: str | None = None,
+        code_number: int = 0,
+        generation: int = 0,
         evaluation: EvaluationSetup | None = None,
         link: Link,
         on_version: Callable[[NewVersion], None] = lambda _version: None,
@@ -94,9 +97,11 @@ class JobDriver:
         ``on_version`` hears of the first version and each new one. ``wall_seconds`` is the time of
         day, in seconds since 1970; it is written down, and nothing depends on it. ``keep_journal``
         keeps every update, so that a replay can repeat the whole job. ``package``: the SHA-256 of
-        what has the task's code, to be noted with each version.
+        what has the task's code, to be noted with each version. Where it, ``code_number`` or
+        ``generation`` is not the newest version's, the job goes on as ``CodeChange`` says.
 
         Raises:
+            SettingsError: the job's model does not fit its new code.
             StoreError: the directory is not usable.
             StrategyError: the strategy, or one that the journal names, does not work.
         """
@@ -121,7 +126,7 @@ class JobDriver:
             downlink,
             run_id=run_id,
             keep_journal=keep_journal,
-            package=package,
+            code=Code(code_number, generation, package),
             wall_seconds=wall_seconds,
             log=log,
         )
@@ -160,7 +165,10 @@ class JobDriver:
     ) -> Aggregator:
         """Restore the machine from checkpoint and journal; then apply our configuration."""
         versions, layout = self.versions, self._layout
-        if (stored := versions.load()) is None:
+        if (source := versions.new_start(initial)) is not None:
+            run_id = versions.new_run_id()
+            machine = new_machine(layout, source, policy, weights, run_id, self._strategy)
+        elif (stored := versions.load()) is None:
             run_id = versions.new_run_id()
             machine = new_machine(layout, initial, policy, weights, run_id, self._strategy)
             versions.save(machine.model(), machine.snapshot(), self._parameters)
@@ -169,9 +177,10 @@ class JobDriver:
         else:
             machine = restored(stored, layout)
         damaged: list[FrameError] = []
-        for _ in repeat(machine, self._inbox.since(machine.checkpoint.version), damaged.append):
+        journal = self._inbox.since(machine.checkpoint.version) if source is None else ()
+        for _ in repeat(machine, journal, damaged.append):
             pass
-        if machine.optimizer.config.is_custom:
+        if source is None and machine.optimizer.config.is_custom:
             row = versions.history.row(machine.checkpoint.version)
             if row and row["digest"] != machine.checkpoint.digest():
                 damaged.append(FrameError("digest", "the strategy gives other models than before"))
@@ -197,6 +206,8 @@ class JobDriver:
         if self._strategy.has_optimizer and not state:
             self._log.warning("strategy_state_reset", version=older.version)
         self._parameters = versions.history.parameters(older.version) or self._parameters
+        if versions.change.is_other_code(older.version):  # It may take other parameters.
+            self._parameters = machine.policy.parameters
         versions.save(machine.model(), machine.snapshot(), self._parameters, state)
         self._add_version(NewVersion(machine.model(), ()), 0.0)
 
@@ -338,8 +349,9 @@ class JobDriver:
         if state.version > 0 and not self._may_begin:
             raise SettingsError(
                 f"{node} holds version {state.version} of another run of this job, and "
-                f"{self._directory} has none: put that folder back, or set new_run (--new-run) to "
-                "begin again from version 0"
+                f"{self._directory} has none. If the job was deleted and created again, set "
+                f"new_run to begin from version 0: hetertrain job change {self.cell.downlink.job} "
+                "--new-run. Otherwise put that folder back"
             )
         if known > ours:
             # The clock went back: nodes would take our versions for old ones.

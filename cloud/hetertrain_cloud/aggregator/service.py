@@ -70,6 +70,13 @@ class AggregatorSettings(JobOptions, BrokerSettings):
         None, description="SHA-256 of the task's package, recorded in the job's history"
     )
 
+    code_number: int = Field(
+        0,
+        ge=0,
+        description="how often the job's code has changed; with another number, as with another "
+        "package, the job's model becomes a new version in a new run",
+    )
+
     parked_nodes: tuple[str, ...] = Field(
         (),
         description="vehicles that count as part of the fleet for a week before they first connect",
@@ -111,7 +118,7 @@ class AggregatorSettings(JobOptions, BrokerSettings):
                 first = from_task(
                     task, self.seed, on_result, self.parameters, warm_start, is_private=is_private
                 )
-                if warm_start is not None:
+                if warm_start is not None and not (self.code_number or self.generation):
                     try:
                         CheckpointStore(self.directory / "checkpoints", first.layout).load()
                     except StoreError:  # An earlier release began it in the file's own order.
@@ -222,6 +229,7 @@ class AggregatorService:
             run_id=run_id_at(time.time(), secrets.randbits(16)),
             directory=settings.directory,
             package=settings.package,
+            code_number=settings.code_number,
             parked=settings.parked_nodes,
             link=self._link,
             wall_seconds=time.time,
@@ -249,6 +257,8 @@ class AggregatorService:
             keep_journal=settings.keep_journal,
             new_run=settings.new_run,
             package=settings.package,
+            code_number=settings.code_number,
+            generation=settings.generation,
             link=self._link,
             evaluation=self._setup,
             wall_seconds=time.time,
@@ -277,6 +287,15 @@ class AggregatorService:
         finally:
             self._end()
         return 0
+
+    def close(self) -> None:
+        """In place of ``run``: publish what recovery has made, and end without a connection."""
+        if self._fence is not None:
+            self._fence.attach(self._driver.store, self._newest)
+        self._driver.store.close(time.monotonic())
+        self._driver.write_final(self._settings.final_model)
+        if self._fence is not None:
+            self._fence.close()
 
     def _start_driver(self) -> None:
         if self._fence is not None:

@@ -1,5 +1,5 @@
 """The lifecycle of a job's versions, plain or private: recovery, rollback, restore, run ids,
-checkpoints and history.
+changes of code, checkpoints and history.
 
 A driver repeats its own journal on what ``load`` returns, and passes the result to ``recover``. It
 writes what that returns into its journal or a checkpoint, and then calls ``end_recovery``.
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -20,17 +20,23 @@ from hetertrain.core.strategies import State
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
 from hetertrain.storage.database import store_errors
+from hetertrain.storage.inbox import forget_before
 from hetertrain.wire.downlink import Downlink
+from hetertrain_cloud.aggregator.code_change import CodeChange
 from hetertrain_cloud.aggregator.run_id import later_run_id
-from hetertrain_cloud.evaluation.files import ModelFiles
+from hetertrain_cloud.evaluation.files import ModelFiles, Subject
 from hetertrain_cloud.store import history
 from hetertrain_cloud.store.checkpoints import (
     ROLLBACK_FILE,
     CheckpointStore,
     Stored,
+    checkpoint_path,
+    kept_versions,
+    read_fitting,
     read_model,
     write_model,
 )
+from hetertrain_cloud.store.code_record import Code
 
 
 class JobVersions:
@@ -46,13 +52,13 @@ class JobVersions:
         *,
         run_id: str,
         keep_journal: bool,
-        package: str | None,
+        code: Code,
         wall_seconds: Callable[[], float],
         log: Logger,
     ) -> None:
         """The arguments are those of ``JobDriver``. The ``downlink``'s traffic counts go on."""
         self.directory, self._layout, self._downlink = directory, description.layout, downlink
-        self._run_id, self._package = run_id, package
+        self._run_id, self._package = run_id, code.package
         self._wall_seconds, self._log = wall_seconds, log
         self.store, self.history = history.open_store(directory), history.JobHistory(directory)
         self.files = ModelFiles(directory, description, log)
@@ -68,6 +74,30 @@ class JobVersions:
         self._is_new = False
         self.rollback: Checkpoint | None = None
         """During recovery: the older version that the job goes on from."""
+        self.change = CodeChange(code, self.history, self.checkpoints, self.files)
+        self._best: Checkpoint | None = None
+        """During recovery: the best model of the earlier code."""
+        self._skips_journal = False
+        is_untrained = not (newest or self.noted_version or self.is_restored)
+        if self.change.is_due and is_untrained and kept_versions(self.checkpoints.directory) <= [0]:
+            self._begin_again()
+
+    def _begin_again(self) -> None:
+        """Forget a version 0 that no node has trained on, for that of the new code."""
+        with store_errors(f"write in {self.directory}"):
+            checkpoint_path(self.checkpoints.directory, 0).unlink(missing_ok=True)
+        self.store.write(lambda database: forget_before(database, history.ALL))
+        self.change.note(self.store, 0)
+        self.store.commit(0.0)
+        self.change.is_due = self.change.has_new_model = False
+
+    def new_start(self, initial: Checkpoint) -> Checkpoint | None:
+        """Return the model to pass to ``recover``, where new code cannot repeat the journal; None:
+        ``load`` and repeat it. Raises as ``CodeChange.source``.
+        """
+        source = self.change.source(initial) if self.change.is_due else None
+        self._skips_journal = source is not None
+        return source
 
     def load(self) -> Stored | None:
         """Return the newest checkpoint that is whole; None: the job begins now."""
@@ -80,14 +110,15 @@ class JobVersions:
         return later_run_id(self._run_id, self.noted_run_id, *before)
 
     def recover(
-        self, found: Checkpoint, run_id: str, damaged: Sequence[object]
+        self, found: Checkpoint, run_id: str, damaged: Sequence[object], *, keeps_best: bool = True
     ) -> tuple[Checkpoint, str]:
         """Return the version and the run to go on with, given those that the journal leads to and
-        its ``damaged`` records. After a rollback, a restore or a loss, the run is a new one: nodes
-        may hold other versions of the same numbers.
+        its ``damaged`` records. After a rollback, a restore, a loss or a change of code, the run is
+        a new one: nodes may hold other versions of the same numbers. ``keeps_best``: with new code,
+        the best model becomes a version too.
         """
-        is_cut_short = found.version < self.noted_version and not self.is_restored
-        if is_damaged := bool(self.store.damage or damaged or is_cut_short):
+        is_whole = self.is_restored or self._skips_journal or found.version >= self.noted_version
+        if is_damaged := bool(self.store.damage or damaged or not is_whole):
             self._log.error(
                 "journal_damaged",
                 damage=self.store.damage,
@@ -96,20 +127,54 @@ class JobVersions:
                 version=found.version,
                 version_before=self.noted_version,
             )
-        if (self.directory / ROLLBACK_FILE).exists():
-            older = self.rollback = read_model(self.directory / ROLLBACK_FILE, self._layout)
-            version = max(found.version, self.noted_version) + 1
-            return Checkpoint(version, older.vector, older.integers), self.new_run_id(run_id)
-        return found, self.new_run_id(run_id) if is_damaged or self.is_restored else run_id
+        version = max(found.version, self.noted_version) + 1
+        older = self._ordered_rollback()
+        if self.change.is_due:
+            self._best = self.change.best() if keeps_best else None
+            version = max(version, self._newest_known() + 1) + (self._best is not None)
+            older = older or found
+        if older is None:
+            return found, self.new_run_id(run_id) if is_damaged or self.is_restored else run_id
+        self.rollback = older
+        return Checkpoint(version, older.vector, older.integers), self.new_run_id(run_id)
+
+    def _ordered_rollback(self) -> Checkpoint | None:
+        """Return the model of a rollback, unless the job's present code cannot train it."""
+        path = self.directory / ROLLBACK_FILE
+        if not path.exists() or self.change.has_new_model:
+            return None
+        try:
+            return read_model(path, self._layout)
+        except StoreError:
+            if not (self.change.is_due or self.change.first_version):
+                raise
+        try:
+            return read_fitting(path, self._layout)
+        except StoreError as error:
+            self._log.error("rollback_failed", error=str(error))
+            return None
+
+    def _newest_known(self) -> int:
+        """Return the highest number that history, journal or a checkpoint has."""
+        ((journalled,),) = self.store.read("SELECT coalesce(max(version), 0) FROM records")
+        kept = kept_versions(self.checkpoints.directory)
+        return max(int(journalled), self.history.newest() or 0, *kept)
 
     def end_recovery(self, model: Model) -> None:
         """Make the run of ``model`` durable, and then remove the marks that ordered it."""
+        if self.change.is_due:
+            self._note_change(model)
         self.store.commit(0.0)
         with store_errors(f"write in {self.directory}"):
             if self.rollback is not None or self.is_restored:
                 self.note_newest(model)
-            if (older := self.rollback) is not None:
-                (self.directory / ROLLBACK_FILE).unlink()
+            (self.directory / ROLLBACK_FILE).unlink(missing_ok=True)
+            self.change.replace_best()
+            if self._skips_journal:
+                self.checkpoints.begin_at(model.version)
+            if self.change.is_due:
+                self._log.warning("code_changed", version=model.version, package=self._package)
+            elif (older := self.rollback) is not None:
                 self._log.warning(
                     "rolled_back", version=model.version, rolled_back_to=older.version
                 )
@@ -117,10 +182,22 @@ class JobVersions:
                 self._log.warning("job_restored", version=model.version)
                 if model.version:  # Else the next start, too, meets versions of the lost run.
                     (self.directory / history.RESTORED_FILE).unlink()
-        self.rollback = None
+        self.rollback = self._best = None
         self._log.info(
             "job_began" if self._is_new else "aggregator_recovered", version=model.version
         )
+
+    def _note_change(self, newest: Model) -> None:
+        """Make the best model the version before ``newest``, and note their code."""
+        first, parameters = newest.version, newest.config.policy.parameters
+        if (best := self._best) is not None:
+            again = Checkpoint(first - 1, best.vector, best.integers)
+            if not self.files.write(Subject(again, parameters)):
+                raise StoreError(f"cannot keep the best model in {self.directory}")
+            new = NewVersion(replace(newest, checkpoint=again), ())
+            self._add(new, parameters, 0.0, best.version)
+            first = again.version
+        self.change.note(self.store, first)
 
     def elapsed_seconds(self, now: float) -> float:
         """Return how long the job has run, over all starts."""
@@ -130,6 +207,10 @@ class JobVersions:
         """Add a version to the history, in the transaction that makes it durable. ``parameters``:
         the task's, as JSON, with which it was trained.
         """
+        older = None if self.change.has_new_model else self.rollback
+        self._add(new, parameters, now, None if older is None else older.version)
+
+    def _add(self, new: NewVersion, parameters: str, now: float, copy_of: int | None) -> None:
         known = {
             "package": self._package,
             "parameters": json.loads(parameters),
@@ -137,7 +218,7 @@ class JobVersions:
             "at": round(self._wall_seconds(), 3),
             "elapsed_seconds": round(self.elapsed_seconds(now), 3),
             "traffic": asdict(self._downlink.traffic),
-            "rolled_back_to": None if self.rollback is None else self.rollback.version,
+            "rolled_back_to": copy_of,
         }
         self.store.write(lambda database: history.add_version(database, new, known))
 

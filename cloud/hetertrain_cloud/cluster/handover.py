@@ -27,7 +27,7 @@ from hetertrain.storage.database import (
     own_directory,
     store_errors,
 )
-from hetertrain.storage.files import sync
+from hetertrain.storage.files import sha256_of, sync
 from hetertrain.storage.store import FILE, LOG_BYTES
 from hetertrain_cloud.backup.snapshot import begin_reading, copy_database
 from hetertrain_cloud.cluster import outbox
@@ -162,15 +162,27 @@ def _handover_of(job: str) -> tuple[ColumnElement[bool], ...]:
     return StoredName.owner == job, StoredName.name.startswith(HANDOVER)
 
 
+def fetch_initial(objects: Objects, folder: Path, initial: str) -> None:
+    """Have the initial model with this SHA-256 in a job's folder.
+
+    Raises:
+        StoreError: the store lacks it, or cannot be reached.
+    """
+    path = folder / INITIAL_FILE
+    if path.exists() and sha256_of(path) == initial:
+        return
+    if (row := objects.named(CONTROL).get(initial)) is None:
+        raise StoreError(f"the store has no initial model {initial}: upload it again")
+    objects.download(row, path)
+
+
 def _fetch(
     objects: Objects, placement: Placement, folder: Path, initial: str | None
 ) -> dict[str, object]:
     """Fill an empty folder; return what to note in the placement."""
     began_at, named = time.monotonic(), objects.named(placement.job)
     if initial is not None:
-        if (row := objects.named(CONTROL).get(initial)) is None:
-            raise StoreError(f"the store has no initial model {initial}: upload it again")
-        objects.download(row, folder / INITIAL_FILE)
+        fetch_initial(objects, folder, initial)
     _download(objects, named, folder)
     if JOURNAL in named or placement.lost_at is None:
         return {}

@@ -83,6 +83,8 @@ class Member:
             self._volume = path.read_text(encoding="ascii", errors="replace").strip()[:32]
         handover.forget_arrivals(jobs_directory)
         self._chores: defaultdict[str, _Chore] = defaultdict(_Chore)
+        self._initial: dict[str, str] = {}
+        """By job whose code has changed, the SHA-256 of the initial model in its folder."""
         self._placed: dict[str, Placement] = {}
         self._reported_at = self._tidied_at = -inf
         self._has_name = False
@@ -182,7 +184,7 @@ class Member:
         """Do the chore that a job needs next. Return the job's state and the reason for it until
         that is done; None: it needs none, and its aggregator may run.
         """
-        chore, needs_aggregator = self._chores[job.name], is_to_run(job)
+        chore = self._chores[job.name]
         if not self._is_busy(job.name):
             if self._chore_of(job, self._placed.get(job.name)) is None:
                 del self._chores[job.name]
@@ -192,7 +194,7 @@ class Member:
                 run = partial(self._perform, job.name, chore, do)
                 chore.thread = threading.Thread(target=run, name=job.name, daemon=True)
                 chore.thread.start()
-        if needs_aggregator:
+        if job.trains:
             return ("failed", chore.failure) if chore.failure else ("starting", "")
         return (job.state, job.reason) if job.wanted == "running" else (job.wanted, "")
 
@@ -210,8 +212,9 @@ class Member:
             return None
         name = job.name
         directory, needs_aggregator = self._directory / name, is_to_run(job)
+        initial = job.specification.get("initial_model")
         if not found.has_arrived:
-            initial = job.specification.get("initial_model")
+            self._initial.pop(name, None)
             arrive = partial(handover.arrive, self._objects, found, directory, initial)
             return arrive if needs_aggregator else None
         must_settle = found.move_to is not None or not (needs_aggregator or found.is_published)
@@ -219,9 +222,16 @@ class Member:
             return partial(self._miss, directory)
         if must_settle:
             return partial(handover.settle, self._objects, name, directory)
-        if needs_aggregator and job.rollback_to is not None:
+        if needs_aggregator and job.earlier_code and initial not in (None, self._initial.get(name)):
+            return partial(self._fetch_initial, name, initial)
+        if job.trains and job.rollback_to is not None:
             return partial(self._roll_back, name, job.rollback_to)
         return None
+
+    def _fetch_initial(self, job: str, initial: str) -> None:
+        """Have the initial model of a job's present code in its folder."""
+        handover.fetch_initial(self._objects, self._directory / job, initial)
+        self._initial[job] = initial
 
     def _miss(self, directory: Path) -> None:
         raise StoreError(

@@ -25,7 +25,8 @@ SHOWN_BOUND_MAX = 1_000_000
 SECTIONS = {
     Section.TASK: (
         "Task",
-        "The code that defines the model. To send it to the vehicles, use 'hetertrain job create'.",
+        "The code that defines the model. To send it to the vehicles, give --task to "
+        "'hetertrain job create' or 'hetertrain job change'.",
     ),
     Section.RULES: (
         "When vehicles train and send",

@@ -44,19 +44,20 @@ class JobSpecification(JobOptions):
     ) = option(
         None,
         Section.TASK,
-        Applies.NEVER,
+        Applies.CODE,
         description="the task to train, as module:Class; unset: nodes run their own training loops",
         examples=["hetertrain_lab.driving:DrivingTask"],
     )
     package: FileName | None = option(
         None,
         Section.MORE,
+        Applies.CODE,
         description="SHA-256 of the uploaded task package; unset: nodes have it installed",
     )
     initial_model: FileName | None = option(
         None,
         Section.MORE,
-        Applies.NEVER,
+        Applies.CODE,
         description="SHA-256 of the uploaded initial model; unset: the task builds it",
     )
     eligible_labels: dict[str, str] = option(

@@ -36,6 +36,7 @@ from hetertrain_cloud.control.problems import ProblemError, conflict, many
 from hetertrain_cloud.control.questions.rules import detach
 from hetertrain_cloud.control.shared import placement
 from hetertrain_cloud.control.tables import Job, Node, number_after
+from hetertrain_cloud.option_kinds import Applies, names_of
 from hetertrain_cloud.options import PRESET_OPTIONS
 
 FILE_OPTIONS = ("package", "initial_model")
@@ -119,20 +120,44 @@ def create(change: Change, wanted: NewJob) -> Job:
     return job
 
 
-def reconfigure(change: Change, job: Job, specification: JobSpecification) -> None:
-    """Give a job other options; a running one uses them from its next start on.
+def changes_code(job: Job, wanted: JobSpecification) -> bool:
+    """Tell whether a specification has other code than a job, or asks for a new model."""
+    before = JobSpecification(**job.specification)
+    wanted = _with_generation(job, wanted)
+    names = names_of(JobSpecification, Applies.CODE)
+    return any(getattr(wanted, name) != getattr(before, name) for name in names)
+
+
+def _with_generation(job: Job, wanted: JobSpecification) -> JobSpecification:
+    """A specification that is older than the job's model, or leaves it out, keeps that model."""
+    generation = max(wanted.generation, job.specification.get("generation", 0))
+    return wanted.model_copy(update={"generation": generation})
+
+
+def reconfigure(
+    change: Change, job: Job, specification: JobSpecification, *, has_begun: bool = True
+) -> None:
+    """Give a job other options; each takes effect as it is declared. Other code must have passed
+    ``job_code.check_change``. Unless the job ``has_begun``, vehicles get that code at once.
 
     Raises:
-        ProblemError: 409, the task and the privacy options cannot change.
+        ProblemError: 409, the privacy options cannot change; 422, a rule is not portable.
     """
+    specification = _with_generation(job, specification)
     before = job.specification
-    fixed = (specification.task, specification.initial_model)
-    if fixed != (before["task"], before.get("initial_model")):
+    if (specification.task, specification.initial_model) != (
+        before["task"],
+        before.get("initial_model"),
+    ):
         raise conflict("task_fixed", "a job keeps its task: create another job for another task")
     check_portable(specification)
     specification = completed(change.transaction, job.name, specification)
     check_unchanged(job, specification)
     with change.to(job, "job_changed"):
+        if changes_code(job, specification):
+            job.earlier_code, job.code_failure = job.codes, ""
+            if not has_begun:
+                job.assigned_code = len(job.earlier_code)
         job.specification = specification.model_dump(mode="json")
         note_change(job, change.now)
 
@@ -170,6 +195,8 @@ def delete(change: Change, name: str, jobs_directory: Path | None) -> None:
             f"{name} is still stopping: try again in a few seconds; if its supervisor is lost, "
             "use job move --force",
         )
+    if job.is_changing_code and not job.code_failure:
+        raise conflict("job_running", f"{name} is changing its code: try again in a few seconds")
     placement.forget(change.transaction, name)
     detach(change, name)
     change.note("job_deleted", job, before=job.audited())
@@ -265,8 +292,8 @@ def wanted_jobs(labels: Mapping[str, str], jobs: Sequence[Job]) -> tuple[WantedJ
     return tuple(
         WantedJob(
             job=job.name,
-            task=job.specification["task"] or "",
-            package=job.specification.get("package") or "",
+            task=job.task_of(job.assigned_code or 0) or "",
+            package=job.codes[job.assigned_code or 0]["package"] or "",
             needs=(
                 *job.specification.get("needs", ()),
                 *((PRIVATE_NEED,) if job.specification.get("privacy") is not None else ()),
@@ -279,9 +306,10 @@ def wanted_jobs(labels: Mapping[str, str], jobs: Sequence[Job]) -> tuple[WantedJ
 def order_to_nodes(job: Job) -> JobOrder:
     """Return what a job's nodes are to do now, to be signed."""
     specification = JobSpecification(**job.specification)
+    state = job.state if job.state == "completed" else job.wanted
     return JobOrder(
         number=job.order_number,
-        state=job.state if job.state == "completed" else job.wanted,
+        state="paused" if job.trains and job.is_changing_code else state,
         train_when=specification.train_when,
         send_when=specification.send_when,
     )
@@ -294,6 +322,16 @@ def note_change(job: Job, now: datetime) -> None:
 
 def why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
     """Say, as a code and in words, why a job makes no new version right now."""
+    return _why_changing(job) if job.is_changing_code else _why_waiting(job, census, live)
+
+
+def _why_changing(job: Job) -> tuple[str, str]:
+    if job.code_failure:
+        return "code_failed", f"the job cannot take its new code: {job.code_failure}"
+    return "code_changing", "the job's model is being carried over to its new code"
+
+
+def _why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
     if job.wanted != "running":
         return f"job_{job.wanted}", f"the job is {job.wanted}: {_next_start(job)}"
     if job.state == "completed":

@@ -14,8 +14,12 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
+from hetertrain.arrays import load_initial
+from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import FrameError, TaskError
-from hetertrain.ota.task_process import try_task
+from hetertrain.ota.task_process import INITIAL_MODEL, try_task
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.problems import ProblemError
 
@@ -38,6 +42,12 @@ import json, sys
 from hetertrain.task import find_task
 task = find_task(sys.argv[1])
 print(json.dumps({"name": task.headline_metric, "direction": task.headline_direction}))
+"""
+ASK_LAYOUT = """
+import json, sys
+from hetertrain_cloud.aggregator.initial_model import from_task
+layout = from_task(sys.argv[1], 0, print, json.load(sys.stdin)).layout
+print(json.dumps({"places": layout.to_plain()}))
 """
 SCHEMAS_KEPT = 64
 
@@ -76,6 +86,31 @@ def headline_of(task: str) -> tuple[str | None, str | None]:
     except TaskError:
         return None, None
     return found["name"], found["direction"]
+
+
+def installed_layout(task: str, parameters: Mapping[str, Any]) -> ParameterLayout:
+    """Return the layout of an installed task, without the values of its constants.
+
+    Raises:
+        TaskError: it is not installed, or cannot be built.
+    """
+    places = (_ask_installed(task, parameters, ASK_LAYOUT) or {})["places"]
+    return ParameterLayout.from_plain(places, {name: np.empty(0) for name, *_ in places})
+
+
+def packaged_layout(
+    task: str, package: StoredPackage, parameters: Mapping[str, Any]
+) -> ParameterLayout:
+    """Return the layout of the model that a package builds, in a sandbox.
+
+    Raises:
+        FrameError, TaskError: the file is no package, or its task does not work.
+    """
+    with tempfile.TemporaryDirectory(prefix="hetertrain-parameters-") as folder:
+        code, scratch = Path(folder) / "code", Path(folder) / "scratch"
+        package.unpack(code)
+        try_task(code, scratch, task, parameters)
+        return load_initial(scratch / INITIAL_MODEL)[1]
 
 
 def _ask(

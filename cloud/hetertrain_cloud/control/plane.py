@@ -29,7 +29,7 @@ from hetertrain_cloud.control.broker.acl_source import AclSource
 from hetertrain_cloud.control.broker.audiences import fleet_rights
 from hetertrain_cloud.control.database import Database
 from hetertrain_cloud.control.fleet import Fleet
-from hetertrain_cloud.control.jobs import FILE_OPTIONS, unknown_folders
+from hetertrain_cloud.control.jobs import unknown_folders
 from hetertrain_cloud.control.leadership import Leadership, NotLeaderError
 from hetertrain_cloud.control.live import LiveFleet
 from hetertrain_cloud.control.node_logs import NodeLogs
@@ -285,14 +285,16 @@ class ControlPlane:
         """
         with self.database.read() as transaction:
             is_used = transaction.scalar(select(AuditHead.number))
-            found = {job.name: job.specification for job in transaction.scalars(select(Job))}
+            found = {job.name: job.codes for job in transaction.scalars(select(Job))}
             released = files_in_use(transaction.scalars(select(Release)))
             released |= questions.files_in_use(transaction)
         if self.objects is not None:  # Its files are this database's by their rows.
             self.objects.sweep_soon()
         elif not is_used or unknown_folders(self.jobs_directory, found):
             return
-        named = {each.get(key) for each in found.values() for key in FILE_OPTIONS} | released
+        # An earlier package is needed to export the versions that it has trained.
+        named = {each["package"] for codes in found.values() for each in codes} | released
+        named |= {codes[-1]["initial_model"] for codes in found.values()}
         for name, written_at in self.files.names("").items():
             is_old = written_at < self.now().timestamp() - FILE_SECONDS
             if is_old and name.removesuffix(DAMAGED) not in named:

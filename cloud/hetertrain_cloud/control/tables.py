@@ -272,6 +272,10 @@ class Certificate(Table):
     """Its node was expelled since: while it is valid, no other key gets the node's name."""
 
 
+CODE_OPTIONS = ("task", "package", "initial_model")
+"""What is stored of each code of a job."""
+
+
 class Job(Table):
     """A job: what an operator wants of it, and what its supervisor sees."""
 
@@ -297,6 +301,32 @@ class Job(Table):
     order_number: Mapped[int] = mapped_column(BigInteger)
     """Of the order to its nodes that follows from the newest change."""
     revision: Mapped[int] = mapped_column(default=1)
+    earlier_code: Mapped[list[Json]] = mapped_column(JSON, default=list, server_default="[]")
+    """The ``CODE_OPTIONS`` before each change of code, oldest first."""
+    assigned_code: Mapped[int] = mapped_column(default=0, server_default="0")
+    """Which of ``codes`` vehicles get: the present one once the aggregator has it."""
+    code_failure: Mapped[str] = mapped_column(Text, default="", server_default="")
+    """Why the aggregator does not have the present code; empty: it has not failed."""
+
+    @property
+    def trains(self) -> bool:
+        """Whether it is wanted to run, and has not completed."""
+        return self.wanted == "running" and self.state != "completed"
+
+    @property
+    def codes(self) -> list[Json]:
+        """The ``CODE_OPTIONS`` that it has had, by their number; the last are the present ones."""
+        return [*(self.earlier_code or ()), {n: self.specification.get(n) for n in CODE_OPTIONS}]
+
+    @property
+    def is_changing_code(self) -> bool:
+        """Whether its models have yet to be carried over to its present code."""
+        return (self.assigned_code or 0) < len(self.earlier_code or ())
+
+    def task_of(self, number: int) -> str | None:
+        """Return the task of one of its ``codes``; after a restore, a history may know of more."""
+        task: str | None = self.codes[: number + 1][-1]["task"]
+        return task
 
     def missing(self, labels: Mapping[str, str]) -> dict[str, str]:
         """Return the labels that the job asks for and a node with these does not have. A node may

@@ -99,6 +99,18 @@ class ModelFiles:
             return False
         return True
 
+    def clear_best(self) -> None:
+        """Have no best version; its model stays among the evaluated ones.
+
+        Raises:
+            OSError: the disk is broken.
+        """
+        (self.directory / EVALUATED).mkdir(exist_ok=True)
+        for version in kept_versions(self.directory / BEST):
+            if not self._path(EVALUATED, version).exists():
+                os.link(self._path(BEST, version), self._path(EVALUATED, version))
+            self._path(BEST, version).unlink()
+
     def prune(self, wanted: Collection[int]) -> None:
         """Delete the models that are neither wanted nor of a checkpoint that is kept."""
         store = self.directory / "checkpoints"

@@ -23,6 +23,7 @@ from hetertrain_cloud.evaluation.files import ModelFiles, Subject
 from hetertrain_cloud.evaluation.on_nodes import NodeEvaluation
 from hetertrain_cloud.evaluation.standing import Standing
 from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.evaluation_record import Record, Source
 from hetertrain_cloud.store.history import JobHistory
 
@@ -69,6 +70,10 @@ class JobEvaluation:
             # Noted, because the version's row is deleted in time, and costly to search for.
             self.standing.judge_from(newest["version"])
             self.standing.count_from(newest["version"])
+        self._code_since = code_at(self._history).first_version
+        if self._code_since:
+            self.standing.judge_from(self._code_since)
+            self.standing.count_from(self._code_since)
         self.on_nodes: NodeEvaluation | None = None
         if options.evaluate_on_nodes:
             self.on_nodes = NodeEvaluation(cell, store, files, self.standing, options, elapsed)
@@ -83,6 +88,9 @@ class JobEvaluation:
         self._best: dict[str, Result] = {}
         if (best := files.best) is not None:
             self._best = {CLOUD_CELL: Result(node=CLOUD_CELL, metrics=self._history.measured(best))}
+            is_carried = 0 < best == self._code_since and not self._history.measured(best)
+            if is_carried and self._in_cloud is not None and (model := files.read(best)):
+                self._in_cloud(model)  # What it measured with the earlier code does not compare.
         self._unwritten: Subject | None = None
         self._write_at = inf
 
@@ -98,6 +106,10 @@ class JobEvaluation:
         is_known = (
             self._files.has(version) or history.evaluations([version]) or history.measured(version)
         )
+        if 0 < version == self._code_since and not (history.row(version) or {}).get(
+            "rolled_back_to"
+        ):
+            return  # A new model: untrained, it must not become the best for want of a rival.
         is_offered = self.on_nodes is not None and version in self.on_nodes.kept
         if not is_offered and (not version or (history.row(version) and not is_known)):
             self.take_version(first, parameters, now, is_kept=False)

@@ -38,10 +38,15 @@ from hetertrain_cloud.evaluation.watch import Watch
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.checkpoints import BEST, EVALUATED, kept_versions
 from hetertrain_cloud.store.evaluation_record import Record
-from hetertrain_cloud.store.history import JobHistory, add_result, add_row, forget_results
+from hetertrain_cloud.store.history import (
+    ROUNDS_NOTE,
+    JobHistory,
+    add_result,
+    add_row,
+    forget_results,
+)
 from hetertrain_cloud.store.suspects import SUSPECTS_NOTE, read_suspects, write_suspects
 
-ROUNDS_NOTE = "rounds"
 SPACING_SECONDS_MIN = 10.0
 PATIENCE_SECONDS, PATIENCE_AIRTIMES = 600.0, 8
 """A round with enough answers waits this long for a node that is online, and for this many

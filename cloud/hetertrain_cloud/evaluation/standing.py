@@ -42,7 +42,7 @@ class Standing:
             self._counted_until, self._held = version, held if held < self._rule.times else 0
         self.headline: Headline | None = None
         self._name, direction = options.headline_metric, options.headline_direction
-        if (noted := store.noted(HEADLINE_NOTE)) is not None:
+        if noted := store.noted(HEADLINE_NOTE):
             known = Headline(**json.loads(noted))
             if self._name not in (None, known.name) or direction not in (None, known.direction):
                 self.judge_from(first_version)

@@ -147,6 +147,18 @@ PRIORITY = argument(
     "--priority", type=int, help="vehicles that may work on several jobs take the highest"
 )
 SET = argument("--set", **PARAMETERS)
+CODE = (
+    argument("--scaling", **SCALING),
+    argument("--task", help="send this code to the vehicles: FILE.py, FOLDER or MODULE:CLASS"),
+    argument("--sample", type=Path, help="a folder with data as a vehicle has it, to try it"),
+    PUBLISHER,
+    argument("--initial-model", type=Path, help="begin with this model (safetensors)"),
+    argument(
+        "--new-run",
+        action="store_true",
+        help="begin although vehicles hold versions of an earlier job of this name",
+    ),
+)
 PASSWORDS = (
     argument("--password-file", type=Path, help="read your own password there, do not ask"),
     argument("--new-password-file", type=Path, help="read the user's new password there"),
@@ -291,14 +303,32 @@ COMMANDS = (
         SET,
         PRIORITY,
         BOUNDS,
-        argument("--scaling", **SCALING),
-        argument("--task", help="send this code to the vehicles: FILE.py, FOLDER or MODULE:CLASS"),
-        argument("--sample", type=Path, help="a folder with data as a vehicle has it, to try it"),
-        PUBLISHER,
-        argument("--initial-model", type=Path, help="begin with this model (safetensors)"),
+        *CODE,
         argument("--start", action="store_true", help="start it too"),
     ),
-    command("job change", "change a job's options", _change_job, NAME, FILE, SET, PRIORITY, BOUNDS),
+    command(
+        "job change",
+        "change a job's options or code",
+        _change_job,
+        NAME,
+        FILE,
+        SET,
+        argument(
+            "--unset",
+            action="append",
+            default=[],
+            metavar="NAME",
+            help="let a parameter of the task have its default again",
+        ),
+        PRIORITY,
+        BOUNDS,
+        *CODE,
+        argument(
+            "--new-model",
+            action="store_true",
+            help="go on from an untrained model, as is needed where the tensors do not fit",
+        ),
+    ),
     call("job start", "start or continue a job", "POST /jobs/{name}/start", NAME, prints=show_job),
     call("job pause", "pause a job", "POST /jobs/{name}/pause", NAME, prints=show_job),
     call("job stop", "stop a job", "POST /jobs/{name}/stop", NAME, prints=show_job),

@@ -54,6 +54,12 @@ from hetertrain_cloud.operator.summaries import latest_figures
 POLL_SECONDS = 1.0
 EXPORT_SECONDS_MAX = 1800.0
 """An export takes ten minutes at most, but others may come first."""
+CODE_SECONDS = 120.0
+CHANGE_DEFAULTS = dict.fromkeys(("task", "sample", "publisher", "initial_model")) | {
+    "new_model": False,
+    "unset": (),
+}
+"""For callers of ``change_job`` that give only the arguments of earlier releases."""
 Signer = tuple[str, ec.EllipticCurvePrivateKey, bytes]
 """A publisher's name and key, and the frame of the list that names it."""
 
@@ -198,6 +204,8 @@ def _specification(a: argparse.Namespace) -> Any:
     found["parameters"] = found.get("parameters", {}) | given
     if bounds := getattr(a, "bounds", None):
         found["headline_bounds"] = bounds
+    if getattr(a, "new_run", False):
+        found["new_run"] = True
     return found | ({} if a.priority is None else {"priority": a.priority})
 
 
@@ -212,6 +220,16 @@ def _plain(text: str) -> bool | int | float | str:
 def create_job(client: Any, a: argparse.Namespace) -> Any:
     """Create a job from a file of options and the command line, with the code of its task."""
     specification = _specification(a)
+    _add_code(client, a, specification)
+    job = client.post("/jobs", {"name": a.name, "specification": specification})
+    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.get("model_warnings", ()))
+    return client.post(f"/jobs/{a.name}/start") if a.start else job
+
+
+def _add_code(client: Any, a: argparse.Namespace, specification: Any) -> None:
+    """Check and upload the task and the initial model of the command line, and name them in a
+    specification.
+    """
     given, source = specification["parameters"], getattr(a, "scaling", None)
     given |= scaling_parameters(source, given, client)
     if a.initial_model is not None and not a.initial_model.is_file():
@@ -231,9 +249,6 @@ def create_job(client: Any, a: argparse.Namespace) -> Any:
                 "initial_model": client.upload(made.initial_model.read_bytes()),
             }
         specification.setdefault("evaluate_on_nodes", specification.get("privacy") is None)
-    job = client.post("/jobs", {"name": a.name, "specification": specification})
-    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.get("model_warnings", ()))
-    return client.post(f"/jobs/{a.name}/start") if a.start else job
 
 
 def _check_private_metric(specification: Any, metrics: tuple[str, ...] | None) -> None:
@@ -249,11 +264,40 @@ def _check_private_metric(specification: Any, metrics: tuple[str, ...] | None) -
 
 
 def change_job(client: Any, a: argparse.Namespace) -> Any:
-    """Change the options that are given, and say when each takes effect; all others stay."""
-    wanted, before = _specification(a), client.get(f"/jobs/{a.name}")["specification"]
-    wanted["parameters"] = before["parameters"] | wanted["parameters"]
-    job = client.change("PUT", f"/jobs/{a.name}", before | wanted)
+    """Change the options and the code that are given, and say when each takes effect; all others
+    stay. With other code, wait until the job's model has it.
+    """
+    a = argparse.Namespace(**CHANGE_DEFAULTS | vars(a))
+    given, known = _specification(a), client.get(f"/jobs/{a.name}")
+    before = known["specification"]
+    wanted = before | given | {"parameters": before["parameters"] | given["parameters"]}
+    for name in a.unset:
+        if wanted["parameters"].pop(name, None) is None:
+            raise SettingsError(f"{a.name} sets no parameter {printable(name)}")
+    if a.task is None and (a.sample or a.publisher or (a.initial_model and before.get("package"))):
+        raise SettingsError("give --task too: the job's code is packed and checked with the others")
+    if a.new_model or a.initial_model is not None:
+        if before.get("privacy") is None:
+            wanted["generation"] = before.get("generation", 0) + 1
+        elif known["version"] is not None:
+            raise SettingsError("a private job's plan is bound to its model: create another job")
+    if a.task is not None and not before.get("package") and "evaluate_on_nodes" not in given:
+        del wanted["evaluate_on_nodes"]  # The cloud runs no packaged task: as for a new job.
+    _add_code(client, a, wanted)
+    job = client.change("PUT", f"/jobs/{a.name}", wanted)
+    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.get("model_warnings", ()))
     sys.stderr.writelines(f"{line}\n" for line in _effects(before, job))
+    return _wait_for_code(client, job)
+
+
+def _wait_for_code(client: Any, job: Any) -> Any:
+    """Return a job once its model has its present code, or as it is after ``CODE_SECONDS``."""
+    give_up_at = time.monotonic() + CODE_SECONDS
+    while job["waiting_for"]["code"] == "code_changing" and time.monotonic() < give_up_at:
+        time.sleep(POLL_SECONDS)
+        job = client.get(f"/jobs/{job['name']}")
+    if job["waiting_for"]["code"] == "code_failed":
+        raise TaskError(printable(job["waiting_for"]["text"]))
     return job
 
 

@@ -31,7 +31,8 @@ def run_control(settings: CloudSettings) -> None:
 def run_aggregator(settings: dict[str, Any]) -> str:
     """Be a job's aggregator; return why the job is complete, if it is. With a shared store,
     ``cloud`` among the settings has the supervisor's. ``examined`` has those and the specification
-    of a private job whose task does not run in the aggregator.
+    of a private job whose task does not run in the aggregator. Unless it ``trains``, it only
+    carries the job's models over to new code.
     """
     cloud, fence = settings.pop("cloud", None), None
     with large_imports():
@@ -42,11 +43,15 @@ def run_aggregator(settings: dict[str, Any]) -> str:
 
             fence = partial(open_fence, cloud)
 
+    trains = settings.pop("trains", True)
     examined, frozen = settings.pop("examined", None), None
     if examined is not None:
         frozen = frozen_tensors(settings["job"], settings["initial_model"], *examined)
     service = AggregatorService(AggregatorSettings(**settings), fence, frozen)
-    service.run()
+    if trains:
+        service.run()
+    else:
+        service.close()
     return service.outcome
 
 

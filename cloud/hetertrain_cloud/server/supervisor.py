@@ -26,7 +26,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from hetertrain.arrays import LAYOUT_KEY
 from hetertrain.core.retry import RetryDelay
-from hetertrain.errors import HetertrainError, SettingsError
+from hetertrain.errors import HetertrainError, LayoutError, PrivacyError, SettingsError, TaskError
 from hetertrain.identity.security import utc_now
 from hetertrain.logging import get_logger
 from hetertrain.logging import options as log_options
@@ -55,6 +55,8 @@ from hetertrain_cloud.server.children import run_aggregator, run_child, run_cont
 from hetertrain_cloud.server.mosquitto import ManagedMosquitto
 from hetertrain_cloud.server.probes import ProbeServer
 from hetertrain_cloud.store.checkpoints import metadata_of
+from hetertrain_cloud.store.code_record import code_at
+from hetertrain_cloud.store.history import JobHistory, noted_newest
 
 LOOK_SECONDS = 0.5
 STOP_SECONDS = 15.0
@@ -62,6 +64,8 @@ RENEWAL_SECONDS = 30.0
 IDLE_SECONDS_MAX = 15.0
 """Of a transaction: a paused supervisor must not keep its jobs from being moved."""
 CONTROL_PLANE, FILES = "control-plane", "files"
+LASTING_EXITS = {each.exit_code for each in (SettingsError, TaskError, LayoutError, PrivacyError)}
+"""Exit codes of failures that a restart alone does not cure."""
 
 
 @dataclass(slots=True)
@@ -106,6 +110,10 @@ class Supervisor:
         self._children: dict[str, Child] = {}
         self._retry_at: dict[str, float] = {}
         self._delays: defaultdict[str, RetryDelay] = defaultdict(RetryDelay)
+        self._options: dict[str, list[Any]] = {}
+        """By child, the restarting options with which it runs, or has failed."""
+        self._failed_at: dict[str, tuple[str, int]] = {}
+        """By child whose failure may last, the job's newest run and version at that time."""
         self._probes: ProbeServer | None = None
         self._renewing: Authority | None = None
         self._renews_at = 0.0
@@ -200,11 +208,13 @@ class Supervisor:
         if self._member is not None and (held := self._member.hold(job, partial(self._end, name))):
             self._note(job, *held)
             return
-        if job.wanted != "running":
-            self._end(name)
-            self._note(job, job.wanted, "")
-            return
-        if job.state == "completed":
+        if not job.trains:
+            if job.is_changing_code:
+                self._keep_job(job, name, moment)
+            else:
+                self._end(name)
+            if job.wanted != "running":
+                self._note(job, job.wanted, "")
             return
         if job.rollback_to is not None:
             self._end(name)
@@ -219,22 +229,65 @@ class Supervisor:
         self._keep_job(job, name, moment)
 
     def _keep_job(self, job: Job, name: str, moment: float) -> None:
+        """Have a job's aggregator run with the job's options: to train, or else only until it has
+        carried the models over to new code.
+        """
         try:
             settings = self._aggregator_settings(job)
         except (SettingsError, ValidationError) as error:
-            self._note(job, "failed", f"its options are invalid: {error}")
+            self._note_failure(job, f"its options are invalid: {error}", None)
             return
-        child = self._children.get(name)
-        if child is not None and _restarting(child.argument) != _restarting(settings):
+        if self._options.get(name) != (options := _restarting(settings)):
             self._end(name)  # The next one goes on from the journal, and tells the nodes.
-        if name not in self._children:
+            self._options[name] = options
+        child = self._children.get(name)
+        if child is not None and job.is_changing_code and self._has_new_code(job, child):
+            self._assign_code(job)
+            return
+        if child is None:
             with self._database.read() as transaction:
                 settings["parked_nodes"] = parked_nodes(transaction, job, utc_now())
+        elif child.process.exitcode in LASTING_EXITS:
+            self._failed_at[name] = noted_newest(self._settings.jobs_directory / job.name)
         failure = self._keep(name, moment, run_aggregator, settings)
         if failure is not None:
-            self._note(job, "failed", failure, restarts=job.restarts + 1)
-        elif name in self._children:
+            self._note_failure(job, failure, job.restarts + 1)
+        elif job.trains and name in self._children and not self._still_fails(job, name):
             self._note(job, "running", "")
+
+    def _still_fails(self, job: Job, name: str) -> bool:
+        """Tell whether a failure stands although the aggregator was started again: it may fail only
+        when a node connects. A new version, other options or the operator's start lift it.
+        """
+        if name in self._failed_at and (
+            job.state != "failed"
+            or self._failed_at[name] != noted_newest(self._settings.jobs_directory / job.name)
+        ):
+            del self._failed_at[name]
+        return name in self._failed_at
+
+    def _has_new_code(self, job: Job, child: Child) -> bool:
+        """Tell whether the job's versions have its present code, for all who read them."""
+        history = JobHistory(self._settings.jobs_directory / job.name)
+        is_sound = child.process.is_alive() if job.trains else child.process.exitcode == 0
+        return is_sound and code_at(history).code.number == len(job.earlier_code)
+
+    def _assign_code(self, job: Job) -> None:
+        """Let the vehicles have the code that the aggregator has, and train again."""
+        with self._database.begin() as transaction:
+            row = transaction.get(Job, job.name, with_for_update=True)
+            if row is not None and row.created_at == job.created_at:
+                row.assigned_code, row.code_failure = len(job.earlier_code), ""
+                note_change(row, utc_now())
+
+    def _note_failure(self, job: Job, reason: str, restarts: int | None) -> None:
+        if job.trains:
+            self._note(job, "failed", reason, restarts)
+        if job.is_changing_code and job.code_failure != reason:
+            with self._database.begin() as transaction:
+                row = transaction.get(Job, job.name, with_for_update=True)
+                if row is not None and row.earlier_code == job.earlier_code:
+                    row.code_failure = reason
 
     def _aggregator_settings(self, job: Job) -> dict[str, Any]:
         specification = JobSpecification.model_validate(job.specification)
@@ -249,7 +302,8 @@ class Supervisor:
             file = file and settings.jobs_directory / job.name / INITIAL_FILE
         options["task"] = specification.task if self._runs_task(specification, file) else None
         options["initial_model"] = file
-        options["package"] = specification.package
+        options["package"], options["code_number"] = specification.package, len(job.earlier_code)
+        options["trains"] = job.trains
         if specification.privacy is not None:
             options["key_holders_file"] = settings.key_holders.file
             options["own_key_holder_state"] = settings.key_holders.state_directory
@@ -324,6 +378,7 @@ class Supervisor:
             self._forget(name)
         self._retry_at.pop(name, None)
         self._delays.pop(name, None)
+        self._failed_at.pop(name, None)
 
     def _forget(self, name: str) -> None:
         child = self._children.pop(name)
@@ -359,7 +414,9 @@ class Supervisor:
 
 def _restarting(settings: Any) -> list[Any]:
     """Return the values of the options whose change restarts an aggregator."""
-    return [settings[name] for name in names_of(JobSpecification, Applies.RESTART)]
+    # The number stands for all options of ``Applies.CODE``.
+    names = ("trains", "code_number", *names_of(JobSpecification, Applies.RESTART))
+    return [settings[name] for name in names]
 
 
 def _child(job: str) -> str:

@@ -96,6 +96,12 @@ class CheckpointStore:
                 self._state_path(version).unlink()
         return path
 
+    def begin_at(self, version: int) -> None:
+        """Set the checkpoints before a version aside: the journal does not lead on from them."""
+        for older in kept_versions(self.directory):
+            if older < version:
+                self._set_aside(checkpoint_path(self.directory, older))
+
     def first_between(self, first: int, end: int | None) -> Stored | None:
         """Return the oldest whole checkpoint from ``first`` to before ``end``, if one is kept."""
         for version, path in sorted(self._kept().items()):
@@ -187,6 +193,23 @@ def read_model(path: Path, layout: ParameterLayout) -> Checkpoint:
         return _checked(path, layout, *_read_tensors(path))
     except (LayoutError, SafetensorError, OSError, KeyError, ValueError) as error:
         raise StoreError(f"cannot use the model {path}: {error}") from error
+
+
+def read_fitting(path: Path, layout: ParameterLayout) -> Checkpoint:
+    """Read a model of a job's earlier code, by the names of its tensors. Its digest depends on that
+    code's layout, and is not compared.
+
+    Raises:
+        StoreError: the file is torn, or a tensor is missing, of another shape or not finite.
+    """
+    try:
+        metadata, tensors = _read_tensors(path)
+        checkpoint = Checkpoint(int(metadata["version"]), *layout.flatten(tensors))
+    except (LayoutError, SafetensorError, OSError, KeyError, ValueError) as error:
+        raise StoreError(str(error)) from error
+    if (name := layout.not_finite(tensors)) is not None:
+        raise StoreError(f"tensor {name!r} has a value that is not finite")
+    return checkpoint
 
 
 def checkpoint_path(directory: Path, version: int) -> Path:

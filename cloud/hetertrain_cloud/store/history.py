@@ -69,7 +69,7 @@ _JSON = ("contributions", "metrics", "parameters", "record", "result", "traffic"
 """Columns that SQLite has no type for."""
 _LATEST = ALL
 T = TypeVar("T")
-HEADLINE_NOTE, JUDGED_NOTE = "headline", "judged from"
+HEADLINE_NOTE, JUDGED_NOTE, ROUNDS_NOTE = "headline", "judged from", "rounds"
 _RECORD = TypeAdapter(Record)
 _RESULT: TypeAdapter[Result] = TypeAdapter(Probed | Result)
 
@@ -301,7 +301,7 @@ SELECT record FROM evaluations WHERE source = ?1 AND version IN ({wanted}) ORDER
     def headline(self) -> Headline | None:
         """Return the metric that picked the best version; None: it is not fixed yet."""
         for row in self._read("SELECT text FROM notes WHERE name = ?", HEADLINE_NOTE):
-            if (text := unseal(row["text"])) is not None:
+            if text := unseal(row["text"]):
                 return Headline(**json.loads(text))
         for row in self.metrics(1):
             if row["metrics"] and not self.evaluations([row["version"]]):

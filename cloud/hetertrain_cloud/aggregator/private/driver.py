@@ -70,6 +70,7 @@ from hetertrain_cloud.aggregator.versions import JobVersions
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
 from hetertrain_cloud.key_holders import NamedKeyHolder
 from hetertrain_cloud.privacy_options import STEPS
+from hetertrain_cloud.store.code_record import Code
 from hetertrain_cloud.store.privacy_record import VersionPrivacy, note_plan, note_privacy, plan_of
 
 INSTANCE_NOTE = "privacy instance"
@@ -98,6 +99,7 @@ class PrivateJobDriver:
         run_id: str,
         directory: Path,
         package: str | None = None,
+        code_number: int = 0,
         parked: Collection[str] = (),
         link: Link,
         wall_seconds: Callable[[], float],
@@ -129,7 +131,7 @@ class PrivateJobDriver:
             downlink,
             run_id=run_id,
             keep_journal=options.keep_journal,
-            package=package,
+            code=Code(code_number, package=package),
             wall_seconds=wall_seconds,
             log=log,
         )

@@ -59,7 +59,7 @@ def recover_model(
             f"the job in {versions.directory} has other privacy options, which cannot change: "
             "create another job"
         )
-    checkpoint, run_id = versions.recover(found, run_id, journal.damaged)
+    checkpoint, run_id = versions.recover(found, run_id, journal.damaged, keeps_best=False)
     model = Model(checkpoint, _config(run_id, layout, options))
     versions.store.note(RUN_NOTE, run_id)
     if stored is None or stored.checkpoint is not checkpoint:

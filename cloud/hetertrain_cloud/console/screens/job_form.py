@@ -35,7 +35,10 @@ KINDS = {
 }
 FORM, TOML = "Form", "TOML"
 ABOUT = {
-    "task_fixed": "task",
+    "task_fixed": "initial_model",
+    "task_invalid": "task",
+    "model_unfit": "task",
+    "plan_bound": "task",
     "privacy_fixed": "privacy",
     "privacy_invalid": "privacy",
     "key_holder_unusable": "privacy.key_holder",

@@ -188,6 +188,9 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
     """Create a release. It is exported next, and then waits for a publisher's signature."""
     with plane.database.read() as transaction:
         job = find(transaction, Job, body.job)
+    if body.version is None and job.is_changing_code:
+        text = f"{job.name} is changing its code: try again in a few seconds, or name a version"
+        raise conflict("code_changing", text)
     models, history = plane.models(body.job), JobResults(plane, job)
     version = _best(body.job, history) if body.version is None else body.version
     origin = _origin(history, version)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import asdict
 from datetime import datetime
+from functools import partial
 from pathlib import Path as FilePath
 from typing import Annotated, Any
 
@@ -42,6 +43,7 @@ from hetertrain_cloud.control.api.jobs import (
 from hetertrain_cloud.control.database import find
 from hetertrain_cloud.control.fields import Body, LabelKey
 from hetertrain_cloud.control.groups import read_groups
+from hetertrain_cloud.control.job_code import check_rollback
 from hetertrain_cloud.control.models import kept, model_file
 from hetertrain_cloud.control.outliers import outliers
 from hetertrain_cloud.control.plane import ControlPlane
@@ -50,6 +52,7 @@ from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.control.questions.tables import Question
 from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.store.checkpoints import checkpoint_path
+from hetertrain_cloud.store.code_record import CodeRecord, code_among, code_records
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.privacy_record import VersionPrivacy
 
@@ -97,6 +100,7 @@ class VersionShown(Body):
     package: str | None = Field(
         description="SHA-256 of the package whose code trained it; null: that is installed on nodes"
     )
+    task: str | None = Field(None, description="the task that trained it, as module:Class")
     rolled_back_to: int | None = Field(description="it is the model of this version again")
     metrics: dict[str, float] | None
     evaluation: EvaluationShown | None = Field(description="what the metrics rest on")
@@ -164,7 +168,8 @@ def list_versions(
     items, next_cursor = page_of(rows, limit, lambda row: int(row["version"]))
     records = history.evaluations(row["version"] for row in items)
     costs = history.costs(row["version"] for row in items)
-    shown = (_version(job, row, having, top, records, costs) for row in items)
+    task = partial(_task, job, code_records(history))
+    shown = (_version(job, row, having, top, records, costs) | task(row) for row in items)
     return Page(items=list(map(VersionShown.model_validate, shown)), next_cursor=next_cursor)
 
 
@@ -211,6 +216,7 @@ def show_version(name: JobName, version: VersionNumber, plane: Plane) -> Version
         raise not_found("version", version)
     records, costs = history.evaluations([version]), history.costs([version])
     shown = _version(job, row, kept(models), history.best(), records, costs)
+    shown |= _task(job, code_records(history), row)
     total = sum(weight for *_, weight in row["contributions"])
     contributions = [
         Contribution(
@@ -346,7 +352,10 @@ def promote_version(
 @router.post("/jobs/{name}/versions/{version}/rollback", dependencies=WRITE)
 def roll_back(name: JobName, version: VersionNumber, caller: Caller, plane: Plane) -> JobShown:
     """Continue from an older version: its model becomes the job's next version, in a new run."""
-    _require_model(plane, name, version)
+    model = _require_model(plane, name, version)
+    with plane.database.read() as transaction:
+        job = find(transaction, Job, name)
+    check_rollback(plane, job, version, model)
     with plane.change(caller.name) as change:
         job = rules.roll_back(change, name, version)
     return job_shown(plane, job)
@@ -359,6 +368,10 @@ def _require_model(
     with plane.database.read() as transaction:
         find(transaction, Job, name)
     return model_file(plane.models(name), version, is_promoted=is_promoted)
+
+
+def _task(job: Job, codes: list[CodeRecord], row: dict[str, Any]) -> dict[str, str | None]:
+    return {"task": job.task_of(code_among(codes, row["version"]).code.number)}
 
 
 def _version(

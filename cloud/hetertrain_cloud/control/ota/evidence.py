@@ -42,7 +42,7 @@ def evidence_for(
     if record is None:
         # An earlier release kept the evaluated model only of the best version, in the cloud.
         is_best = version == best(plane.models(job.name))
-        if is_best and not job.specification.get("initial_model"):
+        if is_best and history.measured(version) and not job.specification.get("initial_model"):
             return Evidence(history.measured(version), groups)
         return Evidence(
             groups=groups, caveat=f"no metrics: this model of version {version} was not evaluated"

@@ -22,6 +22,7 @@ from hetertrain_cloud.control.ota.releases import end_export
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.tables import Job, Json, Release, number_after
+from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.file_store import FileStore, FolderStore
 
 WORTHWHILE = 0.9
@@ -73,9 +74,21 @@ def export_next(plane: ControlPlane) -> bool:
         ).text()
     except (HetertrainError, OSError, ValueError) as error:
         failure = str(error)
+        if job is not None and isinstance(error, TaskError):
+            failure += _remedy(plane, job, release.version)
     with plane.change("exporter") as change:
         end_export(change, release.name, manifest, packed, failure)
     return True
+
+
+def _remedy(plane: ControlPlane, job: Job, version: int) -> str:
+    """Say how a version whose export has failed gets other code."""
+    if code_at(plane.history(job.name), version).code.number == len(job.earlier_code):
+        return f". To correct the code and keep the model: hetertrain job change {job.name} --task"
+    return (
+        f". Version {version} has the job's earlier code; hetertrain version rollback {job.name} "
+        f"{version} makes a version of its weights with the present code"
+    )
 
 
 def _basis(figure: Json) -> Basis:
@@ -96,7 +109,8 @@ def _export(plane: ControlPlane, job: Job, release: Release, folder: Path) -> Pa
     weights alone.
     """
     weights = model_file(plane.models(job.name), release.version)
-    task, package = job.specification["task"], release.origin["package"]
+    task = job.task_of(code_at(plane.history(job.name), release.version).code.number)
+    package = release.origin["package"]
     if task is None:
         (folder / "exported").mkdir()  # ``keep_files`` works beside it.
         shutil.copyfile(weights, folder / "exported" / WEIGHTS)

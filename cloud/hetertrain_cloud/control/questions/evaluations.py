@@ -34,6 +34,7 @@ from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_cloud.question_text import UNFINISHED
 from hetertrain_cloud.store.checkpoints import metadata_of
+from hetertrain_cloud.store.code_record import code_at
 
 HOURS = 72.0
 """Long enough for cars that are parked over a weekend."""
@@ -177,7 +178,7 @@ class Subject:
             job=self.job.name,
             version=version,
             model=sha256_of(file),
-            task=specification["task"],
+            task=self.job.task_of(code_at(plane.history(self.job.name), version).code.number),
             package=row["package"] or "",
             needs=(*specification.get("needs", ()), PRIVATE_NEED),
             metric=metric,

@@ -24,6 +24,7 @@ from hetertrain_cloud.control.questions.evaluations import NewEvaluation, Subjec
 from hetertrain_cloud.control.questions.tables import Question
 from hetertrain_cloud.control.tables import Job
 from hetertrain_cloud.question_text import UNFINISHED
+from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.evaluation_record import Record, Source
 from hetertrain_cloud.store.history import ALL, JobHistory
 from hetertrain_cloud.store.privacy_record import VersionPrivacy, privacy_of
@@ -124,12 +125,16 @@ class JobResults(JobHistory):
         """
         if not self._decides or (headline := self.headline()) is None:
             return best(self._plane.models(self._job.name))
+        first = code_at(self._history).first_version  # Other code has other metrics.
         scores = {
             version: sorted(map(headline.score, (found.mean.low, found.mean.high)))
             for version, record in self._done.items()
-            if headline.name in record.summary.figures
+            if version >= first
+            and headline.name in record.summary.figures
             and (found := record.estimates[headline.name])
         }
+        if not scores and first and (self.row(first) or {}).get("rolled_back_to") is not None:
+            return first
         floor = max((least for least, _ in scores.values()), default=0.0)
         return max((v for v, (_, most) in scores.items() if most >= floor), default=None)
 

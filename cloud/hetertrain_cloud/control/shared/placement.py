@@ -42,8 +42,8 @@ JOURNAL = f"{HANDOVER}state.db"
 
 
 def is_to_run(job: Job) -> bool:
-    """Tell whether a job needs an aggregator."""
-    return job.wanted == "running" and job.state != "completed"
+    """Tell whether a job needs an aggregator: to train, or to carry its models to new code."""
+    return job.trains or job.is_changing_code
 
 
 def live_supervisors(transaction: Transaction, now: datetime) -> list[str]:

@@ -1,0 +1,98 @@
+"""Carries a job's models over to its corrected code, when an aggregator starts with that.
+
+The job goes on as after a rollback, in a new run, so that no update of the old code is merged. The
+best model and the newest each become a new version, which is recorded with the new code, and can be
+released with it at once. Nothing counts until the history notes the change: after a crash, it is
+made again.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.errors import SettingsError, StoreError
+from hetertrain.storage.store import Store
+from hetertrain_cloud.evaluation.files import ModelFiles
+from hetertrain_cloud.store.checkpoints import (
+    BEST,
+    CheckpointStore,
+    checkpoint_path,
+    kept_versions,
+    read_fitting,
+    read_model,
+)
+from hetertrain_cloud.store.code_record import Code, CodeRecord, code_records, note_codes
+from hetertrain_cloud.store.history import HEADLINE_NOTE, ROUNDS_NOTE, JobHistory
+
+
+class CodeChange:
+    """The difference between an aggregator's code and that of its job's newest version."""
+
+    def __init__(
+        self, code: Code, history: JobHistory, checkpoints: CheckpointStore, files: ModelFiles
+    ) -> None:
+        self._code, self._checkpoints, self._files = code, checkpoints, files
+        self._records = code_records(history)
+        package = next(iter(history.page(None, 1)), {}).get("package") or code.package
+        before = self._records[-1].code if self._records else Code(package=package)
+        self.is_due = code != before
+        self.has_new_model = code.generation > before.generation
+
+    @property
+    def first_version(self) -> int:
+        """Of the code that was noted last."""
+        return self._records[-1].first_version if self._records else 0
+
+    def is_other_code(self, version: int) -> bool:
+        """Tell whether a version from before this start has other code than the aggregator."""
+        return self.is_due or version < self.first_version
+
+    def source(self, initial: Checkpoint) -> Checkpoint | None:
+        """Return the model to go on from where the journal is of no use: ``initial``, or the newest
+        checkpoint with its tensors in other places. None: recover as ever.
+
+        Raises:
+            SettingsError: the job's tensors do not fit the new code.
+        """
+        directory, layout = self._checkpoints.directory, self._checkpoints.layout
+        paths = [checkpoint_path(directory, each) for each in kept_versions(directory)[::-1]]
+        if self.has_new_model or not paths:
+            return initial if self.has_new_model else None
+        for path in paths:
+            with suppress(StoreError):
+                read_model(path, layout)
+                return None
+        try:
+            return read_fitting(paths[0], layout)
+        except StoreError as error:
+            raise SettingsError(
+                f"the job's model does not fit its new code: {error}. Change the code again, or "
+                "raise the option generation (--new-model) to go on from a new model"
+            ) from error
+
+    def best(self) -> Checkpoint | None:
+        """Return the best model so far, for the new code; None: there is none that fits."""
+        if (version := self._files.best) is not None and not self.has_new_model:
+            with suppress(StoreError):
+                path = checkpoint_path(self._files.directory / BEST, version)
+                return read_fitting(path, self._checkpoints.layout)
+        return None
+
+    def note(self, store: Store, first_version: int) -> None:
+        """Note the change, and forget the evaluation under way: other code has other metrics."""
+        self._records.append(CodeRecord(first_version, self._code))
+        note_codes(store, self._records)
+        for name in (HEADLINE_NOTE, ROUNDS_NOTE):
+            store.note(name, "")
+
+    def replace_best(self) -> None:
+        """Let no version of earlier code be the best; for every start, as a crash may interrupt.
+
+        Raises:
+            OSError: the disk is broken.
+        """
+        files, first = self._files, self.first_version
+        is_outdated = files.best is not None and files.best < first
+        if is_outdated and not (files.has(first) and files.crown(first)):
+            files.clear_best()

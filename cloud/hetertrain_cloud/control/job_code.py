@@ -1,0 +1,147 @@
+"""A change of a job's code: what is refused, and which code vehicles and exports get.
+
+::
+
+    change accepted -> nodes rest -> the aggregator carries the models over -> vehicles get the code
+
+So no vehicle trains the new run with the old code, or is offered a model that its code lacks.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from hetertrain.arrays import LAYOUT_KEY, load_initial
+from hetertrain.core.description import ModelDescription
+from hetertrain.core.layout import ParameterLayout
+from hetertrain.errors import FrameError, HetertrainError, StoreError, TaskError
+from hetertrain_cloud.control.job_specification import JobSpecification
+from hetertrain_cloud.control.models import best, kept, model_file
+from hetertrain_cloud.control.ota.stored_package import StoredPackage
+from hetertrain_cloud.control.parameters import installed_layout, is_installed, packaged_layout
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.problems import ProblemError, conflict
+from hetertrain_cloud.control.shared.placement import is_to_run
+from hetertrain_cloud.control.tables import Job
+from hetertrain_cloud.store.checkpoints import metadata_of, read_fitting
+from hetertrain_cloud.store.code_record import code_at
+
+NEW_MODEL = (
+    "To go on from a new model, under the same name and history, give --new-model or "
+    "--initial-model (in a specification: raise generation)"
+)
+BOUND = "A private job's plan is bound to its model: create another job"
+
+
+def has_begun(plane: ControlPlane, job: Job) -> bool:
+    """Tell whether a job may have versions."""
+    return is_to_run(job) or plane.history(job.name).newest() is not None
+
+
+def check_change(plane: ControlPlane, job: Job, wanted: JobSpecification) -> None:
+    """Refuse code with which a job could not go on. An installed task is built, in seconds.
+
+    Raises:
+        ProblemError: 409, naming the tensor that does not fit; 422, there is no such model.
+    """
+    before, new = JobSpecification(**job.specification), layout_of(plane, wanted)
+    if wanted.package is not None and _must_build(before, wanted):
+        _check_package(plane, wanted, new)
+    if not has_begun(plane, job) or wanted.generation > before.generation:
+        return
+    if (wanted.task, wanted.package) == (before.task, before.package) and not wanted.package:
+        raise conflict("task_fixed", f"another initial model would have no effect. {NEW_MODEL}")
+    try:
+        old = layout_of(plane, before)
+    except ProblemError:
+        if wanted.privacy is not None:
+            raise
+        return  # The old task may be gone; the aggregator compares with its checkpoint.
+    if wanted.privacy is not None and old.digest != new.digest:
+        why = ModelDescription(old).mismatch(new, adapts=False)
+        raise conflict("plan_bound", f"the new code differs from the job's model: {why}. {BOUND}")
+    if why := misfit(old, new):
+        raise conflict("model_unfit", f"the job's model does not fit: {why}. {NEW_MODEL}")
+
+
+def _must_build(before: JobSpecification, wanted: JobSpecification) -> bool:
+    """Tell whether only one of package and initial model is new, so that they may not agree."""
+    has_new_code = (wanted.task, wanted.package) != (before.task, before.package)
+    return has_new_code != (wanted.initial_model != before.initial_model)
+
+
+def _check_package(plane: ControlPlane, job: JobSpecification, initial: ParameterLayout) -> None:
+    """Raise a ``ProblemError`` (422) unless a package builds the ``initial`` layout."""
+    if job.task is None:
+        raise ProblemError(422, "task_invalid", "a package needs the name of its task")
+    file = plane.files.fetch(job.package or "") or plane.files_directory / (job.package or "")
+    try:
+        built = packaged_layout(
+            job.task, StoredPackage(file, plane.allow_older_landlock), job.parameters
+        )
+    except (FrameError, TaskError) as error:
+        raise ProblemError(422, "task_invalid", str(error)) from error
+    if why := ModelDescription(initial).mismatch(built, adapts=False):
+        text = f"package and initial_model disagree: {why}. job change --task makes both"
+        raise ProblemError(422, "task_invalid", text)
+
+
+def misfit(old: ParameterLayout, new: ParameterLayout) -> str:
+    """Name the first trained tensor that one layout lacks, or has in another shape; empty: none."""
+    had, has = ({p.name: p.shape for p in each.places if p.role.travels} for each in (old, new))
+    for name in had | has:
+        if name not in has:
+            return f"the new code does not train and share tensor {name!r}"
+        if name not in had:
+            return f"tensor {name!r} is new"
+        if had[name] != has[name]:
+            return f"tensor {name!r} has shape {had[name]}, and {has[name]} in the new code"
+    return ""
+
+
+def layout_of(plane: ControlPlane, job: JobSpecification) -> ParameterLayout:
+    """Return the layout that a job's aggregator would have.
+
+    Raises:
+        ProblemError: 422, its initial model cannot be read, or its task cannot be built.
+    """
+    try:
+        if job.initial_model is not None:
+            file = plane.files.fetch(job.initial_model) or plane.files_directory / job.initial_model
+            _, layout = load_initial(file)
+            module = (job.task or "").partition(":")[0].partition(".")[0]
+            is_warm_start = module and not job.package and LAYOUT_KEY not in metadata_of(file)
+            if not (is_warm_start and is_installed(module)):
+                return layout
+        assert job.task is not None, "a job has a task or an initial model"
+        return installed_layout(job.task, job.parameters)
+    except StoreError:
+        raise
+    except HetertrainError as error:
+        raise ProblemError(422, "task_invalid", str(error)) from error
+
+
+def keep_trained(plane: ControlPlane, name: str) -> int | None:
+    """Keep the model of a job's best version for good, else of its newest one that is kept; return
+    that version. It stays within reach, with its own code, if the change turns out badly.
+    """
+    models = plane.models(name)
+    version = best(models) or max(kept(models), default=0)
+    if not version:
+        return None
+    model_file(models, version, is_promoted=True)
+    return version
+
+
+def check_rollback(plane: ControlPlane, job: Job, version: int, model: Path) -> None:
+    """Refuse to go back to a ``model`` of earlier code that the present code cannot train.
+
+    Raises:
+        ProblemError: 409, naming the tensor.
+    """
+    if code_at(plane.history(job.name), version).code.number < len(job.earlier_code):
+        try:
+            read_fitting(model, layout_of(plane, JobSpecification(**job.specification)))
+        except StoreError as error:
+            text = f"version {version} does not fit the job's present code: {error}"
+            raise conflict("model_unfit", text) from error
