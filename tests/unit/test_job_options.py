@@ -1,5 +1,7 @@
 """A change to a job option takes effect when its declaration says so."""
 
+import os
+from multiprocessing.connection import Connection
 from types import SimpleNamespace
 
 import pytest
@@ -25,7 +27,11 @@ class Process:
     pid, exitcode = 0, None
 
     def __init__(self, *, args, **_others):
-        self.argument = args[1]
+        self.argument, self.report = args[1], Connection(os.dup(args[2].fileno()))
+
+    def fail(self, reason, code):
+        self.report.send_bytes(reason.encode())
+        self.exitcode = code
 
     def is_alive(self):
         return self.exitcode is None
@@ -132,3 +138,21 @@ def test_job_change_says_when_each_change_takes_effect(wanted, text):
     assert live == "priority: A change takes effect within seconds."
     assert restart.startswith("policy: ")
     assert text in restart
+
+
+def test_a_failure_that_a_restart_does_not_cure_stays_shown_until_the_job_is_changed(supervised):
+    supervised.started[-1].fail("settings_invalid: set new_run", 2)
+    for moment in (1.0, 100.0, 101.0):
+        supervised.poll(moment)
+    job = supervised.job()
+    assert supervised.started[-1].is_alive()
+    assert (job.state, job.reason) == ("failed", "settings_invalid: set new_run")
+    supervised.change(new_run=True)
+    assert supervised.job().state == "running"
+
+
+def test_a_job_whose_aggregator_was_killed_runs_again(supervised):
+    supervised.started[-1].fail("", -9)
+    for moment in (1.0, 100.0, 101.0):
+        supervised.poll(moment)
+    assert (supervised.job().state, supervised.job().restarts) == ("running", 1)

@@ -72,8 +72,8 @@ class CodeChange:
             ) from error
 
     def best(self) -> Checkpoint | None:
-        """Return the best model so far, for the new code; None: there is none that fits."""
-        if (version := self._files.best) is not None and not self.has_new_model:
+        """Return the best model so far, for the new code; None: no trained one fits."""
+        if (version := self._files.best) and not self.has_new_model:
             with suppress(StoreError):
                 path = checkpoint_path(self._files.directory / BEST, version)
                 return read_fitting(path, self._checkpoints.layout)

@@ -1,0 +1,176 @@
+"""An aggregator that starts with other code keeps the job's history, and its model if that fits."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
+from hetertrain.errors import SettingsError
+from hetertrain.logging import silent_logger
+from hetertrain.wire.downlink import Downlink
+from hetertrain_cloud.aggregator.code_change import CodeChange
+from hetertrain_cloud.aggregator.driver import JobDriver
+from hetertrain_cloud.aggregator.replay import replay
+from hetertrain_cloud.control.doubts import release_doubts
+from hetertrain_cloud.control.job_code import misfit
+from hetertrain_cloud.control.models import best, model_file, order_rollback
+from hetertrain_cloud.evaluation.files import Subject
+from hetertrain_cloud.store.code_record import code_at
+from hetertrain_cloud.store.history import JobHistory
+from tests.builders import SIZE, SilentLink, make_update
+
+SHAPES = {"a": 2, "b": SIZE - 2}
+REORDERED, RESHAPED = {"b": SIZE - 2, "a": 2}, {"a": 3, "b": SIZE - 3}
+
+
+def layout_of(shapes, local=()):
+    return ParameterLayout.of(
+        {n: np.zeros(s, np.float32) for n, s in shapes.items()}, shapes, local
+    )
+
+
+def start(directory, package="old", shapes=SHAPES, first=0.0, **code):
+    layout = layout_of(shapes)
+    return JobDriver(
+        downlink=Downlink("fleet", "cloud"),
+        layout=layout,
+        initial=Checkpoint(0, np.full(SIZE, first, np.float32), np.empty(0, np.int64)),
+        policy=SYNC_PRESETS["fedasync"],
+        weights=WeightPolicy(),
+        run_id="000000010000",
+        directory=directory,
+        keep_journal=True,
+        package=package,
+        link=SilentLink(),
+        wall_seconds=lambda: 1e9,
+        log=silent_logger(),
+        **code,
+    )
+
+
+def train(driver, num, run_id=None):
+    gate = driver.machine.gate
+    for _ in range(num):
+        version = driver.machine.checkpoint.version
+        update = make_update("n0", version, base_version=version)
+        update = replace(update, layout=gate.layout, run_id=run_id or gate.run_id)
+        driver._take_cell(update, float(version))
+        driver.tick(float(version))
+
+
+@pytest.fixture
+def trained(tmp_path):
+    """A job at version 13 whose best is 4; its newest checkpoint is 10."""
+    driver = start(tmp_path)
+    driver.start(0.0)
+    train(driver, 4)
+    driver.versions.files.write(Subject(driver.machine.checkpoint, "{}"))
+    driver.versions.files.crown(4)
+    train(driver, 9)
+    driver.close(0.0)
+    return driver
+
+
+def rows(directory, after):
+    found = JobHistory(directory).after(after)
+    return [(row["version"], row["rolled_back_to"], row["package"]) for row in found]
+
+
+def weights(directory, version):
+    return {name: each.tolist() for name, each in load_file(model_file(directory, version)).items()}
+
+
+def test_the_best_and_the_newest_model_become_versions_of_the_new_code_once(tmp_path, trained):
+    old_best = weights(tmp_path, 4)
+    for _ in range(2):
+        driver = start(tmp_path, "new", code_number=1)
+        driver.close(0.0)
+    assert rows(tmp_path, 12) == [(13, None, "old"), (14, 4, "new"), (15, 13, "new")]
+    assert (best(tmp_path), weights(tmp_path, 14)) == (14, old_best)
+    assert driver.machine.checkpoint.digest() == trained.machine.checkpoint.digest()
+    assert [code_at(JobHistory(tmp_path), v).code.number for v in (13, 14)] == [0, 1]
+
+
+def test_an_update_of_the_old_code_is_not_merged_and_the_whole_job_replays(tmp_path, trained):
+    driver = start(tmp_path, "new")
+    driver.start(0.0)
+    train(driver, 1, trained.machine.gate.run_id)
+    assert driver.machine.checkpoint.version == 15
+    train(driver, 2)
+    driver.close(0.0)
+    found = replay(tmp_path, layout_of(SHAPES))
+    assert (found.first_version, found.last_version, found.is_clean) == (0, 17, True)
+
+
+@pytest.mark.usefixtures("trained")
+def test_tensors_in_another_order_keep_their_values(tmp_path):
+    before = weights(tmp_path, 4), weights(tmp_path, 10)
+    start(tmp_path, "new", REORDERED).close(0.0)
+    assert (weights(tmp_path, 14), weights(tmp_path, 15)) == before
+
+
+@pytest.mark.usefixtures("trained")
+def test_tensors_that_do_not_fit_are_named_and_nothing_changes(tmp_path):
+    with pytest.raises(SettingsError, match=r"tensor 'a'.*--new-model"):
+        start(tmp_path, "new", RESHAPED)
+    assert (rows(tmp_path, 13), best(tmp_path)) == ([], 4)
+
+
+@pytest.mark.usefixtures("trained")
+@pytest.mark.parametrize("shapes", [SHAPES, RESHAPED])
+def test_a_new_generation_begins_a_new_model_under_the_same_history(tmp_path, shapes):
+    driver = start(tmp_path, "new", shapes, 7.0, generation=1)
+    assert (driver.machine.checkpoint.vector == 7).all()
+    driver.start(0.0)
+    train(driver, 2)
+    driver.close(0.0)
+    again = start(tmp_path, "new", shapes, 7.0, generation=1)
+    assert again.machine.checkpoint.digest() == driver.machine.checkpoint.digest()
+    assert rows(tmp_path, 12)[:2] == [(13, None, "old"), (14, None, "new")]
+    assert best(tmp_path) is None
+    assert replay(tmp_path, layout_of(shapes)).is_clean
+    assert "untrained" in release_doubts(JobHistory(tmp_path), "fleet", 14)[0]
+
+
+@pytest.mark.usefixtures("trained")
+def test_a_rollback_to_a_model_that_no_longer_fits_does_not_stop_the_job(tmp_path):
+    start(tmp_path, "new", RESHAPED, generation=1).close(0.0)
+    order_rollback(tmp_path, 4)
+    assert start(tmp_path, "new", RESHAPED, generation=1).machine.checkpoint.version == 14
+
+
+def test_a_job_without_versions_begins_with_the_model_of_its_new_code(tmp_path):
+    start(tmp_path).close(0.0)
+    checkpoint = start(tmp_path, "new", RESHAPED, 7.0, code_number=1).machine.checkpoint
+    assert (checkpoint.version, set(checkpoint.vector)) == (0, {7.0})
+
+
+@pytest.mark.usefixtures("trained")
+@pytest.mark.parametrize("step", ["note", "replace_best"])
+def test_a_change_that_a_crash_interrupts_is_completed(tmp_path, monkeypatch, step):
+    old_best = weights(tmp_path, 4)
+    with monkeypatch.context() as patch:
+        patch.setattr(CodeChange, step, lambda *_: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            start(tmp_path, "new")
+    start(tmp_path, "new").close(0.0)
+    assert JobHistory(tmp_path).row(best(tmp_path))["package"] == "new"
+    assert weights(tmp_path, best(tmp_path)) == old_best
+
+
+@pytest.mark.parametrize(
+    ("new", "text"),
+    [
+        (layout_of(REORDERED), ""),
+        (layout_of(SHAPES | {"c": 1}, ["c"]), ""),
+        (layout_of(SHAPES | {"c": 1}), "tensor 'c' is new"),
+        (layout_of(SHAPES, ["a"]), "the new code does not train and share tensor 'a'"),
+        (layout_of(RESHAPED), "tensor 'a' has shape (2,), and (3,) in the new code"),
+    ],
+)
+def test_a_model_fits_if_its_trained_tensors_are_the_same(new, text):
+    assert misfit(layout_of(SHAPES), new) == text
