@@ -1,6 +1,7 @@
 """The fleets of ``bench private-fleets``, small and with a synthetic model."""
 
 import math
+from dataclasses import replace
 
 import pytest
 
@@ -10,12 +11,12 @@ from hetertrain_lab.sim.private.fleet import SimulatedPrivateFleet
 from hetertrain_lab.sim.schedule import DAY_SECONDS
 from hetertrain_lab.sim.simulator import memory_directory
 
-EVEN, BUSY, _, GONE = USES
+EVEN, BUSY, *_, GONE = USES
 
 
-def run(use, days):
+def run(use):
     """Return the result of 20 vehicles, and those in each version, by index."""
-    scenario = scenario_of(use, 1, days, count=20)
+    scenario = scenario_of(use, 1, count=20)
     small = {
         "privacy": scenario.privacy.model_copy(update={"reports": 5, "batch_min": 4}),
         "learning": scenario.learning.model_copy(update={"task": None, "parameters": 10}),
@@ -27,13 +28,13 @@ def run(use, days):
 
 
 def test_a_class_that_is_on_all_day_is_in_the_jobs_second_half_too():
-    result, versions = run(BUSY, 30)
+    result, versions = run(BUSY)
     assert result.versions == 20
     assert {0, 5, 10, 15} <= {index for version in versions[10:] for index in version}
 
 
 def test_a_job_that_misses_three_vehicles_in_ten_completes_at_its_deadline():
-    result, versions = run(GONE, 4)
+    result, versions = run(replace(GONE, deadline_days=4))
     assert "deadline" in result.privacy.outcome
     assert result.seconds == pytest.approx(4 * DAY_SECONDS, abs=60)
     assert len({index for version in versions for index in version}) == 14

@@ -23,11 +23,10 @@ from hetertrain_lab.sim.simulator import simulate
 TASK = "hetertrain_lab.driving:DrivingTask"
 NUM_VEHICLES, EPSILON = 1000, 4
 SEEDS = (1, 2, 3)
-QUICK_DEADLINE_DAYS = 10.0
 R2_MIN, CLASS_R2_MIN = 0.9, 0.8
 SHIFT = {"minutes_a_day": 480, "trips_a_day": 1, "hours": (6, 15)}
-HEARTBEAT_SECONDS = 1800.0
-"""News still goes out at once. Heartbeats without any would take most of the CPU time."""
+QUIET_SECONDS = 1800.0
+"""News still goes out at once. Heartbeats without any would only cost CPU time."""
 CLOSING_SECONDS = 60.0
 """After the deadline, for the last batch and the plan's end."""
 
@@ -41,24 +40,26 @@ class Use:
     """Its vehicles are on for eight hours a day."""
     gone_share: float = 0.0
     """Of the planned vehicles never connect."""
+    deadline_days: float = DEADLINE_DAYS
 
 
 USES = (
     Use("even"),
     Use("busy petrol cars", busy_class="petrol_car"),
     Use("busy buses", busy_class="bus"),
+    Use("30 % gone, 10 days", gone_share=0.3, deadline_days=10),
     Use("30 % gone", gone_share=0.3),
 )
+"""The last takes longest, and a quick run leaves it out."""
 
 
 def run(bench: Bench) -> Results:
     """Run each fleet with each seed; list the runs that miss a limit."""
-    days = bench.choose(DEADLINE_DAYS, QUICK_DEADLINE_DAYS)
-    jobs = [(use, seed, days) for seed in bench.choose(SEEDS, SEEDS[:1]) for use in USES]
+    uses, seeds = bench.choose((USES, SEEDS), (USES[:-1], SEEDS[:1]))
+    jobs = [(use, seed) for seed in seeds for use in uses]
     found = {(row["fleet"], row["seed"]): row for row in bench.run_all(run_one, jobs)}
-    runs = [(use, found[use.name, seed]) for use, seed, _ in jobs]
+    runs = [(use, found[use.name, seed]) for use, seed in jobs]
     return {
-        "deadline_days": days,
         "runs": [row for _, row in runs],
         "failures": [
             {"fleet": use.name, "seed": row["seed"], "reason": reason}
@@ -68,7 +69,7 @@ def run(bench: Bench) -> Results:
     }
 
 
-def scenario_of(use: Use, seed: int, deadline_days: float, count: int = NUM_VEHICLES) -> Scenario:
+def scenario_of(use: Use, seed: int, count: int = NUM_VEHICLES) -> Scenario:
     """Return a fleet of ``count`` planned vehicles; ``seed`` decides which are gone."""
     gone = random.Random(seed).sample(range(count), round(use.gone_share * count))  # noqa: S311
     classes = (CLASS_NAMES[index % len(CLASS_NAMES)] for index in range(count))
@@ -76,20 +77,20 @@ def scenario_of(use: Use, seed: int, deadline_days: float, count: int = NUM_VEHI
     return parse_scenario(
         {
             "name": use.name,
-            "seconds": deadline_days * DAY_SECONDS + CLOSING_SECONDS,
-            "deadline_days": deadline_days,
+            "seconds": use.deadline_days * DAY_SECONDS + CLOSING_SECONDS,
+            "deadline_days": use.deadline_days,
             "privacy": {"epsilon": EPSILON},
-            "heartbeat_seconds": HEARTBEAT_SECONDS,
+            "quiet_seconds": QUIET_SECONDS,
             "vehicles": [car | {"schedule": SHIFT if c == use.busy_class else {}} for c in classes],
             "learning": {"task": TASK, "left_out": [f"vehicle-{index:03d}" for index in gone]},
         }
     )
 
 
-def run_one(use: Use, seed: int, deadline_days: float) -> dict[str, Any]:
+def run_one(use: Use, seed: int) -> dict[str, Any]:
     """Run one job until it is complete, or its deadline has passed."""
     began = process_time()
-    result = simulate(scenario_of(use, seed, deadline_days), seed)
+    result = simulate(scenario_of(use, seed), seed)
     assert result.privacy is not None, "the job is private"
     metrics = {} if result.last is None else result.last.metrics
     classes = {name: metrics.get(f"r2_{name}", -math.inf) for name in CLASS_NAMES}

@@ -220,6 +220,9 @@ class Scenario(_Part):
     message_bytes: Positive | None = None
     """How large a dense model is on the wire; None: as large as it is."""
     heartbeat_seconds: Positive = 2.0
+    quiet_seconds: Annotated[float, Field(gt=0, le=3600)] | None = None
+    """In a private job: a vehicle that fetches no version repeats a heartbeat only this often. That
+    saves CPU time, but delays the repair of a lost call. None: it backs off as an agent does."""
     evaluation_seconds: Positive = 0.25
     """Versions are measured so often at most. With a schedule: exactly so often; unset: daily."""
     tier_rates: tuple[Positive, ...] = ()
@@ -259,7 +262,7 @@ class Scenario(_Part):
         parts: tuple[_Part, ...] = (self, *self.vehicles)
         given = {key for part in parts for key in part.model_dump(exclude_defaults=True)}
         if self.privacy is None:
-            if keys := given & {"key_holder", "pinned", "max_epsilon"}:
+            if keys := given & {"key_holder", "quiet_seconds", "pinned", "max_epsilon"}:
                 raise ValueError(f"{min(keys)} needs [privacy]")
         elif keys := given & {"sync", "weights", "installed"}:
             raise ValueError(f"a private job cannot have {min(keys)}")

@@ -55,6 +55,19 @@ class PrivateTrainer(SimulatedTrainer):
         return delta, integers, None
 
 
+class QuietUplink(PrivateUplink):
+    """Sends news at once, but repeats them only every ``quiet_seconds``, unless it is fetching a
+    version, which depends on its heartbeats.
+    """
+
+    quiet_seconds = 0.0
+
+    def _send_heartbeat(self, now: float) -> None:
+        quiet = 0.0 if self.state.follows else self.quiet_seconds
+        self._heartbeat.least_seconds = max(self.heartbeat_seconds, quiet)
+        super()._send_heartbeat(now)
+
+
 class WatchedBudget(PrivacyBudget):
     """An empty budget whose reports the fleet's ledger hears of."""
 
@@ -144,7 +157,7 @@ class PrivateVehicle(Vehicle):
             active=0,
             follows=False,
         )
-        return PrivateUplink(
+        uplink = QuietUplink(
             restate(state, is_private=True),
             self._tier,
             heartbeat_seconds=fleet.scenario.heartbeat_seconds,
@@ -152,6 +165,8 @@ class PrivateVehicle(Vehicle):
             follows_link=fleet.scenario.follow_link,
             **fleet.credentials(self.name),
         )
+        uplink.quiet_seconds = fleet.scenario.quiet_seconds or 0.0
+        return uplink
 
     def _stepped(self, steps: int) -> None:
         self._num_steps += steps
