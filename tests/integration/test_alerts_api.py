@@ -47,10 +47,13 @@ def test_alerts_come_and_go_with_their_causes(bench: Bench) -> None:
     bench.clock.move(hours=2.5)
     assert codes(bench) == {"claim_expiring", "nodes_pending"}
     client.post("/api/v1/nodes/car-1/approve")
-    bench.clock.move(hours=25)
+    bench.clock.move(days=3)
+    assert codes(bench) == set()
+    bench.clock.move(days=5)
     assert codes(bench) == {"nodes_unseen"}
-    bench.clock.move(days=23)
+    bench.clock.move(days=16)
     assert codes(bench) == {"nodes_unseen", "certificates_expiring"}
+    assert {each["severity"] for each in asked(bench)["items"]} == {"info"}  # Both are parked.
     for name in ("car-0", "car-1"):
         client.post(f"/api/v1/nodes/{name}/decommission")
     assert codes(bench) == set()

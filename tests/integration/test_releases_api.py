@@ -21,6 +21,7 @@ from hetertrain.core.messages import ReleaseState
 from hetertrain.errors import TaskError
 from hetertrain.ota.packages import sign_release
 from hetertrain.task import build_model, layout_of, load_task, read_tensors
+from hetertrain_cloud import figure_text
 from hetertrain_cloud.control.ota import release_files, releases
 from hetertrain_cloud.control.ota.release_files import export_next
 from hetertrain_cloud.control.ota.rollouts import Rollouts
@@ -227,6 +228,54 @@ def test_a_release_whose_frozen_tensors_no_node_has_is_refused_by_name(bench, cl
     refused = client.post(PATH, json={"job": "fleet"})
     assert code(refused) == "frozen_tensors_differ"
     assert "base.weight" in refused.json()["detail"]
+
+
+def test_a_release_of_the_initial_model_warns_that_it_is_untrained(bench, client):
+    keep_versions(bench, 0, 9)
+    assert "version 0 is untrained" in create(client, version=0)["warnings"][0]
+
+
+def test_job_and_release_say_why_the_best_version_is_far_behind_the_newest(bench, client):
+    directory = bench.directory / "jobs" / "fleet"
+    note_version(directory, 118)
+    waits = {"is_complete": False, "needed": 2, "num_absent": 2, "absent": ("car-2", "car-3")}
+    note_results(directory, 118, "", Result(node="car-1", metrics={"r2": 0.9}), **waits)
+
+    (warning,) = client.get("/api/v1/jobs/fleet").json()["warnings"]
+
+    assert warning == (
+        "version 7 is far behind the newest, 118: the evaluation of version 118 has 1 of the 2 "
+        "answers that it needs (none from car-2, car-3)"
+    )
+    assert warning in create(client)["warnings"]
+
+
+def test_operators_learn_which_node_dominates_a_mean_and_vehicles_do_not(bench, client):
+    evaluate(bench, {"car-1": 0.9, "car-2": 0.9, "car-3": 0.9, "car-4": -500.0})
+
+    evaluation = client.get("/api/v1/jobs/fleet").json()["best_evaluation"]
+    release = create(client)
+
+    assert figure_text.figures(None, evaluation) == (
+        "r2 -124.3 (4 nodes, 40 examples; car-4 dominates: 0.9000 without it)"
+    )
+    assert release["warnings"][0].startswith("car-4 dominates the mean r2 of version 7")
+    assert release["origin"]["caveat"] == "one node dominates the mean of the headline metric"
+    assert "car-4" not in evaluation["figures"]["r2"]["basis"]  # It goes into the manifest.
+
+
+@pytest.mark.usefixtures("weights_only")
+def test_the_verdicts_of_vehicles_that_have_left_end_no_stage(bench, client):
+    made = create(client)
+    assert export_next(bench.plane)
+    sign(client, made["name"])
+    assert judge(bench, made, good=4)["state"] == "rolling_out"
+
+    for index in range(4):
+        assert client.post(f"/api/v1/nodes/car-{index}/revoke").is_success
+
+    shown = judge(bench, made, good=0)
+    assert (shown["state"], shown["num_vehicles"]) == ("rolling_out", 6)
 
 
 def test_a_job_says_that_its_parameters_have_not_taken_effect(bench, client):

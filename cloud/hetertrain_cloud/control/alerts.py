@@ -15,7 +15,7 @@ from pathlib import Path
 from statistics import median
 from typing import Literal
 
-from sqlalchemy import ColumnElement, or_, select
+from sqlalchemy import ColumnElement, func, or_, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import GATEWAY_ROLE
@@ -60,7 +60,11 @@ AUTHORITY_EXPIRY = timedelta(days=365)
 """Time enough for a vehicle that is parked for months to fetch the extended certificate."""
 STANDING = timedelta(days=30)
 """A token or claim that was made for longer is taken to be in some program's settings."""
-UNSEEN = timedelta(hours=24)
+UNSEEN, GATEWAY_UNSEEN = timedelta(seconds=FLEET_SECONDS), timedelta(hours=24)
+PARKED = timedelta(days=3)
+"""A whole fleet may be parked for this long, as over a long weekend."""
+PARKED_GAP_SECONDS = 3600.0
+"""A job whose recent versions were ever this far apart trains on vehicles that get parked."""
 CLAIM_EXPIRY = timedelta(hours=24)
 TAKEN_BACK, UNSIGNED = timedelta(hours=24), timedelta(minutes=10)
 CLAIM_LEFT = 0.25
@@ -202,8 +206,14 @@ KNOWN: dict[str, tuple[str, Severity, str]] = {
     ),
     "nodes_unseen": (
         "node",
+        "info",
+        "Nothing, if they are parked. Decommission vehicles that are gone for good.",
+    ),
+    "gateways_unseen": (
+        "node",
         "warning",
-        "They may be switched off. Decommission nodes that are gone for good.",
+        "Start them again: they may hold acknowledged updates. Decommission gateways that are gone "
+        "for good.",
     ),
     "certificates_expiring": (
         "node",
@@ -285,8 +295,8 @@ KNOWN: dict[str, tuple[str, Severity, str]] = {
 """Each alert's code, with what it is about, how severe it is, and what to do."""
 WITHOUT_NODES = {
     "no_eligible_nodes": "Enrol nodes, or give them the labels that the job asks for.",
-    "nodes_elsewhere": "Set `job` to this job in the settings of some nodes and restart them, or "
-    "enrol others.",
+    "nodes_elsewhere": "Give this job a higher priority (`hetertrain job change NAME --priority`), "
+    "or pause the other one. Nodes whose own settings name a `job` stay with that.",
     "no_active_nodes": KNOWN["job_without_nodes"][2],
     "members": KNOWN["job_without_nodes"][2],
     "fleet_small": "Bring more vehicles online, or create a private job with a smaller batch.",
@@ -424,7 +434,13 @@ def _progress(
             yield _alert("aggregator_silent", silent, name=name, since=job.state_at)
     elif code in WITHOUT_NODES:
         without, advice = f"{name} waits for nodes: {text}.", WITHOUT_NODES[code]
-        yield _alert("job_without_nodes", without, name=name, since=newest, advice=advice)
+        is_usual = code in ("no_active_nodes", "members") and _is_parked(times, now)
+        severity: Severity = "info" if is_usual else "warning"
+        yield _alert(
+            "job_without_nodes", without, name=name, since=newest, severity=severity, advice=advice
+        )
+    elif code == "job_yields":
+        return
     elif code == "nodes_held":
         yield _alert("nodes_held", f"{name} is paused by rules: {text}.", name=name, since=newest)
     else:
@@ -458,6 +474,12 @@ def _outliers(plane: ControlPlane, job: Job, now: datetime) -> Iterator[Alert]:
                 f" Also differing: {some_names(others)}; see `hetertrain job status {job.name}`."
             )
         yield _alert("node_differs", text, name=job.name, advice=found[0].advice)
+
+
+def _is_parked(times: Sequence[float], now: datetime) -> bool:
+    """Tell from the times of a job's newest versions whether a wait for its nodes is usual."""
+    has_gaps = any(later - earlier > PARKED_GAP_SECONDS for earlier, later in pairwise(times))
+    return has_gaps and now.timestamp() - times[-1] < PARKED.total_seconds()
 
 
 def _divergence(plane: ControlPlane, job: Job, now: datetime) -> Iterator[Alert]:
@@ -499,11 +521,14 @@ def _nodes(
     def find(which: ColumnElement[bool]) -> Sequence[str]:
         return transaction.scalars(select(Node.name).where(which).order_by(Node.name)).all()
 
-    is_active, long_ago = Node.state == "active", now - UNSEEN
-    is_expiring = is_active & (Node.expires_at < now + EXPIRING)
-    is_unseen = or_(Node.seen_at < long_ago, Node.seen_at.is_(None) & (Node.enrolled_at < long_ago))
-    missing = NodeFilter(state="active", doing=OFFLINE)
-    unseen = plane.fleet.find(transaction, missing, now, where=[is_unseen], order=Node.name)
+    def unseen(which: ColumnElement[bool], time: timedelta) -> Sequence[str]:
+        where = [which, func.coalesce(Node.seen_at, Node.enrolled_at) < now - time]
+        missing = NodeFilter(state="active", doing=OFFLINE)
+        found = plane.fleet.find(transaction, missing, now, where=where, order=Node.name)
+        return [row[0] for row, *_ in found]
+
+    is_expiring = (Node.state == "active") & (Node.expires_at < now + EXPIRING)
+    is_gateway = Node.role == GATEWAY_ROLE
     damaged = (s.node for s in plane.live.states() if s.failure.startswith("package_damaged"))
     groups: dict[str, tuple[Sequence[str], str, str]] = {
         "nodes_pending": (
@@ -517,9 +542,14 @@ def _nodes(
             f"active nodes have certificates that expire within {EXPIRING.days} days",
         ),
         "nodes_unseen": (
-            [row[0] for row, *_ in unseen],
-            "active node has not been seen for 24 hours",
-            "active nodes have not been seen for 24 hours",
+            unseen(~is_gateway, UNSEEN),
+            f"active vehicle has not been seen for {UNSEEN.days} days",
+            f"active vehicles have not been seen for {UNSEEN.days} days",
+        ),
+        "gateways_unseen": (
+            unseen(is_gateway, GATEWAY_UNSEEN),
+            "active gateway has not been seen for 24 hours",
+            "active gateways have not been seen for 24 hours",
         ),
         "package_damaged": (
             sorted(filter(plane.live.is_online, damaged)),
@@ -530,7 +560,13 @@ def _nodes(
     for code, (names, one, more) in groups.items():
         if names:
             text = f"{many(len(names), one, more)}: {some_names(names)}."
-            yield _alert(code, text, name=names[0] if len(names) == 1 else "")
+            # A parked vehicle renews its certificate when it starts.
+            are_parked = code == "certificates_expiring" and not (
+                any(map(plane.live.is_online, names))
+                or find(is_expiring & (is_gateway | (Node.seen_at > now - PARKED)))
+            )
+            name = names[0] if len(names) == 1 else ""
+            yield _alert(code, text, name=name, severity="info" if are_parked else None)
 
 
 def _releases(transaction: Transaction, now: datetime) -> Iterator[Alert]:

@@ -269,7 +269,9 @@ class Fleet:
         rows = transaction.connection().execute(query).all()  # Without the cost of objects.
         found: list[Found] = []
         takes_all = not wanted.is_about_heartbeats
-        for row, (seen, is_online) in zip(rows, self._live.look(r[0] for r in rows), strict=True):
+        inactive = set(transaction.scalars(select(Node.name).where(Node.state != "active")))
+        heard = self._live.look((row[0] for row in rows), inactive)
+        for row, (seen, is_online) in zip(rows, heard, strict=True):
             doing = doing_now(seen, is_online)
             if takes_all or wanted.matches(seen, is_online, doing):
                 found.append((row, seen, is_online, doing))
@@ -302,7 +304,7 @@ class Fleet:
             (_, seen, _, _) = found
             if seen is not None:
                 by_job[seen.state.job].add(found)
-        total.online_not_active = len(self._live.online()) - total.online
+        total.online_not_active += len(set(self._live.online()) - {row[0] for row, *_ in everyone})
         label_sets = [(json.loads(text), num) for text, num in total.label_sets.items()]
         ended = self._live.clock()
         seconds = min(CENSUS_SECONDS_MAX, (ended - began) / CENSUS_SHARE)

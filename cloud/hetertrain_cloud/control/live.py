@@ -279,11 +279,22 @@ class LiveFleet:
         ((_, is_online),) = self.look([name])
         return is_online
 
-    def look(self, names: Iterable[str]) -> list[tuple[Seen | None, bool]]:
-        """Return each node's newest heartbeat (None: nothing yet), and whether it is online."""
+    def look(
+        self, names: Iterable[str], inactive: Container[str] = ()
+    ) -> list[tuple[Seen | None, bool]]:
+        """Return each node's newest heartbeat (None: nothing yet), and whether it is online.
+
+        A node in ``inactive`` is online only while it is heard, however long a period it has named:
+        without rights at the broker, it cannot send its last will.
+        """
         now, nodes = self.clock(), self._nodes
+
+        def is_online(seen: Seen) -> bool:
+            is_cut_off = seen.state.node in inactive and now - seen.at >= ONLINE_SECONDS
+            return not is_cut_off and self._is_fresh(seen, now)
+
         found = [nodes.get(name) for name in names]
-        return [(seen, seen is not None and self._is_fresh(seen, now)) for seen in found]
+        return [(seen, seen is not None and is_online(seen)) for seen in found]
 
     def online(self) -> list[str]:
         """Return the nodes that are online, enrolled or not."""

@@ -138,6 +138,10 @@ class Turns:
         """Whether most of the fleet is away, and all work comes in turns."""
         return bool(self.steps) and not self._is_together and not self._unscheduled
 
+    def plateau_seconds(self, now: float) -> float:
+        """Return for how long nodes have rested because the job has stopped improving, or 0."""
+        return 0.0 if self._plateau_at is None or not self.steps else now - self._plateau_at
+
     def follow(self, above: Invitation, now: float) -> None:
         """Schedule a gateway's cell by what the cloud says."""
         self.above, self.steps = above, above.steps

@@ -211,6 +211,12 @@ def step(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: flo
     is_open = rollout.state == "rolling_out"
     if is_open:
         rollout = fill_stage(rollout, fleet)
+        # A vehicle that has left ends no stage. What it found against the release stays true.
+        records = {
+            node: record
+            for node, record in records.items()
+            if record.is_against or (node in fleet and rollout.fits(fleet[node]))
+        }
     against = sorted(node for node, record in records.items() if record.is_against)
     num_good = sum(bool(each.is_good) and not each.is_against for each in records.values())
     num_judged = max(num_good + len(against), rollout.num_judged)

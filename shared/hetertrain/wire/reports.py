@@ -91,6 +91,8 @@ class AggregatorStatus(Message):
     """Models that a gateway without its cloud has made on the version; 0: it serves the cloud's."""
     deadline_in_seconds: Seconds | None = None
     """Until a private job's deadline; None: it has none."""
+    plateau_seconds: Seconds = 0.0
+    """Since the job stopped improving; 0: it has not."""
 
 
 @message(34)

@@ -41,7 +41,7 @@ def place(alert: Mapping[str, Any]) -> tuple[str, str]:
     kind, name, code = alert["kind"], alert["name"], alert["code"]
     if code == "updates_refused" and name:
         return to(f"/jobs/{name}/refusals"), "Show refusals"
-    if code == "nodes_unseen" and not name:
+    if code in ("nodes_unseen", "gateways_unseen") and not name:
         return to("/nodes", state="active", doing="offline", sort="seen"), "Show these nodes"
     if code in PLACES:
         return to(PLACES[code]), "Create a job" if code == "no_job" else "Show"
