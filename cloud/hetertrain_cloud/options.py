@@ -322,6 +322,13 @@ class JobOptions(BaseModel):
             raise ValueError(f"a private job's pace_seconds is {limits}")
         return self
 
+    def lacks_metrics(self) -> str:
+        """Name an option that has no metrics unless the cloud runs the task; empty: none."""
+        # A private job's headline is that of the control plane's private evaluation.
+        headline = () if self.privacy else ("headline_metric", "headline_direction")
+        given = (name for name in ("stop_when", *headline) if getattr(self, name) is not None)
+        return "" if self.evaluate_on_nodes else next(given, "")
+
     def sync_policy(self) -> SyncPolicy:
         """Return the scheme's preset with what was set beside it."""
         if self.privacy is not None:

@@ -125,13 +125,8 @@ class AggregatorSettings(JobOptions, BrokerSettings):
                         return from_file(warm_start)
                 return first
             case None, Path() as path:
-                # A private job's headline is that of the control plane's private evaluation.
-                headline = () if self.privacy else ("headline_metric", "headline_direction")
-                for name in ("stop_when", *headline):
-                    if getattr(self, name) is not None and not self.evaluate_on_nodes:
-                        raise SettingsError(
-                            f"{name} needs metrics: set a task or evaluate_on_nodes"
-                        )
+                if name := self.lacks_metrics():
+                    raise SettingsError(f"{name} needs metrics: set a task or evaluate_on_nodes")
                 return from_file(path)
             case _:
                 raise SettingsError(

@@ -11,19 +11,19 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hetertrain.arrays import LAYOUT_KEY, load_initial
+from hetertrain.arrays import load_initial
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import FrameError, HetertrainError, StoreError, TaskError
 from hetertrain_cloud.control.job_specification import JobSpecification
 from hetertrain_cloud.control.models import best, kept, model_file
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
-from hetertrain_cloud.control.parameters import installed_layout, is_installed, packaged_layout
+from hetertrain_cloud.control.parameters import installed_layout, packaged_layout, runs_task
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.problems import ProblemError, conflict
 from hetertrain_cloud.control.shared.placement import is_to_run
 from hetertrain_cloud.control.tables import Job
-from hetertrain_cloud.store.checkpoints import metadata_of, read_fitting
+from hetertrain_cloud.store.checkpoints import read_fitting
 from hetertrain_cloud.store.code_record import code_at
 
 NEW_MODEL = (
@@ -36,6 +36,19 @@ BOUND = "A private job's plan is bound to its model: create another job"
 def has_begun(plane: ControlPlane, job: Job) -> bool:
     """Tell whether a job may have versions."""
     return is_to_run(job) or plane.history(job.name).newest() is not None
+
+
+def check_metrics(plane: ControlPlane, job: Job, wanted: JobSpecification) -> None:
+    """Refuse a change after which the aggregator would lack the metrics that an option needs.
+
+    Raises:
+        ProblemError: 422, naming the option.
+    """
+    name, before = wanted.lacks_metrics(), JobSpecification(**job.specification)
+    is_changed = name != before.lacks_metrics() or wanted.package != before.package
+    if name and is_changed and not _builds_task(plane, wanted):
+        text = f"{name} needs metrics, and the cloud does not run this task: set evaluate_on_nodes"
+        raise ProblemError(422, "metrics_missing", text)
 
 
 def check_change(plane: ControlPlane, job: Job, wanted: JobSpecification) -> None:
@@ -74,7 +87,7 @@ def _check_package(plane: ControlPlane, job: JobSpecification, initial: Paramete
     """Raise a ``ProblemError`` (422) unless a package builds the ``initial`` layout."""
     if job.task is None:
         raise ProblemError(422, "task_invalid", "a package needs the name of its task")
-    file = plane.files.fetch(job.package or "") or plane.files_directory / (job.package or "")
+    file = _file(plane, job.package)
     try:
         built = packaged_layout(
             job.task, StoredPackage(file, plane.allow_older_landlock), job.parameters
@@ -106,19 +119,23 @@ def layout_of(plane: ControlPlane, job: JobSpecification) -> ParameterLayout:
         ProblemError: 422, its initial model cannot be read, or its task cannot be built.
     """
     try:
-        if job.initial_model is not None:
-            file = plane.files.fetch(job.initial_model) or plane.files_directory / job.initial_model
-            _, layout = load_initial(file)
-            module = (job.task or "").partition(":")[0].partition(".")[0]
-            is_warm_start = module and not job.package and LAYOUT_KEY not in metadata_of(file)
-            if not (is_warm_start and is_installed(module)):
-                return layout
-        assert job.task is not None, "a job has a task or an initial model"
-        return installed_layout(job.task, job.parameters)
+        if job.task is not None and _builds_task(plane, job):
+            return installed_layout(job.task, job.parameters)
+        return load_initial(_file(plane, job.initial_model))[1]
     except StoreError:
         raise
     except HetertrainError as error:
         raise ProblemError(422, "task_invalid", str(error)) from error
+
+
+def _builds_task(plane: ControlPlane, job: JobSpecification) -> bool:
+    return runs_task(job, None if job.initial_model is None else _file(plane, job.initial_model))
+
+
+def _file(plane: ControlPlane, name: str | None) -> Path:
+    """A file that is absent is reported by whoever reads it."""
+    assert name is not None, "the specification names it"
+    return plane.files.fetch(name) or plane.files_directory / name
 
 
 def keep_trained(plane: ControlPlane, name: str) -> int | None:

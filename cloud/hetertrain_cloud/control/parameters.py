@@ -15,13 +15,16 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from safetensors import SafetensorError
 
-from hetertrain.arrays import load_initial
+from hetertrain.arrays import LAYOUT_KEY, load_initial
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.errors import FrameError, TaskError
 from hetertrain.ota.task_process import INITIAL_MODEL, try_task
+from hetertrain_cloud.control.job_specification import JobSpecification
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.problems import ProblemError
+from hetertrain_cloud.store.checkpoints import metadata_of
 
 LOAD_SECONDS = 60.0
 ASK = """
@@ -152,6 +155,19 @@ def _ask_installed(
         raise TaskError(done.stderr.strip().rpartition("\n")[2][:500])
     schema: dict[str, Any] | None = json.loads(done.stdout.strip().rpartition("\n")[2])
     return schema
+
+
+def runs_task(job: JobSpecification, initial: Path | None) -> bool:
+    """Tell whether the cloud builds a job's task, given the file of its ``initial`` model. Plain
+    weights for an installed task are a warm start: only the task knows their order and roles.
+    """
+    if initial is None or job.task is None or job.package is not None:
+        return initial is None
+    try:
+        is_plain = LAYOUT_KEY not in metadata_of(initial)
+    except (OSError, SafetensorError):
+        return False  # The aggregator says what is wrong with it.
+    return is_plain and is_installed(job.task.partition(":")[0].partition(".")[0])
 
 
 def is_installed(package: str) -> bool:
