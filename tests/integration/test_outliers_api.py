@@ -1,4 +1,4 @@
-"""A node that differs is named: from its results, through the aggregator, to the API and commands."""
+"""A node that differs is named: from its results to the API and the commands."""
 
 import json
 import re

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, fields
-from math import isfinite
+from math import isfinite, sqrt
 from statistics import median_high, median_low
 
 from hetertrain.core.evaluation import Headline, Result
@@ -26,6 +26,10 @@ USUAL_AGREEMENT_MIN = 0.25
 UNRELATED_SHARE = 0.1
 WEAK_SHARE, WEAK_FACTOR = 0.5, 3.0
 """Shares of the median agreement, and a multiple of the median error."""
+WEAK_USUAL_MIN = 0.75
+"""Until the median is this high, a weak agreement may be of data that is yet to be learnt."""
+EXTREME_FACTOR = 1000.0
+"""A node with this multiple of the median error does harm fast, and is judged from the start."""
 ALONE_FACTOR = 10.0
 """The multiple of the median error at which a node without an agreement differs."""
 SCORE_ERROR_MIN = 0.02
@@ -106,18 +110,16 @@ def compare(headline: Headline, results: Iterable[Result]) -> dict[str, Evidence
     usual_value = found[errors.index(usual_error)][1]
     agreements = [r.agreement for r, _ in found if isinstance(r, Probed)]
     usual = median_low(agreements) if len(agreements) >= NODES_MIN else None
-    evidence = {}
+    evidence, worst_factor = {}, max(errors) / max(usual_error, least)
     for (result, value), error in zip(found, errors, strict=True):
         factor, own = error / max(usual_error, least), None
         differs, is_unrelated = factor > ALONE_FACTOR, False
-        if isinstance(result, Probed) and usual is not None and usual >= USUAL_AGREEMENT_MIN:
-            own = result.agreement
-            # A node with one class has no agreement, however well the model classifies it.
-            is_served = headline.direction == "max" and factor <= 1
-            is_unrelated = own < UNRELATED_SHARE * usual and not is_served
-            differs = is_unrelated or (own < WEAK_SHARE * usual and factor > WEAK_FACTOR)
-        elif isinstance(result, Probed) and usual is not None:
-            differs = differs and result.agreement < WEAK_SHARE * usual
+        if isinstance(result, Probed) and usual is not None:
+            if usual >= USUAL_AGREEMENT_MIN or factor > EXTREME_FACTOR:
+                own = result.agreement
+                differs, is_unrelated = _judge(headline, own, usual, factor, worst_factor)
+            elif result.agreement >= USUAL_AGREEMENT_MIN:
+                differs = False
         evidence[result.node] = Evidence(
             version=result.version,
             metric=headline.name,
@@ -131,6 +133,21 @@ def compare(headline: Headline, results: Iterable[Result]) -> dict[str, Evidence
             is_unrelated=is_unrelated,
         )
     return evidence
+
+
+def _judge(
+    headline: Headline, own: float, usual: float, factor: float, worst_factor: float
+) -> tuple[bool, bool]:
+    """Tell whether a node differs, and whether it is unrelated, by its agreement and the median,
+    and by its error and the fleet's worst as multiples of the median error.
+    """
+    # A node with one class has no agreement, however well the model classifies it.
+    is_served = headline.direction == "max" and factor <= 1
+    has_none = own < UNRELATED_SHARE * max(usual, USUAL_AGREEMENT_MIN) and not is_served
+    is_weak = usual >= WEAK_USUAL_MIN and own < WEAK_SHARE * usual and factor > WEAK_FACTOR
+    # A node that is off by orders of magnitude drags the model away from its sound peers.
+    may_be_victim = own > 0 and max(factor, ALONE_FACTOR) < sqrt(worst_factor)
+    return has_none or is_weak, has_none and not may_be_victim
 
 
 def _errors(headline: Headline, values: list[float]) -> tuple[list[float], float] | None:

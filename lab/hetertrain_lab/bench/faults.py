@@ -1,0 +1,71 @@
+"""Does a job name the cars with a faulty sensor, learn without them, and leave sound ones alone?
+
+A fifth of the cars log CO2 that is stuck at zero, a thousand times too large, or mirrored. The job
+sees only their own evaluations; its best version is then measured on sound trips.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from itertools import product
+from math import inf, isfinite
+
+from hetertrain_lab.bench.faults_run import CLEAN, FAULTS, LONE_BUS, Case, Outcome, run_one
+from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.month_run import worst
+from hetertrain_lab.sim.schedule import DAY_SECONDS
+
+SEEDS = (71, 72, 73)
+"""No constant of the rule was chosen on these."""
+R2_MIN, NAMED_SHARE_MIN, NAMED_DAYS = 0.95, 0.9, 3
+
+
+def jobs(*, is_quick: bool) -> list[tuple[Case, int]]:
+    """List the runs. Fleets without suspension are only for comparison, so they have one seed."""
+    if is_quick:
+        quick = (Case(False, 10, "stuck"), Case(True, 10, "x1000"), Case(False, 10, LONE_BUS))
+        return [(case, SEEDS[0]) for case in quick]
+    modes = (False, True)
+    cases = [Case(*each) for each in product(modes, (10, 30), (*FAULTS, CLEAN, LONE_BUS))]
+    compared = [Case(mode, 10, fault, suspends=False) for mode, fault in product(modes, FAULTS)]
+    return [*((case, SEEDS[0]) for case in compared), *((c, seed) for seed in SEEDS for c in cases)]
+
+
+def run(bench: Bench) -> Results:
+    """Run all cases; ``failures`` has a row for each target that one of them misses."""
+    planned, found = jobs(is_quick=bench.is_quick), dict[Case, list[Outcome]]()
+    for done, (case, seed) in enumerate(planned, 1):
+        found.setdefault(case, []).append(run_one(case, seed))
+        bench.on_progress(done / len(planned))
+    rows = [row(case, runs) for case, runs in found.items()]
+    failed = [failure for each in rows for failure in failures(each)]
+    return {"runs": len(planned), "failed": len(failed), "cases": rows, "failures": failed}
+
+
+def row(case: Case, runs: Sequence[Outcome]) -> Results:
+    """Sum up a case's seeds; cars are counted over all of them."""
+    days = [run.named.get(car, inf) / DAY_SECONDS for run in runs for car in run.faulty]
+    return asdict(case) | {
+        "seeds": len(runs),
+        "worst_r2": worst([run.r2 for run in runs], 1.0) if days else None,
+        "faulty": len(days),
+        "named_share": sum(day <= NAMED_DAYS for day in days) / len(days) if days else None,
+        "faulty_suspended": sum(len(run.suspended & run.faulty) for run in runs),
+        "sound_named": sum(len(run.named.keys() - run.faulty) for run in runs),
+        "sound_suspended": sum(len(run.suspended - run.faulty) for run in runs),
+        "untrained_best": sum(run.kept_untrained for run in runs),
+    }
+
+
+def failures(found: Results) -> Iterator[Results]:
+    """Yield the targets that a row misses; a figure that is not finite misses its target."""
+    targets = {"untrained_best": (0.0, 0.0)}
+    if not found["faulty"]:
+        targets["sound_suspended"] = (0.0, 0.0)
+    elif found["suspends"]:
+        targets |= {"worst_r2": (R2_MIN, inf), "named_share": (NAMED_SHARE_MIN, inf)}
+    case = {name: found[name] for name in Case.__dataclass_fields__}
+    for name, (least, most) in targets.items():
+        if not (isfinite(found[name]) and least <= found[name] <= most):
+            yield case | {"figure": name, "value": found[name], "limit": least}

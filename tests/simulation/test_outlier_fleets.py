@@ -1,0 +1,119 @@
+"""Nodes that differ, with the drivers of production in virtual time."""
+
+from dataclasses import replace
+from math import nan
+
+import pytest
+
+from hetertrain.core.frames import pack
+from hetertrain.core.outliers import AGREEMENT
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain_cloud.control.models import kept
+from hetertrain_lab.bench import faults
+from hetertrain_lab.bench.faults_run import CLEAN, Case, Outcome, run_one
+from hetertrain_lab.sim.processes import JOB
+from hetertrain_lab.sim.simulator import memory_directory
+from tests.builders import make_state
+from tests.simulation.outlier_fleet import FAULTY, OutlierFleet
+
+STUCK = {"mse": 3.0, AGREEMENT: 0.0}
+
+
+@pytest.fixture
+def directory():
+    with memory_directory() as made:
+        yield made
+
+
+def contributors(fleet, seconds):
+    """Run, and name the nodes whose updates have had weight meanwhile."""
+    since = fleet.history.newest()
+    fleet.run_for(seconds)
+    rows = fleet.history.after(since)
+    return {item[0] for row in rows for item in row["contributions"] if item[-1]}
+
+
+@pytest.mark.parametrize("gateways", [0, pytest.param(2, marks=pytest.mark.slow)])
+def test_a_suspended_car_is_left_out_through_a_restart_until_it_is_repaired(directory, gateways):
+    fleet = OutlierFleet(directory, outliers="suspend", gateways={"count": gateways})
+    fleet.begin()
+    fleet.run_for(15)
+    fleet.fault = STUCK
+    fleet.run_for(30)
+    sound = fleet.suspects[FAULTY].sound_version
+    fleet.cloud.crash()
+
+    assert contributors(fleet, 45) == {each.name for each in fleet.vehicles} - {FAULTY}
+    record = next(r for r in fleet.history.newest_evaluations("nodes", 2) if r.is_complete)
+    assert record.summary.figures["mse"].most < STUCK["mse"]
+    assert sound > 0
+    assert sound in kept(fleet.cloud.directory)
+
+    fleet.fault = None
+    fleet.run_for(100)
+    assert not fleet.suspects
+    assert FAULTY in contributors(fleet, 10)
+
+
+def test_by_default_a_car_that_differs_is_named_and_trains_on(directory):
+    fleet = OutlierFleet(directory)
+    fleet.fault = STUCK
+    fleet.begin()
+    fleet.run_for(30)
+
+    assert [node for node, each in fleet.suspects.items() if each.is_named] == [FAULTY]
+    assert FAULTY in contributors(fleet, 10)
+    assert list(fleet.history.metrics(1)[0]["metrics"]) == ["mse"]
+    assert list(fleet.vehicles[0].driver.uplink.state.metrics) == ["mse"]
+
+
+def test_an_agent_without_an_agreement_is_named_by_its_results_and_never_suspended(directory):
+    fleet = OutlierFleet(directory, outliers="suspend")
+    fleet.fault = {"mse": 600.0}
+    fleet.begin()
+    fleet.run_for(30)
+
+    suspect = fleet.suspects[FAULTY]
+    assert (suspect.is_named, suspect.is_suspended) == (True, False)
+
+
+def test_an_agent_that_reports_in_its_heartbeat_is_named_too(directory):
+    fleet = OutlierFleet(directory)
+    fleet.begin()
+    for _ in range(70):
+        fleet.run_for(1)
+        synced = [row["version"] for row in fleet.history.after(0) if row["sync"]]
+        said = {"metrics": {"mse": 600.0}, "measured": synced[-1]} if synced else {}
+        state = replace(make_state("old", **said), job=JOB)
+        fleet.cloud.take("", mqtt.Received(topics.state("old", JOB, "cloud"), pack(state)))
+
+    assert [node for node, each in fleet.suspects.items() if each.is_named] == ["old"]
+
+
+def test_a_job_that_ignores_outliers_asks_for_no_agreement_and_names_nobody(directory):
+    fleet = OutlierFleet(directory, outliers="ignore")
+    fleet.fault = STUCK
+    fleet.begin()
+    fleet.run_for(30)
+
+    assert not fleet.suspects
+    assert not fleet.vehicles[0].driver.uplink.evaluation.description.asks_agreement
+
+
+@pytest.mark.slow
+def test_cars_in_turns_with_a_stuck_sensor_are_suspended_and_the_job_learns():
+    case = Case(False, 10, "stuck")
+    assert not list(faults.failures(faults.row(case, [run_one(case, 1)])))
+
+
+def test_the_benchmark_lists_each_miss_and_takes_no_missing_figure_for_good():
+    def missed(fault, outcome):
+        found = faults.failures(faults.row(Case(False, 10, fault), [outcome]))
+        return {each["figure"] for each in found}
+
+    faulty = frozenset({"a"})
+    assert missed("stuck", Outcome(faulty, 0.96, {"a": 60.0})) == set()
+    late = Outcome(faulty, nan, {"a": 4 * 86_400.0}, kept_untrained=True)
+    assert missed("stuck", late) == {"worst_r2", "named_share", "untrained_best"}
+    assert missed(CLEAN, Outcome(frozenset(), suspended={"b"})) == {"sound_suspended"}

@@ -1,0 +1,138 @@
+"""Which results differ from a fleet's, and what follows for a node over several rounds."""
+
+from dataclasses import replace
+from math import inf, nan
+
+import pytest
+from pydantic import ValidationError
+
+from hetertrain.core.evaluation import Headline, Result
+from hetertrain.core.outliers import AGREEMENT, agreement, compare, with_agreement
+from hetertrain.wire.evaluation import Candidate
+from hetertrain_cloud.evaluation.rounds import ROSTER_SECONDS, Entry
+from hetertrain_cloud.evaluation.watch import Watch
+from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.store.suspects import read_suspects, write_suspects
+
+ERROR, SCORE = Headline("m", "min"), Headline("m", "max")
+SOUND, STUCK = (1.0, 0.9), (2.0, 0.0)
+
+
+def results(odd, usual=SOUND, version=1, others=3):
+    """``odd`` and ``usual`` are a value and an agreement, or a value alone."""
+    said = {"odd": odd} | {f"car-{n}": usual for n in range(others)}
+    return {
+        node: with_agreement(
+            Result(
+                node=node,
+                metrics=dict(zip(("m", AGREEMENT), values, strict=False)),
+                version=version,
+                request=version,
+            )
+        )
+        for node, values in said.items()
+    }
+
+
+@pytest.mark.parametrize(
+    ("headline", "odd", "usual", "verdict"),
+    [
+        (ERROR, (0.5, 0.0), SOUND, "unrelated"),
+        (ERROR, (9.0, -0.6), SOUND, "unrelated"),
+        (ERROR, (9.0, 0.3), SOUND, "differs"),
+        (ERROR, (700.0, 0.8), SOUND, ""),  # a lone bus that the model has learnt
+        (ERROR, (2.0, 0.0), (1.0, 0.1), ""),  # nothing is learnt yet
+        (ERROR, (900.0, 0.0), (1.0, 0.1), "differs"),
+        (ERROR, (9e4, 0.0), (1.0, 0.1), "unrelated"),
+        (ERROR, (20.0, 0.1), (1.0, 0.5), ""),  # its kind is yet to be learnt
+        (ERROR, (600.0,), (0.2,), "differs"),  # older agents
+        (ERROR, (600.0, nan), (0.2, 0.9), "differs"),
+        (ERROR, (1.5,), (0.2,), ""),
+        (ERROR, (5.0,), (-1.0,), ""),
+        (SCORE, (1.0, 0.0), (0.95, 0.9), ""),  # one class, which the model knows
+        (SCORE, (0.1, 0.0), (0.95, 0.9), "unrelated"),
+        (SCORE, (0.98,), (1.0,), ""),
+        (SCORE, (10.0,), (95.0,), "differs"),
+        (SCORE, (-1e38,), (0.9,), "differs"),
+        (SCORE, (-600.0,), (-0.2,), "differs"),
+    ],
+)
+def test_a_result_differs_by_its_agreement_or_else_by_its_error(headline, odd, usual, verdict):
+    found = compare(headline, results(odd, usual).values())
+    differing = {node: each.is_unrelated for node, each in found.items() if each.differs}
+    assert differing == ({"odd": verdict == "unrelated"} if verdict else {})
+
+
+@pytest.mark.parametrize(
+    ("odd", "is_unrelated"), [((500.0, 0.02), False), ((2e5, 0.02), True), (STUCK, True)]
+)
+def test_the_peer_of_a_car_that_is_far_off_is_not_unrelated_but_another_fault_is(odd, is_unrelated):
+    worst = replace(results((5e6, 0.0))["odd"], node="worst")
+    found = compare(ERROR, [worst, *results(odd).values()])
+    assert (found["worst"].is_unrelated, found["odd"].is_unrelated) == (True, is_unrelated)
+
+
+def test_two_nodes_are_no_fleet_to_differ_from():
+    assert compare(ERROR, results((900.0, 0.0), others=1).values()) == {}
+
+
+@pytest.mark.parametrize(("value", "chance"), [(nan, 1), (1, inf), (0, 0), (-2, -1)])
+def test_an_agreement_needs_two_finite_errors(value, chance):
+    assert agreement(ERROR, value, chance) is None
+
+
+def entry(version, odd):
+    candidate = Candidate(request=version, version=version, blob="0" * 64)
+    return Entry(candidate, "", 0.0, is_complete=True, results=results(odd, version=version))
+
+
+def states(watch, *rounds, first=1):
+    found = []
+    for version, odd in enumerate(rounds, first):
+        for _ in range(2):  # Each late answer has a round judged again.
+            watch.judge([entry(version, odd)], ERROR, 0.0, ())
+        suspect = watch.suspects.get("odd")
+        is_named = suspect is not None and suspect.is_named
+        found.append("S" if watch.suspended else "n" if is_named else ".")
+    return "".join(found)
+
+
+@pytest.mark.parametrize(("suspends", "wanted"), [(True, "....SS."), (False, "....nn.")])
+def test_two_results_in_a_row_name_or_suspend_a_node_and_two_readmit_it(suspends, wanted):
+    rounds = (STUCK, SOUND, SOUND, STUCK, STUCK, SOUND, SOUND)
+    assert states(Watch(suspends), *rounds) == wanted
+
+
+def test_an_error_alone_names_a_node_and_never_suspends_it():
+    assert states(Watch(True), (900.0,), (900.0,), (900.0,), (1.0,), (1.0,)) == ".nnn."
+
+
+@pytest.mark.parametrize("lacking", [(), (1.0,), (nan, 0.9), (inf, 0.9), (1.0, nan), (1.0, 7.0)])
+def test_missing_or_non_finite_evidence_readmits_nobody(lacking):
+    assert states(Watch(True), STUCK, STUCK, lacking, lacking, lacking) == ".SSSS"
+
+
+def test_a_restart_counts_no_result_twice_and_keeps_the_version_from_before():
+    watch = Watch(True)
+    states(watch, SOUND, SOUND, STUCK)
+    watch = Watch(True, read_suspects(write_suspects(watch.suspects)))
+    assert states(watch, STUCK, STUCK, first=3) == ".S"
+    assert watch.kept == {2}
+    assert not Watch(False, watch.suspects).suspended
+
+
+def test_an_included_node_is_no_suspect_and_one_that_is_away_only_if_it_is_suspended():
+    for suspends in (False, True):
+        states(watch := Watch(suspends), STUCK, STUCK)
+        watch.judge([], ERROR, ROSTER_SECONDS + 1, ())
+        assert bool(watch.suspects) is suspends
+    watch.judge([entry(3, STUCK)], ERROR, 0.0, {"odd"})
+    assert not watch.suspects
+
+
+def test_suspension_is_off_by_default_and_refused_where_it_could_not_work():
+    assert JobOptions().outliers == "alert"
+    with pytest.raises(ValidationError, match="needs evaluate_on_nodes"):
+        JobOptions(outliers="suspend")
+    with pytest.raises(ValidationError, match="private job cannot have outliers"):
+        JobOptions.model_validate({"outliers": "suspend", "privacy": {}})
