@@ -51,6 +51,9 @@ class VehicleSettings(BrokerSettings):
     accept_jobs: tuple[str, ...] = Field(
         ("*",), description="jobs that the control plane may assign, as patterns with * and ?"
     )
+    accept_models: tuple[str, ...] = Field(
+        ("*",), description="jobs whose released models are accepted, as patterns with * and ?"
+    )
     trusted_tasks: tuple[str, ...] | None = Field(
         None,
         description="installed tasks that a job may run outside the sandbox, as module:Class with "

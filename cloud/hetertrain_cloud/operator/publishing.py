@@ -326,7 +326,9 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
         "reports": a.reports,
         "vehicles": a.vehicles,
         "worst": a.worst,
-    } | ({"without_metrics": True} if a.without_metrics else {})
+    }
+    # An older cloud refuses fields that it does not know.
+    body |= {flag: True for flag in ("without_metrics", "eligible_only") if getattr(a, flag, False)}
     keys = Keys.here().signer(a.publisher)  # Before anything is made that nobody here can sign.
     give_up_at = time.monotonic() + (a.wait_seconds or 0.0)
     if a.wait_seconds is not None:

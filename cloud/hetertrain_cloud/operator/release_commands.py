@@ -46,6 +46,11 @@ RELEASE_COMMANDS = (
             metavar="label:KEY=VALUE",
             help="only to vehicles with this label",
         ),
+        argument(
+            "--eligible-only",
+            action="store_true",
+            help="only to vehicles with the job's eligible_labels",
+        ),
         argument("--share", type=_share, default=1.0, help="of these, to begin with: 5%% (100%%)"),
         argument(
             "--watch",

@@ -29,6 +29,8 @@ SURE_ERRORS = 4.0
 SILENT, FAILED, RECALLED = "no reports lately: ", "failed: ", "the control plane took it back"
 """Protocol: how ``ReleaseState.why`` begins, or for the last one ends. Older gateways would drop a
 field of its own."""
+DECLINED = "its owner accepts "
+"""Protocol: how ``why`` begins where the owner's settings, and no fault, refuse a release."""
 _OLDER_RULE = re.compile(
     r"[A-Za-z]\w{0,63}\s*(<=|>=|<|>)\s*(\d+(\.\d+)?\s*\*\s*)?(current|-?\d+(\.\d+)?(e-?\d+)?)"
     r"\s+for\s+\d+(\.\d+)?\s*[smhd]"

@@ -11,7 +11,7 @@ driver stores what ``hear`` and ``step`` return before it sends what ``order_for
 A stage is a share of the vehicles, always the same ones of a release and more with each stage. It
 ends when enough of them have found the release good. When too many have not, at any time, the
 release goes back everywhere. Vehicles that disclose no verdict are not waited for, and never count
-as good.
+as good. One whose owner declines the release leaves its place in a stage to another.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from __future__ import annotations
 import hashlib
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from hetertrain.core.messages import ReleaseState
-from hetertrain.ota.release import FAILED, RECALLED, SILENT
+from hetertrain.ota.release import DECLINED, FAILED, RECALLED, SILENT
 
 WORSE_SHARE_MAX = 0.2
 """Of the vehicles that have judged a release; with more, it goes back everywhere."""
@@ -98,6 +98,11 @@ class Record:
     def is_against(self) -> bool:
         """Whether the vehicle will not use the release again."""
         return self.is_good is False or self.is_recalled
+
+    @property
+    def is_declined(self) -> bool:
+        """Whether its owner does not want the release, of which it has no verdict."""
+        return self.state == "refused" and self.why.startswith(DECLINED) and self.is_good is None
 
     @property
     def is_failing(self) -> bool:
@@ -194,14 +199,18 @@ def gist(record: Record) -> tuple[object, ...]:
     return record.state, record.is_good, record.is_recalled, record.is_failing
 
 
-def fill_stage(rollout: Rollout, fleet: Fleet) -> Rollout:
-    """Give the stage its share of the fleet as that is now. No vehicle drops out of it."""
-    places = sorted(place_of(rollout.name, n) for n, own in fleet.items() if rollout.fits(own))
+def fill_stage(rollout: Rollout, fleet: Fleet, declining: Collection[str] = ()) -> Rollout:
+    """Give the stage its share of the fleet as that is now, less the vehicles that are
+    ``declining``. No vehicle drops out of it.
+    """
+    place_by_node = {n: place_of(rollout.name, n) for n, own in fleet.items() if rollout.fits(own)}
+    places = sorted(place for node, place in place_by_node.items() if node not in declining)
     share = rollout.shares[rollout.stage]
     num = min(max(math.ceil(share * len(places)), rollout.vehicles_min), len(places))
     # Only the last stage is open to all that enrol later.
     last = LAST_PLACE if share >= 1 else max([rollout.place_max, *places[:num]])
-    return replace(rollout, place_max=last, num_vehicles=sum(place <= last for place in places))
+    num_vehicles = sum(place <= last for place in place_by_node.values())
+    return replace(rollout, place_max=last, num_vehicles=num_vehicles)
 
 
 def step(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: float) -> Step:
@@ -209,8 +218,9 @@ def step(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: flo
     if rollout.state not in OFFERED or rollout.is_retired:
         return Step(rollout)
     is_open = rollout.state == "rolling_out"
+    declining = {node for node, record in records.items() if record.is_declined}
     if is_open:
-        rollout = fill_stage(rollout, fleet)
+        rollout = fill_stage(rollout, fleet, declining)
         # A vehicle that has left ends no stage. What it found against the release stays true.
         records = {
             node: record
@@ -220,7 +230,8 @@ def step(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: flo
     against = sorted(node for node, record in records.items() if record.is_against)
     num_good = sum(bool(each.is_good) and not each.is_against for each in records.values())
     num_judged = max(num_good + len(against), rollout.num_judged)
-    quorum = max(1, min(rollout.vehicles_min, rollout.num_vehicles))
+    num_willing = rollout.num_vehicles - sum(map(rollout.reaches, declining & records.keys()))
+    quorum = max(1, min(rollout.vehicles_min, num_willing))
     if len(against) > WORSE_SHARE_MAX * max(num_judged, quorum):
         first = records[against[0]]
         found = "refused it after a restore" if first.is_recalled else "found it worse"
@@ -231,13 +242,16 @@ def step(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: flo
         return Step(rollout)
     if not rollout.num_vehicles:
         return Step(rollout, reason="no active vehicle has its labels", is_stalled=True)
-    needed = _good_needed(rollout, records, quorum, len(against)) - num_good
+    if not num_willing:
+        return Step(rollout, reason="the owners of all its vehicles decline it", is_stalled=True)
+    willing = replace(rollout, num_vehicles=num_willing)
+    needed = _good_needed(willing, records, quorum, len(against)) - num_good
     if needed > 0:
         return _wait(rollout, fleet, records, needed, now)
     rollout = replace(rollout, since=now, num_judged=num_judged)
     if rollout.stage + 1 == len(rollout.shares):
         return Step(replace(rollout, state="complete"), True)
-    return Step(fill_stage(replace(rollout, stage=rollout.stage + 1), fleet), True)
+    return Step(fill_stage(replace(rollout, stage=rollout.stage + 1), fleet, declining), True)
 
 
 def _good_needed(rollout: Rollout, records: Mapping[str, Record], quorum: int, against: int) -> int:

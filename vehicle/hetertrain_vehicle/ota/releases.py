@@ -8,6 +8,7 @@ import hashlib
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatch
 from functools import partial
 from itertools import chain, zip_longest
 
@@ -34,7 +35,7 @@ from hetertrain.ota.installation import (
     Verify,
 )
 from hetertrain.ota.messages import Recall, Release
-from hetertrain.ota.release import FAILED, Manifest
+from hetertrain.ota.release import DECLINED, FAILED, Manifest
 from hetertrain.ota.released import FOLDER, REPORTS
 from hetertrain.storage.writer import nothing
 from hetertrain.wire import topics
@@ -196,7 +197,15 @@ class Releases:
             if isinstance(error, StoreError):
                 self._read_at = now + RETRY_SECONDS
         name = hashlib.sha256(release.manifest).hexdigest()
+        refusal = self._declined(manifest) or refusal
         return Offer(name, release.manifest, manifest, release.packed, refusal)
+
+    def _declined(self, manifest: Manifest) -> str:
+        """Say why the owner does not want a release; empty: no setting is against it."""
+        jobs = self._settings.accept_models
+        if not any(fnmatch(manifest.job, pattern) for pattern in jobs):
+            return DECLINED + (f"only models of {', '.join(jobs)}" if jobs else "no models")
+        return ""
 
     def _measure(self, model: JobModel, seconds: float) -> None:
         machine = model.machine

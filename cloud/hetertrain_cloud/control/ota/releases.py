@@ -30,7 +30,7 @@ from hetertrain_cloud.control.fields import Body, Labels, Name
 from hetertrain_cloud.control.groups import valid_worst
 from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.problems import conflict, many
-from hetertrain_cloud.control.tables import Json, Node, Release, ReleaseVerdict
+from hetertrain_cloud.control.tables import Job, Json, Node, Release, ReleaseVerdict
 
 LATER_SHARES = (0.25, 1.0)
 UNDER_WAY = ("exporting", "unsigned", "waiting_for_approval", "rolling_out")
@@ -50,6 +50,7 @@ class NewRelease(Body):
     labels: Labels = Of(
         {}, description="only vehicles with all of these labels", examples=[{"region": "north"}]
     )
+    eligible_only: bool = Of(False, description="add the job's eligible_labels to these labels")
     share: float = Of(
         1.0, gt=0, le=1, description="of these vehicles, to begin with; then a quarter, then all"
     )
@@ -81,7 +82,7 @@ def create(change: Change, wanted: NewRelease, version: int, origin: Json) -> Re
     """Add a release, which is exported next.
 
     Raises:
-        ProblemError: 409, another one of the job is under way.
+        ProblemError: 409, another one of the job is under way, or its labels contradict the job's.
     """
     mine = Release.job == wanted.job
     query = select(Release.name).where(mine, Release.state.in_(UNDER_WAY))
@@ -94,7 +95,7 @@ def create(change: Change, wanted: NewRelease, version: int, origin: Json) -> Re
         job=wanted.job,
         number=number,
         version=version,
-        labels=wanted.labels,
+        labels=_labels(change.transaction, wanted),
         shares=[wanted.share, *(share for share in LATER_SHARES if share > wanted.share)],
         watch=wanted.watch,
         reports_min=wanted.reports,
@@ -107,6 +108,20 @@ def create(change: Change, wanted: NewRelease, version: int, origin: Json) -> Re
     )
     change.add(release, "release_created")
     return release
+
+
+def _eligible_labels(transaction: Transaction, name: str) -> dict[str, str]:
+    job = transaction.get(Job, name)
+    return {} if job is None else job.specification["eligible_labels"]
+
+
+def _labels(transaction: Transaction, wanted: NewRelease) -> dict[str, str]:
+    eligible = _eligible_labels(transaction, wanted.job) if wanted.eligible_only else {}
+    for key, value in wanted.labels.items():
+        if eligible.get(key, value) != value:
+            text = f"{key}={value} contradicts the job's eligible_labels ({key}={eligible[key]})"
+            raise conflict("labels_contradict", text)
+    return eligible | wanted.labels
 
 
 def end_export(
@@ -237,6 +252,8 @@ def apply(change: Change, release: Release, decided: Step) -> None:
 def warnings(transaction: Transaction, release: Release) -> list[str]:
     """Say where a release is less protected than its creator may think."""
     found = [UNWATCHED] if not release.watch and release.state in (*UNDER_WAY, *OFFERED) else []
+    if release.state in (*UNDER_WAY, *OFFERED) and release.tally is None:
+        found += _beyond_job(transaction, release)
     if release.state in UNDER_WAY:
         found += [] if is_portable_watch(release.watch) else [UNREADABLE]
         fits = rollout_of(release).fits
@@ -255,6 +272,21 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
                 "release without --share"
             )
     return found
+
+
+def _beyond_job(transaction: Transaction, release: Release) -> list[str]:
+    """Warn of vehicles that get a model which was trained on other kinds of vehicles only."""
+    eligible = _eligible_labels(transaction, release.job).items()
+    if eligible <= release.labels.items():
+        return []
+    reached = list(filter(rollout_of(release).fits, active_vehicles(transaction).values()))
+    if not (num := sum(not eligible <= labels.items() for labels in reached)):
+        return []
+    return [
+        f"{num:,} of its {many(len(reached), 'vehicle')} {'is' if num == 1 else 'are'} outside the "
+        f"job's eligible_labels ({', '.join(map('='.join, eligible))}). To leave them out, take it "
+        "back and create it with --eligible-only"
+    ]
 
 
 def _undisclosed(transaction: Transaction, release: Release, nodes: set[str]) -> str:

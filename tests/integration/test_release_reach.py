@@ -1,0 +1,87 @@
+"""Which vehicles a release reaches: its job's labels, and what their owners accept."""
+
+from __future__ import annotations
+
+import pytest
+
+from hetertrain_cloud.control.problems import ProblemError
+from tests.control import TASK, enrol
+from tests.rollouts import Cloud
+from tests.unit.releases import make_release, whole_number
+from tests.unit.test_releases import Car
+
+
+@pytest.fixture
+def cloud(bench):
+    """A job for the two trucks among seven vehicles."""
+    made = Cloud(bench, 5)
+    enrol(bench, made.client, ["truck-0", "truck-1"], labels={"kind": "truck"})
+    job = {"name": "slope", "specification": {"task": TASK, "eligible_labels": {"kind": "truck"}}}
+    assert made.client.post("/api/v1/jobs", json=job).is_success
+    return made
+
+
+def test_a_release_says_how_many_vehicles_outside_its_jobs_labels_it_reaches(cloud):
+    cloud.release()
+    shown = cloud.show(1)
+    assert shown["num_vehicles"] == 7
+    (warning,) = shown["warnings"]
+    assert "5 of its 7 vehicles are outside the job's eligible_labels (kind=truck)" in warning
+    assert "--eligible-only" in warning
+
+
+def test_one_flag_restricts_a_release_to_its_jobs_labels(cloud):
+    with pytest.raises(ProblemError, match="kind=bus contradicts"):
+        cloud.release(eligible_only=True, labels={"kind": "bus"})
+    cloud.release(eligible_only=True)
+    shown = cloud.show(1)
+    assert (shown["num_vehicles"], shown["labels"], shown["warnings"]) == (2, {"kind": "truck"}, [])
+
+
+def car_with(directory, **settings):
+    car = Car(directory)
+    car.settings = car.settings.model_copy(update=settings)
+    car.start()
+    return car
+
+
+def test_a_vehicle_downloads_no_model_that_its_owner_does_not_accept(tmp_path):
+    car = car_with(tmp_path, accept_models=("eye*",))
+    name, release, _ = make_release(tmp_path / "elsewhere", 1)
+    car.order(release)
+    state = car.look()[name]
+    assert (state.state, state.why) == ("refused", "its owner accepts only models of eye*")
+    assert (car.releases.lacks, car.folder.exists()) == ([], False)
+
+
+@pytest.mark.parametrize("settings", [{"accept_models": ("sl*",)}, {"accept_jobs": ("eye",)}])
+def test_a_model_is_installed_unless_accept_models_excludes_it(tmp_path, settings):
+    car = car_with(tmp_path, **settings)
+    car.order(make_release(car.store, 1)[1])
+    car.look()
+    assert whole_number(car.folder) == 1
+
+
+@pytest.mark.parametrize("share", [1.0, 0.1])
+def test_vehicles_whose_owners_decline_do_not_stall_a_rollout(bench, share):
+    cloud = Cloud(bench, 10)
+    frame = cloud.release(share=share)
+    offered = [car for car in range(10) if frame in cloud.frames(car)]
+    willing = max(set(range(10)) - set(offered), default=9)
+    for _ in range(13):
+        for car in range(10):
+            if frame in cloud.frames(car) and car == willing:
+                cloud.say(1, car, is_good=True)
+            elif frame in cloud.frames(car):
+                cloud.say(1, car, state="refused", why="its owner accepts only models of eye")
+    shown = cloud.show(1)
+    assert (shown["state"], shown["vehicles"]) == ("complete", {"in_use": 1, "refused": 9})
+
+
+def test_a_release_that_all_owners_decline_says_so_and_is_not_complete(bench):
+    cloud = Cloud(bench, 2)
+    cloud.release()
+    cloud.say(1, 0, 1, state="refused", why="its owner accepts only models of eye")
+    shown = cloud.show(1)
+    assert (shown["state"], shown["is_stalled"]) == ("rolling_out", True)
+    assert shown["waiting_for"] == "the owners of all its vehicles decline it"
