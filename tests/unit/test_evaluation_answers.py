@@ -4,9 +4,11 @@ import json
 import queue
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgpack
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
@@ -145,6 +147,19 @@ def test_a_vehicle_that_would_not_answer_refuses_before_it_fetches(cloud, owner,
     pin = {"key_holder_fingerprint": cloud.holder.fingerprint} if "max_epsilon" in owner else {}
     vehicle = cloud.vehicle(**owner | pin)
     assert reason in reply_of(vehicle(cloud.question(**asked))).refusal
+    assert (vehicle.fetched, cloud.runs, spent(vehicle)) == ([], [], 0)
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [{"model": "../privacy/ledger"}, {"package": "../data"}, {"job": "../x"}, {"seconds": 541}]
+    + [{"task": task} for task in ("os:system", "../x.py:Task", "a\0:B")]
+    + [{"needs": ["not a rule"]}],
+)
+def test_a_malformed_evaluation_is_refused_and_fetches_nothing(cloud, changed):
+    vehicle, question = cloud.vehicle(), unpack_as(Question, cloud.question())
+    fields = msgpack.unpackb(question.definition) | {"package": ""} | changed
+    assert reply_of(vehicle(pack(replace(question, definition=msgpack.packb(fields))))).refusal
     assert (vehicle.fetched, cloud.runs, spent(vehicle)) == ([], [], 0)
 
 
