@@ -12,15 +12,16 @@ from hetertrain.logging import silent_logger
 from hetertrain.ota.released import find_release
 from hetertrain_vehicle.ota.releases import Releases
 from hetertrain_vehicle.settings import VehicleSettings
-from tests.unit.releases import make_release, whole_number
+from tests.unit.releases import make_release
 from tests.unit.test_packages import FINGERPRINT
 
 
 class Car:
     """It restarts before each offer, and notes the files that it asks for."""
 
-    def __init__(self, directory, store) -> None:
+    def __init__(self, directory, store, formats=None) -> None:
         owner = {"fleet_key": FINGERPRINT, "key_holder_fingerprint": "0" * 64}
+        owner["model_formats"] = formats
         self.settings = VehicleSettings(node="car", state_directory=directory, **owner)
         self.slot, self.folder = directory / "car" / "releases" / "slope", store
         self.now, self.failure, self.fetched = 0.0, "", []
@@ -29,6 +30,9 @@ class Car:
         return file in self.fetched[-1]
 
     verify = find
+
+    def expect(self, _bytes_max):
+        pass
 
     def share(self, _file):
         return 0.0
@@ -50,16 +54,16 @@ class Car:
         releases.close()
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_downloads_follow_from_the_offers_alone(tmp_path, seed):
+@pytest.mark.parametrize(("seed", "formats"), [(0, None), (1, None), (2, ("safetensors",))])
+def test_downloads_follow_from_the_offers_alone(tmp_path, seed, formats):
     chance, store = Random(seed), tmp_path / "store"
     offers = [make_release(store, number, "error <= 0.2 for 3s")[1] for number in range(1, 5)]
     offers += [chance.choice(offers) for _ in range(4)]
-    content, picky = (Car(tmp_path / name, store) for name in ("content", "picky"))
+    content, picky = (Car(tmp_path / name, store, formats) for name in ("content", "picky"))
     for number, release in enumerate(offers):
         content.offer(release, 0.1)
         picky.offer(release, 9.0 if number % 3 == 1 or number == 3 else 0.1)
         if number == 3:
-            assert (whole_number(content.slot), whole_number(picky.slot)) == (4, 3)
+            assert [find_release(car.slot).manifest["number"] for car in (content, picky)] == [4, 3]
     assert picky.fetched == content.fetched
-    assert [len(files) for files in content.fetched[:4]] == [2, 1, 1, 1]
+    assert [len(files) for files in content.fetched[:4]] == [1 if formats else 2, 1, 1, 1]

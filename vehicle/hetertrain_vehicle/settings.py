@@ -54,6 +54,12 @@ class VehicleSettings(BrokerSettings):
     accept_models: tuple[str, ...] = Field(
         ("*",), description="jobs whose released models are accepted, as patterns with * and ?"
     )
+    model_formats: tuple[Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$")], ...] | None = Field(
+        None,
+        min_length=1,
+        description="formats of released models to download, as file endings without the dot: "
+        "onnx, safetensors, pte; unset: all",
+    )
     trusted_tasks: tuple[str, ...] | None = Field(
         None,
         description="installed tasks that a job may run outside the sandbox, as module:Class with "

@@ -8,6 +8,7 @@ mean under the release before. ``error <= 0.2 for 1d`` compares with a number.
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -36,6 +37,7 @@ _OLDER_RULE = re.compile(
     r"\s+for\s+\d+(\.\d+)?\s*[smhd]"
 )
 """Agents of 9600e20 and 2f97f46 refuse a release whose rule is written in any other way."""
+_ONNX_WEIGHTS = "model.safetensors"
 _SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 
 
@@ -161,6 +163,15 @@ def check_watch(text: str) -> str:
     return text
 
 
+def files_of(formats: Collection[str], names: Collection[str]) -> set[str]:
+    """Return those of a release's file names that some formats need. A format is a part of a name
+    after a dot; an ONNX graph also needs the weights that it refers to.
+    """
+    found = {name for name in names if any(part in formats for part in name.split(".")[1:])}
+    has_graph = any(name.endswith(".onnx") for name in found)
+    return found | ({_ONNX_WEIGHTS}.intersection(names) if has_graph else set())
+
+
 class ReleaseFile(BaseModel):
     """One file of a release."""
 
@@ -220,6 +231,14 @@ class Manifest(BaseModel):
     def rank(self) -> tuple[int, int]:
         """A later release of a job has a greater one."""
         return self.serial, self.number
+
+    def only(self, formats: Collection[str] | None) -> Manifest:
+        """Return it with the files that a vehicle keeps of it: those of some formats, or all if
+        there are none of these. None: all formats.
+        """
+        names = files_of(formats or (), self.files)
+        files = {name: file for name, file in self.files.items() if name in names}
+        return self.model_copy(update={"files": files}) if files else self
 
     def text(self) -> str:
         """Return the JSON to sign. Where it would be too long for vehicles, it leaves out details

@@ -2,7 +2,7 @@
 
 ::
 
-    model = hetertrain.release("driving")
+    model = hetertrain.release("driving", format="onnx")
     session = onnxruntime.InferenceSession(model.path / "model.onnx")
     ...
     model.report(error=0.12)
@@ -29,6 +29,7 @@ from pydantic import Field
 from hetertrain.config import DEFAULT_FILE, Settings, given, load
 from hetertrain.core.metrics import check_metrics
 from hetertrain.errors import SettingsError, StoreError
+from hetertrain.ota.release import files_of
 
 CURRENT, MANIFEST, REPORTS = "current", "manifest.json", "reports"
 FOLDER = "releases"
@@ -81,19 +82,42 @@ class Released:
 
 
 def release(
-    job: str, *, config: Path | str | None = None, folder: Path | str | None = None
+    job: str,
+    *,
+    config: Path | str | None = None,
+    folder: Path | str | None = None,
+    format: str | None = None,  # noqa: A002  # as in model_formats
 ) -> Released | None:
     """Return this vehicle's active released model of a job; None: there is none yet.
 
     ``config`` is the vehicle's settings file; else it is found as the agent finds it. ``folder`` is
-    the folder of all releases, for programs that cannot read the settings.
+    the folder of all releases, for programs that cannot read the settings. ``format`` is the file
+    ending that the program needs, such as ``"onnx"``.
 
     Raises:
-        SettingsError: it does not say where the vehicle keeps its state.
+        SettingsError: it does not say where the vehicle keeps its state, or the model is not here
+            in this format.
         StoreError: the manifest is damaged.
     """
-    if folder is not None:
-        return find_release(Path(folder) / job)
+    found = find_release((_folder_of(job, config) if folder is None else Path(folder)) / job)
+    if found is not None and format is not None:
+        _check_format(found, job, format)
+    return found
+
+
+def _check_format(model: Released, job: str, wanted: str) -> None:
+    exported, what = model.manifest["files"], f"version {model.version} of {job}"
+    if not (names := files_of((wanted,), exported)):
+        only = ", ".join(exported)
+        raise SettingsError(f"{what} has no file of the format {wanted!r}, only {only}")
+    if missing := sorted(name for name in names if not (model.path / name).exists()):
+        raise SettingsError(
+            f"this vehicle has not downloaded {missing[0]} of {what}: add {wanted!r} to "
+            "model_formats in its settings, and restart the agent"
+        )
+
+
+def _folder_of(job: str, config: Path | str | None) -> Path:
     file = None if config is None else Path(config)
     if "node" not in given(_Place, {}, file).values:
         raise SettingsError(
@@ -102,7 +126,7 @@ def release(
             "of the enrolment, or set HETERTRAIN_CONFIG to that file"
         )
     place = load(_Place, {}, file).settings
-    return find_release(place.state_directory / place.node / FOLDER / job)
+    return place.state_directory / place.node / FOLDER
 
 
 def find_release(folder: Path) -> Released | None:

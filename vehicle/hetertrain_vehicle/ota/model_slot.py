@@ -15,7 +15,7 @@ import hashlib
 import os
 import re
 import shutil
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -37,8 +37,9 @@ _DIGEST = re.compile("[0-9a-f]{64}")
 class ModelSlot:
     """The place of one job's models."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, folder: Path, formats: Collection[str] | None = None) -> None:
+        """A release is whole with the files of these ``formats``; None: with all."""
+        self.folder, self._formats = folder, formats
 
     @property
     def current(self) -> str:
@@ -66,7 +67,7 @@ class ModelSlot:
         with suppress(OSError, ValidationError):
             content = (self.folder / release / MANIFEST).read_bytes()
             if hashlib.sha256(content).hexdigest() == release:
-                return Manifest.model_validate_json(content)
+                return Manifest.model_validate_json(content).only(self._formats)
         return None
 
     def install(self, wanted: Install, fetched: Path) -> None:

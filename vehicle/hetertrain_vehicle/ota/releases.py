@@ -35,7 +35,7 @@ from hetertrain.ota.installation import (
     Verify,
 )
 from hetertrain.ota.messages import Recall, Release
-from hetertrain.ota.release import DECLINED, FAILED, Manifest
+from hetertrain.ota.release import DECLINED, FAILED, Manifest, files_of
 from hetertrain.ota.released import FOLDER, REPORTS
 from hetertrain.storage.writer import nothing
 from hetertrain.wire import topics
@@ -151,7 +151,8 @@ class Releases:
         hides = not self._settings.shares_verdicts
         machine = Installation(progress, is_saved=is_saved, hides_verdicts=hides)
         reports = ReportFile(folder / REPORTS, progress.reports_read, self._log)
-        self._models[job] = JobModel(machine, ModelSlot(folder), reports)
+        slot = ModelSlot(folder, self._settings.model_formats)
+        self._models[job] = JobModel(machine, slot, reports)
 
     def _read(self, order: Assignment, now: float) -> None:
         self._read_at, offers, recall = math.inf, {}, None
@@ -198,13 +199,16 @@ class Releases:
                 self._read_at = now + RETRY_SECONDS
         name = hashlib.sha256(release.manifest).hexdigest()
         refusal = self._declined(manifest) or refusal
-        return Offer(name, release.manifest, manifest, release.packed, refusal)
+        taken = manifest.only(self._settings.model_formats)
+        return Offer(name, release.manifest, taken, release.packed, refusal)
 
     def _declined(self, manifest: Manifest) -> str:
         """Say why the owner does not want a release; empty: no setting is against it."""
-        jobs = self._settings.accept_models
+        jobs, formats = self._settings.accept_models, self._settings.model_formats
         if not any(fnmatch(manifest.job, pattern) for pattern in jobs):
             return DECLINED + (f"only models of {', '.join(jobs)}" if jobs else "no models")
+        if formats is not None and not files_of(formats, manifest.files):
+            return f"{DECLINED}only the formats {', '.join(formats)}, which the release lacks"
         return ""
 
     def _measure(self, model: JobModel, seconds: float) -> None:
