@@ -284,7 +284,10 @@ def change_job(client: Any, a: argparse.Namespace) -> Any:
     if a.task is not None and not before.get("package") and "evaluate_on_nodes" not in given:
         del wanted["evaluate_on_nodes"]  # The cloud runs no packaged task: as for a new job.
     _add_code(client, a, wanted)
-    job = client.change("PUT", f"/jobs/{a.name}", wanted)
+    # Checking code takes a while, in which others may have changed other options.
+    changed = {name: value for name, value in wanted.items() if before.get(name) != value}
+    before = client.get(f"/jobs/{a.name}")["specification"]
+    job = client.change("PUT", f"/jobs/{a.name}", before | changed)
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.get("model_warnings", ()))
     sys.stderr.writelines(f"{line}\n" for line in _effects(before, job))
     return _wait_for_code(client, job)
