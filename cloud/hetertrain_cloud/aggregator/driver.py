@@ -525,5 +525,6 @@ class JobDriver:
             cut_in_seconds=machine.seconds_to_cut(now),
             nodes_for_cut=machine.nodes_for_cut,
             nodes_in_cut=machine.open.num_nodes,
+            plateau_seconds=self.cell.downlink.turns.plateau_seconds(now),
             **asdict(self.cell.downlink.traffic),
         )

@@ -15,6 +15,7 @@ import secrets
 import shutil
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
+from math import inf
 from pathlib import Path
 from typing import Any, Literal
 
@@ -159,6 +160,7 @@ def reconfigure(
             if not has_begun:
                 job.assigned_code = len(job.earlier_code)
         job.specification = specification.model_dump(mode="json")
+        job.yields = job.yields_at = None
         note_change(job, change.now)
 
 
@@ -173,6 +175,7 @@ def order(change: Change, name: str, action: Action) -> Job:
         raise conflict("job_not_running", f"{name} is {job.wanted}, so it cannot be paused")
     with change.to(job, f"job_{action}"):
         job.wanted, job.rollback_failure = WANTED_BY_ACTION[action], ""
+        job.yields = job.yields_at = None
         if action == "start":
             job.state, job.state_at, job.reason, job.restarts = "starting", change.now, "", 0
         note_change(job, change.now)
@@ -236,6 +239,7 @@ def roll_back(change: Change, name: str, version: int) -> Job:
     job = change.find(Job, name)
     with change.to(job, "version_rolled_back"):
         job.rollback_to, job.rollback_failure = version, ""
+        job.yields = job.yields_at = None
         note_change(job, change.now)
     return job
 
@@ -248,6 +252,11 @@ def end_rollback(change: Change, name: str, version: int, failure: str) -> None:
         job.rollback_to = None
         if failure:
             job.rollback_failure = f"to version {version}: {failure}"
+    if job.excluded and not failure:
+        job.excluded = {
+            node: None if sound is None or version <= sound else sound
+            for node, sound in job.excluded.items()
+        }
     if failure:
         after = {"rollback_to": version, "reason": failure}
         change.note("version_rollback_failed", job, after=after)
@@ -280,13 +289,17 @@ def jobs_of(node: Node, jobs: list[Job]) -> list[str]:
 
 def wanted_jobs(labels: Mapping[str, str], jobs: Sequence[Job]) -> tuple[WantedJob, ...]:
     """Return the jobs for which a vehicle with these labels is wanted, the most important first.
+    Those that yield (``control.yielding``) follow the other running ones.
     Those that do not run come last: without another job, the vehicle waits for their start.
     """
 
-    def place(job: Job) -> tuple[bool, bool, int, datetime]:
+    def place(job: Job) -> tuple[bool, bool, bool, float, int, datetime]:
         runs = job.wanted == "running" and job.state != "completed"
         priority = job.specification.get("priority", 0)
-        return not runs, job.wanted != "paused", -priority, job.created_at
+        fails = runs and job.yields == "failing"
+        # Of jobs that all yield, the last to do so keeps its vehicles: a move would gain nothing.
+        yielded = -job.yields_at.timestamp() if runs and job.yields and job.yields_at else -inf
+        return not runs, job.wanted != "paused", fails, yielded, -priority, job.created_at
 
     able = sorted((job for job in jobs if not job.missing(labels)), key=place)
     return tuple(
@@ -350,6 +363,14 @@ def _why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
     counts = _in_words(nodes, num_eligible)
     if status.active or status.waiting_code in OWN_REASONS:
         return status.waiting_code, f"{status.waiting_for} ({counts})"
+    return _why_idle(job, census, counts)
+
+
+def _why_idle(job: Job, census: Census, counts: str) -> tuple[str, str]:
+    """Say why no node works on a job that runs; ``counts``: its nodes in words."""
+    if job.yields == "resting":
+        return "job_yields", f"the job has stopped improving, so other jobs come first ({counts})"
+    nodes = census.job(job.name)
     text = f"no node works on the job: {counts}"
     if nodes.is_held:
         return "nodes_held", text

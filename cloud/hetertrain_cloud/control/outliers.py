@@ -40,7 +40,7 @@ def outliers(plane: ControlPlane, job: Job) -> list[Outlier]:
         return []
     with plane.database.read() as transaction:
         query = select(Node.name).where(Node.name.in_(named), Node.state != "active")
-        gone = set(transaction.scalars(query))
+        gone = {*transaction.scalars(query), *(job.excluded or ()), *(job.included or ())}
     versions = kept(plane.models(job.name))
     return [_outlier(job.name, node, named[node], versions) for node in sorted(named.keys() - gone)]
 

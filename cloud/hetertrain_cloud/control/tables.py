@@ -280,7 +280,7 @@ class Job(Table):
     """A job: what an operator wants of it, and what its supervisor sees."""
 
     __tablename__ = "job"
-    AUDITED = ("wanted", "specification", "rollback_to", "promoted")
+    AUDITED = ("wanted", "specification", "rollback_to", "promoted", "excluded", "included")
 
     name: Mapped[str] = mapped_column(_NAME, primary_key=True)
     specification: Mapped[Json] = mapped_column(JSON)
@@ -290,6 +290,14 @@ class Job(Table):
     rollback_failure: Mapped[str] = mapped_column(Text, default="")
     """Why the newest rollback failed; empty: it did not, or another order came since."""
     promoted: Mapped[list[int]] = mapped_column(JSON)
+    excluded: Mapped[dict[str, int | None] | None] = mapped_column(JSON(none_as_null=True))
+    """Vehicles that an operator leaves out, each with the version that undoes its work, if any."""
+    included: Mapped[list[str] | None] = mapped_column(JSON(none_as_null=True))
+    """Vehicles that an operator has let in, and that are never suspended."""
+    yields: Mapped[str | None] = mapped_column(String(16))
+    """Why other jobs get its vehicles first, ``resting`` or ``failing``; None: they do not."""
+    yields_at: Mapped[datetime | None] = mapped_column(UtcTime)
+    """When the control plane last changed that; None: an operator has, since."""
     state: Mapped[str] = mapped_column(String(16))
     state_at: Mapped[datetime] = mapped_column(UtcTime)
     """Since when it is in this state."""

@@ -333,6 +333,22 @@ COMMANDS = (
     call("job pause", "pause a job", "POST /jobs/{name}/pause", NAME, prints=show_job),
     call("job stop", "stop a job", "POST /jobs/{name}/stop", NAME, prints=show_job),
     call(
+        "job exclude",
+        "leave vehicles out of a job's training and evaluation",
+        "POST /jobs/{name}/exclude",
+        NAME,
+        argument("nodes", nargs="+", metavar="NODE", help="a vehicle"),
+        prints=show_job,
+    ),
+    call(
+        "job include",
+        "let excluded or suspended vehicles count in a job, however much they differ",
+        "POST /jobs/{name}/include",
+        NAME,
+        argument("nodes", nargs="+", metavar="NODE", help="a vehicle"),
+        prints=show_job,
+    ),
+    call(
         "job move",
         "move a job to another supervisor",
         "POST /jobs/{name}/move",

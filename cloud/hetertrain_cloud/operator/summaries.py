@@ -44,6 +44,7 @@ def _job_lines(job: Row) -> Iterator[Line]:
     if job["rollback_to"] is not None:
         yield "Rollback", f"to version {job['rollback_to']}, pending"
     yield "Promoted", ", ".join(map(str, job["promoted"]))
+    yield from _exclusions(job)
     yield "Parameters", _pairs(job["specification"]["parameters"])
     yield from _job_figures(job)
     if divergence := job.get("divergence"):
@@ -60,6 +61,20 @@ def _job_lines(job: Row) -> Iterator[Line]:
         yield "Problems", f"{versions}: {text}"
     for text in job.get("warnings", ()):
         yield "Warning", text
+
+
+def _exclusions(job: Row) -> Iterator[Line]:
+    excluded = job.get("excluded", ())
+    yield "Excluded", ", ".join(each["node"] for each in excluded)
+    sound = [each["sound_version"] for each in excluded if each["sound_version"] is not None]
+    if sound and job["rollback_to"] is None:
+        version = min(sound)
+        what = f"version {version}" + " (untrained)" * (not version)
+        command = f"hetertrain version rollback {job['name']} {version}"
+        yield "Undo", f"{what} is from before their harm. If training has suffered: {command}"
+    yield "Included", ", ".join(job.get("included", ()))
+    if why := job.get("yields"):
+        yield "Yields", f"it is {why}, so other jobs get its vehicles first"
 
 
 def _job_figures(job: Row) -> Iterator[Line]:

@@ -26,7 +26,14 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from hetertrain.arrays import LAYOUT_KEY
 from hetertrain.core.retry import RetryDelay
-from hetertrain.errors import HetertrainError, LayoutError, PrivacyError, SettingsError, TaskError
+from hetertrain.errors import (
+    HetertrainError,
+    LayoutError,
+    PrivacyError,
+    SettingsError,
+    StoreError,
+    TaskError,
+)
 from hetertrain.identity.security import utc_now
 from hetertrain.logging import get_logger
 from hetertrain.logging import options as log_options
@@ -52,6 +59,7 @@ from hetertrain_cloud.option_kinds import Applies, names_of
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.server import bootstrap
 from hetertrain_cloud.server.children import run_aggregator, run_child, run_control, run_files
+from hetertrain_cloud.server.exclusions import ExclusionsWriter
 from hetertrain_cloud.server.mosquitto import ManagedMosquitto
 from hetertrain_cloud.server.probes import ProbeServer
 from hetertrain_cloud.store.checkpoints import metadata_of
@@ -107,6 +115,7 @@ class Supervisor:
         if objects is not None and settings.runs_aggregators:
             self._database.idle_seconds_max = IDLE_SECONDS_MAX
             self._member = Member(objects, settings.supervisor, settings.jobs_directory)
+        self._exclusions = ExclusionsWriter(self._database, settings.jobs_directory)
         self._children: dict[str, Child] = {}
         self._retry_at: dict[str, float] = {}
         self._delays: defaultdict[str, RetryDelay] = defaultdict(RetryDelay)
@@ -249,6 +258,10 @@ class Supervisor:
                 settings["parked_nodes"] = parked_nodes(transaction, job, utc_now())
         elif child.process.exitcode in LASTING_EXITS:
             self._failed_at[name] = noted_newest(self._settings.jobs_directory / job.name)
+        try:
+            self._exclusions.update(job.name, is_starting=name not in self._children)
+        except StoreError as error:  # The aggregator says what is wrong with its disk.
+            self._log.error("exclusions_not_written", job=job.name, error=str(error))
         failure = self._keep(name, moment, run_aggregator, settings)
         if failure is not None:
             self._note_failure(job, failure, job.restarts + 1)

@@ -24,6 +24,7 @@ from hetertrain_cloud.control.own_certificates import OwnCertificates
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.retention import Retention
 from hetertrain_cloud.control.settings import CloudSettings
+from hetertrain_cloud.control.yielding import Yielding
 from hetertrain_cloud.server import bootstrap
 from hetertrain_cloud.server.follower import Follower, RequestDesk
 from hetertrain_cloud.server.leader_link import LeaderLink
@@ -62,6 +63,7 @@ class Upkeep:
         self._retention = Retention(plane, settings)
         self._rollouts = Rollouts(plane)
         self.orders = Orders(plane, connection, signer, self._rollouts)
+        self._yielding = Yielding(plane)
         self._num_losses = 0
         self._has_reconciled = False
 
@@ -113,6 +115,7 @@ class Upkeep:
             self._rollouts = Rollouts(self._plane)
             self.orders = Orders(self._plane, self._connection, self._signer, self._rollouts)
             self._due_at = self._events_due_at = self._renewal_due_at = 0.0
+            self._yielding = Yielding(self._plane)
             self._follower.begin_term(term)
 
     def _lead(self, *, is_changed: bool) -> None:
@@ -120,6 +123,7 @@ class Upkeep:
             self._events_due_at = time.monotonic() + EVENTS_SECONDS
             self._plane.save_events()
             self._rollouts.advance()
+            self._yielding.review()
         self._forget_missed()
         self._follow_acl()
         self.orders.announce()

@@ -249,6 +249,12 @@ FROM versions AS this WHERE version < ? ORDER BY version DESC LIMIT ?
         rows = reversed(self._read(query, num_versions))
         return {item[0]: row["at"] for row in rows for item in row["contributions"] or ()}
 
+    def first_contribution(self, node: str) -> int | None:
+        """Return the oldest known version that has a node's work; None: none has."""
+        query = "SELECT min(version) AS version FROM versions WHERE replace(contributions, ?, '')"
+        rows = self._read(f"{query} <> contributions", f"[{json.dumps(node)},")
+        return rows[0]["version"] if rows else None
+
     def parameters(self, version: int) -> str | None:
         """Return, as JSON, the parameters that trained a version; None: it is not known."""
         rows = self._read("SELECT parameters FROM versions WHERE version = ?", version)

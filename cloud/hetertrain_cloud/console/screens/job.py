@@ -22,6 +22,7 @@ from hetertrain_cloud.console.charts import (
 from hetertrain_cloud.console.elements import Region, card, empty, facts, link, stats, tag
 from hetertrain_cloud.console.forms import Field
 from hetertrain_cloud.console.list_screen import Column, Table, buttons
+from hetertrain_cloud.console.screens.exclusions import ExcludedVehicles
 from hetertrain_cloud.console.screens.jobs import (
     figures,
     job_actions,
@@ -174,6 +175,7 @@ async def build(view: View) -> None:
         lags.draw("updates by lag", by_lag(counts) if counts else {})
         notices.show(evaluations.job_notices(job))
         links.show(job)
+        excluded.show(job)
         rows = node_rows(job)
         own_data.set_visibility(bool(rows))
         on_nodes.show(rows)
@@ -205,6 +207,7 @@ async def build(view: View) -> None:
     own_data = card("Latest evaluation on the nodes' own data", "card-flush")
     with own_data:
         on_nodes = Table("What nodes measured on their own data", ON_NODES, key="metric")
+    excluded = ExcludedVehicles(view, name, refresh)
     parameters = Parameters(view, name)
     specification = specification_card(view, path)
     await view.live(refresh)

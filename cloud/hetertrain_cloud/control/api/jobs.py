@@ -184,6 +184,16 @@ class PrivacyShown(Body):
     plan: str = Field(description="digest of the plan that the key holder has signed")
 
 
+class ExcludedShown(Body):
+    """A vehicle that an operator has left out of a job."""
+
+    node: str
+    sound_version: int | None = Field(
+        description="a rollback to this version undoes its harm; null: there is nothing to undo, "
+        "or no such version is kept"
+    )
+
+
 class JobShown(Body):
     """A job."""
 
@@ -243,6 +253,11 @@ class JobShown(Body):
     )
     privacy: PrivacyShown | None = Field(None, description="of a private job's newest version")
     promoted: list[int]
+    excluded: list[ExcludedShown] = Field([], description="vehicles that do not count in it")
+    included: list[str] = Field([], description="vehicles that count, however much they differ")
+    yields: str | None = Field(
+        None, description="why other jobs get its vehicles first: resting or failing; else null"
+    )
     rollback_to: int | None = Field(
         description="a rollback that is not carried out yet: a job that does not run continues "
         "from there when it is started"
@@ -512,6 +527,11 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         supervisor=standing.supervisor,
         version=version,
         model_warnings=[],
+        excluded=[
+            ExcludedShown(node=node, sound_version=sound)
+            for node, sound in sorted((job.excluded or {}).items())
+        ],
+        included=job.included or [],
         privacy=None if cost is None else PrivacyShown.of(cost),
         best=top,
         headline=None if headline is None else HeadlineShown.of(headline),

@@ -198,7 +198,9 @@ class Subject:
             epsilon, self.privacy.delta, self.privacy.key_holder, self.privacy.batch_min
         )
         with plane.database.read() as transaction:
-            drafted = rules.draft_any(transaction, asking, definition, cost, plane.key_holders)
+            drafted = rules.draft_any(
+                transaction, asking, definition, cost, plane.key_holders, self.job.excluded or ()
+            )
         question = drafted.question
         question.job, question.model_digest = self.job.name, metadata_of(file)["digest"]
         is_last = epsilon is not None or self.job.state == "completed"

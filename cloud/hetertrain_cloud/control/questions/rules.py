@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import secrets
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cache
@@ -142,8 +142,9 @@ def draft_any(
     definition: Definition | Evaluation,
     cost: Cost,
     key_holders: KeyHolders,
+    excluded: Container[str] = (),
 ) -> Draft:
-    """Do as ``draft`` does, for either kind of question."""
+    """Do as ``draft`` does, for either kind of question; ``excluded`` vehicles are not asked."""
     instance = secrets.token_hex(16)
     name = wanted.name or f"q-{instance[:6]}"
     holder = _key_holder(key_holders, cost.key_holder)
@@ -161,7 +162,7 @@ def draft_any(
         )
     except PrivacyError as error:
         raise ProblemError(422, "terms_invalid", error.detail) from error
-    eligible = _eligible(transaction, wanted.labels)
+    eligible = [node for node in _eligible(transaction, wanted.labels) if node not in excluded]
     needed = wanted.enough or cost.vehicles_min
     if len(eligible) < needed:
         which = " with these labels" if wanted.labels else ""

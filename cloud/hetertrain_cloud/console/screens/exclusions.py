@@ -1,0 +1,49 @@
+"""The card of a job's page with the vehicles that it leaves out."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from hetertrain_cloud.console.elements import Region, button, card, link, tag
+from hetertrain_cloud.console.forms import Field
+from hetertrain_cloud.console.view import View, to
+
+
+class ExcludedVehicles:
+    """Lists them, and lets an operator exclude and include vehicles."""
+
+    def __init__(self, view: View, job: str, changed: Callable[[], Awaitable[object]]) -> None:
+        """``changed`` is called after each change."""
+        self._view, self._job, self._changed = view, job, changed
+        with card("Excluded vehicles"):
+            self._list = Region(self._draw, "stack")
+            if view.may("jobs:write"):
+                self._node = Field("Vehicle", example="car-4")
+                with tag("div", "", "row"):
+                    button("Exclude", partial(self._send, "exclude"))
+                    button("Include", partial(self._send, "include"))
+
+    def show(self, job: Mapping[str, Any]) -> None:
+        """Show those of a job as the API describes it."""
+        self._list.show(job["excluded"])
+
+    def _draw(self, excluded: Sequence[Mapping[str, Any]]) -> None:
+        if not excluded:
+            tag("p", "None. An excluded vehicle counts in no training or evaluation.", "note")
+        for each in excluded:
+            with tag("div", "", "row"):
+                link(each["node"], to(f"/nodes/{each['node']}"))
+                if (version := each["sound_version"]) is not None:
+                    text = f"Roll back to version {version:,} to undo its work"
+                    link(text, to(f"/jobs/{self._job}/versions/{version}"))
+
+    async def _send(self, action: str) -> None:
+        if not (node := str(self._node.value).strip()):
+            self._node.complain("Name a vehicle.")
+            return
+        request = self._view.api.send("POST", f"/jobs/{self._job}/{action}", {"nodes": [node]})
+        if await self._view.attempt(request, f"{node} is {action}d within seconds."):
+            self._node.set("")
+            await self._changed()

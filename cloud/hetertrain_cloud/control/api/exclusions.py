@@ -1,0 +1,53 @@
+"""Leaving vehicles out of a job, and letting them back in."""
+
+from __future__ import annotations
+
+from fastapi import APIRouter
+from pydantic import Field
+
+from hetertrain_cloud.control import exclusion
+from hetertrain_cloud.control.api.convention import Caller, Plane
+from hetertrain_cloud.control.api.jobs import WRITE, JobName, JobShown, job_shown
+from hetertrain_cloud.control.database import find
+from hetertrain_cloud.control.fields import Body, Name
+from hetertrain_cloud.control.jobs import promote
+from hetertrain_cloud.control.models import model_file
+from hetertrain_cloud.control.tables import Job
+
+router = APIRouter(prefix="/api/v1", tags=["jobs"])
+
+
+class Vehicles(Body):
+    """Some vehicles."""
+
+    nodes: list[Name] = Field(min_length=1, max_length=100, examples=[["car-4"]])
+
+
+@router.post("/jobs/{name}/exclude", dependencies=WRITE)
+def exclude_nodes(name: JobName, body: Vehicles, caller: Caller, plane: Plane) -> JobShown:
+    """Leave vehicles out of a job's training, evaluation and quorums, within seconds. The newest
+    version that each has not harmed is promoted, so that it stays there to roll back to.
+    """
+    with plane.database.read() as transaction:
+        known = find(transaction, Job, name).excluded or {}
+        exclusion.check_vehicles(transaction, body.nodes)
+    sound = {n: exclusion.sound_version(plane, name, n) for n in body.nodes if n not in known}
+    versions = sorted({version for version in sound.values() if version is not None})
+    for version in versions:  # Writing takes a while, so no transaction is open meanwhile.
+        model_file(plane.models(name), version, is_promoted=True)
+    with plane.change(caller.name) as change:
+        for version in versions:
+            promote(change, name, version)
+        job = exclusion.exclude(change, name, sound)
+    return job_shown(plane, job)
+
+
+@router.post("/jobs/{name}/include", dependencies=WRITE)
+def include_nodes(name: JobName, body: Vehicles, caller: Caller, plane: Plane) -> JobShown:
+    """Let excluded or suspended vehicles count again. The job does not suspend them afterwards, nor
+    say that they differ.
+    """
+    with plane.change(caller.name) as change:
+        exclusion.check_vehicles(change.transaction, body.nodes)
+        job = exclusion.include(change, name, body.nodes)
+    return job_shown(plane, job)

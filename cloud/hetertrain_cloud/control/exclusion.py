@@ -1,0 +1,99 @@
+"""Which vehicles do not count in a job: those that an operator excludes, and those that have left.
+
+The database has the truth. The job's supervisor passes it on (``server.exclusions``).
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from functools import cache
+
+from sqlalchemy import Text, cast, select
+from sqlalchemy.orm import Session as Transaction
+
+from hetertrain.core.exclusions import Exclusions
+from hetertrain.core.messages import GATEWAY_ROLE
+from hetertrain_cloud.control.audit import Change
+from hetertrain_cloud.control.database import find
+from hetertrain_cloud.control.models import kept
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.problems import conflict
+from hetertrain_cloud.control.tables import Job, Node
+from hetertrain_cloud.store.suspects import SUSPECTS_NOTE, read_suspects
+
+NAMED_MAX = 1000
+"""Vehicles that one job excludes or includes by name; labels suit larger groups."""
+
+
+def check_vehicles(transaction: Transaction, nodes: Collection[str]) -> None:
+    """Insist that these are enrolled vehicles.
+
+    Raises:
+        ProblemError: 404, one is unknown; 409, one is a gateway.
+    """
+    for node in nodes:
+        if find(transaction, Node, node).role == GATEWAY_ROLE:
+            raise conflict("not_a_vehicle", f"{node} is a gateway: name its vehicles, or revoke it")
+
+
+def exclude(change: Change, name: str, sound_versions: Mapping[str, int | None]) -> Job:
+    """Leave vehicles out of a job. ``sound_versions``: by vehicle, as from ``sound_version``.
+
+    Raises:
+        ProblemError: 404; 409, the job would name too many.
+    """
+    job = change.find(Job, name)
+    excluded = {**sound_versions, **(job.excluded or {})}
+    _store(change, job, "job_nodes_excluded", excluded, {*(job.included or ())} - excluded.keys())
+    return job
+
+
+def include(change: Change, name: str, nodes: Collection[str]) -> Job:
+    """Let vehicles count in a job, however much they differ from its fleet.
+
+    Raises:
+        ProblemError: 404; 409, the job would name too many.
+    """
+    job = change.find(Job, name)
+    excluded = {node: each for node, each in (job.excluded or {}).items() if node not in nodes}
+    _store(change, job, "job_nodes_included", excluded, {*(job.included or ()), *nodes})
+    return job
+
+
+def _store(
+    change: Change, job: Job, action: str, excluded: dict[str, int | None], included: set[str]
+) -> None:
+    if len(excluded) + len(included) > NAMED_MAX:
+        text = f"a job names at most {NAMED_MAX:,} vehicles: use eligible_labels for more"
+        raise conflict("too_many_nodes", text)
+    if (excluded, sorted(included)) != (job.excluded or {}, job.included or []):
+        with change.to(job, action):
+            job.excluded, job.included, job.changed_at = excluded, sorted(included), change.now
+
+
+def sound_version(plane: ControlPlane, job: str, node: str) -> int | None:
+    """Return the newest kept version that a vehicle has not harmed: from before it began to differ,
+    if it was seen to agree once, else from before its first update. None: no version has its work,
+    or none from before is kept.
+    """
+    history = plane.history(job)
+    if (first := history.first_contribution(node)) is None:
+        return None
+    suspect = read_suspects(history.notes([SUSPECTS_NOTE]).get(SUSPECTS_NOTE)).get(node)
+    last = max(first - 1, (suspect and suspect.sound_version) or 0)
+    return max((each for each in kept(plane.models(job)) if each <= last), default=None)
+
+
+def exclusions_of(transaction: Transaction, job: Job) -> Exclusions:
+    """Return who does not count in a job; this reads the whole fleet."""
+    query = select(Node.name, Node.state, cast(Node.labels, Text)).where(Node.role != GATEWAY_ROLE)
+    vehicles = transaction.connection().execute(query)
+    fits = cache(lambda labels: not job.missing(json.loads(labels)))  # Many have the same.
+    return Exclusions(
+        excluded=frozenset(job.excluded or ()),
+        included=frozenset(job.included or ()),
+        departed=frozenset(
+            name for name, state, labels in vehicles if state != "active" or not fits(labels)
+        ),
+    )

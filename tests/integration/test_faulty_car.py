@@ -1,0 +1,114 @@
+"""The quickstart with a fourth car, which logs its load in grams."""
+
+import csv
+import json
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from hetertrain_cloud.store.history import JobHistory
+from tests.integration.ports import reserve_port
+from tests.integration.test_quickstart import COMMANDS, PASSWORD
+from tests.integration.waiting import WAIT_SECONDS, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.broker]
+SOUND = {"car-1", "car-2", "car-3"}
+
+
+class Terminal:
+    """Runs command lines in a folder; ``ends`` stops what keeps running."""
+
+    def __init__(self, folder, ends):
+        self.folder, self.ends, self.port = folder, ends, str(reserve_port())
+        self.environment = {k: v for k, v in os.environ.items() if "HETERTRAIN_" not in k} | {
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "XDG_CONFIG_HOME": str(folder / "operator"),
+            "HETERTRAIN_CLOUD_LISTEN_PORT": self.port,
+            "HETERTRAIN_CLOUD_BROKER_PORT": str(reserve_port()),
+            "HETERTRAIN_ALLOW_OLDER_LANDLOCK": "true",
+        }
+
+    def _open(self, line, output):
+        process = subprocess.Popen(
+            ["bash", "-c", f"exec {line.replace('8443', self.port)}"],
+            cwd=self.folder,
+            env=self.environment,
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            text=True,
+            start_new_session=True,  # Without a terminal, the password is read from stdin.
+        )
+        self.ends.callback(process.wait, WAIT_SECONDS)
+        self.ends.callback(process.terminate)
+        return process
+
+    def run(self, line):
+        process = self._open(line, subprocess.PIPE)
+        said, _ = process.communicate(f"{PASSWORD}\n", timeout=WAIT_SECONDS * 3)
+        assert process.returncode == 0, f"{line}: {said}"
+        return said
+
+    def start(self, line, name, ready):
+        log = self.folder / f"{name}.log"
+        process = self._open(line, self.ends.enter_context(log.open("w")))
+        process.stdin.close()
+        wait_until(lambda: process.poll() or ready in log.read_text(), line)
+        assert process.poll() is None, log.read_text()
+
+
+def log_grams(source, target):
+    rows = list(csv.DictReader(source.read_text().splitlines()))
+    target.parent.mkdir()
+    with target.open("w", newline="") as file:
+        writer = csv.DictWriter(file, rows[0].keys())
+        writer.writeheader()
+        writer.writerows(row | {"load_kg": 1000 * float(row["load_kg"])} for row in rows)
+
+
+def test_a_car_that_logs_grams_keeps_no_trained_model_from_release_and_can_be_excluded(tmp_path):
+    new, cloud, login, create, claim, enrol, *_ = COMMANDS
+    history = JobHistory(tmp_path / "state" / "jobs" / "fuel")
+    with ExitStack() as ends:
+        terminal = Terminal(tmp_path, ends)
+        terminal.run(new)
+        data = tmp_path / "fuel" / "data"
+        log_grams(data / "car-1" / "trips.csv", data / "car-4" / "trips.csv")
+        terminal.start(cloud, "cloud", "no_admin_yet")
+        for line in (login, create.removesuffix(" --start"), claim.replace("3", "4")):
+            terminal.run(line)
+        for car in ("car-4", *sorted(SOUND)):
+            terminal.start(enrol.replace("car-1", car), car, "enrolled as")
+        terminal.run("hetertrain job start fuel")
+
+        said = terminal.run("hetertrain release create fuel --wait-seconds 900")
+
+        release = json.loads(terminal.run("hetertrain release show fuel-1 --json"))
+        errors = {each.node: each.metrics["mae"] for each in history.results(release["version"])}
+        assert release["version"] > 0
+        assert max(errors[car] for car in SOUND) < 0.6
+        assert "warning: car-4 dominates the mean mae" in said
+
+        said = terminal.run("hetertrain job exclude fuel car-4")
+        assert "hetertrain version rollback fuel" in said
+        before = history.newest()
+        terminal.run("hetertrain job change fuel --set stop_when='mae <= 0'")
+        terminal.run("hetertrain job start fuel")
+
+        def evaluated():
+            found = history.newest_evaluations("nodes", 2)
+            return [each for each in found if each.is_complete and each.version > before]
+
+        def workers(since):
+            return {item[0] for row in history.after(since) for item in row["contributions"]}
+
+        wait_until(evaluated, "an evaluation after the exclusion")
+        assert evaluated()[0].summary.figures["mae"].most < 5
+        assert workers(before + 1) <= SOUND  # The first version may have had its update by then.
+
+        terminal.run("hetertrain job include fuel car-4")
+        wait_until(lambda: "car-4" in workers(before + 1), "the work of the included car")
