@@ -571,9 +571,10 @@ class PrivateJobDriver:
             self.outcome = self._rule_met or ended
         elif terms.noise_multiplier:
             epsilon = terms.epsilon(batches.most_reports)
+            reserve = ", without its evaluation" if self._privacy.evaluation_share else ""
             self.outcome = (
                 f"its privacy budget is spent: ε = {epsilon_text(epsilon)} "
-                f"in {batches.total} batches"
+                f"in {batches.total} batches{reserve}"
             )
         else:
             self.outcome = f"its plan's {batches.total} batches are opened"
