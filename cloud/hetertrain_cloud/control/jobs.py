@@ -145,12 +145,6 @@ def reconfigure(
         ProblemError: 409, the privacy options cannot change; 422, a rule is not portable.
     """
     specification = _with_generation(job, specification)
-    before = job.specification
-    if (specification.task, specification.initial_model) != (
-        before["task"],
-        before.get("initial_model"),
-    ):
-        raise conflict("task_fixed", "a job keeps its task: create another job for another task")
     check_portable(specification)
     specification = completed(change.transaction, job.name, specification)
     check_unchanged(job, specification)

@@ -16,15 +16,12 @@ from dataclasses import dataclass
 from functools import partial
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
-from pathlib import Path
 from typing import Any
 
 from pydantic import ValidationError
-from safetensors import SafetensorError
 from sqlalchemy import select
 from sqlalchemy.exc import SQLAlchemyError
 
-from hetertrain.arrays import LAYOUT_KEY
 from hetertrain.core.retry import RetryDelay
 from hetertrain.errors import (
     HetertrainError,
@@ -49,7 +46,7 @@ from hetertrain_cloud.control.authority import CERTIFICATE_FILE, Authority, writ
 from hetertrain_cloud.control.broker.access import AGGREGATOR
 from hetertrain_cloud.control.jobs import JobSpecification, end_rollback, note_change
 from hetertrain_cloud.control.models import order_rollback
-from hetertrain_cloud.control.parameters import is_installed
+from hetertrain_cloud.control.parameters import runs_task
 from hetertrain_cloud.control.parked import parked_nodes
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.shared.opening import check_store, open_objects
@@ -62,7 +59,6 @@ from hetertrain_cloud.server.children import run_aggregator, run_child, run_cont
 from hetertrain_cloud.server.exclusions import ExclusionsWriter
 from hetertrain_cloud.server.mosquitto import ManagedMosquitto
 from hetertrain_cloud.server.probes import ProbeServer
-from hetertrain_cloud.store.checkpoints import metadata_of
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.history import JobHistory, noted_newest
 
@@ -313,7 +309,7 @@ class Supervisor:
         if self._member is not None:
             options["cloud"] = settings
             file = file and settings.jobs_directory / job.name / INITIAL_FILE
-        options["task"] = specification.task if self._runs_task(specification, file) else None
+        options["task"] = specification.task if runs_task(specification, file) else None
         options["initial_model"] = file
         options["package"], options["code_number"] = specification.package, len(job.earlier_code)
         options["trains"] = job.trains
@@ -334,19 +330,6 @@ class Supervisor:
             | trusted
             | {"job": job.name, "state_directory": settings.jobs_directory}
         )
-
-    def _runs_task(self, specification: JobSpecification, file: Path | None) -> bool:
-        """Tell whether the cloud builds the job's task. Plain weights for a task that is installed
-        here are a warm start: only the task knows their order and roles.
-        """
-        task = specification.task
-        if file is None or task is None or specification.package is not None:
-            return file is None
-        try:
-            is_plain = LAYOUT_KEY not in metadata_of(file)
-        except (OSError, SafetensorError):
-            return False  # The aggregator says what is wrong with it.
-        return is_plain and is_installed(task.partition(":")[0].partition(".")[0])
 
     def _keep(
         self, name: str, moment: float, target: Callable[[Any], str | None], argument: object

@@ -11,6 +11,7 @@ from pydantic import Field
 from sqlalchemy import select
 
 from hetertrain.core.evaluation import NAMED_MAX, Headline
+from hetertrain_cloud.control import job_code
 from hetertrain_cloud.control import jobs as rules
 from hetertrain_cloud.control.api.convention import (
     Caller,
@@ -51,7 +52,7 @@ from hetertrain_cloud.control.private_jobs import (
     privacy_of,
     privacy_warnings,
 )
-from hetertrain_cloud.control.problems import ProblemError
+from hetertrain_cloud.control.problems import ProblemError, conflict
 from hetertrain_cloud.control.questions.job_results import JobResults, PrivateRecord
 from hetertrain_cloud.control.strategies import check_strategy
 from hetertrain_cloud.control.tables import Job
@@ -242,7 +243,7 @@ class JobShown(Body):
     warnings: list[str] = Field(description="why the job's figures or its end may mislead")
     model_warnings: list[str] = Field(
         [],
-        description="only in the answer that creates a private job: what in its model may not "
+        description="only in an answer that gives a private job its code: what may not "
         "train privately",
     )
     outliers: list[OutlierShown] = Field(
@@ -351,24 +352,23 @@ def create_job(body: rules.NewJob, caller: Caller, plane: Plane) -> JobShown:
     is refused if its model cannot train privately; examining the model may take seconds.
     """
     _check(plane, body.specification)
-    warnings = _check_model(plane, body)
+    with plane.database.read() as transaction:
+        is_new = transaction.get(Job, body.name) is None
+    warnings = _check_model(plane, body.specification, is_new=is_new)
     with plane.change(caller.name) as change:
         job = rules.create(change, body)
     plane.access_changed.set()
     return job_shown(plane, job).model_copy(update={"model_warnings": warnings})
 
 
-def _check_model(plane: ControlPlane, new: rules.NewJob) -> list[str]:
-    """Refuse a new private job whose model cannot train privately; return warnings."""
-    wanted = new.specification
+def _check_model(plane: ControlPlane, wanted: rules.JobSpecification, *, is_new: bool) -> list[str]:
+    """Refuse a private job's new code if its model cannot train privately; return warnings."""
     if wanted.privacy is None:
         return []
     initial = None if wanted.initial_model is None else plane.files.fetch(wanted.initial_model)
     found = examine_job(wanted, initial, lambda: _package(plane, wanted.package))
-    with plane.database.read() as transaction:
-        is_new = transaction.get(Job, new.name) is None
     if found.obstacles and is_new and not wanted.privacy.allow_untrained:
-        anyway = "To create the job anyway, set allow_untrained = true in [privacy]"
+        anyway = "To use it anyway, create a job with allow_untrained = true in [privacy]"
         raise ProblemError(422, "model_unsuitable", f"{'; '.join(found.obstacles)}. {anyway}")
     return [*found.obstacles, *found.warnings]
 
@@ -412,17 +412,31 @@ def change_job(
     response: Response,
     if_match: IfMatch = None,
 ) -> JobShown:
-    """Give a job other options. A running one takes up parameters of its task from the next version
-    on, and the others at its next start.
+    """Give a job other options, or other code. `x-applies` in the job schema says when each takes
+    effect: `live` and `restart` within seconds, the latter by a restart of the job's aggregator;
+    `code` once `waiting_for` is no longer `code_changing`; `beginning` only with a new model.
     """
     _check(plane, body)
+    with plane.database.read() as transaction:
+        seen = find(transaction, Job, name)
+    check_revision(if_match, seen.revision)
+    job_code.check_metrics(plane, seen, body)
+    warnings, trained, has_begun = list[str](), None, job_code.has_begun(plane, seen)
+    if rules.changes_code(seen, body):
+        job_code.check_change(plane, seen, body)
+        warnings = _check_model(plane, body, is_new=True)
+        trained = job_code.keep_trained(plane, name)
     with plane.change(caller.name) as change:
         job = change.find(Job, name)
         check_revision(if_match, job.revision)
-        rules.reconfigure(change, job, body)
+        if job.codes != seen.codes:
+            raise conflict("code_changing", f"the code of {name} has changed meanwhile: try again")
+        rules.reconfigure(change, job, body, has_begun=has_begun or job.trains)
+        if trained is not None:
+            rules.promote(change, name, trained)
     plane.access_changed.set()
     set_etag(response, job.revision)
-    return job_shown(plane, job)
+    return job_shown(plane, job).model_copy(update={"model_warnings": warnings})
 
 
 @router.delete("/jobs/{name}", status_code=204, dependencies=WRITE)
