@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import replace
-from datetime import datetime
 from pathlib import Path
 from typing import ClassVar
 
@@ -23,6 +22,7 @@ from hetertrain.core.messages import GATEWAY_ROLE, NodeState
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import SettingsError, TransportError
 from hetertrain.identity.certificate_watch import CertificateWatch
+from hetertrain.local_time import local_now
 from hetertrain.logging import get_logger, last_lines
 from hetertrain.service import (
     BrokerSettings,
@@ -396,7 +396,7 @@ class EdgeService:
 
     def _count(self, now: float) -> None:
         """Have the next heartbeat say what this process uses."""
-        self._traffic.count(self._north.bytes_up + self._north.bytes_down, datetime.now())
+        self._traffic.count(self._north.bytes_up + self._north.bytes_down, local_now())
         self._traffic.save(now, self._driver.store)
         uplink = self._driver.uplink
         uplink.report(

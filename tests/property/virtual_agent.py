@@ -183,7 +183,7 @@ class Run:
             for module in (agent_module, trainer_supervisor):
                 patch.setattr(module, "time", clock)
             noon = datetime(2026, 6, 1, 12)
-            patch.setattr(agent_module, "datetime", SimpleNamespace(now=lambda: noon))
+            patch.setattr(agent_module, "local_now", lambda: noon)
             patch.setattr(agent_module, "Mailbox", lambda: self)
             patch.setattr(agent_module, "WriterThreads", lambda _put: None)
             patch.setattr(agent_module, "first_number", lambda: 0)

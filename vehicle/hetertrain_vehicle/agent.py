@@ -22,6 +22,7 @@ from hetertrain.core.private import restate
 from hetertrain.core.tiers import TIERS
 from hetertrain.core.worker import Worker
 from hetertrain.errors import SettingsError, TrainError
+from hetertrain.local_time import local_now
 from hetertrain.logging import get_logger, last_lines
 from hetertrain.ota.downloads import Downloads
 from hetertrain.service import Mailbox, Stop, first_number, node_claim, report_damage, resident_mib
@@ -384,7 +385,7 @@ class Agent:
         """See what the vehicle may do now, and which cell it is in."""
         self._check_at = now + CHECK_SECONDS
         permissions, ledger = self._permissions, self._permissions.ledger
-        wall = datetime.now()  # months and times of day are the owner's
+        wall = local_now()  # months and times of day are the owner's
         if self._source is not None:
             position = POSITION if self._settings.share_position else frozenset()
             self._source.want(permissions.names | position)
@@ -534,7 +535,7 @@ class Agent:
             self._close()
         finally:
             self._trainer.stop()
-        self._count_processor(datetime.now())
+        self._count_processor(local_now())
         self._permissions.ledger.save(math.inf)
         self._owner.close()
         self._log.info("agent_stopped", updates=self._driver.num_updates)

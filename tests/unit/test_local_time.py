@@ -1,0 +1,57 @@
+"""An owner's times of day and days follow the machine's zone while the agent runs."""
+
+import struct
+import time
+from datetime import UTC, datetime
+
+import pytest
+
+from hetertrain import local_time
+
+
+def zone_file(hours):
+    """Return a TZif file with one offset."""
+    block = b"TZif2" + bytes(15) + struct.pack(">6l", 0, 0, 0, 0, 1, 4)
+    block += struct.pack(">lbb", 3600 * hours, 0, 0) + b"ABC\0"
+    return 2 * block + f"\nABC{-hours}\n".encode()
+
+
+def hours_ahead():
+    ahead = local_time.local_now() - datetime.now(UTC).replace(tzinfo=None)
+    return round(ahead.total_seconds() / 3600)
+
+
+@pytest.fixture
+def environment():
+    with pytest.MonkeyPatch.context() as patch:
+        yield patch
+    time.tzset()
+
+
+@pytest.mark.parametrize("prefix", [None, ":", ""])
+def test_the_time_follows_the_zones_file(prefix, environment, tmp_path):
+    link = tmp_path / "localtime"
+    environment.setattr(local_time, "SYSTEM_ZONE", str(link))
+    environment.delenv("TZ", raising=False)
+    if prefix is not None:
+        environment.setenv("TZ", f"{prefix}{link}")
+    for hours in (1, 9, -5):
+        (file := tmp_path / str(hours)).write_bytes(zone_file(hours))
+        link.unlink(missing_ok=True)
+        link.symlink_to(file)
+        assert hours_ahead() == hours
+
+
+def test_the_time_follows_the_variable(environment):
+    for hours in (1, 9):
+        environment.setenv("TZ", f"ABC{-hours}")
+        assert hours_ahead() == hours
+
+
+def test_a_half_written_zone_gives_the_c_librarys_time_or_its_own(environment, tmp_path):
+    environment.setenv("TZ", "ABC-9")
+    time.tzset()
+    environment.setenv("TZ", str(file := tmp_path / "localtime"))
+    for length in range(len(zone_file(9))):
+        file.write_bytes(zone_file(9)[:length])
+        assert hours_ahead() in (0, 9)
