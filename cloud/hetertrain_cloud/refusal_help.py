@@ -60,8 +60,10 @@ EXPLANATIONS: dict[str, Explanation] = {
         "Look at the vehicle's data, and lower the learning rate.",
     ),
     "too_large": Explanation(
-        "A parameter moved further than any training does.",
-        "Look at the vehicle's data, and lower the learning rate.",
+        "A weight or a buffer moved by more than 1,024, and far more than is usual in the fleet.",
+        "If the node's loss grows, check its data's units and lower the learning rate. If not, the "
+        "values are large, as a price or a BatchNorm variance is: upgrade the node and its "
+        "gateway, pass loss= in a loop of your own, or scale inputs and targets with constants.",
     ),
     "norm": Explanation(
         "A gateway's partial moves the model further than the updates that it names could.",

@@ -29,7 +29,7 @@ from numpy.typing import NDArray
 from hetertrain import codec
 from hetertrain.core.aggregation.partial_gate import sums_norm_max
 from hetertrain.core.aggregation.relay import bundle_of, group_payloads, sums_of
-from hetertrain.core.aggregation.update import DELTA_MAX, Contribution, Group, Partial
+from hetertrain.core.aggregation.update import Contribution, Group, Partial
 from hetertrain.core.frames import Message, Payload, message, pack, unpack, unpack_as
 from hetertrain.core.gateway import Batch, Gateway
 from hetertrain.core.layout import Vector
@@ -200,6 +200,8 @@ class Forwarding:
             # The cloud takes no more at a time than as many updates can give; half, for a level may
             # be a little over what it stands for.
             usual = statistics.get(base, Statistics())
+            limit = np.float32(usual.value_limit * len(by_base[base]) / 2)
+            sums = np.clip(sums, -limit, limit)
             most = sums_norm_max(by_base[base], usual) / 2
             norm = float(np.square(sums, dtype=np.float64).sum()) ** 0.5
             if norm > most:
@@ -221,14 +223,11 @@ class Forwarding:
         payloads: list[bytes] = []
         newest = max(partial.groups)
         left_out = np.zeros_like(residual)
-        num_updates = Counter(item.base_version for item in partial.contributions.values())
         for base, group in sorted(partial.groups.items()):
             sums = _floats(group)
             if base == newest:
                 sums += residual / np.float32(group.examples_cap)
-            # Half of what the cloud takes: a level may be a little over what it stands for.
-            limit = np.float32(DELTA_MAX * num_updates[base] / 2)
-            payload = code(base, np.clip(sums, -limit, limit))
+            payload = code(base, sums)
             codec.parse(payload, sums.size).subtract_from(sums)
             left_out += sums * np.float32(group.examples_cap)
             payloads.append(bytes(payload))

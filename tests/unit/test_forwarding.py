@@ -287,7 +287,7 @@ def sums(value: float, size: int = SIZE) -> bytes:
     "content",
     [
         encoded([sums(1.0, SIZE + 1)]),
-        encoded([sums(1025.0)]),
+        encoded([sums(2.0**20 + 1)]),
         encoded([sums(1.0), sums(1.0)]),
         encoded([sums(1.0)], num_groups=2),
         encoded([b"broken"]),

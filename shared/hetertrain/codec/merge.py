@@ -17,7 +17,7 @@ FRACTION_BITS = 32
 """Sums are in units of 2**-FRACTION_BITS."""
 
 VALUE_MAX = 2.0**10
-"""The largest magnitude that may enter a sum."""
+"""A sum has room for 2**20 values of this magnitude."""
 
 
 def add_into(sums: NDArray[np.int64], decoded: Decoded, weight: float) -> None:
@@ -27,8 +27,8 @@ def add_into(sums: NDArray[np.int64], decoded: Decoded, weight: float) -> None:
     ``rint(float64(value) · (weight · 2**32))``, IEEE operations that round alike on every machine;
     of levels it is computed once for each.
 
-    No overflow: with |value| <= ``VALUE_MAX`` = 2**10, which the caller has checked (``peak``), a
-    term is at most 2**42, so 2**20 terms keep |sum| <= 2**62.
+    The caller rules out an overflow: while the ``peak`` values of all terms add up to 2**30 at
+    most, |sum| <= 2**62.
 
     Cost: O(kept values), with scratch memory for a block of them.
     """

@@ -25,11 +25,10 @@ from numpy.typing import NDArray
 
 from hetertrain.core.aggregation.gate import Seen, accept, duplicate, quarantine, reject
 from hetertrain.core.aggregation.partial_gate import believable, examine_partial
-from hetertrain.core.aggregation.relay import read_bundle
+from hetertrain.core.aggregation.relay import bundle_slots, read_bundle
 from hetertrain.core.aggregation.server_step import ServerOptimizer
 from hetertrain.core.aggregation.statistics import FleetStatistics
 from hetertrain.core.aggregation.update import (
-    CONTRIBUTIONS_MAX,
     OPEN_GROUPS_MAX,
     Checkpoint,
     Contribution,
@@ -37,6 +36,7 @@ from hetertrain.core.aggregation.update import (
     Partial,
     contribution_weights,
     cut,
+    slots_for,
 )
 from hetertrain.core.collector import Collector
 from hetertrain.core.events import (
@@ -289,13 +289,13 @@ class Aggregator(Collector):
         delta = self.admit(update, self.checkpoint.version)
         if isinstance(delta, Verdict):
             return delta
-        if len(self.open.contributions) >= CONTRIBUTIONS_MAX:
+        if not self.open.has_room(slots_for(delta.peak())):
             return reject(update, Reason.FULL, FULL)
         self.open.add(update, delta, self.statistics[update.base_version])
         return accept(update)
 
     def _refuse_relayed(
-        self, content: Content, num_updates: int, caps: Mapping[int, int]
+        self, content: Content, slots: int, caps: Mapping[int, int]
     ) -> Verdict | None:
         """Return the verdict on what cannot be merged into the open version now; ``caps`` of
         examples: of its groups, by base version.
@@ -307,7 +307,7 @@ class Aggregator(Collector):
             return reject(content, Reason.RUN_ID, detail)
         num_groups = len(self.open.groups.keys() | caps.keys())
         is_full = num_groups > max(OPEN_GROUPS_MAX, self.policy.max_lag + 2)
-        if is_full or len(self.open.contributions) + num_updates > CONTRIBUTIONS_MAX:
+        if is_full or not self.open.has_room(slots):
             return reject(content, Reason.FULL, FULL)
         for base, group in self.open.groups.items():
             cap = group.examples_cap
@@ -339,7 +339,8 @@ class Aggregator(Collector):
         statistics = claimed | self.statistics
         bases = {update.base_version for update in updates} & statistics.keys()
         caps = {base: statistics[base].examples_cap for base in bases}
-        refusal = self._refuse_relayed(bundle, len(updates), caps)
+        slots = bundle_slots(updates, statistics, self.gate.size)
+        refusal = self._refuse_relayed(bundle, slots, caps)
         refusal = refusal or self._refuse_left_out(bundle, ((u.node, u.seq) for u in updates))
         if refusal is not None:
             return refusal
@@ -367,6 +368,8 @@ class Aggregator(Collector):
         if known:
             refusal = reject(sums, Reason.KNOWN, "contributions were merged before")
             return replace(refusal, known=known)
+        if not self.open.has_room(partial.slots):
+            return reject(sums, Reason.FULL, FULL)
         self.open.absorb(partial)
         for key in partial.contributions:
             self.seen.add(key)

@@ -29,7 +29,7 @@ import numpy as np
 from hetertrain import codec
 from hetertrain.core.aggregation.gate import Gate, accept, reject
 from hetertrain.core.aggregation.local_merge import LocalMerge
-from hetertrain.core.aggregation.update import Model, Partial
+from hetertrain.core.aggregation.update import CONTRIBUTIONS_MAX, Model, Partial, slots_for
 from hetertrain.core.collector import Collector
 from hetertrain.core.events import NodeGone, Tick, Waiting, waiting_for_updates
 from hetertrain.core.messages import (
@@ -199,7 +199,10 @@ class Gateway(Collector):
     @property
     def limits(self) -> Limits:
         """What goes up at a time."""
-        return Limits(bases_max(self.gate.size), self.bytes_max, BATCH_UPDATES_MAX)
+        known = (self.statistics.get(base, Statistics()) for base in self.waiting.bases)
+        slots = max((slots_for(each.value_limit) for each in known), default=1)
+        num_updates = min(BATCH_UPDATES_MAX, CONTRIBUTIONS_MAX // slots)
+        return Limits(bases_max(self.gate.size), self.bytes_max, num_updates)
 
     def recollect(self, update: Update, now: float) -> bool:
         """Take back an update that was accepted before a restart; return whether there is use for

@@ -16,11 +16,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
+from math import inf
 from typing import Protocol
 
 import numpy as np
 
 from hetertrain import codec
+from hetertrain.core.large_values import Clamp
 from hetertrain.core.layout import WHOLE, Range, Vector
 
 
@@ -45,6 +47,8 @@ class LocalModel:
         """The version that the node holds."""
         self.vector: Memory = self.model
         """What is trained, as of the last step boundary."""
+        self.was_clamped = False
+        """Whether the last update was."""
         self._residual: Memory = self.model
         self._sent: list[codec.Decoded] = []
         """What lies between the model and the reference: updates, and what ``learn`` and ``follow``
@@ -93,34 +97,42 @@ class LocalModel:
         returns: bool,
         covers: Range = WHOLE,
         tolerance: float = 0.0,
+        clamp: Clamp | None = None,
     ) -> codec.Encoded:
         """Encode what is unsent; what does not fit stays. Then ``vector`` ``returns`` to the
-        reference, and the trainer has to begin from there.
+        reference, and the trainer has to begin from there. It does so too if the update
+        ``was_clamped``, since what is cut off is dropped.
         """
-        self._gather(covers)
+        peak = self._gather(covers)
+        self.was_clamped = clamp is not None and clamp.over < peak < inf
+        if clamp is not None and self.was_clamped:
+            for run in codec.runs(self.size):
+                self._residual[run] = np.clip(self._residual[run], -clamp.to, clamp.to)
         encoded = codec.encode(self._residual, budget_bytes, tolerance)
         for run, places, values in encoded.decoded.parts():
             left = self._residual[run].copy()
             left[... if places is None else places] -= values
             self._residual[run] = left
         self._send(encoded.decoded)
-        if returns:
+        if returns or self.was_clamped:
             for run, reference in self._references():
                 self.vector[run] = reference
         return encoded
 
-    def _gather(self, covers: Range) -> None:
-        """Have all that is unsent in the residual.
+    def _gather(self, covers: Range) -> float:
+        """Have all that is unsent in the residual; return its largest magnitude.
 
         Beyond what the node covers there is nothing but rounding, and what an earlier life had not
         sent: that is dropped, because sums there are not divided by this node's mass.
         """
-        start, end = covers
+        (start, end), peak = covers, 0.0
         for run, reference in self._references():
             unsent = self._residual[run] + (self.vector[run] - reference)
             unsent[: max(0, start - run.start)] = 0
             unsent[max(0, end - run.start) :] = 0
             self._residual[run] = unsent
+            peak = max(peak, float(unsent.max()), -float(unsent.min()))
+        return peak
 
     def unsent(self) -> Vector:
         """Return what is in no update; the caller owns it."""

@@ -29,6 +29,10 @@ NORM_LIMIT_MEDIANS = 3.0
 update names: nobody can check them, so whoever lies would have the highest limit that there is.
 """
 
+VALUE_LIMIT_MEDIANS = 32.0
+VALUE_LIMIT_MIN, VALUE_LIMIT_MAX = codec.VALUE_MAX, 2.0**20
+"""An update is refused for a value beyond so many times the median norm, within these bounds."""
+
 PACE_DENSITY = 0.001
 """A slow link paces itself so that an update can hold this share of the parameters."""
 VALUE_BYTES = 2.0
@@ -196,6 +200,11 @@ class Statistics:
     def norm_limit(self) -> float:
         """The norm that an update counts with at most."""
         return NORM_LIMIT_MEDIANS * self.norm_median if self.norm_median > 0 else inf
+
+    @property
+    def value_limit(self) -> float:
+        """The largest magnitude that an update may have in it."""
+        return min(max(VALUE_LIMIT_MEDIANS * self.norm_median, VALUE_LIMIT_MIN), VALUE_LIMIT_MAX)
 
     def clip(self, norm: float) -> float:
         """Return the factor that scales an update of this norm down to the limit."""

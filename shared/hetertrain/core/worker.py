@@ -29,6 +29,7 @@ from hetertrain import codec
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.events import Tick, Waiting
+from hetertrain.core.large_values import LargeValues
 from hetertrain.core.layout import Integers, Range, Vector
 from hetertrain.core.local_model import LocalModel
 from hetertrain.core.messages import (
@@ -47,6 +48,7 @@ from hetertrain.core.policy import (
     HOLD_SECONDS,
     LATE_DAMPING,
     PERIODS_MAX,
+    Statistics,
     SyncPolicy,
     WeightPolicy,
 )
@@ -158,6 +160,7 @@ class Worker:
     work, so it does not wait for a version."""
     _invited: Invited = field(default_factory=Invited)
     _weights: WeightPolicy = field(default_factory=WeightPolicy)
+    _large: LargeValues = field(default_factory=LargeValues)
     _learnt_on: int = -1
     """The version of the newest unsent step."""
     _seconds_unsent: float = 0.0
@@ -296,6 +299,7 @@ class Worker:
         self.examples = report.examples or self.examples
         self._covers = report.covers
         if report.steps:
+            self._large.on_loss(report.loss)
             self._is_untried = False
             self._step_seconds = report.seconds / report.steps
             self._learnt_on = self.version
@@ -321,6 +325,7 @@ class Worker:
         update, self.in_flight = self.in_flight, None
         self._store_delay = RetryDelay()
         self.unmerged.on_verdict(verdict)
+        self._large.on_verdict(verdict)
         if verdict.is_refusal and self.state is State.HOLDING and self._sync is None:
             self._resume()
         if verdict.outcome is not Outcome.REJECTED:
@@ -406,6 +411,7 @@ class Worker:
         checkpoint = model.checkpoint
         ends_hold = self._sync is None or model.sync == self._sync
         self._weights = model.config.weights
+        self._large.on_version(model.config.statistics.get(model.version, Statistics()))
         before = self._discount(self._learnt_on)
         self.version, self.run_id = model.version, model.config.run_id
         share = min(1.0, self._discount(self._learnt_on) / before) if self._steps_unsent else 1.0
@@ -499,9 +505,13 @@ class Worker:
             self.tier, self.local.size, waited, is_flush=sync is not None
         )
         encoded = self.local.make_update(
-            budget, returns=restarts, covers=self._covers, tolerance=self.policy.tolerance(waited)
+            budget,
+            returns=restarts,
+            covers=self._covers,
+            tolerance=self.policy.tolerance(waited),
+            clamp=self._large.clamp(),
         )
-        self._must_restart = self._must_restart or restarts
+        self._must_restart = self._must_restart or restarts or self.local.was_clamped
         update = Update(
             node=self.node,
             seq=self.next_seq,

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from hetertrain import codec
-from hetertrain.core.aggregation.update import DELTA_MAX
 from hetertrain.core.layout import LAYOUT_OF_RUN, WHOLE
 from hetertrain.core.messages import (
     DETAIL_CHARACTERS_MAX,
@@ -167,10 +166,10 @@ class Gate:
             return quarantine(update, Reason.NON_FINITE, f"payload: {error}")
         except PayloadError as error:
             return quarantine(update, Reason.PAYLOAD, f"payload: {error}")
-        peak = delta.peak()
-        if not peak <= DELTA_MAX:
-            detail = f"a delta of {peak:g} is over {DELTA_MAX:g}, or not finite"
-            return quarantine(update, Reason.TOO_LARGE, detail, measured=peak, limit=DELTA_MAX)
+        peak, limit = delta.peak(), statistics[update.base_version].value_limit
+        if not peak <= limit:
+            detail = f"a delta of {peak:g} is over {limit:g}, or not finite"
+            return quarantine(update, Reason.TOO_LARGE, detail, measured=peak, limit=limit)
         start, end = update.covers
         is_range = start < end <= WHOLE[1]
         if not is_range or (update.covers != WHOLE and delta.reaches_beyond(start, end)):

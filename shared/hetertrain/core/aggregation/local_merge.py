@@ -15,7 +15,14 @@ from numpy.typing import NDArray
 
 from hetertrain import codec
 from hetertrain.core.aggregation.server_step import server_step
-from hetertrain.core.aggregation.update import RUN_VALUES, Checkpoint, Mass, Partial, blocks
+from hetertrain.core.aggregation.update import (
+    RUN_VALUES,
+    Checkpoint,
+    Mass,
+    Partial,
+    blocks,
+    slots_for,
+)
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import Statistics, WeightPolicy
 
@@ -40,9 +47,10 @@ class LocalMerge:
 
     def add(self, update: Update, statistics: Mapping[int, Statistics]) -> None:
         """Add an admitted update."""
-        if len(self._newest.groups | {update.base_version: None}) > BASES_MAX:
-            self._move()
         delta = codec.parse(update.payload, self.moves.size)
+        has_room = self._newest.has_room(slots_for(delta.peak()))
+        if len(self._newest.groups | {update.base_version: None}) > BASES_MAX or not has_room:
+            self._move()
         usual = statistics.get(update.base_version, Statistics())
         self._newest.add(update, delta, usual)
 

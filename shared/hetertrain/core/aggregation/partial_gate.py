@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from hetertrain.codec import FRACTION_BITS
 from hetertrain.core.aggregation.gate import EXAMPLES_MAX, STEPS_MAX, Gate, quarantine
 from hetertrain.core.aggregation.relay import read_partial
-from hetertrain.core.aggregation.update import DELTA_MAX, RUN_VALUES, Contribution, Group, Partial
+from hetertrain.core.aggregation.update import RUN_VALUES, Contribution, Group, Partial
 from hetertrain.core.messages import PartialSums, Reason, Verdict
 from hetertrain.core.policy import EXAMPLES_CAP_FIRST, Statistics
 
@@ -49,14 +49,12 @@ def examine_partial(
     if len(sums.integers) != gate.integer_size:
         return quarantine(sums, Reason.LAYOUT, "its integer buffers do not fit the layout")
     partial = read_partial(sums, gate.size)
-    refusal = _refuse(partial, version, statistics, 1.01 * DELTA_MAX * gate.size**0.5)
+    refusal = _refuse(partial, version, statistics)
     newest = max(partial.groups, default=None)
     return partial if refusal is None else quarantine(sums, *refusal, newest)
 
 
-def _refuse(
-    partial: Partial, version: int, statistics: Mapping[int, Statistics], norm_max: float
-) -> Refusal | None:
+def _refuse(partial: Partial, version: int, statistics: Mapping[int, Statistics]) -> Refusal | None:
     by_base: defaultdict[int, list[Contribution]] = defaultdict(list)
     for item in partial.contributions.values():
         by_base[item.base_version].append(item)
@@ -67,10 +65,11 @@ def _refuse(
     for base, group in partial.groups.items():
         items = by_base[base]
         usual = statistics.get(base) or _usual_then(group, statistics)
+        norm_max = 1.01 * usual.value_limit * group.sums.size**0.5
         refusal = (
             _refuse_cap(base, group, usual)
             or _refuse_contributions(items, usual, norm_max)
-            or _refuse_sums(base, group, len(items))
+            or _refuse_sums(base, group, len(items), usual.value_limit)
         )
         if refusal is not None:
             return refusal
@@ -130,10 +129,9 @@ def _refuse_cap(base: int, group: Group, usual: Statistics) -> Refusal | None:
     return Reason.PARTIAL, f"a cap of {group.examples_cap} is not that of base version {base}"
 
 
-def _refuse_sums(base: int, group: Group, num_updates: int) -> Refusal | None:
-    limit = num_updates * int(DELTA_MAX) << FRACTION_BITS
-    if max(int(group.sums.max()), -int(group.sums.min())) > limit:
-        return Reason.TOO_LARGE, f"a sum of base {base} is over {num_updates} times {DELTA_MAX:g}"
+def _refuse_sums(base: int, group: Group, num_updates: int, limit: float) -> Refusal | None:
+    if group.peak() > num_updates * limit:
+        return Reason.TOO_LARGE, f"a sum of base {base} is over {num_updates} times {limit:g}"
     return None
 
 

@@ -4,17 +4,26 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import astuple, replace
 
 import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain import codec
-from hetertrain.core.aggregation.update import DELTA_MAX, GROUPS_MAX, Contribution, Group, Partial
+from hetertrain.core.aggregation.update import (
+    CONTRIBUTIONS_MAX,
+    DELTA_MAX,
+    GROUPS_MAX,
+    Contribution,
+    Group,
+    Partial,
+    slots_for,
+)
 from hetertrain.core.frames import unpack, unpack_as
 from hetertrain.core.layout import WHOLE, Integers, Range
 from hetertrain.core.messages import Bundle, PartialSums, Update
-from hetertrain.core.policy import Statistics
+from hetertrain.core.policy import VALUE_LIMIT_MAX, Statistics
 from hetertrain.errors import FrameError, PayloadError
 
 
@@ -79,7 +88,7 @@ def _read_groups(sums: PartialSums, num_parameters: int) -> Sequence[NDArray[np.
             raise FrameError("content", f"{num_bytes} bytes of sums for {num_groups} groups")
         exact = np.frombuffer(sums.payload, "<i8").astype(np.int64)
         return list(exact.reshape(num_groups, -1))
-    limit = DELTA_MAX * len(sums.contributions)
+    limit = min(VALUE_LIMIT_MAX * len(sums.contributions), DELTA_MAX * CONTRIBUTIONS_MAX)
     found = []
     for each in encoded:
         try:
@@ -151,6 +160,18 @@ def read_bundle(bundle: Bundle) -> tuple[Update, ...]:
     if not updates or len({(update.node, update.seq) for update in updates}) != len(updates):
         raise FrameError("content", "a bundle without updates, or with one twice")
     return updates
+
+
+def bundle_slots(updates: Sequence[Update], statistics: Mapping[int, Statistics], size: int) -> int:
+    """Return how much of a partial's room the admissible ones of these updates take at most."""
+    total = 0
+    for update in updates:
+        peak = limit = statistics.get(update.base_version, Statistics()).value_limit
+        if limit > DELTA_MAX:
+            with suppress(PayloadError):
+                peak = min(limit, codec.parse(update.payload, size).peak())
+        total += slots_for(peak)
+    return total
 
 
 def contributors(frame: bytes) -> tuple[tuple[str, int], ...]:

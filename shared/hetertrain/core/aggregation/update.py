@@ -6,8 +6,9 @@ int64*, and who contributed. Each term ``weight · delta`` is rounded once to th
 then integers add, so the model of a version is bit for bit the same whatever the order of arrival,
 the tree of gateways between, or a crash and replay in the middle.
 
-Overflow is impossible by construction: the gate bounds |delta| to ``DELTA_MAX`` = 2**10, a weight
-is at most 1, and a partial takes at most ``CONTRIBUTIONS_MAX`` = 2**20 updates, so |sum| < 2**62.
+Overflow is impossible by construction: an update takes one *slot* for each ``DELTA_MAX`` = 2**10 of
+its largest value, a weight is at most 1, and a partial has ``CONTRIBUTIONS_MAX`` = 2**20 slots, so
+|sum| <= 2**62.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from math import ceil
 
 import numpy as np
 from numpy.typing import NDArray
@@ -40,6 +42,11 @@ RUN_VALUES = 1 << 16
 """A cut computes so many values at a time, which stay in the cache."""
 DISCOUNT_MAX = 2.0
 """A fresh update counts at most this much more than the fleet's usual."""
+
+
+def slots_for(peak: float) -> int:
+    """Return how much of a partial's room values of this magnitude take."""
+    return max(1, ceil(peak / DELTA_MAX))
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -117,6 +124,11 @@ class Group:
     sums: NDArray[np.int64]
     """Shape (layout.size,), in units of 2**-32."""
 
+    def peak(self) -> float:
+        """Return the largest magnitude of the sums, as a value."""
+        most = max(int(self.sums.max(initial=0)), -int(self.sums.min(initial=0)))
+        return most * 2.0**-codec.FRACTION_BITS
+
 
 @dataclass(slots=True)
 class Partial:
@@ -127,9 +139,17 @@ class Partial:
     contributions: dict[tuple[str, int], Contribution] = field(default_factory=dict)
     mass: Mass = field(default_factory=Mass, init=False)
     """Of the contributions, after the cap."""
+    slots: int = field(default=0, init=False, compare=False)
+    """Those that are taken; at least one for each contribution."""
 
     def __post_init__(self) -> None:
         self._count(self.contributions.values())
+        peaks = (slots_for(group.peak()) for group in self.groups.values())
+        self.slots = max(len(self.contributions), max(peaks, default=0))
+
+    def has_room(self, slots: int) -> bool:
+        """Tell whether so many more slots can be taken."""
+        return self.slots + slots <= CONTRIBUTIONS_MAX
 
     def _count(self, items: Iterable[Contribution]) -> None:
         for item in items:
@@ -139,7 +159,9 @@ class Partial:
         """Add one admitted update, weighed by the statistics of its base version."""
         key = (update.node, update.seq)
         assert key not in self.contributions, "an update enters a partial at most once"
-        assert len(self.contributions) < CONTRIBUTIONS_MAX, "sums could overflow"
+        slots = slots_for(delta.peak())
+        assert self.has_room(slots), "sums could overflow"
+        self.slots += slots
         group = self.groups.get(update.base_version)
         if group is None:
             group = Group(statistics.examples_cap, np.zeros(delta.size, np.int64))
@@ -163,7 +185,8 @@ class Partial:
     def absorb(self, other: Partial) -> None:
         """Merge a disjoint partial into this one, in place."""
         assert not self.contributions.keys() & other.contributions.keys(), "partials are disjoint"
-        assert len(self.contributions) + len(other.contributions) <= CONTRIBUTIONS_MAX
+        assert self.has_room(other.slots), "sums could overflow"
+        self.slots += other.slots
         for version, theirs in other.groups.items():
             mine = self.groups.get(version)
             if mine is None:
