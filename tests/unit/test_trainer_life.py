@@ -10,6 +10,7 @@ from torch import nn
 from hetertrain import Node, Task
 from hetertrain.core.local_model import array
 from hetertrain.core.messages import TrainCommand
+from hetertrain.task import write_tensors
 from hetertrain.transport.pipe import AgentEnd, DataChanged
 from hetertrain_vehicle.training import data_watch, trainer_state
 from hetertrain_vehicle.training.trainer import Trainer, serve
@@ -92,13 +93,13 @@ def test_a_trainer_follows_its_data_and_keeps_its_personal_layer_through_a_kill(
 def test_personal_tensors_that_diverged_or_were_damaged_are_not_loaded(tmp_path):
     def restarted():
         state, model = trainer_state.TrainerState(tmp_path), nn.Linear(1, 1)
-        state.restore(Line(), model)
+        write_tensors(model, state.load_personal(Line(), model))
         return state, model
 
     state, model = restarted()
     for value in (5.0, float("nan")):
         model.bias.data.fill_(value)
-        state.save(model, is_last=True)
+        state.save_personal(lambda: {"bias": model.bias.detach().numpy()}, is_last=True)
     assert restarted()[1].bias == 5
     file = tmp_path / trainer_state.PERSONAL
     file.write_bytes(file.read_bytes().replace(b"\0\0\xa0\x40", b"\0\0\xa0\x41"))

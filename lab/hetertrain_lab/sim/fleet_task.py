@@ -85,7 +85,8 @@ class FleetTask:
         """Evaluate a version with a vehicle's data and personal tensors; its training goes on."""
         model, layout = vehicle.model, self.layout
         before = layout.flatten(read_tensors(model))
-        write_tensors(model, layout.unflatten(checkpoint.vector, checkpoint.integers))
+        tensors = layout.unflatten(checkpoint.vector, checkpoint.integers)
+        write_tensors(model, {n: each for n, each in tensors.items() if n not in vehicle.kept})
         result = self.result(model, vehicle)
         write_tensors(model, layout.unflatten(*before))
         return result

@@ -30,7 +30,8 @@ from hetertrain_lab.sim.arrival import GrowingTables, with_share
 from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to, copy_personal
 from hetertrain_lab.sim.network import Clock
 from hetertrain_lab.sim.scenario import Learning, is_attacker
-from hetertrain_vehicle.training.trainer import Trainer, repeated
+from hetertrain_vehicle.training.batches import repeated
+from hetertrain_vehicle.training.trainer import Trainer
 
 SYNTHETIC_EXAMPLES = 100
 
@@ -214,7 +215,7 @@ class Lesson:
                 learner.aim(self._seed_of(index, 0), self._learning.drift * held.share)
             return learner
         if life > 1 and (earlier := self._trainers.pop(index, None)) is not None:
-            copy_personal(earlier, self._trainer(index, life))
+            self._trainer(index, life).continue_from(earlier)
         return self._trainer(index, life)
 
     def _seed_of(self, index: int, life: int) -> int:
@@ -368,6 +369,8 @@ class SimulatedTrainer:
         vector, integers = learner.vector()
         if isinstance(learner, Trainer) and not np.isfinite(vector).all():
             learner.write(vector)  # Raises the error that names the tensor.
+        elif isinstance(learner, Trainer):
+            learner.check()
         return vector, integers, loss / steps if steps and isinstance(honest, Trainer) else None
 
 

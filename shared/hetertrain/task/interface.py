@@ -121,7 +121,7 @@ class Task(ABC):
         """Return the node's own training batches: a ``DataLoader``, or anything else that can be
         iterated again and again; or an iterator without end. Torch is seeded with ``node.seed``
         for this call, and with ``node.order_seed`` for iterating. When the data directory changes,
-        a new task object is asked again.
+        a new task object is asked again. Data in a fixed order goes on where it stopped.
         """
 
     @abstractmethod
@@ -155,8 +155,9 @@ class Task(ABC):
         """Make one optimiser step, and return its loss. Override it for gradient clipping,
         schedules, accumulation or mixed precision.
 
-        The model is in training mode and its gradients are cleared. ``batches`` never ends, and
-        yields batches on the model's device.
+        The model is in training mode, except for frozen parts and single layers that ``model``
+        left in eval mode. All its gradients are cleared. ``batches`` never ends, and yields batches
+        on the model's device.
         """
         del step
         loss = self.loss(model, next(batches))

@@ -13,10 +13,11 @@ import json
 import resource
 import time
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import ChainMap
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
-from itertools import chain, islice
+from itertools import chain
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -28,13 +29,23 @@ from torch import nn
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.description import Fingerprint, ModelDescription, differing
 from hetertrain.core.frames import pack
-from hetertrain.core.layout import Integers, ParameterLayout, Range, Vector, matches
+from hetertrain.core.layout import (
+    FLOATS,
+    Array,
+    Integers,
+    ParameterLayout,
+    Range,
+    Role,
+    Vector,
+    matches,
+)
 from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.core.private import INTERRUPTED, PrivateCommand
 from hetertrain.errors import TaskError, TrainError
 from hetertrain.logging import get_logger
 from hetertrain.ota.sandbox import explain
 from hetertrain.task import (
+    COMPILED,
     MODEL_SEED,
     Batch,
     Node,
@@ -62,9 +73,14 @@ from hetertrain.transport.pipe import (
     TrainFailed,
 )
 from hetertrain_vehicle.training.agreement import probe
+from hetertrain_vehicle.training.batches import Batches, Position
+from hetertrain_vehicle.training.changes import Changes
 from hetertrain_vehicle.training.cpu_limit import CpuLimit
 from hetertrain_vehicle.training.data_watch import SCAN_SECONDS, DataWatch
 from hetertrain_vehicle.training.device import called_from_processor, device_of, find_device, move
+from hetertrain_vehicle.training.master_weights import MasterWeights, optimizers_of
+from hetertrain_vehicle.training.modes import Modes
+from hetertrain_vehicle.training.own_buffers import OwnBuffers
 from hetertrain_vehicle.training.private_step import private_delta
 from hetertrain_vehicle.training.proximal import ProximalTerm
 from hetertrain_vehicle.training.trainer_state import TrainerState
@@ -96,10 +112,15 @@ class Trainer:
     """The fleet's version that it trains on."""
     model: nn.Module = field(init=False)
     layout: ParameterLayout = field(init=False)
-    covers: Range = field(init=False)
-    """Which values of the model's vector it trains."""
     frozen: Mapping[str, Fingerprint] = field(init=False)
-    _frozen: list[nn.Module] = field(init=False)
+    _parameters: list[nn.Parameter] = field(init=False)
+    _frozen_names: set[str] = field(init=False)
+    _personal: set[str] = field(init=False)
+    """The ``local`` parameters that are not frozen."""
+    _modes: Modes = field(init=False)
+    _buffers: OwnBuffers = field(init=False)
+    _changes: Changes = field(init=False)
+    _data: Batches = field(init=False)
     _optimizer: torch.optim.Optimizer = field(init=False)
     _batches: Iterator[Batch] = field(init=False)
     _proximal: ProximalTerm | None = field(init=False, default=None)
@@ -115,29 +136,83 @@ class Trainer:
         torch.manual_seed(self.node.seed)
         self.layout = layout_of(self.task, self.model)
         self.frozen = frozen_of(self.task, self.model)
-        self._frozen, names = freeze(self.task, self.model)
-        self.covers = self.layout.without(names)
+        fixed, self._frozen_names = freeze(self.task, self.model)
         self.reset_optimizer()
         self.layout = with_frozen(self.layout, self.task, self.model, self._optimizer)
+        self._modes = Modes(self.model, fixed, self.layout.frozen)
+        self._watch_tensors()
         data = self.task.train_batches(self.node) if self.batches is None else self.batches
         target = device_of(self.model)
-        self._batches = (move(batch, target) for batch in repeated(data, self._first_pass(data)))
+        self._data = Batches(data, self.node, self.num_steps)
+        self._batches = (move(batch, target) for batch in self._data)
 
-    def _first_pass(self, data: Iterable[Batch]) -> Iterator[Batch]:
-        """Begin differently at each start: a car's trips may all be shorter than an epoch."""
-        if not self.node.start:
-            return iter(data)
-        seed = self.node.order_seed + self.num_steps
-        torch.manual_seed(seed)
-        skipped = seed % len(data) if isinstance(data, list | tuple) and data else 0
-        return islice(data, skipped, None)
+    def _watch_tensors(self) -> None:
+        self._parameters = list(self.model.parameters())
+        self._buffers = OwnBuffers(self.model, self.layout)
+        named = self.model.named_parameters(remove_duplicate=False)
+        parameters = {name.replace(COMPILED, "") for name, _ in named}
+        local = {p.name for p in self.layout.places if matches(p.name, self.task.local)}
+        travelling = {p.name for p in self.layout.places if p.role in FLOATS}
+        self._personal = (local & parameters) - self._frozen_names
+        frozen = self._frozen_names & (parameters | travelling)
+        watched = {*frozen, *self._buffers.names, *(local - self._personal)}
+        self._changes = Changes(self.model, watched, travelling)
+
+    @property
+    def covers(self) -> Range:
+        """Which values of the model's vector it trains; that grows as frozen tensors change."""
+        return self.layout.without(self._frozen_names - self._changed())
+
+    @property
+    def kept(self) -> Collection[str]:
+        """The shared buffers that no version replaces: the weights of a loss."""
+        return self._buffers.kept
+
+    @property
+    def position(self) -> Position:
+        """How far it has read its data; may be set before the first step."""
+        return self._data.position
+
+    @position.setter
+    def position(self, position: Position) -> None:
+        self._data.position = position
+
+    def personal(self) -> dict[str, Array]:
+        """Return the ``local`` tensors that are trained, to read only. The others are as the task
+        builds them, perhaps from its parameters or the node's data.
+        """
+        if not self.task.local:
+            return {}
+        names, tensors = self._personal | self._changed(is_thorough=True), read_tensors(self.model)
+        return {n: tensors[n] for n in tensors if n in names and matches(n, self.task.local)}
+
+    def restore(self, personal: Mapping[str, Array]) -> None:
+        """Go on with the personal tensors of an earlier trainer."""
+        write_tensors(self.model, personal)
+        self._changes.add(personal)
+
+    def _changed(self, *, is_thorough: bool = False) -> set[str]:
+        """Name the tensors that training has changed, of those that it need not."""
+        self._changes.poll(self.num_steps, is_thorough=is_thorough)
+        if changed := self._changes.names:
+            self._modes.unfreeze(changed)
+            self._buffers.release(changed)
+        return changed
 
     def load(self, vector: Vector, integers: Integers) -> None:
         """Go on from another model; the optimiser's state stays."""
-        write_tensors(self.model, self.layout.unflatten(vector, integers))
+        self._changed()
+        tensors = self._buffers.withhold(self.layout.unflatten(vector, integers))
+        masters = MasterWeights(optimizers_of(self.task, self._optimizer), self._parameters)
+        masters.shift(-1)
+        write_tensors(self.model, tensors)
+        masters.shift(1)
+        if masters.are_hidden:
+            self.reset_optimizer()
+        self._changes.on_loaded()
         self._rounding = None
-        tensors = chain(self.model.parameters(), self.model.buffers())
-        if any(t.is_floating_point() and t.element_size() < vector.itemsize for t in tensors):
+        own = chain(self._parameters, self.model.buffers())
+        if any(t.is_floating_point() and t.element_size() < vector.itemsize for t in own):
             # Else the node would send its own rounding as something that it has learnt.
             self._rounding = vector - self.vector()[0]
 
@@ -155,9 +230,16 @@ class Trainer:
         other = replace(self, task=task, parameters=parameters)
         check_tensors(other.layout, self.layout)
         other.examples = other.ready().examples
-        mine = read_tensors(self.model)
-        write_tensors(other.model, {n: mine[n] for n in mine if matches(n, self.task.local)})
+        other.continue_from(self)
         return other
+
+    def continue_from(self, earlier: Trainer) -> None:
+        """Take what is the node's own from the trainer before: personal tensors, the names of
+        those that training changes, and the position in the data.
+        """
+        self.restore(earlier.personal())
+        self._changes.add(earlier._changed())
+        self.position = earlier.position
 
     def with_new_data(self) -> Trainer:
         """Return a trainer that goes on from this model with a new task object, which has cached
@@ -167,6 +249,7 @@ class Trainer:
             TaskError: there is no data any more.
         """
         other = self.with_parameters(self.parameters)
+        other.position = self.position.in_other_data()
         other.load(*self.vector())
         return other
 
@@ -239,7 +322,11 @@ class Trainer:
 
     def vector(self, into: Vector | None = None) -> tuple[Vector, Integers]:
         """Copy the local model, where given ``into``."""
-        vector, integers = self.layout.flatten(read_tensors(self.model), into)
+        self._changed()
+        tensors = read_tensors(self.model)
+        if self._buffers.withheld:
+            tensors = ChainMap(self._buffers.withheld, tensors)  # type: ignore[arg-type]  # only read
+        vector, integers = self.layout.flatten(tensors, into)
         if self._rounding is not None:
             vector += self._rounding
         return vector, integers
@@ -248,7 +335,8 @@ class Trainer:
         """Copy the local model into ``vector``; return its integers.
 
         Raises:
-            TrainError: a tensor is not finite, or one that is the same on all nodes has changed.
+            TrainError: a tensor is not finite, or as ``check``.
+            TaskError: as ``check``.
         """
         # What is not finite must not replace what was good.
         name = self.layout.not_finite(read_tensors(self.model))
@@ -257,12 +345,40 @@ class Trainer:
                 f"tensor {name!r} has a value that is not finite: lower the learning rate, or "
                 "check the data"
             )
-        self._check_constants()
+        self.check()
         _, integers = self.vector(vector)
         return integers
 
+    def check(self) -> None:
+        """Insist that the fleet can merge what the steps so far have done.
+
+        Raises:
+            TrainError: a tensor that is the same on all nodes has changed.
+            TaskError: a version has replaced a buffer that the task builds for this node.
+        """
+        self._check_constants()
+        changed = self._changed()
+        for place in self.layout.places if changed else ():
+            is_unshared = place.role is Role.LOCAL and not matches(place.name, self.task.local)
+            if place.name in changed and is_unshared:
+                raise TrainError(
+                    f"training changes tensor {place.name!r}, which the task's 'shared' leaves "
+                    "out, so no version or release would have the change. Name it in 'shared', or "
+                    "in 'local' if each node is to keep its own"
+                )
+        if self.num_steps:
+            self._buffers.check(changed, self._usual_model)
+
+    def _usual_model(self) -> nn.Module:
+        """Build the model without a node, and with default parameters."""
+        with torch.random.fork_rng(()):
+            try:
+                return build_model(make_task(type(self.task), {}), None, self.model_seed)
+            except Exception:  # It may need the cloud's files: then nothing is known to differ.
+                return build_model(self.task, self.node, self.model_seed)
+
     def _check_constants(self) -> None:
-        tensors = read_tensors(self.model)
+        tensors = read_tensors(self.model) if self.layout.constants else {}
         for name, value in self.layout.constants.items():
             # Few have NaN, and looking for it takes long.
             is_same = np.array_equal(tensors[name], value)
@@ -280,11 +396,10 @@ class Trainer:
             TrainError: the loss is not finite.
         """
         started = time.monotonic()
-        if not self.model.training:
-            self.model.train()
-        for module in self._frozen:
-            module.training = False
+        self._modes.apply()
         self._optimizer.zero_grad(set_to_none=True)
+        for parameter in self._parameters:  # A second optimiser may train the others.
+            parameter.grad = None
         step = Step(number=self.num_steps, version=self.version)
         with nullcontext() if self._proximal is None else self._proximal.applied():
             loss = self.task.local_step(self.model, self._optimizer, self._batches, step)
@@ -298,31 +413,6 @@ class Trainer:
         if remaining > 0:
             time.sleep(remaining)
         return value
-
-
-def repeated(data: Iterable[Batch], batches: Iterator[Batch]) -> Iterator[Batch]:
-    """Yield ``batches``, which were begun already, and then all of ``data`` again and again.
-
-    Raises:
-        TaskError: there are none, or no more.
-    """
-    count = 0
-    while True:
-        before = count
-        for batch in batches:
-            count += 1
-            yield batch
-        if count == before == 0:
-            raise TaskError(
-                "train_batches gave no batch: is there data? A DataLoader with drop_last=True "
-                "needs enough for a whole batch"
-            )
-        if count == before:
-            raise TaskError(
-                f"train_batches returned an iterator that ended after {count} batches: return what "
-                "can be iterated again, as a DataLoader or a list, or yield without end"
-            )
-        batches = iter(data)
 
 
 def serve(
@@ -349,28 +439,34 @@ def serve(
         trainer = Trainer(task_class(), replace(node, start=state.count_start()), step_seconds_min)
         if built is not None and trainer.layout.digest != built.digest:
             raise TaskError("model(node) has other tensors than model(None), which is the job's")
-        state.restore(trainer.task, trainer.model)
+        trainer.restore(state.load_personal(trainer.task, trainer.model))
+        trainer.position = state.load_position(watch.stamp)
         pipe = TrainerEnd(connection, trainer.layout.size)
         pipe.ready(replace(trainer.ready(), stamp=watch.stamp))
         is_loaded = True
         # Loading is over in a while, whatever it took, and is not rested for.
         cpu_limit = CpuLimit(cpu_share, time.monotonic(), time.process_time())
         saved_steps = 0
-        while True:
-            try:
-                command = pipe.receive() if pipe.poll(SCAN_SECONDS) else None
-            except (EOFError, ConnectionResetError):
-                state.save(trainer.model, is_last=True)
-                return  # The agent has gone.
-            if watch.has_changed():
-                began, trainer = time.monotonic(), trainer.with_new_data()
-                watch.reloaded(time.monotonic() - began)
-                pipe.tell(DataChanged(examples=trainer.examples, stamp=watch.stamp))
-            if isinstance(command, TrainCommand):
-                trainer = _prepared(trainer, command)
-                pipe.report(_carry_out(trainer, command, pipe, cpu_limit))
-            if trainer.num_steps != saved_steps and state.save(trainer.model):
-                saved_steps = trainer.num_steps
+        try:
+            while True:
+                try:
+                    command = pipe.receive() if pipe.poll(SCAN_SECONDS) else None
+                except (EOFError, ConnectionResetError):
+                    state.save_personal(trainer.personal, is_last=True)
+                    return  # The agent has gone.
+                if watch.has_changed():
+                    began, trainer = time.monotonic(), trainer.with_new_data()
+                    watch.reloaded(time.monotonic() - began)
+                    pipe.tell(DataChanged(examples=trainer.examples, stamp=watch.stamp))
+                if isinstance(command, TrainCommand):
+                    trainer = _prepared(trainer, command)
+                    pipe.report(_carry_out(trainer, command, pipe, cpu_limit))
+                state.save_position(trainer.position, watch.stamp)
+                if trainer.num_steps != saved_steps and state.save_personal(trainer.personal):
+                    saved_steps = trainer.num_steps
+        finally:
+            # Also after a failure: the next start then passes over the batch that caused it.
+            state.save_position(trainer.position, watch.stamp, is_last=True)
     except Exception as error:  # the user's code may raise anything; the agent reports it
         is_final = task_class is None and isinstance(error, TaskError)
         layout = None

@@ -1,25 +1,35 @@
-"""What of a trainer outlives ignition: its personal tensors, and how often it has started.
+"""What of a trainer outlives ignition: its personal tensors, its position in the data, and the
+number of its starts.
 
-Neither is worth a failure of training, so a disk that fails is only logged.
+None is worth a failure of training, so a disk that fails is only logged.
 """
 
 from __future__ import annotations
 
 import io
+import json
+import sys
 import time
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
 from torch import nn
 
+from hetertrain.core.layout import Array, matches
 from hetertrain.errors import StoreError
 from hetertrain.logging import get_logger
 from hetertrain.storage.files import write_whole
 from hetertrain.storage.vector_file import SAVE_SECONDS
-from hetertrain.task import Task, personal_of, read_tensors, write_tensors
+from hetertrain.task import Task, read_tensors
+from hetertrain_vehicle.training.batches import Position
+from hetertrain_vehicle.training.own_buffers import loss_weights
 
-STARTS, PERSONAL = "starts", "personal.npz"
+STARTS, PERSONAL, POSITION = "starts", "personal.npz", "position.json"
+POSITION_SECONDS_MIN, POSITION_SECONDS_MAX = 1.0, 60.0
+"""Between two writes of the position; a power cut repeats the batches since the last."""
+_TRAINED_ONLY = "trained_only"
 SAVE_BYTES_PER_SECOND = 1 << 14
 """Large personal layers are saved less often, to spare the flash."""
 
@@ -29,7 +39,8 @@ class TrainerState:
 
     def __init__(self, folder: Path | None) -> None:
         self._folder = folder
-        self._names: list[str] = []
+        self._position, self._position_at = Position(), 0.0
+        self._position_pause = POSITION_SECONDS_MIN
         self._save_at = time.monotonic() + SAVE_SECONDS
 
     def count_start(self) -> int:
@@ -46,42 +57,71 @@ class TrainerState:
             get_logger().warning("start_not_counted", error=str(error))
         return start
 
-    def restore(self, task: Task, model: nn.Module) -> None:
-        """Load the personal tensors, if they are whole and of this model."""
-        self._names = personal_of(task, model)
+    def load_personal(self, task: Task, model: nn.Module) -> dict[str, Array]:
+        """Return the saved personal tensors, if they are whole and of this model."""
         if self._folder is None or not (path := self._folder / PERSONAL).exists():
-            return
+            return {}
         try:
             with np.load(io.BytesIO(path.read_bytes()), allow_pickle=False) as file:
-                saved = {name.removeprefix("/"): array for name, array in file.items()}
+                saved = {name[1:]: array for name, array in file.items() if name.startswith("/")}
+                # Without the mark, a file has what was only built, too.
+                built_only = set() if _TRAINED_ONLY in file else loss_weights(model)
         except Exception as error:  # a damaged archive raises errors of many kinds
             get_logger().error("personal_tensors_unusable", path=str(path), error=repr(error))
-            return
+            return {}
         built = read_tensors(model)
-        wanted = {name: built[name].shape for name in self._names}
-        if wanted == {name: array.shape for name, array in saved.items()}:
-            write_tensors(model, saved)
-        else:
+        local = {name for name in built if matches(name, task.local)}
+        if any(name not in local or built[name].shape != saved[name].shape for name in saved):
             get_logger().error("personal_tensors_unusable", path=str(path), error="another model")
+            return {}
+        return {name: array for name, array in saved.items() if name not in built_only}
 
-    def save(self, model: nn.Module, *, is_last: bool = False) -> bool:
+    def save_personal(
+        self, personal: Callable[[], Mapping[str, Array]], *, is_last: bool = False
+    ) -> bool:
         """Write the personal tensors if that is due, and return whether it was. Those that diverged
         replace no good ones.
         """
-        if (
-            self._folder is None
-            or not self._names
-            or not (is_last or time.monotonic() >= self._save_at)
-        ):
+        if self._folder is None or not (is_last or time.monotonic() >= self._save_at):
             return False
-        tensors, content = read_tensors(model), io.BytesIO()
         # The slash keeps a tensor's name from being one of savez's own arguments.
-        arrays = {f"/{name}": tensors[name] for name in self._names}
-        np.savez(content, **arrays)  # type: ignore[arg-type]  # no key is allow_pickle
+        arrays, content = {f"/{name}": array for name, array in personal().items()}, io.BytesIO()
+        np.savez(content, **arrays, **{_TRAINED_ONLY: True})  # type: ignore[arg-type]  # no key is allow_pickle
         self._save_at = time.monotonic() + max(SAVE_SECONDS, content.tell() / SAVE_BYTES_PER_SECOND)
-        if all(np.isfinite(array).all() for array in arrays.values()):
+        if arrays and all(np.isfinite(array).all() for array in arrays.values()):
             try:
                 write_whole(self._folder / PERSONAL, (content.getbuffer(),))
             except StoreError as error:
                 get_logger().error("personal_tensors_not_kept", error=str(error))
         return True
+
+    def load_position(self, stamp: str) -> Position:
+        """Return how far the data was read; ``stamp`` names its present files."""
+        if self._folder is None:
+            return Position()
+        try:
+            batches, marks, saved_stamp = json.loads((self._folder / POSITION).read_bytes())
+            position = Position(min(max(int(batches), 0), sys.maxsize), tuple(map(int, marks)))
+        except FileNotFoundError:
+            return Position()
+        except (OSError, ValueError, TypeError, OverflowError) as error:
+            get_logger().warning("position_unusable", error=repr(error))
+            return Position()
+        self._position = position if saved_stamp == stamp else position.in_other_data()
+        return self._position
+
+    def save_position(self, position: Position, stamp: str, *, is_last: bool = False) -> None:
+        """Write the position if it has moved, and that is due: often after a start, since a trip
+        may be short, and then rarely.
+        """
+        now = time.monotonic()
+        is_due = is_last or now >= self._position_at
+        if self._folder is None or position == self._position or not is_due:
+            return
+        self._position, self._position_at = position, now + self._position_pause
+        self._position_pause = min(2 * self._position_pause, POSITION_SECONDS_MAX)
+        content = json.dumps([position.batches, position.marks, stamp]).encode()
+        try:
+            write_whole(self._folder / POSITION, (content,))
+        except StoreError as error:
+            get_logger().warning("position_not_kept", error=str(error))

@@ -1,0 +1,195 @@
+"""A node's training batches without end, going on where the trainer before stopped.
+
+A car's trips may all be shorter than an epoch, so no start may begin with the same batches:
+
+- a list begins at a random place, and a ``DataLoader`` that shuffles has a new order;
+- any other ``DataLoader`` over a dataset with indices skips those of its position, unread;
+- all else is read up to its position, unless its first batch shows that it has a new order.
+"""
+
+from __future__ import annotations
+
+import time
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
+from copy import copy
+from dataclasses import dataclass, replace
+from itertools import chain, islice
+
+import numpy as np
+import torch
+from torch.utils import data as torch_data
+
+from hetertrain.errors import TaskError
+from hetertrain.logging import get_logger
+from hetertrain.task import Batch, Node
+
+SKIP_SECONDS = 3.0
+"""Reading up to a position takes no longer; then the next start begins with the first batch."""
+MARKS_MAX, MARKED_VALUES = 8, 1024
+_RANDOM_SAMPLERS = (
+    torch_data.RandomSampler,
+    torch_data.SubsetRandomSampler,
+    torch_data.WeightedRandomSampler,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """How far a node has read its data."""
+
+    batches: int = 0
+    """Of the present pass."""
+    marks: tuple[int, ...] = ()
+    """Checksums of the parts of the first batch; empty: the order is taken to be the same."""
+
+    def in_other_data(self) -> Position:
+        """Return the position for data that has changed, whose first batch proves nothing."""
+        return replace(self, marks=())
+
+
+class Batches:
+    """Iterates over what ``train_batches`` returned, again and again."""
+
+    def __init__(self, data: Iterable[Batch], node: Node, num_steps: int = 0) -> None:
+        """``num_steps``: made since the start, so that a reload has another order too."""
+        self.position = Position()
+        """May be set until the first batch is drawn. Data that shuffles leaves it alone."""
+        self._data, offset = data, 0
+        if node.start:
+            seed = node.order_seed + num_steps
+            torch.manual_seed(seed)
+            offset = seed % len(data) if isinstance(data, list | tuple) and data else 0
+        self._has_position = not isinstance(data, list | tuple) and not _shuffles(data, node)
+        self._loader = _with_indices(data) if self._has_position else None
+        self._first_pass: Iterator[Batch] = islice(() if self._loader else data, offset, None)
+
+    def __iter__(self) -> Iterator[Batch]:
+        """Yield without end; call it once.
+
+        Raises:
+            TaskError: there are no batches, or no more.
+        """
+        if self._has_position:
+            return repeated(_Passes(self), self._resumed())
+        return repeated(self._data, self._first_pass)
+
+    def next_pass(self) -> Iterator[Batch]:
+        """Yield all of the data once."""
+        return self._counted(iter(self._data), 0)
+
+    def _resumed(self) -> Iterator[Batch]:
+        if loader := self._loader:
+            skipped = self.position.batches if self.position.batches < len(loader) else 0
+            batches = iter(_from_batch(loader, skipped) if skipped else loader)
+        else:
+            batches, skipped = self._skip(self._first_pass, self.position)
+        yield from self._counted(batches, skipped)
+        if skipped:
+            yield from self.next_pass()  # The position may have been the end.
+
+    def _skip(self, batches: Iterator[Batch], before: Position) -> tuple[Iterator[Batch], int]:
+        """Read up to a position; return what follows, and how many batches were passed over."""
+        first = list(islice(batches, 1))
+        marks = tuple(islice(_marks(first), MARKS_MAX))
+        batches, self.position = chain(first, batches), Position(0, marks)
+        # One equal part is enough: augmentation changes the inputs, and leaves the targets.
+        if before.marks and not set(enumerate(before.marks)) & set(enumerate(marks)):
+            return batches, 0
+        skipped, deadline = 0, time.monotonic() + SKIP_SECONDS
+        for _ in islice(batches, before.batches):
+            skipped += 1
+            if time.monotonic() > deadline:
+                get_logger().warning("batches_not_skipped", wanted=before.batches, skipped=skipped)
+                self._has_position = False
+                break
+        return batches, skipped
+
+    def _counted(self, batches: Iterator[Batch], count: int) -> Iterator[Batch]:
+        for number, batch in enumerate(batches, count + 1):
+            if self._has_position:
+                self.position = Position(number, self.position.marks)
+            yield batch
+        self.position = Position(0, self.position.marks)
+
+
+@dataclass(frozen=True, slots=True)
+class _Passes:
+    batches: Batches
+
+    def __iter__(self) -> Iterator[Batch]:
+        return self.batches.next_pass()
+
+
+def repeated(data: Iterable[Batch], batches: Iterator[Batch]) -> Iterator[Batch]:
+    """Yield ``batches``, which were begun already, and then all of ``data`` again and again.
+
+    Raises:
+        TaskError: there are none, or no more.
+    """
+    count = 0
+    while True:
+        before = count
+        for batch in batches:
+            count += 1
+            yield batch
+        if count == before == 0:
+            raise TaskError(
+                "train_batches gave no batch: is there data? A DataLoader with drop_last=True "
+                "needs enough for a whole batch"
+            )
+        if count == before:
+            raise TaskError(
+                f"train_batches returned an iterator that ended after {count} batches: return what "
+                "can be iterated again, as a DataLoader or a list, or yield without end"
+            )
+        batches = iter(data)
+
+
+def _shuffles(data: Iterable[Batch], node: Node) -> bool:
+    """Tell whether a ``DataLoader`` is known to have another order at each start."""
+    if not isinstance(data, torch_data.DataLoader):
+        return False
+    sampler = getattr(data.batch_sampler, "sampler", data.sampler)
+    if not isinstance(sampler, _RANDOM_SAMPLERS):
+        return False
+    generator = sampler.generator
+    return generator is None or generator.initial_seed() == node.order_seed != node.seed
+
+
+def _with_indices(data: Iterable[Batch]) -> torch_data.DataLoader[Batch] | None:
+    """Return the data if it is a ``DataLoader`` that draws a known number of indices."""
+    if not isinstance(data, torch_data.DataLoader):
+        return None
+    is_plain = type(data).__iter__ is torch_data.DataLoader.__iter__
+    if not is_plain or isinstance(data.dataset, torch_data.IterableDataset):
+        return None
+    try:
+        return data if len(data) else None
+    except (TypeError, NotImplementedError):  # A sampler need have no length.
+        return None
+
+
+def _from_batch(loader: torch_data.DataLoader[Batch], first: int) -> Iterable[Batch]:
+    """Return the rest of one pass of a loader, which loads nothing before batch ``first``."""
+    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+    rest = copy(loader)
+    # A loader refuses a new sampler by assignment.
+    indices = islice(getattr(loader, name), first, None)
+    vars(rest).update({name: indices, "persistent_workers": False})
+    return rest
+
+
+def _marks(batch: object) -> Iterator[int]:
+    match batch:
+        case torch.Tensor() if batch.layout is torch.strided and not batch.is_nested:
+            yield from _marks(repr(batch.detach().flatten()[:MARKED_VALUES].tolist()))
+        case np.ndarray():
+            yield from _marks(repr(batch.flat[:MARKED_VALUES].tolist()))
+        case str() | bytes() | int() | float():
+            yield zlib.crc32(repr(batch).encode())
+        case Mapping():
+            yield from _marks(list(batch.values()))
+        case list() | tuple():
+            for part in batch:
+                yield from _marks(part)
