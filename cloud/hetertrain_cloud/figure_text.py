@@ -12,6 +12,7 @@ Evaluation = Mapping[str, Any] | None
 """None: metrics that an earlier release stored or serves have no evaluation record."""
 Headline = Mapping[str, str] | None
 NOT_RECORDED = "nodes and examples not recorded"
+_SIZES = ("bytes", "kB", "MB", "GB", "TB", "PB")
 
 
 def number(value: float | None) -> str:
@@ -131,3 +132,20 @@ def key_holder(privacy: Mapping[str, Any] | None) -> str:
 
 def _with_rest(named: list[str], total: int) -> list[str]:
     return [*named, f"and {total - len(named):,} more"] if total > len(named) else named
+
+
+def size(num_bytes: float | None) -> str:
+    """Write a number of bytes, in powers of 1000."""
+    if num_bytes is None:
+        return "–"
+    unit = 0
+    while abs(num_bytes) >= 1000 and unit < len(_SIZES) - 1:
+        num_bytes, unit = num_bytes / 1000, unit + 1
+    return f"{num_bytes:.3g} {_SIZES[unit]}" if unit else f"{num_bytes:.0f} bytes"
+
+
+def download(case: Mapping[str, Any]) -> str:
+    """Say what a vehicle downloads of a release, given what it has."""
+    text = f"{size(case['bytes'])} for a vehicle that has {case['having']}"
+    alone = [f"{name} {size(num)}" for name, num in case["formats"].items() if num < case["bytes"]]
+    return f"{text} (with model_formats: {', '.join(alone)})" if alone else text

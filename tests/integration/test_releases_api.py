@@ -343,3 +343,17 @@ def test_a_release_without_a_task_leaves_no_temporary_file(bench, client, tmp_pa
     export_next(bench.plane)
     assert client.get(f"{PATH}/fleet-1").json()["state"] == "unsigned"
     assert list((tmp_path / "tmp").iterdir()) == []
+
+
+@pytest.mark.usefixtures("weights_only")
+def test_a_release_says_what_a_vehicle_downloads(bench: Bench, client: TestClient) -> None:
+    first = create(client)
+    assert export_next(bench.plane)
+    (whole,) = sign(client, "fleet-1")["origin"]["downloads"]
+    assert judge(bench, first, 10)["state"] == "complete"
+    create(client, version=3)
+    assert export_next(bench.plane)
+    new, upgraded = sign(client, "fleet-2")["origin"]["downloads"]
+    assert (whole["having"], new["having"], upgraded["having"]) == ("nothing", "nothing", "fleet-1")
+    assert upgraded["bytes"] < new["bytes"] == new["formats"]["safetensors"]
+    assert figure_text.download(new).endswith(" kB for a vehicle that has nothing")

@@ -19,7 +19,7 @@ from tests.unit.test_packages import FINGERPRINT
 class Car:
     """It restarts before each offer, and notes the files that it asks for."""
 
-    def __init__(self, directory, store, formats=None) -> None:
+    def __init__(self, directory, store, formats=()) -> None:
         owner = {"fleet_key": FINGERPRINT, "key_holder_fingerprint": "0" * 64}
         owner["model_formats"] = formats
         self.settings = VehicleSettings(node="car", state_directory=directory, **owner)
@@ -54,7 +54,7 @@ class Car:
         releases.close()
 
 
-@pytest.mark.parametrize(("seed", "formats"), [(0, None), (1, None), (2, ("safetensors",))])
+@pytest.mark.parametrize(("seed", "formats"), [(0, ()), (1, ()), (2, ("safetensors",))])
 def test_downloads_follow_from_the_offers_alone(tmp_path, seed, formats):
     chance, store = Random(seed), tmp_path / "store"
     offers = [make_release(store, number, "error <= 0.2 for 3s")[1] for number in range(1, 5)]

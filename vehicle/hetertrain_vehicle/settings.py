@@ -54,9 +54,8 @@ class VehicleSettings(BrokerSettings):
     accept_models: tuple[str, ...] = Field(
         ("*",), description="jobs whose released models are accepted, as patterns with * and ?"
     )
-    model_formats: tuple[Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$")], ...] | None = Field(
-        None,
-        min_length=1,
+    model_formats: tuple[Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$")], ...] = Field(
+        (),
         description="formats of released models to download, as file endings without the dot: "
         "onnx, safetensors, pte; unset: all",
     )

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from hetertrain.core.tiers import TIERS
 from hetertrain_cloud.console.elements import Tone
+from hetertrain_cloud.figure_text import size as size  # screens use it here
 
-_SIZES = ("bytes", "kB", "MB", "GB", "TB", "PB")
 NODE_TONES: dict[str, Tone] = {
     "active": "good",
     "pending": "warning",
@@ -31,16 +31,6 @@ _DOING_TONES: dict[str, Tone] = {
 def doing_tone(doing: str) -> Tone:
     """Return how good it is what a node does."""
     return _DOING_TONES.get(doing, "busy")
-
-
-def size(num_bytes: float | None) -> str:
-    """Write a number of bytes, in powers of 1000."""
-    if num_bytes is None:
-        return "–"
-    unit = 0
-    while abs(num_bytes) >= 1000 and unit < len(_SIZES) - 1:
-        num_bytes, unit = num_bytes / 1000, unit + 1
-    return f"{num_bytes:.3g} {_SIZES[unit]}" if unit else f"{num_bytes:.0f} bytes"
 
 
 def rate(bits_per_second: float | None) -> str:

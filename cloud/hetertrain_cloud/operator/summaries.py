@@ -198,6 +198,8 @@ def _release_lines(release: Row) -> Iterator[Line]:
     yield "Problems", figure_text.problems(evaluation)
     yield "Parameters", _pairs(origin["parameters"])
     yield "Code", origin["package"] or ""
+    for download in origin.get("downloads", ()):
+        yield "Download", figure_text.download(download)
     yield "For", _pairs(release["labels"]) or "all vehicles"
     if release["watch"]:
         least = f"reports: {release['reports_min']}, vehicles: {release['vehicles_min']}"

@@ -4,11 +4,17 @@ Both files are combined by exclusive or, so what is the same becomes zeros, such
 layers. Of what remains, the first bytes of all numbers of four bytes stand together, then the
 second ones, and so on: signs and exponents of weights repeat, their last digits do not. Then all of
 it is compressed. Without another file, the same is done with the file alone.
+
+Where the other file has the same content at other places, *spans* say where (``ota.spans``). They
+precede the compressed bytes in a skippable Zstandard frame, and the base is read through them.
 """
 
 from __future__ import annotations
 
+import struct
+from collections.abc import Iterator, Sequence
 from io import BytesIO
+from itertools import count
 from pathlib import Path
 from typing import BinaryIO
 
@@ -20,10 +26,14 @@ from hetertrain.errors import PayloadError
 
 BLOCK_BYTES = 1 << 22
 LEVEL = 6
+SPANS_MAX = 1 << 15
+Span = tuple[int, int, int]
+"""Its start in the file, its start in the base, and its length, in bytes."""
 _WIDTH = 4
+_SKIPPABLE, _SPAN = b"\x50\x2a\x4d\x18", struct.Struct("<QQQ")
 
 
-def pack_file(file: Path, base: Path | None, target: Path) -> int:
+def pack_file(file: Path, base: Path | None, target: Path, spans: Sequence[Span] = ()) -> int:
     """Write what leads from ``base`` to ``file``; return its bytes. Raises ``OSError``."""
     with (
         file.open("rb") as new,
@@ -31,8 +41,12 @@ def pack_file(file: Path, base: Path | None, target: Path) -> int:
         target.open("wb") as packed,
         zstandard.ZstdCompressor(LEVEL).stream_writer(packed, closefd=False) as writer,
     ):
+        if spans:
+            table = b"".join(_SPAN.pack(*span) for span in spans)
+            packed.write(_SKIPPABLE + len(table).to_bytes(4, "little") + table)
+        known = _blocks(old, spans)
         while content := new.read(BLOCK_BYTES):
-            mixed = _mixed(content, old.read(BLOCK_BYTES))
+            mixed = _mixed(content, next(known))
             whole = len(mixed) // _WIDTH * _WIDTH
             writer.write(mixed[:whole].reshape(-1, _WIDTH).T.tobytes())
             writer.write(mixed[whole:].tobytes())
@@ -48,6 +62,7 @@ def unpack_file(packed: Path, base: Path | None, target: Path, num_bytes: int) -
     """
     left = num_bytes
     with packed.open("rb") as source, _opened(base) as old, target.open("wb") as new:
+        known = _blocks(old, _read_spans(source, base.stat().st_size if base else 0))
         reader = zstandard.ZstdDecompressor().stream_reader(source)
         try:
             while left:
@@ -56,7 +71,7 @@ def unpack_file(packed: Path, base: Path | None, target: Path, num_bytes: int) -
                 plain = np.concatenate(
                     (mixed[:whole].reshape(_WIDTH, -1).T.reshape(-1), mixed[whole:])
                 )
-                new.write(_mixed(plain, old.read(BLOCK_BYTES)).data)
+                new.write(_mixed(plain, next(known)).data)
                 left -= len(mixed)
             if reader.read(1):
                 raise PayloadError(f"the file has more than {num_bytes} bytes")
@@ -68,7 +83,39 @@ def _opened(base: Path | None) -> BinaryIO:
     return BytesIO() if base is None else base.open("rb")
 
 
-def _mixed(content: bytes | NDArray[np.uint8], known: bytes) -> NDArray[np.uint8]:
+def _read_spans(source: BinaryIO, base_bytes: int) -> list[Span]:
+    """Read the spans at the start of a packed file, if it has any."""
+    if source.read(len(_SKIPPABLE)) != _SKIPPABLE:
+        source.seek(0)
+        return []
+    num_bytes = int.from_bytes(source.read(4), "little")
+    table = source.read(min(num_bytes, SPANS_MAX * _SPAN.size))
+    if len(table) != num_bytes or num_bytes % _SPAN.size:
+        raise PayloadError("the packed file's spans are damaged, or too many")
+    spans, end = list(_SPAN.iter_unpack(table)), 0
+    for start, base_start, length in spans:
+        if start < end or base_start + length > base_bytes:
+            raise PayloadError("the packed file's spans overlap, or lead out of its base")
+        end = start + length
+    return spans
+
+
+def _blocks(base: BinaryIO, spans: Sequence[Span]) -> Iterator[bytes | bytearray]:
+    """Yield what is known of each block of the file, without end."""
+    while not spans:
+        yield base.read(BLOCK_BYTES)
+    for begin in count(0, BLOCK_BYTES):
+        block = bytearray(BLOCK_BYTES)
+        for start, base_start, length in spans:
+            first, stop = max(start, begin), min(start + length, begin + BLOCK_BYTES)
+            if first < stop:
+                base.seek(base_start + first - start)
+                content = base.read(stop - first)
+                block[first - begin : first - begin + len(content)] = content
+        yield block
+
+
+def _mixed(content: bytes | NDArray[np.uint8], known: bytes | bytearray) -> NDArray[np.uint8]:
     """Combine a block with what is known at its place; beyond the end of that, it stays."""
     mixed = np.frombuffer(content, np.uint8).copy()
     other = np.frombuffer(known[: len(mixed)], np.uint8)

@@ -18,7 +18,8 @@ An order that leaves a job out changes nothing, and neither does the offer of an
 a cloud that was restored from a backup sends both.
 
 Which releases are on the disk follows from verdicts, and so would the downloads. A vehicle that
-hides its verdicts therefore fetches each new offer against the one before, and keeps that.
+hides its verdicts therefore fetches each new offer against the one before, and keeps that. The
+files of its packages follow from its orders alone, so it may use them too.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from pydantic import BaseModel
 from hetertrain.core.messages import ReleaseState
 from hetertrain.ota.probation import Trial
 from hetertrain.ota.release import FAILED, RECALLED, Manifest, WatchRule
+from hetertrain.ota.ways import choose_ways, span_name
 
 SAVE_SECONDS = 30.0
 """A power cut loses the finite reports of this long at most."""
@@ -150,6 +152,8 @@ class Installation:
         self.disk = Inventory()
         self.is_verified = False
         """Whether the disk was looked at since the start."""
+        self.package_files: Mapping[str, str] = {}
+        """The paths of further bases, by ``span_name``; the driver keeps it up to date."""
         self._order: Order | None = None
         self._pending: Effect | None = None
         self._is_fresh = False
@@ -271,7 +275,7 @@ class Installation:
         if needless := self.disk.folders - self._kept():
             yield Delete(needless)
         if offer is not None and all(map(has_file, lacks)):
-            yield Install(offer, packed, self._sources())
+            yield Install(offer, packed, self._bases())
 
     def _may_switch(self, now: float) -> bool:
         is_due = Switch not in self._failures or now >= self._failures[Switch][1]
@@ -382,18 +386,17 @@ class Installation:
         own = {file.sha256 for file in last.files.values()} if last else set()
         return {file: path for file, path in self.disk.files.items() if file in own}
 
+    def _bases(self) -> Mapping[str, str]:
+        sources = self._sources()
+        return {**self.package_files, **sources, **{span_name(f): p for f, p in sources.items()}}
+
     def _missing(self) -> Packed:
-        offer, here = self._to_install(), self._sources()
-        if offer is None:
+        if (offer := self._to_install()) is None:
             return {}
-        wanted = {file.sha256 for file in offer.manifest.files.values()} - here.keys()
-        found: dict[str, tuple[str | None, str]] = {}
-        for file, base, packed in offer.packed:
-            # A difference is only offered where it is smaller.
-            fits = base in here and not self._avoids_differences
-            if file in wanted and (fits or (base is None and file not in found)):
-                found[file] = base, packed
-        return found
+        wanted = {file.sha256 for file in offer.manifest.files.values()} - self._sources().keys()
+        return choose_ways(
+            offer.packed, wanted, None if self._avoids_differences else self._bases()
+        )
 
     def states(self, download: str, now: float) -> list[ReleaseState]:
         """Return what to tell the cloud, the most important first. ``download``: how that goes."""

@@ -57,8 +57,8 @@ class Release(Message):
     packed: Annotated[
         tuple[tuple[FileName, FileName | None, FileName], ...], Field(max_length=2 * FILES_MAX)
     ] = ()
-    """How its files come: a file, the file of an earlier release that it is a difference to (None:
-    none), and what is fetched. Each must become what the manifest says."""
+    """How its files come: a file, the base that it is a difference to (None: none), and what is
+    fetched; see ``ota.ways``. Each must become what the manifest says."""
 
 
 @message(62)

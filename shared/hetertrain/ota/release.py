@@ -232,11 +232,11 @@ class Manifest(BaseModel):
         """A later release of a job has a greater one."""
         return self.serial, self.number
 
-    def only(self, formats: Collection[str] | None) -> Manifest:
+    def only(self, formats: Collection[str]) -> Manifest:
         """Return it with the files that a vehicle keeps of it: those of some formats, or all if
-        there are none of these. None: all formats.
+        there are none of these.
         """
-        names = files_of(formats or (), self.files)
+        names = files_of(formats, self.files)
         files = {name: file for name, file in self.files.items() if name in names}
         return self.model_copy(update={"files": files}) if files else self
 

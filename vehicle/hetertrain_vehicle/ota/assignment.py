@@ -31,6 +31,7 @@ from hetertrain.ota.sandbox import folder_bytes, kernel_refusal, weaknesses
 from hetertrain.storage.files import write_whole
 from hetertrain.storage.store import FILE as STORE_FILE
 from hetertrain_vehicle.ota.installed_package import InstalledPackage
+from hetertrain_vehicle.ota.package_files import PackageFiles
 from hetertrain_vehicle.ota.trust import check_trust
 from hetertrain_vehicle.settings import VehicleSettings
 
@@ -227,10 +228,13 @@ class Choice:
             old += kept[JOBS_KEPT:]
         named = {wanted.package for wanted in self._order.jobs}
         self._is_intact = {name: self._is_intact[name] for name in named & self._is_intact.keys()}
+        bases = PackageFiles(self._settings.directory)
         for path in self._packages.glob("*.json"):  # First: half a folder would count as damage.
             if is_file_name(path.stem) and path.stem not in named:
+                bases.keep(path.with_suffix(""))
                 with suppress(OSError):
                     path.unlink()
+        bases.forget_old()
         unnamed = (path for path in self._packages.glob("*/") if path.name not in named)
         old += [path for path in unnamed if is_file_name(path.name.removesuffix(".tmp"))]
         for path in old:

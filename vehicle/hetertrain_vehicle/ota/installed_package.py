@@ -44,10 +44,18 @@ class InstalledPackage:
         checksums = unpack_archive(archive, self.folder)
         write_whole(self._checksums, (json.dumps(checksums).encode(),))
 
+    def checksums(self) -> dict[str, str]:
+        """Return each file's SHA-256 by its relative path.
+
+        Raises:
+            OSError, TypeError, ValueError: they are missing or damaged.
+        """
+        return dict(json.loads(self._checksums.read_bytes()))
+
     def damage(self) -> str:
         """Read every file, and say how the folder differs from the archive; empty: it does not."""
         try:
-            expected = dict(json.loads(self._checksums.read_bytes()))
+            expected = self.checksums()
             files = (path for path in self.folder.rglob("*") if path.is_file())
             found = {path.relative_to(self.folder).as_posix(): _sha256(path) for path in files}
         except OSError as error:

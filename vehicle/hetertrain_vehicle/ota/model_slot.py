@@ -26,6 +26,7 @@ from hetertrain.ota.difference import unpack_file
 from hetertrain.ota.installation import Install, Inventory
 from hetertrain.ota.release import Manifest
 from hetertrain.ota.released import CURRENT, MANIFEST, REPORTS
+from hetertrain.ota.ways import span_name
 from hetertrain.storage.files import sha256_of, sync
 
 TEMPORARY = ".tmp"
@@ -37,8 +38,8 @@ _DIGEST = re.compile("[0-9a-f]{64}")
 class ModelSlot:
     """The place of one job's models."""
 
-    def __init__(self, folder: Path, formats: Collection[str] | None = None) -> None:
-        """A release is whole with the files of these ``formats``; None: with all."""
+    def __init__(self, folder: Path, formats: Collection[str] = ()) -> None:
+        """A release is whole with the files of these ``formats``; empty: with all."""
         self.folder, self._formats = folder, formats
 
     @property
@@ -103,13 +104,19 @@ class ModelSlot:
 
     def _assemble(self, wanted: Install, fetched: Path, target: Path) -> None:
         here = {file: self.folder / path for file, path in wanted.here.items()}
-        for name, file in wanted.offer.manifest.files.items():
+        files = wanted.offer.manifest.files
+        own = {span_name(file.sha256): target / name for name, file in files.items()}
+        later = {file for file, (base, _) in wanted.packed.items() if base in own}
+        for name, file in sorted(files.items(), key=lambda each: each[1].sha256 in later):
             path = target / name
-            if file.sha256 in here:
+            if file.sha256 in here and file.sha256 not in wanted.packed:
                 os.link(here[file.sha256], path)
             elif file.sha256 in wanted.packed:
                 base, source = wanted.packed[file.sha256]
-                unpack_file(fetched / source, here[base] if base else None, path, file.bytes)
+                known = None if base is None else here.get(base) or own[base]
+                if known is not None and not known.exists():
+                    raise PayloadError(f"the base of {name} is missing")
+                unpack_file(fetched / source, known, path, file.bytes)
             if sha256_of(path) != file.sha256:
                 raise PayloadError(f"{name} is not what the manifest says")
             path.chmod(READABLE)

@@ -40,6 +40,7 @@ from hetertrain.ota.released import FOLDER, REPORTS
 from hetertrain.storage.writer import nothing
 from hetertrain.wire import topics
 from hetertrain_vehicle.ota.model_slot import ModelSlot
+from hetertrain_vehicle.ota.package_files import PackageFiles
 from hetertrain_vehicle.ota.release_state import read_progress, write_progress
 from hetertrain_vehicle.ota.report_file import ReportFile
 from hetertrain_vehicle.ota.trust import check_trust
@@ -85,6 +86,7 @@ class Releases:
         self._settings = settings
         self._folder = settings.directory / FOLDER
         self._downloads = downloads
+        self._package_files = PackageFiles(settings.directory)
         self._run = run
         self._log = log
         self._order: Assignment | None = None
@@ -118,8 +120,9 @@ class Releases:
         self._refusal = refusal
         if self._order is not None and now >= self._read_at:
             self._read(self._order, now)
-        states = []
+        states, package_files = [], self._package_files.find() if self._offers else {}
         for model in self._models.values():
+            model.machine.package_files = package_files
             if model.machine.is_verified:
                 self._measure(model, seconds)
             self._go_on(model, now)
@@ -207,7 +210,7 @@ class Releases:
         jobs, formats = self._settings.accept_models, self._settings.model_formats
         if not any(fnmatch(manifest.job, pattern) for pattern in jobs):
             return DECLINED + (f"only models of {', '.join(jobs)}" if jobs else "no models")
-        if formats is not None and not files_of(formats, manifest.files):
+        if formats and not files_of(formats, manifest.files):
             return f"{DECLINED}only the formats {', '.join(formats)}, which the release lacks"
         return ""
 

@@ -238,6 +238,7 @@ def show_facts(release: Release) -> None:
         {
             "Model": lambda: link(f"{job}, version {version:,}", address),
             "For": labels,
+            "Download": "; ".join(map(figure_text.download, origin.get("downloads", ()))),
             "Rule": release["watch"] or "none: vehicles keep it",
             "Created": lambda: moment(release["created_at"], ago=False),
             "By": release["created_by"],

@@ -68,6 +68,14 @@ class StageEnded(Body):
     worse: int
 
 
+class DownloadShown(Body):
+    """What a vehicle downloads of a release."""
+
+    having: str = Field(description="what it has: nothing, the job's package, or a release's name")
+    bytes: int = Field(description="of all files")
+    formats: dict[str, int] = Field(description="bytes, if it takes only this format")
+
+
 class Origin(Body):
     """What a released version was made of."""
 
@@ -87,6 +95,7 @@ class Origin(Body):
     )
     caveat: str = Field("", description="why it has no metrics, or approximate ones")
     doubts: list[str] = Field([], description="why the version may not be the one to release")
+    downloads: list[DownloadShown] = Field([], description="empty: it is not exported yet")
     without_metrics: bool = Field(False, description="whoever created it has waived them")
     privacy: PrivacyShown | None = Field(None, description="null: the job is not private")
 

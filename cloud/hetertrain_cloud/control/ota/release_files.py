@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import hashlib
 import shutil
 import tempfile
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 
 from sqlalchemy import select
 
-from hetertrain.errors import HetertrainError, StoreError, TaskError
+from hetertrain.errors import HetertrainError, TaskError
 from hetertrain.export import WEIGHTS
-from hetertrain.ota.difference import pack_file
 from hetertrain.ota.release import Basis, Manifest, NoisyBasis, ReleaseFile
 from hetertrain.ota.task_process import export_task
-from hetertrain.storage.files import sha256_of
+from hetertrain.ota.ways import Way
 from hetertrain_cloud.control.models import model_file
+from hetertrain_cloud.control.ota.packing import Packing
 from hetertrain_cloud.control.ota.releases import end_export
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.plane import ControlPlane
@@ -25,9 +23,10 @@ from hetertrain_cloud.control.tables import Job, Json, Release, number_after
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.file_store import FileStore, FolderStore
 
-WORTHWHILE = 0.9
-"""A difference is offered where it is no more than this share of the whole file."""
-Packed = list[tuple[str, str | None, str]]
+EARLIER = {"complete": 5, "taken_back": 1}
+"""By state, the releases to which a new one has differences: vehicles may have missed some."""
+CODE = "code"
+Packed = list[Way]
 
 
 def export_next(plane: ControlPlane) -> bool:
@@ -38,27 +37,31 @@ def export_next(plane: ControlPlane) -> bool:
         if release is None:
             return False
         job = transaction.get(Job, release.job)
-        whole = (Release.job == release.job) & (Release.state == "complete")
-        before = transaction.scalars(
-            select(Release).where(whole).order_by(Release.number.desc())
-        ).first()
+        signed = select(Release).where(Release.job == release.job, Release.frame.is_not(None))
+        signed = signed.order_by(Release.number.desc())
+        before = [
+            each
+            for state, num in EARLIER.items()
+            for each in transaction.scalars(signed.where(Release.state == state).limit(num))
+        ]
         earlier = select(Release.manifest).where(Release.job == release.job, Release.manifest != "")
         last = transaction.scalar(earlier.order_by(Release.number.desc()).limit(1))
-    manifest, packed, failure = "", Packed(), ""
+    manifest, packed, downloads, failure = "", Packed(), list[Json](), ""
     try:
         if job is None:
             raise TaskError(f"the job {release.job} was deleted")
-        known = {} if before is None else Manifest.model_validate_json(before.manifest).files
+        known = [Manifest.model_validate_json(each.manifest).files for each in before]
         with tempfile.TemporaryDirectory(prefix="hetertrain-release-") as folder:
             exported = _export(plane, job, release, Path(folder))
-            files, packed = keep_files(exported, plane.files, known)
+            packing = Packing(exported, plane.files, known, Path(folder) / CODE)
+        packed, downloads = packing.ways, packing.downloads(before[0].name if before else "")
         serial = Manifest.model_validate_json(last).serial if last else 0
         manifest = Manifest(
             job=release.job,
             number=release.number,
             serial=number_after(serial, release.created_at),
             version=release.version,
-            files=files,
+            files=packing.files,
             watch=release.watch,
             reports=release.reports_min,
             metrics=release.origin["metrics"],
@@ -77,7 +80,7 @@ def export_next(plane: ControlPlane) -> bool:
         if job is not None and isinstance(error, TaskError):
             failure += _remedy(plane, job, release.version)
     with plane.change("exporter") as change:
-        end_export(change, release.name, manifest, packed, failure)
+        end_export(change, release.name, manifest, packed, failure, downloads)
     return True
 
 
@@ -112,12 +115,12 @@ def _export(plane: ControlPlane, job: Job, release: Release, folder: Path) -> Pa
     task = job.task_of(code_at(plane.history(job.name), release.version).code.number)
     package = release.origin["package"]
     if task is None:
-        (folder / "exported").mkdir()  # ``keep_files`` works beside it.
+        (folder / "exported").mkdir()  # ``Packing`` works beside it.
         shutil.copyfile(weights, folder / "exported" / WEIGHTS)
         return folder / "exported"
     code = None
     if package is not None:
-        code = folder / "code"
+        code = folder / CODE
         if (file := plane.files.fetch(package)) is None:
             raise TaskError(f"the code that trained version {release.version} is no longer kept")
         StoredPackage(file, plane.allow_older_landlock).unpack(code)
@@ -143,43 +146,5 @@ def keep_files(
         StoreError: the disk is full or broken.
         TaskError: the task has exported nothing, or more than plain files.
     """
-    files, packed = dict[str, ReleaseFile](), Packed()
-    work = exported.parent / "packed"
-    store = FolderStore(store) if isinstance(store, Path) else store
-    for path in sorted(exported.iterdir()):
-        if not path.is_file() or path.is_symlink():
-            raise TaskError(f"the task exports {path.name}, which is no plain file")
-        plain = store_file(path, store)
-        files[path.name] = ReleaseFile(sha256=plain, bytes=path.stat().st_size)
-        whole_bytes = pack_file(path, None, work)
-        packed.append((plain, None, store_file(work, store)))
-        before = known.get(path.name)
-        base = None if before is None or before.sha256 == plain else _intact(store, before.sha256)
-        if base is None:
-            continue
-        if pack_file(path, base, work) <= WORTHWHILE * whole_bytes:
-            packed.append((plain, base.name, store_file(work, store)))
-    if not files:
-        raise TaskError("the task exports nothing")
-    return files, packed
-
-
-def _intact(store: FileStore, name: str) -> Path | None:
-    with suppress(StoreError):  # Then vehicles fetch the new file whole.
-        if (path := store.fetch(name)) is not None and sha256_of(path) == name:
-            return path
-    return None
-
-
-def store_file(path: Path, store: FileStore) -> str:
-    """Copy a file to where it has its SHA-256 as name; return that.
-
-    Raises:
-        StoreError: the disk is full or broken.
-    """
-    with path.open("rb") as file:
-        name = hashlib.file_digest(file, "sha256").hexdigest()
-    with store.draft(name) as draft:
-        shutil.copyfile(path, draft)
-        store.put(name, draft)
-    return name
+    packing = Packing(exported, FolderStore(store) if isinstance(store, Path) else store, [known])
+    return packing.files, packing.ways

@@ -125,7 +125,12 @@ def _labels(transaction: Transaction, wanted: NewRelease) -> dict[str, str]:
 
 
 def end_export(
-    change: Change, name: str, manifest: str, packed: Sequence[Sequence[str | None]], failure: str
+    change: Change,
+    name: str,
+    manifest: str,
+    packed: Sequence[Sequence[str | None]],
+    failure: str,
+    downloads: Sequence[Json] = (),
 ) -> None:
     """Note what was exported, to be signed; or why it was not."""
     release = change.find(Release, name)
@@ -133,6 +138,7 @@ def end_export(
         return  # It was taken back meanwhile.
     with change.to(release, "release_failed" if failure else "release_exported"):
         release.manifest, release.packed = manifest, [list(each) for each in packed]
+        release.origin = release.origin | {"downloads": list(downloads)}
         _be(change, release, "failed" if failure else "unsigned", failure)
 
 

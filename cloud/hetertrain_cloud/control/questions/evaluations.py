@@ -22,7 +22,7 @@ from hetertrain.storage.files import sha256_of
 from hetertrain_cloud.control.fields import Word
 from hetertrain_cloud.control.job_specification import Bounds
 from hetertrain_cloud.control.models import model_file
-from hetertrain_cloud.control.ota.release_files import store_file
+from hetertrain_cloud.control.ota.packing import store_file
 from hetertrain_cloud.control.parameters import headline_of
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.private_jobs import privacy_of

@@ -1,0 +1,33 @@
+"""Simplifies a traced graph without making new weights of the model's large ones.
+
+The optimiser would fold BatchNorm into convolutions, and store linear layers transposed. The graph
+could then not refer to ``model.safetensors``, and a vehicle would download each weight twice.
+onnxruntime makes the same changes when it loads the file.
+"""
+
+from __future__ import annotations
+
+import onnx_ir as ir
+import torch
+
+FOLDED_BYTES_MAX = 1 << 16
+"""A model of no more weights than this is simplified in full."""
+
+
+def simplified(program: torch.onnx.ONNXProgram) -> ir.Model:
+    """Return the optimised graph of a program that was exported with ``optimize=False``."""
+    graph = program.model.graph
+    floats = [
+        (value, tensor.nbytes)
+        for value in graph.initializers.values()
+        if (tensor := value.const_value) is not None and tensor.dtype.is_floating_point()
+    ]
+    is_large = sum(num_bytes for _, num_bytes in floats) > FOLDED_BYTES_MAX
+    kept = [value for value, _ in floats if is_large and value.shape and value.uses()]
+    num_inputs = len(graph.inputs)
+    graph.inputs.extend(kept)  # The optimiser takes no input for a constant.
+    program.optimize()
+    inputs = program.model.graph.inputs
+    while len(inputs) > num_inputs:
+        inputs.pop()
+    return program.model
