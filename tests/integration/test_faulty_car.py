@@ -96,7 +96,8 @@ def test_a_car_that_logs_grams_keeps_no_trained_model_from_release_and_can_be_ex
         said = terminal.run("hetertrain job exclude fuel car-4")
         assert "hetertrain version rollback fuel" in said
         before = history.newest()
-        terminal.run("hetertrain job change fuel --set stop_when='mae <= 0'")
+        (tmp_path / "on.toml").write_text('stop_when = "mae <= 0"')
+        terminal.run("hetertrain job change fuel on.toml")
         terminal.run("hetertrain job start fuel")
 
         def evaluated():
