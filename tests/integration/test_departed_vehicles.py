@@ -2,7 +2,7 @@
 
 from datetime import timedelta
 
-from hetertrain_cloud.control.alerts import job_alerts
+from hetertrain_cloud.control.alerts import alerts, job_alerts
 from hetertrain_cloud.control.tables import Job
 from tests.control import enrol, say
 
@@ -43,3 +43,12 @@ def test_a_job_whose_cars_are_parked_as_usual_raises_no_warning(bench):
     assert severities(40, 30, 20) == ["info"]
     assert severities(140, 130, 120) == ["warning"]
     assert severities(20.02, 20.01, 20) == ["warning"]  # Its nodes were always on.
+
+
+def test_a_gateway_that_is_silent_for_a_day_is_a_warning_and_a_car_is_not(bench):
+    client = bench.client()
+    enrol(bench, client, ["car"])
+    enrol(bench, client, ["stop"], role="edge")
+    bench.clock.move(hours=25)
+    found = [(a.code, a.severity, a.name) for a in alerts(bench.plane) if a.kind == "node"]
+    assert found == [("gateways_unseen", "warning", "stop")]

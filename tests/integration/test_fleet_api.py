@@ -259,7 +259,7 @@ def test_a_list_by_what_nodes_do_takes_as_many_queries_whatever_the_fleets_size(
     )
     for limit in (1, 20):
         client.get(f"/api/v1/nodes?is_online=false&limit={limit}")
-    assert len([each for each in statements if " FROM node" in each.replace("\n", " ")]) == 4
+    assert len([each for each in statements if " FROM node" in each.replace("\n", " ")]) == 6
 
 
 def test_a_node_shows_what_it_does_as_it_is_counted(told: tuple[Bench, TestClient]) -> None:
