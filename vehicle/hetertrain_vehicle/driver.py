@@ -128,6 +128,11 @@ class VehicleDriver(Driver):
         return may_not or not self._has_job or not self._has_code
 
     @property
+    def is_idle(self) -> bool:
+        """Whether the job is paused, stopped or completed."""
+        return self._is_ordered_to_rest
+
+    @property
     def num_updates(self) -> int:
         """How many updates it has made since its start."""
         return self.worker.num_updates
@@ -286,6 +291,10 @@ class VehicleDriver(Driver):
         self._log.error("train_failed", reason=reason)
         self.beat(None, now)
 
+    def trainer_released(self) -> None:
+        """An idle trainer is ending; the next order waits for another one."""
+        self.await_trainer()
+
     def trainer_replaced(self, now: float) -> None:
         """There is a trainer again: it goes on from what the last one reported."""
         self._without, self._held, self._described = None, None, None
@@ -338,7 +347,7 @@ class VehicleDriver(Driver):
             return None
         if self.rests:
             return Need.NOTHING
-        has_failed = self._without is not None and self._train_failures > 0
+        has_failed = self._without is not None and self._without[0] == "train_failed"
         return Need.REPAIR if has_failed else self.participation.plateau.need
 
     def _activity(self) -> tuple[str, str]:

@@ -81,6 +81,11 @@ class Driver(ABC):
 
     @property
     @abstractmethod
+    def is_idle(self) -> bool:
+        """Whether no order for a trainer can come before the job starts again. It ``rests``."""
+
+    @property
+    @abstractmethod
     def awaits_aggregator(self) -> bool:
         """Whether the vehicle could work, and nobody in its cell has answered."""
 
@@ -137,6 +142,10 @@ class Driver(ABC):
     @abstractmethod
     def trainer_failed(self, reason: str, now: float) -> None:
         """There is no trainer for a while."""
+
+    @abstractmethod
+    def trainer_released(self) -> None:
+        """An idle trainer is ending: it may still report, and takes no more orders."""
 
     @abstractmethod
     def trained(self, report: Trained, now: float) -> None:

@@ -98,7 +98,7 @@ class PrivateDriver(Driver):
         self._number = 0
         """Of the report that is being sent."""
         self._has_code, self._is_ordered_to_rest, self._is_forbidden = True, False, False
-        self._is_paused = False
+        self._is_paused = self._is_completed = False
         self._failure = ""
         """Why the task's model is not known yet. Other failures may depend on the data."""
         self._held: tuple[float, Plan, _Answer] | None = None
@@ -140,6 +140,14 @@ class PrivateDriver(Driver):
     def rests(self) -> bool:
         """Whether no trainer is to be started now."""
         return not self._may_train or not self.machine.needs_trainer
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the vehicle has no more turns, or its job rests. A fixed turn would not wait for
+        the next trainer, and cost a report of zeros, so then the job must have completed.
+        """
+        job_rests = self._is_completed if self._turns.is_fixed else self._is_ordered_to_rest
+        return job_rests or self.machine.is_over or bool(self.refusal)
 
     @property
     def wakes_at(self) -> float:
@@ -234,6 +242,10 @@ class PrivateDriver(Driver):
             self._failure = DAMAGED_PACKAGE if is_damaged else UNTOLD
         self._after_trainer(now)
 
+    def trainer_released(self) -> None:
+        """An idle trainer is ending. Nothing that the vehicle sends changes."""
+        self._turns.trainer_released()
+
     def trained(self, report: Trained, now: float) -> None:
         """Take the trainer's delta, and none of its figures."""
         self._turns.trained(is_interrupted=report.failure == INTERRUPTED)
@@ -259,6 +271,7 @@ class PrivateDriver(Driver):
                 self._log.info("job_ordered", state=event.state)
                 self.job_rules = (event.train_when, event.send_when)
                 self._is_ordered_to_rest = not event.trains
+                self._is_completed = event.state == "completed"
             case Assignment():
                 self.on_order(event)
             case Verdict():

@@ -112,6 +112,10 @@ class Turns:
         if self._turn is not None and self._turn.is_ordered and self._turn.delta is None:
             self._turn.delta = np.zeros(self._memory.size, np.float32)
 
+    def trainer_released(self) -> None:
+        """There is none, since none was needed."""
+        self._has_trainer = False
+
     def trained(self, *, is_interrupted: bool) -> None:
         """The trainer is free again; its delta may be that of an earlier turn."""
         self._is_training = False

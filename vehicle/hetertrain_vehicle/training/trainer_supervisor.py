@@ -1,5 +1,5 @@
 """Looks after a vehicle's trainers, one after the other: starts them, gives them the driver's
-orders, takes what they report, and replaces one that fails or hangs.
+orders, takes what they report, replaces one that fails or hangs, and ends one that is idle.
 """
 
 from __future__ import annotations
@@ -25,10 +25,13 @@ from hetertrain.transport.pipe import (
     TrainFailed,
 )
 from hetertrain_vehicle.interface import Driver
+from hetertrain_vehicle.training.trainer_process import GivenTrainer
 from hetertrain_vehicle.training.watchdog import Watchdog
 
 TELL_SECONDS = 10.0
 """How long an agent whose task does not exist waits for its link, to say so before it ends."""
+IDLE_SECONDS = 120.0
+"""A trainer outlasts a shorter pause of its job, with its optimiser's state."""
 
 
 class TrainerSource(Protocol):
@@ -94,6 +97,9 @@ class TrainerSupervisor:
         self._ends_by = math.inf
         """By when to end because there is no such task."""
         self._seconds_reported = 0.0
+        self._idle_seconds = math.inf if isinstance(trainers, GivenTrainer) else IDLE_SECONDS
+        self._release_at = math.inf
+        self._has_order = False
 
     @property
     def wakes_at(self) -> float:
@@ -113,7 +119,7 @@ class TrainerSupervisor:
         return now >= self._watchdog.start_at and not self.driver.rests
 
     def tick(self, now: float) -> None:
-        """Start a trainer that is due; give up one that is late.
+        """Start a trainer that is due; give up one that is late, and end one that is idle.
 
         Raises:
             TrainError: there is no such task, or the only trainer has failed.
@@ -123,9 +129,18 @@ class TrainerSupervisor:
         elif now >= self._watchdog.late_at:
             self._trainers.kill()
             self._lose(self._watchdog.lateness(), now)
+        self._release_if_idle(now)
         is_told = self._ends_by < math.inf and self.driver.uplink.is_connected
         if is_told or now >= self._ends_by:
             raise TrainError(f"there is no such task: {self.driver.uplink.state.failure}")
+
+    def _release_if_idle(self, now: float) -> None:
+        """Free an idle trainer's memory. It saves its personal tensors when its pipe ends."""
+        is_idle = self.driver.is_idle
+        self._release_at = min(self._release_at, now + self._idle_seconds) if is_idle else math.inf
+        if now >= self._release_at and self.ask_to_end():
+            self._watchdog.released(now)
+            self.driver.trainer_released()
 
     def take(self, said: Said, now: float) -> None:
         """Take what a trainer says; where it fails, another one starts after a while."""
@@ -133,6 +148,7 @@ class TrainerSupervisor:
             return
         match said.what:
             case Trained() as report:
+                self._has_order = False
                 self._watchdog.answered(report.steps, report.seconds)
                 self._seconds_reported += report.cpu_seconds
                 self.driver.trained(report, now)
@@ -146,6 +162,12 @@ class TrainerSupervisor:
                 self.driver.data_changed(examples, stamp, now)
             case TrainFailed() as failed:
                 self._take_failure(failed, now)
+            case None if self._watchdog.is_ending and not self._has_order:
+                self.close()
+                self._pipe = None
+                self._trainers.stop()
+                self._watchdog.ended(now)
+                self._log.info("trainer_ended", reason="it is idle")
             case None:
                 self._lose(self._trainers.ending(), now)
 
@@ -202,11 +224,12 @@ class TrainerSupervisor:
         """Begin to train ``vector``; never blocks."""
         assert self._pipe is not None, "the driver waits for a trainer"
         self._watchdog.ordered(command.steps, time.monotonic())
+        self._has_order = True
         self._pipe.order(command, vector)
 
     def interrupt(self) -> None:
         """Stop at the next step boundary."""
-        if self._pipe is not None:
+        if self._pipe is not None and not self._watchdog.is_ending:
             self._pipe.interrupt()
 
     def rest(self) -> None:
@@ -222,7 +245,7 @@ class TrainerSupervisor:
         self._trainers.resume()
 
     def _start(self, now: float) -> None:
-        self._life += 1
+        self._life, self._has_order = self._life + 1, False
         self._pipe = AgentEnd(self._trainers.start())
         self._watchdog.started(now)
         arguments = (self._pipe, self._life)

@@ -6,6 +6,8 @@
         ^                    |                                    |
         +------- failed -----+--- too late, or it ended by itself +
 
+    idle or at work --released--> ending --ended--> start_at
+
 A trainer that is paused takes no time: its deadline moves on when it is resumed. Time comes with
 each call.
 """
@@ -37,6 +39,8 @@ class Watchdog:
         self._left: float | None = None
         """What it has left while it is paused."""
         self._is_ready = False
+        self.is_ending = False
+        """Whether the trainer was asked to end, and has not yet."""
         self._started_at = self._ready_at = 0.0
         self._delay = RetryDelay()
         self._step_seconds = 0.0
@@ -63,7 +67,7 @@ class Watchdog:
 
     def answered(self, steps: int, seconds: float) -> None:
         """It has carried out its order; it may have been paused after that."""
-        self.late_at = math.inf
+        self.late_at = self.late_at if self.is_ending else math.inf
         self._left = None if self._left is None else math.inf
         if steps:
             self._step_seconds = seconds / steps
@@ -78,14 +82,24 @@ class Watchdog:
         if self._left is not None:
             self.late_at, self._left = now + self._left, None
 
+    def released(self, now: float) -> None:
+        """It is to end its step, save its state and exit."""
+        self._is_ready, self._left, self.is_ending = False, None, True
+        self.ordered(1, now)
+
+    def ended(self, now: float) -> None:
+        """It has done so: the next may start at once."""
+        self.start_at, self.late_at, self.is_ending = now, math.inf, False
+
     def failed(self, now: float) -> None:
         """It is no more: the next comes after a second, then two, at most a minute."""
         self.start_at = now + self._delay.failed(now - self._ready_at if self._is_ready else 0.0)
         self._is_ready, self._left, self.late_at = False, None, math.inf
+        self.is_ending = False
 
     def lateness(self) -> str:
         """Say what the trainer has not done in time: a class and a message."""
-        if not self._is_ready:
+        if not (self._is_ready or self.is_ending):
             return (
                 f"load_timeout: the task was not loaded within {self._load_seconds:g} s; where it "
                 "needs longer, raise trainer_load_seconds"
