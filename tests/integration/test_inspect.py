@@ -231,6 +231,15 @@ def test_a_dry_run_shows_what_would_leave_and_leaves_no_trace(run: Run, tmp_path
     assert sorted(tmp_path.rglob("*")) == before
 
 
+def test_a_dry_run_shows_an_evaluation_with_its_agreement(run: Run, tmp_path: Path) -> None:
+    task = ("--task", "tests.unit.test_agreement:Line", "--state-directory", str(tmp_path))
+
+    shown = run("vehicle", "inspect", "--node", "car-1", "--job", "job", *task, "--json")
+
+    assert list(shown["evaluation"]["metrics"]) == ["mse"]
+    assert shown["evaluation"]["agreement"] == pytest.approx(1, abs=0.1)
+
+
 @pytest.mark.parametrize(("shares", "shown_as"), [(True, [48.137, 11.576]), (False, [None, None])])
 def test_a_position_is_shown_as_it_would_leave_and_only_where_it_would(
     shares: bool, shown_as: list[float | None], run: Run, tmp_path: Path
