@@ -184,6 +184,62 @@ def test_a_task_whose_model_takes_no_node_is_trained_and_released(
     assert "tier_changed" not in processes.log("car")
 
 
+FAILS_WHEN_TRAINED = """
+    def export(self, model, folder):
+        if abs(model.weight.item() - 2) < 0.5:
+            raise ValueError("a slip")
+        super().export(model, folder)
+"""
+DEEPER = "torch.nn.Sequential(torch.nn.Linear(1, 2), torch.nn.Linear(2, 1))"
+
+
+@needs_sandbox
+def test_a_task_whose_export_fails_is_corrected_and_released_and_all_agents_follow(
+    release_of: Callable[[str], Release], fleet: Production, processes: Processes
+) -> None:
+    cars = {"old": release_of("9600e20"), "behind": TODAY}
+    fleet.run("publisher", "create", "anna")
+    options, file = fleet.directory / "job.toml", fleet.directory / "slope.py"
+    options.write_text('stop_when = "score >= 0.99"')
+    file.write_text(TASK + FAILS_WHEN_TRAINED)
+    fleet.run("job", "create", "slope", str(options), "--task", str(file), "--start")
+    processes.enrolled(fleet, release_of("2f97f46"), "edge", "edge-1")
+    processes.enrolled(fleet, cars["old"], "vehicle", "old")
+    cell = ("--cell", "edge-1", "--cell-patience-seconds", str(WAIT_SECONDS))
+    processes.enrolled(fleet, TODAY, "vehicle", "behind", *cell)
+    wait_until(lambda: fleet.json("job", "status", "slope")["state"] == "completed", "its end")
+    fleet.run("release", "create", "slope", code=3)
+    assert "job change slope --task" in fleet.json("release", "show", "slope-1")["reason"]
+
+    def change(text: str, *more: str) -> None:
+        (file := fleet.directory / "corrected.py").write_text(text)
+        fleet.run("job", "change", "slope", "--task", str(file), *more)
+
+    change(TASK)
+    fleet.run("release", "create", "slope")
+
+    wait_for_release(fleet.directory, cars, 2)
+    failed, released = (fleet.json("release", "show", f"slope-{number}") for number in (1, 2))
+    version = fleet.json("version", "show", "slope", str(released["version"]))
+    assert (version["task"], version["rolled_back_to"]) == ("corrected:Slope", failed["version"])
+    assert fleet.json("job", "status", "slope")["state"] == "completed"
+
+    options.write_text('stop_when = "score >= 2"')
+    fleet.run("job", "change", "slope", str(options))
+    fleet.run("job", "start", "slope")
+
+    def trainers() -> set[str]:
+        package = fleet.json("job", "status", "slope")["specification"]["package"]
+        rows = [row for row in fleet.history("slope").after(0) if row["package"] == package]
+        return {item[0] for row in rows for item in row["contributions"]}
+
+    wait_until(lambda: cars.keys() <= trainers(), "updates of all with the corrected code")
+    change(TASK.replace("torch.nn.Linear(1, 1)", DEEPER), "--new-model")
+    wait_until(lambda: cars.keys() <= trainers(), "updates of all to the new model")
+    assert fleet.json("job", "status", "slope")["restarts"] == 0
+    assert all("Traceback" not in processes.log(node) for node in processes.started)
+
+
 def start_job(
     processes: Processes, broker: Mosquitto, cloud: Release, example: Path, *more: str
 ) -> JobHistory:
