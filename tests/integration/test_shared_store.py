@@ -6,8 +6,9 @@ import hashlib
 import shutil
 from dataclasses import asdict, replace
 
+import numpy as np
 import pytest
-from safetensors.numpy import load
+from safetensors.numpy import load, save
 from sqlalchemy import func, select, update
 from sqlalchemy.exc import OperationalError
 
@@ -341,3 +342,23 @@ def test_a_database_is_refused_with_a_store_that_it_does_not_have_its_files_in(b
     check_store(bench.plane.database, is_shared=True)
     with pytest.raises(SettingsError, match="set store_url"):
         check_store(bench.plane.database, is_shared=False)
+
+
+def test_a_stopped_jobs_supervisor_gets_the_initial_model_of_its_new_code(cluster):
+    job = cluster.aggregate("a")
+    job.train(1)
+    job.driver.close(0.0)
+    cluster.post("jobs/fleet/stop")
+    content = save({"weight": np.ones(3, np.float32)})
+    name = hashlib.sha256(content).hexdigest()
+    assert cluster.client.put(f"/api/v1/files/{name}", content=content).is_success
+    path = "/api/v1/jobs/fleet"
+    changed = cluster.client.put(
+        path,
+        json={"initial_model": name, "generation": 1},
+        headers={"If-Match": cluster.client.get(path).headers["ETag"]},
+    )
+    assert changed.json()["waiting_for"]["code"] == "code_changing"
+
+    assert cluster.supervise() == {"fleet": None}
+    assert (cluster.folder("a") / handover.INITIAL_FILE).read_bytes() == content
