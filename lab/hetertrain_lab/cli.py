@@ -159,6 +159,7 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--output", type=Path, default=Path("runs/try"), metavar="DIR", help="where results go"
     )
+    parser.add_argument("--skip-export", action="store_true", help="do not check the export")
     _add_json(parser)
 
 
@@ -182,6 +183,7 @@ def run_try(arguments: argparse.Namespace) -> int:
         directory=arguments.output,
         is_quiet=arguments.json,
         privacy=given.get("privacy", {}) | {k: given[k] for k in ("epsilon",) if k in given},
+        exports=not given.get("skip_export"),
     )
     results = run_trial(settings)
     if arguments.json:

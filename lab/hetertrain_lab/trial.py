@@ -42,9 +42,10 @@ from hetertrain_lab.reports.report import (
 from hetertrain_lab.sim.dealing import Dealt, deal_rows, deal_table
 from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to
 from hetertrain_lab.sim.processes import VehicleProcess
+from hetertrain_lab.sim.refusals import ExplainedFleet
 from hetertrain_lab.sim.scenario import Learning, Scenario, Vehicles, plan_vehicles
 from hetertrain_lab.sim.schedule import MONTH_DAYS
-from hetertrain_lab.sim.simulator import Result, SimulatedFleet, memory_directory
+from hetertrain_lab.sim.simulator import Result, memory_directory
 from hetertrain_lab.sim.traffic import (
     SAMPLE_DAYS,
     Traffic,
@@ -52,6 +53,7 @@ from hetertrain_lab.sim.traffic import (
     over_days,
     sampled_traffic,
 )
+from hetertrain_lab.trial_rehearsal import rehearsal_warnings
 
 __all__ = ["TrialSettings", "deal_rows", "run_trial"]
 
@@ -101,6 +103,8 @@ class TrialSettings:
     is_quiet: bool = False
     privacy: Mapping[str, Any] = field(default_factory=dict)
     """Keys of a job's ``[privacy]``; empty: a plain job. ``steps`` are then those of a report."""
+    exports: bool = True
+    """Whether the rehearsal exports the model."""
 
 
 def run_trial(settings: TrialSettings) -> dict[str, object]:
@@ -137,21 +141,25 @@ def run_trial(settings: TrialSettings) -> dict[str, object]:
         names={} if dealt is None else _names(dealt, settings.by),
     )
     nodes = learning.nodes(num_vehicles, settings.seed)
-    left_out, steps = _probe(settings, nodes, learning.names)
+    left_out, steps, sound = _probe(settings, nodes, learning.names)
     learning = learning.model_copy(update={"left_out": tuple(left_out)})
     nodes = tuple(node for node in nodes if node.id not in left_out)
-    warnings = _fleet_warnings(dealt, left_out, learning.names)
+    warnings = [
+        *rehearsal_warnings(settings.task, settings.parameters, sound, exports=settings.exports),
+        *_fleet_warnings(dealt, left_out, learning.names),
+    ]
     if privacy is not None:
         task = FleetTask(settings.task, settings.parameters, settings.seed, learning.names)
         title = f"{settings.task}: {settings.num_vehicles:,} vehicles"
         cost = PrivateTrial(task, nodes, steps, settings.seed).compare(privacy, title)
-        cost = replace(cost, warnings=(*warnings, *cost.warnings))
+        cost = replace(cost, warnings=tuple(dict.fromkeys((*warnings, *cost.warnings))))
         page = write_privacy_report(cost, settings.directory)
         console.print(privacy_summary(cost))
         console.print(f"report  {page.resolve()}", markup=False)
         return cost.results() | {"report": str(page.resolve())}
-    report, traffic, steps = _run_fleet(_scenario(learning, num_vehicles, steps), settings, steps)
-    report = replace(report, warnings=(*warnings, *report.warnings))
+    scenario = _scenario(learning, num_vehicles, steps)
+    report, traffic, steps, refused = _run_fleet(scenario, settings, steps)
+    report = replace(report, warnings=tuple(dict.fromkeys((*warnings, *report.warnings))))
     report = _with_references(report, settings, nodes, steps, console)
     page = write_report(report, settings.directory)
     console.print(summary_table(report))
@@ -166,6 +174,7 @@ def run_trial(settings: TrialSettings) -> dict[str, object]:
         "rows_dealt": dealt and dealt.rows_dealt,
         "rows_dropped": dealt and dealt.rows_dropped,
         "steps": steps,
+        "refused": refused,
         "report": str(page.resolve()),
     }
 
@@ -207,8 +216,9 @@ def _fleet_warnings(
 
 def _probe(
     settings: TrialSettings, nodes: tuple[Node, ...], names: Mapping[str, str]
-) -> tuple[dict[str, str], int]:
-    """Try the task on each vehicle. Return why some cannot train, and the others' steps.
+) -> tuple[dict[str, str], int, Node]:
+    """Try the task on each vehicle. Return why some cannot train, the others' steps, and one that
+    trains and evaluates.
 
     Raises:
         TaskError, TrainError: the task fails, none can train, or ``evaluate`` raises on all.
@@ -238,11 +248,12 @@ def _probe(
         raise TaskError(f"no vehicle can train: {by_reason(left_out, names)}")
     if all(failures.values()):
         raise TaskError(f"no vehicle has a value: {by_reason(failures, names)}")
+    sound = next(node for node in nodes if failures.get(node.id) == "")
     if settings.steps is not None:
-        return left_out, settings.steps
+        return left_out, settings.steps, sound
     # The fleet makes them here, its references two at a time.
     fitting = SECONDS / (2 * len(failures) * step_seconds)
-    return left_out, round(min(max(fitting, STEPS_MIN), STEPS_MAX))
+    return left_out, round(min(max(fitting, STEPS_MIN), STEPS_MAX)), sound
 
 
 def _has_no_examples(fleet: FleetTask, node: Node) -> bool:
@@ -288,8 +299,10 @@ def _scenario(learning: Learning, num_vehicles: int, steps: int) -> Scenario:
 
 def _run_fleet(
     together: Scenario, settings: TrialSettings, steps: int
-) -> tuple[Report, Traffic, int]:
-    """Return the fleet's report, a month's traffic, and the steps of an average vehicle."""
+) -> tuple[Report, Traffic, int, dict[str, int]]:
+    """Return the fleet's report, a month's traffic, the steps of an average vehicle, and how many
+    updates were refused, by reason.
+    """
     days = SAMPLE_DAYS if settings.days is None else settings.days
     scheduled = over_days(together, settings.schedule, days)
     scenario = together if settings.days is None else scheduled
@@ -297,7 +310,7 @@ def _run_fleet(
         memory_directory() as directory,
         track("trains the fleet", scenario.seconds) as on_progress,
     ):
-        fleet = SimulatedFleet(
+        fleet = ExplainedFleet(
             scenario, settings.seed, directory, is_checked=False, on_progress=on_progress
         )
         result = fleet.run()
@@ -306,7 +319,7 @@ def _run_fleet(
     else:
         traffic = measured_traffic(scheduled, result)
         steps = max(round(result.steps / len(fleet.vehicles)), 1)
-    return _report(fleet, result, settings, steps, traffic), traffic, steps
+    return _report(fleet, result, settings, steps, traffic), traffic, steps, fleet.refused
 
 
 def _whole_state(vehicle: VehicleProcess) -> NodeState:
@@ -323,7 +336,7 @@ def _whole_state(vehicle: VehicleProcess) -> NodeState:
 
 
 def _report(
-    fleet: SimulatedFleet, result: Result, settings: TrialSettings, steps: int, traffic: Traffic
+    fleet: ExplainedFleet, result: Result, settings: TrialSettings, steps: int, traffic: Traffic
 ) -> Report:
     """Return the fleet's report, or raise a ``TaskError`` if no version has a value."""
     best, names = result.best, fleet.scenario.learning.names
@@ -331,7 +344,8 @@ def _report(
     at_end = evaluation_warnings(None, result.last.summary, names)
     if best is None:
         raise TaskError(f"no vehicle has a value: {by_reason(result.last.summary.problems, names)}")
-    warnings = evaluation_warnings(result.headline, best.summary, names)
+    warnings = fleet.refusal_warnings(result)
+    warnings += evaluation_warnings(result.headline, best.summary, names)
     warnings += [f"in the last version, {text}" for text in at_end if text not in warnings]
     if not best.version:
         flag = "--steps" if settings.days is None else "--days"
@@ -352,6 +366,7 @@ def _report(
             "vehicles": len(run.vehicles),
             "steps of each vehicle": steps,
             "best version": best.version,
+            "refused updates": sum(fleet.refused.values()),
             "megabytes of a vehicle in a month": "–"
             if traffic.megabytes is None
             else traffic.megabytes,

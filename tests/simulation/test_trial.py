@@ -87,6 +87,16 @@ class Personal(Level):
         return {"first": 1.0} | super().evaluate(model, node)
 
 
+class Diverging(Level):
+    """One car's steps throw its bias far away."""
+
+    def local_step(self, model, optimizer, batches, step):
+        loss = super().local_step(model, optimizer, batches, step)
+        if self.has("jumps"):
+            model.bias.data += 1e7
+        return loss
+
+
 @pytest.fixture
 def table(tmp_path: Path) -> Path:
     rows = "".join(f"{car},{y}\n" * count for car, (y, count) in CARS.items())
@@ -100,6 +110,7 @@ def run(table: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(References, "measure", lambda it, *_: it.pooled() | it.alone(it.nodes))
     monkeypatch.setattr(trial, "listen_for_interrupts", threading.Event)
     monkeypatch.setattr(trial, "write_report", lambda _, directory: directory)
+    monkeypatch.setattr(trial, "rehearsal_warnings", lambda *_, **__: [])
 
     def run(task="Level", vehicles=3, steps=30, days=None, schedule=(), **parameters):
         settings = trial.TrialSettings(
@@ -175,6 +186,16 @@ def test_a_trial_without_any_value_fails_with_the_reason(run, fault, reason) -> 
 def test_an_error_in_a_later_version_is_typed_and_names_the_vehicle(run, fault, kind, text) -> None:
     with pytest.raises(kind, match=f"^car anna: {text}"):
         run(steps=60, fault=fault, faulty="anna")
+
+
+def test_refused_updates_are_reported_with_their_number_tensor_and_cause(run, capsys) -> None:
+    found = run("Diverging", steps=60, fault="jumps", faulty="anna")
+    count = found["refused"]["too_large"]
+    (warning,) = (text for text in found["warnings"] if "refused" in text)
+    assert warning.startswith(f"{count} of ")
+    assert "from car anna: tensor 'bias' changed by up to" in warning
+    assert "learning rate" in warning
+    assert "updates were refused" in capsys.readouterr().out
 
 
 def test_a_trial_says_where_its_references_are_limited(run, monkeypatch) -> None:

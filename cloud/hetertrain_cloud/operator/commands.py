@@ -151,6 +151,9 @@ CODE = (
     argument("--scaling", **SCALING),
     argument("--task", help="send this code to the vehicles: FILE.py, FOLDER or MODULE:CLASS"),
     argument("--sample", type=Path, help="a folder with data as a vehicle has it, to try it"),
+    argument(
+        "--skip-export", action="store_true", help="send the task without checking its export"
+    ),
     PUBLISHER,
     argument("--initial-model", type=Path, help="begin with this model (safetensors)"),
     argument(

@@ -42,9 +42,11 @@ from hetertrain.ota.packages import (
     unpack_archive,
 )
 from hetertrain.ota.packages import sign_release as signed_release
+from hetertrain.ota.rehearsal import Rehearsal, rehearse
 from hetertrain.ota.release import Manifest, portable_watch
-from hetertrain.ota.task_process import INITIAL_MODEL, try_task
+from hetertrain.ota.task_process import INITIAL_MODEL
 from hetertrain.storage.files import write_whole
+from hetertrain.task import Node
 from hetertrain.task.private import origin_of
 from hetertrain.text import printable, suggestion
 from hetertrain_cloud.operator.login import login_file
@@ -139,7 +141,7 @@ class Prepared:
     package: bytes
     initial_model: Path
     metrics: tuple[str, ...] | None = None
-    """As in ``Tried``."""
+    """As in ``Rehearsed``."""
 
 
 @contextmanager
@@ -151,10 +153,11 @@ def prepare(
     warm_start: Path | None = None,
     *,
     is_private: bool = False,
+    exports: bool = True,
 ) -> Iterator[Prepared]:
-    """Make a package of a task, after it was built, and trained two steps on a ``sample`` of data
-    as a vehicle has it, in a sandbox like a vehicle's. ``warm_start``: the weights to begin with.
-    The initial model of a private job records how suitable the model is.
+    """Make a package of a task, after a rehearsal in a sandbox like a vehicle's. ``sample``: data
+    as a vehicle has it. ``warm_start``: the weights to begin with. ``exports``: rehearse the export
+    too. The initial model of a private job records how suitable the model is.
 
     Raises:
         CredentialError: nobody can sign it.
@@ -171,11 +174,24 @@ def prepare(
     with tempfile.TemporaryDirectory(prefix="hetertrain-package-") as folder:
         code, scratch = Path(folder) / "code", Path(folder) / "scratch"
         unpack_archive(content, code)
-        task = f"{module}:{class_name}"
-        origin = origin_of(digest_of(package), parameters) if is_private else None
-        tried = try_task(code, scratch, task, parameters, sample, warm_start, private_origin=origin)
-        sys.stderr.writelines(f"warning: {printable(text)}\n" for text in tried.warnings)
-        yield Prepared(tried.task, package, scratch / INITIAL_MODEL, tried.metrics)
+        plan = Rehearsal(
+            task=f"{module}:{class_name}",
+            code=code,
+            scratch=scratch,
+            parameters=parameters,
+            node=None if sample is None else Node(id="sample", data_directory=sample),
+            warm_start=warm_start,
+            private_origin=origin_of(digest_of(package), parameters) if is_private else None,
+            exports=exports,
+        )
+        found = rehearse(plan)
+        sys.stderr.writelines(f"warning: {printable(text)}\n" for text in found.warnings)
+        if found.failure:
+            way_out = ". To train it although it cannot be released, give --skip-export"
+            raise TaskError(found.failure + way_out * found.trains)
+        if not exports:
+            sys.stderr.write("warning: the export was not checked, so a release may fail\n")
+        yield Prepared(found.task, package, scratch / INITIAL_MODEL, found.metrics)
 
 
 def _read_options(file: Path) -> Any:
@@ -234,12 +250,21 @@ def _add_code(client: Any, a: argparse.Namespace, specification: Any) -> None:
     given |= scaling_parameters(source, given, client)
     if a.initial_model is not None and not a.initial_model.is_file():
         raise SettingsError(f"there is no initial model {a.initial_model}")
+    exports = not getattr(a, "skip_export", False)
+    if not exports and a.task is None:
+        raise SettingsError("--skip-export has no effect without --task")
     if a.initial_model is not None and a.task is None:
         specification["initial_model"] = client.upload(a.initial_model.read_bytes())
     if a.task is not None:
         is_private = specification.get("privacy") is not None
         with prepare(
-            a.task, a.publisher, a.sample, given, a.initial_model, is_private=is_private
+            a.task,
+            a.publisher,
+            a.sample,
+            given,
+            a.initial_model,
+            is_private=is_private,
+            exports=exports,
         ) as made:
             if is_private:
                 _check_private_metric(specification, made.metrics)

@@ -4,7 +4,6 @@ object, model and personal tensors, and the cloud has its own.
 
 from __future__ import annotations
 
-import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -16,7 +15,7 @@ from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import differing
 from hetertrain.core.evaluation import Headline, Result, choose_headline, is_better
 from hetertrain.core.layout import matches
-from hetertrain.errors import HetertrainError, TaskError, TrainError
+from hetertrain.errors import TaskError, TrainError
 from hetertrain.task import (
     Node,
     Task,
@@ -29,6 +28,7 @@ from hetertrain.task import (
     read_tensors,
     write_tensors,
 )
+from hetertrain.task.failures import describe
 from hetertrain.task.private import with_frozen
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_vehicle.training.trainer import Trainer
@@ -102,7 +102,7 @@ class FleetTask:
                 metrics, examples = evaluate(vehicle.task, model, vehicle.node)
                 weight = self.examples(vehicle) if examples is None else examples
         except Exception as error:  # the user's code may raise anything
-            return Result(node=name, failure=f"evaluate raised {_describe(error)}"[:500])
+            return Result(node=name, failure=f"evaluate raised {describe(error)}"[:500])
         return Result(
             node=name,
             metrics=metrics,
@@ -160,14 +160,4 @@ def attributed_to(name: str) -> Iterator[None]:
         yield
     except Exception as error:  # the user's code may raise anything
         kind = TrainError if isinstance(error, TrainError) else TaskError
-        reason = error if isinstance(error, HetertrainError) else _describe(error)
-        raise kind(f"{name}: {reason}") from error
-
-
-def _describe(error: Exception) -> str:
-    """Give an error's type, its text, and the innermost line outside libraries."""
-    libraries = ("site-packages", "/lib/python", "/hetertrain/", "/hetertrain_", "<")
-    frames = traceback.extract_tb(error.__traceback__)
-    own = [frame for frame in frames if not any(part in frame.filename for part in libraries)]
-    where = f" ({own[-1].filename}:{own[-1].lineno})" if own else ""
-    return f"{type(error).__name__}: {error}{where}"
+        raise kind(f"{name}: {describe(error)}") from error

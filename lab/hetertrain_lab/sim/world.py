@@ -53,6 +53,9 @@ class Evaluation:
 class World(ABC):
     """One run of a scenario, without its processes."""
 
+    watches_frames = False
+    """Whether ``_delivered`` is called in a run that is not checked, too."""
+
     def __init__(
         self, scenario: Scenario, seed: int, directory: Path, num_vehicles: int, *, is_checked: bool
     ) -> None:
@@ -82,7 +85,10 @@ class World(ABC):
             scale = scenario.message_bytes / (4 * self.layout.size)
         self.tiers = scenario.tiers(scale)
         self.broker = VirtualBroker(
-            self.clock, self.rng, scale, self._delivered if is_checked else None
+            self.clock,
+            self.rng,
+            scale,
+            self._delivered if is_checked or self.watches_frames else None,
         )
         self.cells = tuple(plan.name for plan in plan_gateways(scenario))
         self.visited: dict[str, set[str]] = {}
@@ -148,7 +154,7 @@ class World(ABC):
 
     @abstractmethod
     def _delivered(self, client_id: str, topic: str, frame: bytes) -> None:
-        """Note a frame that reaches a client, if the run is checked."""
+        """Note a frame that reaches a client, if the run is checked or ``watches_frames``."""
 
 
 class PlainWorld(World):

@@ -40,7 +40,8 @@ def export_model(
     import torch
     from safetensors.torch import save_file
 
-    from hetertrain.export.inputs import COMPILED
+    from hetertrain.export.check import check_inputs
+    from hetertrain.export.inputs import COMPILED, Example
 
     model = getattr(model.eval(), COMPILED.rstrip("."), model)
     # Tied weights have a copy for each name: the format has no other way.
@@ -52,6 +53,7 @@ def export_model(
     save_file(state, directory / WEIGHTS)
     del state
     if inputs is not None:
+        check_inputs(model, Example.of(model, inputs))  # That needs no ONNX library.
         os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")  # Read when onnxruntime is imported.
         from hetertrain.export.graph import GraphExport
 

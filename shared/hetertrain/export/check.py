@@ -28,6 +28,10 @@ REASON_CHARACTERS_MAX = 180
 _LOG_FATAL = 4
 
 
+class InputsError(TaskError):
+    """A model rejects what its task's ``inputs`` returns."""
+
+
 def run_model(model: nn.Module, example: Example) -> list[tuple[Any, Any]]:
     """Call a model; return its flattened outputs, each with its path in what was returned."""
     args, kwargs = example.arguments(example.copies())
@@ -49,6 +53,38 @@ def reason_of(error: BaseException) -> str:
     while error.__cause__ is not None:
         error = error.__cause__
     return str(error).strip().partition("\n")[0][:REASON_CHARACTERS_MAX] or type(error).__name__
+
+
+def check_inputs(model: nn.Module, example: Example) -> None:
+    """Check that a model takes its task's example.
+
+    Raises:
+        InputsError: it does not.
+    """
+    try:
+        run_model(model, example)
+    except Exception as error:  # the user's code may raise anything
+        raise InputsError(
+            f"the model fails on inputs() ({example}): {reason_of(error)}; return a batch of the "
+            "shapes and dtypes that the model gets in training"
+        ) from error
+
+
+def difference_between(model: nn.Module, other: nn.Module, example: Example) -> str:
+    """Describe how the outputs of ``other`` differ on an example and its variations; empty if they
+    agree, or ``model`` rejects them all.
+    """
+    tolerance = (HALF_TOLERANCE, HALF_TOLERANCE)
+    for probe in example.variations():
+        outputs = []
+        for each in (model, other):
+            torch.manual_seed(0)  # A model may draw random numbers in eval mode too.
+            found = (out for out in outputs_for(each, probe) if isinstance(out, torch.Tensor))
+            outputs.append([out.double().numpy() for out in found])
+        for ours, theirs in zip(*outputs, strict=False):
+            if difference := _difference(ours, theirs, tolerance):
+                return f"{difference} for {probe}"
+    return ""
 
 
 def check_axes(model: nn.Module, example: Example, declared: Mapping[Axis, str]) -> None:

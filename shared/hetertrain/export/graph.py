@@ -90,6 +90,9 @@ class GraphExport:
     def _refusal(self, error: Exception, example: Example) -> TaskError:
         reason = str(error) if isinstance(error, TaskError) else reason_of(error)
         advice = "write an export() of your own"
+        if "data-dependent" in reason.lower():
+            reason = "its control flow or a shape depends on the values of a tensor"
+            advice = "use torch.where or torch.cond instead of an if, a loop or item() on a tensor"
         if any(t.dtype == torch.bfloat16 for t in (*self.model.parameters(), *example.tensors)):
             advice = (
                 "onnxruntime lacks bfloat16 on CPUs: return float32 from inputs() and call "
@@ -120,10 +123,7 @@ def _free_recurrence() -> Iterator[None]:
 
 
 def _output_names(model: nn.Module, example: Example, given: Sequence[str]) -> list[str]:
-    try:
-        paths = [path for path, _ in run_model(model, example)]
-    except Exception as error:  # the user's code may raise anything
-        raise TaskError(f"the model fails on inputs() ({example}): {reason_of(error)}") from error
+    paths = [path for path, _ in run_model(model, example)]
     names = [given] if isinstance(given, str) else list(given)
     if names:
         if not len(paths) == len(names) == len(set(names) - {"", *example.names}):

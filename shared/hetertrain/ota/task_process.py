@@ -1,37 +1,31 @@
 """Runs a task's own code for operators and the cloud, in a process with a sandbox like a vehicle's.
 
-A task that is to go to vehicles is tried: its model is built, trained two steps where there is
-data, and written as what the job begins with. Later, the trained model is exported for a release.
+A task's model is built with a job's parameters, examined for a private job, or exported for a
+release. A ``rehearsal`` builds and exports with the same functions.
 """
 
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
-from itertools import cycle, islice
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
 from hetertrain.arrays import HEADLINE_KEY, write_initial
 from hetertrain.core.description import are_alike, fingerprint
-from hetertrain.core.evaluation import Result, choose_headline
 from hetertrain.core.layout import ParameterLayout, Role
-from hetertrain.errors import HetertrainError, TaskError
-from hetertrain.ota.sandbox import Sandbox, explain, python_command
+from hetertrain.errors import TaskError
+from hetertrain.ota.sandbox import Sandbox
+from hetertrain.ota.stages import Stages, run, serve
 from hetertrain.task import (
     FROZEN_KEY,
-    Node,
-    Step,
     Task,
     build_model,
     check_tensors,
     check_weights,
-    evaluate,
     find_task,
-    freeze,
     frozen_of,
     layout_of,
     load_model,
@@ -42,13 +36,12 @@ from hetertrain.task import (
     read_weights,
     write_tensors,
 )
-from hetertrain.task.private import SUITABILITY_KEY, Suitability, examine
+from hetertrain.task.private import Suitability, examine
 
-STEPS = 2
-SECONDS = 600.0
 INITIAL_MODEL = "initial.safetensors"
 EXPORTED = "exported"
 """In the scratch folder, afterwards."""
+FAILURE_CHARACTERS_MAX = 500
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,41 +52,22 @@ class Tried:
     """As module:Class."""
     parameters: dict[str, Any] | None
     """JSON Schema of its ``Parameters``; None: it has none."""
-    warnings: tuple[str, ...] = ()
-    metrics: tuple[str, ...] | None = None
-    """Those that ``evaluate`` returns for the sample; None: there was no sample."""
 
 
-def try_task(
-    code: Path,
-    scratch: Path,
-    task: str,
-    parameters: Mapping[str, Any],
-    sample: Path | None = None,
-    warm_start: Path | None = None,
-    *,
-    private_origin: str | None = None,
-) -> Tried:
-    """Try the task of this name, ``module:Class`` or ``module:``, whose code is in a folder.
-    ``sample``: a folder with data as a vehicle has it. ``warm_start``: a safetensors file with the
-    weights to begin with. ``private_origin``: the job is private, and the initial model is to
-    record a ``Suitability`` of this origin.
+def try_task(code: Path, scratch: Path, task: str, parameters: Mapping[str, Any]) -> Tried:
+    """Build the task of this name, ``module:Class`` or ``module:``, whose code is in a folder, and
+    write its ``INITIAL_MODEL``.
 
     Raises:
         TaskError: it does not work; the message says why.
     """
-    reads = tuple(filter(None, (sample, warm_start)))
     answer = _ask(
-        Sandbox(code=code, reads=reads, scratch=scratch),
+        Sandbox(code=code, reads=(), scratch=scratch),
         scratch=str(scratch.absolute()),
         task=task,
-        sample=None if sample is None else str(sample.resolve()),
-        warm_start=None if warm_start is None else str(warm_start.resolve()),
-        private_origin=private_origin,
         parameters=dict(parameters),
     )
-    metrics = None if answer["metrics"] is None else tuple(answer["metrics"])
-    return Tried(str(answer["task"]), answer["parameters"], tuple(answer["warnings"]), metrics)
+    return Tried(str(answer["task"]), answer["parameters"])
 
 
 def examine_task(sandbox: Sandbox | None, task: str, parameters: Mapping[str, Any]) -> Suitability:
@@ -137,55 +111,43 @@ def export_task(
 
 def _ask(sandbox: Sandbox | None, **question: object) -> Any:
     """Ask a process of its own; return its answer."""
-    command = python_command(sandbox, "hetertrain.ota.task_process")
-    try:
-        done = subprocess.run(  # noqa: S603  # our own program
-            command,
-            input=json.dumps(question),
-            capture_output=True,
-            text=True,
-            timeout=SECONDS,
-            check=False,
-        )
-    except subprocess.TimeoutExpired:
-        raise TaskError(f"it took longer than {SECONDS:g} s") from None
-    if done.returncode:
-        raise TaskError(
-            done.stderr.strip().rpartition("\n")[2][:500]
-            or "its process ended without an error message"
-        )
-    return json.loads(done.stdout.strip().rpartition("\n")[2])
+    outcome = run(sandbox, "hetertrain.ota.task_process", question)
+    if outcome.failure:
+        raise TaskError(outcome.failure[:FAILURE_CHARACTERS_MAX])
+    return outcome.answer
 
 
-def main() -> None:
-    """Be the process: the question is JSON on standard input."""
-    asked = json.load(sys.stdin)
-    try:
-        if "examines" in asked:
-            sys.path[:0] = asked["path"]
-            answer = asdict(examine(load_task(asked["task"], asked["parameters"])))
-        else:
-            answer = _export(asked) if "weights" in asked else _try(asked)
-    except HetertrainError as error:
-        sys.exit(str(error))
-    except Exception as error:  # the user's code may raise anything
-        cause = explain(error, Path(asked["sample"]) if asked.get("sample") else None)
-        sys.exit(f"{type(error).__name__}: {cause or ' '.join(str(error).split())}")
-    sys.stdout.write(json.dumps(answer) + "\n")
+def _answer(stages: Stages) -> None:
+    asked = stages.asked
+    stages.begin("answer")
+    if "examines" in asked:
+        sys.path[:0] = asked["path"]
+        stages.answer(asdict(examine(load_task(asked["task"], asked["parameters"]))))
+    elif "weights" in asked:
+        task = load_task(asked["task"], asked["parameters"])
+        model = load_model(task, Path(asked["weights"]), {})
+        if asked["refuses_personal"] and (text := personal_warning(task, model)):
+            raise TaskError(f"{text}. To release it anyway, give --without-metrics")
+        export(stages, task, model)
+    else:
+        built = Built.of(find_task(asked["task"]), asked["parameters"])
+        built.write(Path(asked["scratch"]) / INITIAL_MODEL)
+        stages.answer({"task": built.name, "parameters": schema_of(type(built.task))})
 
 
-def _export(asked: dict[str, Any]) -> dict[str, Any]:
-    scratch, weights = Path(asked["scratch"]), Path(asked["weights"])
-    (scratch / EXPORTED).mkdir(parents=True)
-    task = load_task(asked["task"], asked["parameters"])
-    model = load_model(task, weights, {})
-    if asked["refuses_personal"] and (names := personal_of(task, model)):
-        raise TaskError(f"{_personal(names)}. To release it anyway, give --without-metrics")
-    task.export(model, scratch / EXPORTED)
-    return {}
+def export(stages: Stages, task: Task, model: Any) -> Path:
+    """Have a task write a release's files; return their folder."""
+    stages.method = task.inputs if type(task).export is Task.export else task.export
+    folder = Path(stages.asked["scratch"]) / EXPORTED
+    folder.mkdir(parents=True)
+    task.export(model, folder)
+    return folder
 
 
-def _personal(names: list[str]) -> str:
+def personal_warning(task: Task, model: Any) -> str:
+    """Say which trained tensors a release would lack; empty: none."""
+    if not (names := personal_of(task, model)):
+        return ""
     listed = ", ".join(names[:4]) + (f" and {len(names) - 4} more" if names[4:] else "")
     return (
         f"nodes train their own {listed}, which the task names in 'local'; a release would have "
@@ -193,43 +155,44 @@ def _personal(names: list[str]) -> str:
     )
 
 
-def _try(asked: dict[str, Any]) -> dict[str, Any]:
-    scratch = Path(asked["scratch"])
-    sample = None if asked["sample"] is None else Path(asked["sample"])
-    warm_start = None if asked["warm_start"] is None else Path(asked["warm_start"])
-    task_class = find_task(asked["task"])
-    task, usual = make_task(task_class, asked["parameters"]), task_class()
-    model = build_model(task, None)
-    layout = layout_of(task, model)
-    check_tensors(layout, layout_of(usual, build_model(usual, None)))
-    if warm_start is not None:
-        start_warm(task, model, layout, warm_start)
-    tensors, places = read_tensors(model), layout.places
-    sent = {p.name: tensors[p.name] for p in places if p.role is not Role.LOCAL and not p.tied_to}
-    metadata = {
-        HEADLINE_KEY: json.dumps([task.headline_metric, task.headline_direction]),
-        FROZEN_KEY: json.dumps(frozen_of(task, model)),
-    }
-    node = None
-    if sample is not None:
-        node = Node(id="sample", data_directory=sample, parameters=task.parameters)
-    if (origin := asked["private_origin"]) is not None:
-        found = examine(make_task(task_class, asked["parameters"]), node)
-        metadata[SUITABILITY_KEY] = replace(found, origin=origin).to_json()
-    write_initial(scratch / INITIAL_MODEL, layout, sent, metadata)
-    warnings = [_personal(names)] if (names := personal_of(task, model)) else []
-    metrics = None
-    if node is not None:
-        _train(task, model, node)
-        metrics, _ = evaluate(task, model, node)
-        warnings += _check_headline(task, metrics, node)
-    name = f"{task_class.__module__}:{task_class.__name__}"
-    return {
-        "task": name,
-        "parameters": schema_of(task_class),
-        "warnings": warnings,
-        "metrics": None if metrics is None else list(metrics),
-    }
+@dataclass(frozen=True, slots=True)
+class Built:
+    """A task with its model as the cloud builds it."""
+
+    task: Task
+    model: Any
+    layout: ParameterLayout
+
+    @classmethod
+    def of(cls, task_class: type[Task], parameters: Mapping[str, Any]) -> Built:
+        """Build it.
+
+        Raises:
+            LayoutError, TaskError: the model is unusable, or the parameters change its tensors. The
+                task's own exceptions pass.
+        """
+        task = make_task(task_class, parameters)
+        model = build_model(task, None)
+        layout, usual = layout_of(task, model), task_class()
+        check_tensors(layout, layout_of(usual, build_model(usual, None)))
+        return cls(task, model, layout)
+
+    @property
+    def name(self) -> str:
+        """The task, as module:Class."""
+        return f"{type(self.task).__module__}:{type(self.task).__name__}"
+
+    def write(self, file: Path, metadata: Mapping[str, str] | None = None) -> None:
+        """Write the model as a job begins with it, with further ``metadata``."""
+        task, tensors = self.task, read_tensors(self.model)
+        names = [p.name for p in self.layout.places if p.role is not Role.LOCAL and not p.tied_to]
+        own = {
+            HEADLINE_KEY: json.dumps([task.headline_metric, task.headline_direction]),
+            FROZEN_KEY: json.dumps(frozen_of(task, self.model)),
+        }
+        write_initial(
+            file, self.layout, {n: tensors[n] for n in names}, {**own, **(metadata or {})}
+        )
 
 
 def start_warm(task: Task, model: Any, layout: ParameterLayout, file: Path) -> None:
@@ -259,26 +222,5 @@ def schema_of(task_class: type[Task]) -> dict[str, Any] | None:
     return None if task_class.Parameters is None else task_class.Parameters.model_json_schema()
 
 
-def _train(task: Task, model: Any, node: Node) -> None:
-    freeze(task, model)
-    optimizer = task.optimizer(model)
-    batches = list(islice(iter(task.train_batches(node)), STEPS))
-    if not batches or task.examples(node) < 1:
-        raise TaskError("there are no training batches in the sample")
-    for number in range(STEPS):
-        optimizer.zero_grad()
-        task.local_step(model, optimizer, cycle(batches), Step(number=number, version=0))
-
-
-def _check_headline(task: Task, metrics: dict[str, float], node: Node) -> list[str]:
-    """Return warnings about the sample's metrics."""
-    name = task.headline_metric
-    if metrics and name is not None and name not in metrics:
-        raise TaskError(f"headline_metric is {name!r}, but evaluate returns {', '.join(metrics)}")
-    result = Result(node=node.id, metrics=metrics)
-    headline = choose_headline([result], name, task.headline_direction)
-    return [headline.warning] if headline is not None and headline.warning else []
-
-
 if __name__ == "__main__":
-    main()
+    serve(_answer)

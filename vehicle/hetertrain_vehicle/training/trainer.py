@@ -415,6 +415,20 @@ class Trainer:
         return value
 
 
+def start_trainer(
+    task_class: type[Task],
+    node: Node,
+    state: TrainerState,
+    stamp: str,
+    step_seconds_min: float = 0.0,
+) -> Trainer:
+    """Build a trainer that goes on from an earlier one's ``state``; ``stamp`` names its data."""
+    trainer = Trainer(task_class(), replace(node, start=state.count_start()), step_seconds_min)
+    trainer.restore(state.load_personal(trainer.task, trainer.model))
+    trainer.position = state.load_position(stamp)
+    return trainer
+
+
 def serve(
     connection: Connection,
     task_reference: str,
@@ -436,11 +450,9 @@ def serve(
         task_class = find_task(task_reference)
         built = _announce_model(connection, task_class, node) if is_pinned else None
         state, watch = TrainerState(folder), DataWatch(node.data_directory)
-        trainer = Trainer(task_class(), replace(node, start=state.count_start()), step_seconds_min)
+        trainer = start_trainer(task_class, node, state, watch.stamp, step_seconds_min)
         if built is not None and trainer.layout.digest != built.digest:
             raise TaskError("model(node) has other tensors than model(None), which is the job's")
-        trainer.restore(state.load_personal(trainer.task, trainer.model))
-        trainer.position = state.load_position(watch.stamp)
         pipe = TrainerEnd(connection, trainer.layout.size)
         pipe.ready(replace(trainer.ready(), stamp=watch.stamp))
         is_loaded = True

@@ -1,0 +1,113 @@
+"""A simulated fleet that can say why its cloud refused updates, and for which tensor."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from functools import cached_property
+
+import numpy as np
+
+from hetertrain import codec
+from hetertrain.core.frames import carries, unpack_as
+from hetertrain.core.layout import Role
+from hetertrain.core.messages import Outcome, Reason, Update, Verdict
+from hetertrain_cloud.refusal_help import explanation
+from hetertrain_lab.sim.fleet import Result
+from hetertrain_lab.sim.simulator import SimulatedFleet
+
+NAMES_SHOWN = 3
+RESENT_SHARE_MAX = 0.1
+"""Refused work that a node keeps and sends again is worth a warning beyond this share."""
+BUFFER_ADVICE = (
+    "A buffer follows the data, not the learning rate: scale the inputs with constants before "
+    "that layer."
+)
+PARAMETER_ADVICE = "Lower the learning rate, or scale inputs and targets with constants."
+
+
+@dataclass(slots=True)
+class _Evidence:
+    """What the refusals for one reason have in common."""
+
+    nodes: Counter[str] = field(default_factory=Counter)
+    tensors: Counter[str] = field(default_factory=Counter)
+    """How often each had an update's largest value."""
+    worst: Verdict | None = None
+
+
+class ExplainedFleet(SimulatedFleet):
+    """Examines each update that its vehicle hears was refused."""
+
+    watches_frames = True
+
+    @cached_property
+    def _in_flight(self) -> dict[str, Update]:
+        return {}
+
+    @cached_property
+    def _evidence(self) -> dict[str, _Evidence]:
+        return {}
+
+    def update_stored(self, content: bytes) -> None:
+        """Keep a vehicle's update until its verdict."""
+        super().update_stored(content)
+        update = unpack_as(Update, content)
+        self._in_flight[update.node] = update
+
+    def _delivered(self, client_id: str, topic: str, frame: bytes) -> None:
+        if self.is_checked:
+            super()._delivered(client_id, topic, frame)
+        if not (topic.endswith("/in") and carries(frame, Verdict)):
+            return
+        verdict = unpack_as(Verdict, frame)
+        update = self._in_flight.get(verdict.node)
+        if update is None or update.seq != verdict.seq:
+            return
+        del self._in_flight[verdict.node]
+        if not verdict.is_refusal:
+            return
+        found = self._evidence.setdefault(verdict.reason, _Evidence())
+        found.nodes[verdict.node] += 1
+        if found.worst is None or (verdict.measured or 0) > (found.worst.measured or 0):
+            found.worst = verdict
+        if verdict.reason == Reason.TOO_LARGE:
+            values = codec.decode(update.payload, self.layout.size)
+            found.tensors[self.layout.name_at(int(np.abs(values).argmax()))] += 1
+
+    @property
+    def refused(self) -> dict[str, int]:
+        """How many updates were refused, by reason."""
+        return {reason: found.nodes.total() for reason, found in sorted(self._evidence.items())}
+
+    def refusal_warnings(self, result: Result) -> list[str]:
+        """Say for each reason how many updates were refused, whose, why, and what to do."""
+        total, warnings = result.updates + sum(self.refused.values()), []
+        for reason, count in self.refused.items():
+            found, meaning = self._evidence[reason], explanation(reason)
+            worst = found.worst
+            is_resent = worst is not None and worst.outcome is Outcome.REJECTED
+            if meaning.is_usual or (is_resent and count <= RESENT_SHARE_MAX * total):
+                continue
+            names = self.scenario.learning.names
+            whose = _listed([names.get(node, node) for node, _ in found.nodes.most_common()])
+            cause = f"{meaning.text} {meaning.advice}"
+            if found.tensors and worst is not None:
+                cause = self._too_large([name for name, _ in found.tensors.most_common()], worst)
+            warnings.append(
+                f"{count} of {total} updates were refused ({reason}), from {whose}: {cause}"
+            )
+        return warnings
+
+    def _too_large(self, tensors: list[str], worst: Verdict) -> str:
+        is_buffer = any(p.name == tensors[0] and p.role is Role.BUFFER for p in self.layout.places)
+        return (
+            f"tensor {_listed([repr(name) for name in tensors])} changed by up to "
+            f"{worst.measured or 0:,.0f}, and the limit was {worst.limit or 0:,.0f}. Their work is "
+            f"lost. {BUFFER_ADVICE if is_buffer else PARAMETER_ADVICE}"
+        )
+
+
+def _listed(names: list[str]) -> str:
+    more = len(names) - NAMES_SHOWN
+    return ", ".join(names[:NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")

@@ -1,0 +1,60 @@
+"""The rehearsal of ``hetertrain try``. It only warns, because a trial is also for tasks that are
+not ready to be sent, and for machines without a sandbox.
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from hetertrain.errors import TaskError
+from hetertrain.ota.packages import archive, locate, unpack_archive
+from hetertrain.ota.rehearsal import Rehearsal, Rehearsed, rehearse
+from hetertrain.ota.sandbox import weaknesses
+from hetertrain.task import Node
+
+REFUSED = "job create would refuse this task"
+
+
+def rehearsal_warnings(
+    reference: str, parameters: Mapping[str, Any], node: Node, *, exports: bool = True
+) -> list[str]:
+    """Rehearse a task with one vehicle's data, as ``job create --sample`` does; return what that
+    would say. If it cannot train in the sandbox, it is rehearsed without.
+    """
+    with tempfile.TemporaryDirectory(prefix="hetertrain-rehearsal-") as name:
+        folder, warnings = Path(name), []
+        plain = Rehearsal(
+            task=reference,
+            code=None,
+            scratch=folder / "plain",
+            parameters=parameters,
+            node=node,
+            exports=exports,
+        )
+        if weak := weaknesses(allow_older_landlock=True):
+            warnings.append(f"the task was rehearsed without a vehicle's sandbox ({weak[0]})")
+            found = rehearse(plain)
+        elif not (found := _in_sandbox(plain, folder)).trains:
+            sys.stderr.write("rehearsal: again, without the sandbox\n")
+            if (outside := rehearse(plain)).trains:
+                warnings.append(f"{REFUSED}, which works only outside a sandbox: {found.failure}")
+                found = outside
+    if found.failure:
+        warnings.append(f"{REFUSED}: {found.failure}")
+    sys.stderr.writelines(f"warning: {text}\n" for text in warnings)  # The report takes minutes.
+    return [*warnings, *found.warnings]
+
+
+def _in_sandbox(plan: Rehearsal, folder: Path) -> Rehearsed:
+    try:
+        source, module, class_name = locate(plan.task)
+        unpack_archive(archive(source), folder / "code")
+    except TaskError as error:
+        return Rehearsed(failure=str(error))
+    task = f"{module}:{class_name}"
+    return rehearse(replace(plan, task=task, code=folder / "code", scratch=folder / "scratch"))

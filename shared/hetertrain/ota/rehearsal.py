@@ -1,0 +1,112 @@
+"""Rehearses a task's whole life before it is sent: from building the model to exporting it.
+
+The stages need the vehicle's trainer, and run in ``hetertrain_vehicle.training.rehearsal``. This is
+the caller's side, which imports neither that nor torch.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+from pathlib import Path
+from typing import Any
+
+from hetertrain.ota import stages
+from hetertrain.ota.sandbox import Sandbox
+from hetertrain.task import Node
+from hetertrain.text import printable
+
+PROGRAM = "hetertrain_vehicle.training.rehearsal"
+FAILURE_CHARACTERS_MAX = 1500
+
+
+class Stage(StrEnum):
+    """The stages in their order, each as what the rehearsal does in it."""
+
+    BUILD = "build the model"
+    TRAIN = "train"
+    VERSION = "take a version"
+    RESTART = "restart"
+    EVALUATE = "evaluate"
+    EXAMINE = "examine the model for a private job"
+    EXPORT = "export"
+    COMPARE = "compare the export"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rehearsal:
+    """What is rehearsed."""
+
+    task: str
+    """As ``module:Class`` or ``module:``; without ``code``, anything that ``find_task`` takes."""
+    code: Path | None
+    """The unpacked package; None: the task is trusted, and runs without a sandbox."""
+    scratch: Path
+    """Afterwards it has ``task_process.INITIAL_MODEL``."""
+    parameters: Mapping[str, Any] = field(default_factory=dict)
+    node: Node | None = None
+    """The vehicle, with its data; None: leave out the stages that need data."""
+    warm_start: Path | None = None
+    """A safetensors file with the weights to begin with."""
+    private_origin: str | None = None
+    """The job is private, and the initial model is to record a ``Suitability`` of this origin."""
+    exports: bool = True
+    stage_seconds: float = stages.SECONDS
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rehearsed:
+    """What a rehearsal has found."""
+
+    task: str = ""
+    """As ``module:Class``; empty: it failed before the export."""
+    warnings: tuple[str, ...] = ()
+    metrics: tuple[str, ...] | None = None
+    """Those that ``evaluate`` returns; None: there was no data."""
+    failure: str = ""
+    """The stage, the cause, the task's line and a remedy; empty: the task may be sent."""
+
+    @property
+    def trains(self) -> bool:
+        """Whether all stages before the export have passed."""
+        return bool(self.task)
+
+
+def show_stage(stage: str) -> None:
+    """Show a rehearsal's progress on standard error."""
+    sys.stderr.write(f"rehearsal: {printable(stage)} …\n")
+
+
+def rehearse(plan: Rehearsal, on_stage: Callable[[str], object] = show_stage) -> Rehearsed:
+    """Run all stages in one process. An export that may fail only on this machine, for lack of a
+    library or of time, gives a warning instead of a failure.
+    """
+    node, sandbox = plan.node, None
+    data = None if node is None else node.data_directory
+    if plan.code is not None:
+        reads = tuple(filter(None, (data, plan.warm_start)))
+        sandbox = Sandbox(code=plan.code, reads=reads, scratch=plan.scratch)
+    question = {
+        "task": plan.task,
+        "path": sys.path if sandbox is None else [],
+        "scratch": str(plan.scratch.absolute()),
+        "parameters": dict(plan.parameters),
+        "node": node and {"id": node.id, "labels": dict(node.labels), "seed": node.seed},
+        "data": data and str(data.resolve()),
+        "warm_start": plan.warm_start and str(plan.warm_start.resolve()),
+        "private_origin": plan.private_origin,
+        "exports": plan.exports,
+    }
+    outcome = stages.run(sandbox, PROGRAM, question, on_stage, plan.stage_seconds)
+    found, cause = Rehearsed(), printable(outcome.failure[:FAILURE_CHARACTERS_MAX])
+    if (answer := outcome.answer) is not None:
+        metrics = None if answer["metrics"] is None else tuple(answer["metrics"])
+        found = Rehearsed(task=answer["task"], warnings=tuple(answer["warnings"]), metrics=metrics)
+    if not cause:
+        return found
+    if found.trains and not (outcome.is_certain and outcome.stage == Stage.EXPORT):
+        warning = f"a release may fail: the rehearsal could not {outcome.stage} here: {cause}"
+        return replace(found, warnings=(*found.warnings, warning))
+    return replace(found, failure=f"the rehearsal failed to {outcome.stage or 'start'}: {cause}")

@@ -1,0 +1,272 @@
+"""``job create`` and ``try`` take a task through its whole life before anything is sent."""
+
+from __future__ import annotations
+
+import argparse
+import socket
+import textwrap
+from dataclasses import replace
+
+import pytest
+from safetensors.numpy import load_file
+
+from hetertrain.errors import TaskError
+from hetertrain.ota import stages
+from hetertrain.ota.rehearsal import Rehearsal, Stage, rehearse
+from hetertrain.ota.sandbox import weaknesses
+from hetertrain.ota.task_process import INITIAL_MODEL
+from hetertrain.task import Node
+from hetertrain_cloud.operator import publishing
+from hetertrain_lab import trial_rehearsal
+from tests.kernels import at_python_start
+
+pytestmark = pytest.mark.skipif(bool(weaknesses()), reason="this kernel cannot hold a sandbox")
+slow = pytest.mark.slow
+
+BASE = """
+import os, pathlib, torch, hetertrain
+
+class Base(hetertrain.Task):
+    headline_metric, headline_direction = "error", "min"
+
+    def model(self, node):
+        return torch.nn.Linear(3, 1)
+
+    def train_batches(self, node):
+        return list(torch.randn(4, 8, 3))
+
+    def examples(self, node):
+        return 32
+
+    def loss(self, model, batch):
+        return model(batch).square().mean()
+
+    def evaluate(self, model, node):
+        return {"error": self.loss(model, torch.ones(2, 3))}
+
+    def optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), 0.1)
+
+class Mine(Base):
+"""
+BRANCHES = """
+class Net(torch.nn.Linear):
+    def forward(self, x):
+        if x.isnan().any():  # here
+            x = x.nan_to_num()
+        return super().forward(x)
+
+def model(self, node):
+    return self.Net(3, 1)
+
+def inputs(self):
+    return torch.zeros(2, 3)
+"""
+TOO_WIDE = """
+def inputs(self):  # here
+    return torch.zeros(2, 4)
+"""
+
+
+@pytest.fixture
+def plan(tmp_path):
+    def plan(body, **changes):
+        """Write a task; return its rehearsal, and the place of the line that is marked."""
+        (code := tmp_path / "code").mkdir()
+        (data := tmp_path / "data").mkdir()
+        text = BASE + textwrap.indent(body, "    ")
+        (code / "mine.py").write_text(text)
+        node = Node(id="car", data_directory=data)
+        made = Rehearsal(task="mine:Mine", code=code, scratch=tmp_path / "scratch", node=node)
+        line = text.partition("# here")[0].count("\n") + 1
+        return replace(made, **changes), f"(mine.py:{line})"
+
+    return plan
+
+
+class Cloud:
+    def __init__(self):
+        self.sent = []
+
+    def upload(self, content):
+        self.sent.append(content)
+        return "digest"
+
+    def post(self, _path, body):
+        return body
+
+
+@pytest.fixture
+def create(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    publishing.Keys.here().add("anna")
+
+    def create(cloud, made, **flags):
+        unset = dict.fromkeys(("file", "priority", "initial_model", "publisher", "sample", "start"))
+        given = {"name": "job", "parameters": {}, "task": f"{made.code / 'mine.py'}:Mine"}
+        return publishing.create_job(cloud, argparse.Namespace(**unset | given | flags))
+
+    return create
+
+
+def test_inputs_of_the_wrong_width_are_refused_without_data_and_nothing_is_sent(plan, create):
+    (made, place), cloud = plan(TOO_WIDE), Cloud()
+    with pytest.raises(TaskError, match=r"export.*inputs\(\).*\[2, 4\].*in training") as refusal:
+        create(cloud, made)
+    assert place in str(refusal.value)
+    assert "--skip-export" in str(refusal.value)
+    assert cloud.sent == []
+
+
+@slow
+def test_a_task_that_cannot_be_exported_is_sent_on_request_with_a_warning(plan, create, capsys):
+    made, _ = plan(TOO_WIDE)
+    job = create(Cloud(), made, sample=made.node.data_directory, skip_export=True)
+    assert job["specification"]["task"] == "mine:Mine"
+    assert "warning: the export was not checked" in capsys.readouterr().err
+
+
+@slow
+def test_a_sound_task_passes_each_stage_and_its_initial_model_is_untrained(plan):
+    made, _ = plan("""
+cached = torch.nn.Linear(3, 1)
+torch.nn.init.ones_(cached.weight)
+
+def model(self, node):
+    print("what it prints is no reply", end="")
+    return self.cached
+
+def inputs(self):
+    return torch.zeros(1, 3)
+""")
+    shown = []
+    found = rehearse(replace(made, private_origin="origin"), shown.append)
+    assert (found.failure, found.warnings, found.metrics) == ("", (), ("error",))
+    assert shown == list(Stage)
+    assert (load_file(made.scratch / INITIAL_MODEL)["weight"] == 1).all()
+
+
+FAULTS = {
+    "train": (
+        "def loss(self, model, batch):\n    return {}['speed']  # here",
+        "KeyError: 'speed'",
+        "data as a vehicle has it",
+    ),
+    "take a version": (
+        """
+def local_step(self, model, optimizer, batches, step):
+    optimizer.param_groups[0]["lr"] = [0.1][step.version]  # here
+    return super().local_step(model, optimizer, batches, step)
+""",
+        "IndexError",
+        "A version replaces",
+    ),
+    "restart": (
+        "def examples(self, node):\n    os.mkdir('cache')  # here\n    return 32",
+        "FileExistsError",
+        "At each ignition",
+    ),
+    "evaluate": (
+        "def evaluate(self, model, node):  # here\n    return {'mae': 1.0}",
+        "headline_metric is 'error', but evaluate returns mae",
+        "name one of these",
+    ),
+    "export": (BRANCHES, "depends on the values of a tensor", "torch.where"),
+}
+
+
+@slow
+@pytest.mark.parametrize("stage", FAULTS)
+def test_a_failure_names_its_stage_the_tasks_line_and_a_remedy(plan, stage):
+    body, cause, remedy = FAULTS[stage]
+    made, place = plan(body)
+    failure = rehearse(made).failure
+    assert failure.startswith(f"the rehearsal failed to {stage}: ")
+    assert all(part in failure for part in (cause, place, remedy)), failure
+
+
+@slow
+def test_a_sample_without_batches_names_the_method_that_gave_none(plan):
+    made, place = plan("def train_batches(self, node):  # here\n    return []")
+    assert place in rehearse(made).failure
+
+
+@slow
+def test_a_download_at_build_time_is_told_to_go_into_the_package(plan):
+    with socket.create_server(("127.0.0.1", 0)) as own:
+        url = f"http://127.0.0.1:{own.getsockname()[1]}/weights.pt"
+        body = f"def model(self, node):\n    torch.hub.load_state_dict_from_url({url!r})  # here"
+        made, place = plan(body, node=None)
+        failure = rehearse(made).failure
+    assert all(part in failure for part in (place, "no network", "package folder")), failure
+
+
+@slow
+def test_a_release_that_differs_from_the_vehicles_model_is_named(plan):
+    made, place = plan("""
+class Net(torch.nn.Linear):
+    def forward(self, x):
+        return super().forward(x) + self.offset
+
+def model(self, node):  # here
+    net = self.Net(3, 1)
+    net.offset = 0.0 if node is None else 5.0
+    return net
+
+def inputs(self):
+    return torch.zeros(1, 3)
+
+def export(self, model, directory):
+    (directory / "model").write_text("converted")
+""")
+    found = rehearse(made)
+    assert not found.failure
+    assert all(part in found.warnings[0] for part in ("differs by up to 5", place))
+
+
+@slow
+def test_a_machine_without_the_export_libraries_gets_a_warning(plan, monkeypatch, tmp_path):
+    made, _ = plan("def inputs(self):\n    return torch.zeros(1, 3)", node=None)
+    at_python_start(monkeypatch, tmp_path, "import sys; sys.modules['onnx_ir'] = None")
+    found = rehearse(made)
+    assert (found.task, found.failure) == ("mine:Mine", "")
+    assert "a release may fail" in found.warnings[0]
+    assert "onnx_ir is missing" in found.warnings[0]
+
+
+@slow
+def test_try_goes_on_with_data_outside_the_sandbox_and_still_checks_the_export(plan, tmp_path):
+    (outside := tmp_path / "rows.txt").write_text("32")
+    reads = f"def examples(self, node):\n    return int(open({str(outside)!r}).read())  # here"
+    made, place = plan(reads + TOO_WIDE)
+    sandbox, export = trial_rehearsal.rehearsal_warnings(f"{made.code}/mine.py:Mine", {}, made.node)
+    assert all(part in sandbox for part in ("only outside a sandbox", place, "data_directory"))
+    assert "job create would refuse this task: the rehearsal failed to export" in export
+
+
+@pytest.mark.parametrize(
+    ("statement", "reason"),
+    [
+        ("time.sleep(3600)", "longer than 0.2 s (HERE:6)"),
+        ("signal.setitimer(signal.ITIMER_REAL, 0); time.sleep(3600)", "longer than 0.2 s"),
+        ("os.kill(os.getpid(), signal.SIGKILL)", "ended by a signal (Killed)"),
+    ],
+)
+def test_a_stage_that_hangs_or_dies_is_named(tmp_path, monkeypatch, statement, reason):
+    (file := tmp_path / "staged.py").write_text(f"""import os, signal, time
+from hetertrain.ota.stages import serve
+def work(stages):
+    stages.answer(7)
+    stages.begin("second")
+    {statement}
+serve(work)
+""")
+    at_python_start(monkeypatch, tmp_path, f"import sys; sys.path.append({str(tmp_path)!r})")
+
+    def on_stage(_):  # The start may take long on a busy machine; this stage may not.
+        if "setitimer" in statement:
+            monkeypatch.setattr(stages, "monotonic", iter([float("inf")]).__next__)
+
+    outcome = stages.run(None, "staged", {}, on_stage, seconds=0.2)
+    assert (outcome.answer, outcome.stage, outcome.is_certain) == (7, "second", False)
+    assert reason.replace("HERE", str(file)) in outcome.failure

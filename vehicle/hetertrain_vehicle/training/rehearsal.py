@@ -1,0 +1,266 @@
+"""The process of a rehearsal: takes a task through what cloud and vehicle will do with it.
+
+``hetertrain.ota.rehearsal`` starts it, and says what it is asked.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from dataclasses import replace
+from math import isfinite
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from hetertrain.core.description import differing
+from hetertrain.core.evaluation import Result, choose_headline
+from hetertrain.core.layout import Integers, Vector
+from hetertrain.errors import TaskError
+from hetertrain.export.check import InputsError, difference_between
+from hetertrain.export.inputs import Example
+from hetertrain.ota.rehearsal import Stage
+from hetertrain.ota.stages import InconclusiveError, Stages, serve
+from hetertrain.ota.task_process import INITIAL_MODEL, Built, export, personal_warning, start_warm
+from hetertrain.task import (
+    Node,
+    Task,
+    evaluate,
+    find_task,
+    frozen_of,
+    load_model,
+    make_task,
+    read_tensors,
+    write_tensors,
+)
+from hetertrain.task.failures import causes, definition_of, describe
+from hetertrain.task.private import SUITABILITY_KEY, examine
+from hetertrain_vehicle.training.device import called_from_processor
+from hetertrain_vehicle.training.trainer import Trainer, start_trainer
+from hetertrain_vehicle.training.trainer_state import TrainerState
+
+STEPS = 2
+"""Of each stage that trains."""
+CLOUD_TORCH = "2.13"
+"""The oldest that the cloud exports with."""
+REMEDIES = {
+    Stage.BUILD: "Correct that line; the cloud builds the model without data, with node=None",
+    Stage.TRAIN: "Correct that line, or give it data as a vehicle has it",
+    Stage.VERSION: (
+        "A version replaces the model's values and the optimiser between two steps: keep no "
+        "optimiser or graph of an earlier step"
+    ),
+    Stage.RESTART: (
+        "At each ignition, a new task object goes on from the newest version: it must not need "
+        "what an earlier one computed, or fail on the files that it left"
+    ),
+    Stage.EVALUATE: "Correct that line: evaluate gets the model in eval mode, and returns numbers",
+    Stage.EXAMINE: "A private job calls local_step with plain SGD in place of the task's optimiser",
+    Stage.EXPORT: "Correct that line; the cloud exports without data, in a sandbox",
+}
+
+
+class _Rehearsal:
+    """The stages, and what each leaves to the next."""
+
+    def __init__(self, stages: Stages) -> None:
+        self._stages, self._asked = stages, stages.asked
+        self._scratch = Path(self._asked["scratch"])
+        self._metrics: list[str] | None = None
+        self._warnings: list[str] = []
+        self._begin(Stage.BUILD)
+        sys.path[:0] = self._asked["path"]
+        self._scratch.mkdir(parents=True, exist_ok=True)
+        self._class = find_task(self._asked["task"])
+        stages.method = self._class.model
+        self._cloud = cloud = Built.of(self._class, self._asked["parameters"])
+        if (file := self._asked["warm_start"]) is not None:
+            start_warm(cloud.task, cloud.model, cloud.layout, Path(file))
+        self._initial = cloud.layout.flatten(read_tensors(cloud.model))
+        self._warnings += filter(None, [personal_warning(cloud.task, cloud.model)])
+
+    def run(self) -> None:
+        """Run the stages after the first."""
+        node, trainer, metadata = self._node(), None, {}
+        if node is not None:
+            try:
+                trainer = self._live(node)
+            except TaskError as error:
+                # The trainer begins such a message with the method whose result it refuses.
+                name = re.split(r"\W", str(error))[0]
+                self._stages.method = getattr(self._class, name, self._stages.method)
+                raise
+        if (origin := self._asked["private_origin"]) is not None:
+            self._begin(Stage.EXAMINE, self._class.local_step)
+            found = examine(self._new_task(), node)
+            metadata[SUITABILITY_KEY] = replace(found, origin=origin).to_json()
+        # A task that caches its model has had this one trained: the sample must not be sent.
+        self._write(INITIAL_MODEL, self._initial, metadata)
+        self._answer()
+        if self._asked["exports"]:
+            released = self._export(trainer)
+            if trainer is not None and not personal_warning(trainer.task, trainer.model):
+                self._compare(trainer, released)
+                self._answer()
+
+    def _begin(self, stage: Stage, method: object = None) -> None:
+        self._stages.begin(stage, method, REMEDIES.get(stage, ""))
+
+    def _answer(self) -> None:
+        name = self._cloud.name
+        self._stages.answer({"task": name, "warnings": self._warnings, "metrics": self._metrics})
+
+    def _write(
+        self, name: str, version: tuple[Vector, Integers], metadata: dict[str, str] | None = None
+    ) -> Path:
+        cloud = self._cloud
+        write_tensors(cloud.model, cloud.layout.unflatten(*version))
+        cloud.write(self._scratch / name, metadata)
+        return self._scratch / name
+
+    def _new_task(self) -> Task:
+        return make_task(self._class, self._asked["parameters"])
+
+    def _node(self) -> Node | None:
+        if self._asked["node"] is None:
+            return None
+        data = self._stages.data_directory = self._asked["data"] and Path(self._asked["data"])
+        parameters = self._cloud.task.parameters
+        return Node(**self._asked["node"], data_directory=data, parameters=parameters)
+
+    def _live(self, node: Node) -> Trainer:
+        """Be a vehicle for two trips; return its trainer, which holds the second version."""
+        state = TrainerState(self._scratch / "trainer")
+        self._begin(Stage.TRAIN)
+        trainer = self._start(node, state)
+        version = self._train(trainer, 0, self._initial)
+        self._begin(Stage.VERSION)
+        self._train(trainer, 1, version)
+        self._begin(Stage.RESTART)
+        state.save_personal(trainer.personal, is_last=True)
+        state.save_position(trainer.position, "", is_last=True)
+        del trainer
+        trainer = self._start(node, TrainerState(self._scratch / "trainer"))
+        version = self._train(trainer, 1, version)
+        self._begin(Stage.EVALUATE, self._class.evaluate)
+        trainer.load(*version)
+        self._evaluate(trainer)
+        return trainer
+
+    def _start(self, node: Node, state: TrainerState) -> Trainer:
+        """Start as a vehicle does: with default parameters, until it hears the job's."""
+        self._stages.method = self._class.model
+        trainer = start_trainer(self._class, node, state, "")
+        if trainer.layout.digest != self._cloud.layout.digest:
+            raise TaskError(
+                "model(node) has other tensor names or shapes than model(None): build the same "
+                "ones everywhere"
+            )
+        self._stages.method = self._class.examples
+        trainer.ready()
+        if parameters := self._asked["parameters"]:
+            trainer = trainer.with_parameters(json.dumps(parameters))
+        return trainer
+
+    def _train(
+        self, trainer: Trainer, number: int, version: tuple[Vector, Integers]
+    ) -> tuple[Vector, Integers]:
+        """Train on a version; return the next, as if a second vehicle had changed nothing."""
+        has_own_step = self._class.local_step is not Task.local_step
+        self._stages.method = self._class.local_step if has_own_step else self._class.loss
+        trainer.load(*version)
+        trainer.reset_optimizer()
+        trainer.version = number
+        for _ in range(STEPS):
+            trainer.step()
+        trained = version[0].copy()
+        integers = trainer.write(trained)
+        trained -= (trained - version[0]) / 2
+        return trained, integers
+
+    def _evaluate(self, trainer: Trainer) -> None:
+        task, cloud = trainer.task, self._cloud
+        with called_from_processor(trainer.model):
+            metrics, _ = evaluate(task, trainer.model, trainer.node)
+        self._metrics, name = list(metrics), task.headline_metric
+        if metrics and name is not None and name not in metrics:
+            raise TaskError(
+                f"headline_metric is {name!r}, but evaluate returns {', '.join(metrics)}: name one "
+                "of these"
+            )
+        result = Result(node=trainer.node.id, metrics=metrics)
+        if headline := choose_headline([result], name, task.headline_direction):
+            self._warnings += filter(None, [headline.warning])
+        if bad := [name for name, value in metrics.items() if not isfinite(value)]:
+            self._warn(
+                f"evaluate returns no finite {bad[0]}, and such a value does not count: check the "
+                "held-out data",
+                task.evaluate,
+            )
+        if names := differing(trainer.frozen, frozen_of(cloud.task, cloud.model)):
+            self._warn(
+                f"model(node) builds other frozen tensors than model(None), which a release has: "
+                f"{', '.join(names)}. Such a vehicle's results do not count: build them without "
+                "its data",
+                task.model,
+            )
+
+    def _warn(self, text: str, method: object) -> None:
+        place = definition_of(method, self._stages.code)
+        self._warnings.append(f"{text} ({place})" if place else text)
+
+    def _export(self, trainer: Trainer | None) -> nn.Module:
+        """Export the newest version as the cloud does; return the model that it was made from."""
+        self._begin(Stage.EXPORT, self._class.model)
+        file = self._scratch / INITIAL_MODEL
+        if trainer is not None:
+            file = self._write("version.safetensors", trainer.vector())
+        task = self._new_task()
+        model = load_model(task, file, {})
+        try:
+            folder = export(self._stages, task, model)
+        except InputsError as error:
+            # Not the line of forward where it shows: the fault is in inputs().
+            raise TaskError(str(error)) from None
+        except Exception as error:  # the user's code may raise anything
+            if why := self._differs_in_cloud(error):
+                raise InconclusiveError(why) from None
+            raise
+        if not any(folder.iterdir()):
+            raise TaskError("export() wrote no file: write the release's files into its directory")
+        return load_model(self._new_task(), file, {})  # An export may convert its model in place.
+
+    def _differs_in_cloud(self, error: Exception) -> str:
+        """Say why an export may work in the cloud although it failed here; empty: it cannot."""
+        if isinstance(error, ImportError):
+            return (
+                f"{error.name or error} is missing. Install it here too to check the export; the "
+                "extra 'cloud' has the ONNX libraries"
+            )
+        text = describe(error, code=self._stages.code)
+        needs_tool = any(isinstance(c, ImportError | FileNotFoundError) for c in causes(error))
+        if needs_tool and self._class.export is not Task.export:
+            return text
+        if torch.__version__ < CLOUD_TORCH:
+            return f"{text}; but torch is {torch.__version__} here, and newer in the cloud"
+        return ""
+
+    def _compare(self, trainer: Trainer, released: nn.Module) -> None:
+        """The export has compared its file with ``released``; compare that with the vehicle's."""
+        if (inputs := self._cloud.task.inputs()) is None:
+            return
+        self._begin(Stage.COMPARE)
+        example = Example.of(getattr(released, "_orig_mod", released), inputs)
+        if difference := difference_between(trainer.model.cpu().eval(), released, example):
+            self._warn(
+                f"a release would not be the model that the vehicle evaluates: its output "
+                f"{difference}. Keep all that forward needs in parameters and buffers, and build "
+                "the rest alike with and without a node",
+                self._class.model,
+            )
+
+
+if __name__ == "__main__":
+    serve(lambda stages: _Rehearsal(stages).run())
