@@ -112,3 +112,10 @@ def test_a_node_keeps_to_the_limit_of_an_older_gateway():
     refusal = {"outcome": Outcome.QUARANTINED, "reason": Reason.TOO_LARGE, "limit": 1024.0}
     worker.handle(Verdict(node="n0", seq=1, **refusal), 0.0)
     assert sent(worker, (5.0, 5.0), now=200.0)[0] == 512
+
+
+def test_a_large_variance_does_not_round_the_weights_beside_it_to_zero():
+    delta = np.random.default_rng(0).normal(0, 0.05, 2000).astype(np.float32)
+    delta[0] = 1000
+    error = codec.encode(delta, 4096, 0.4).decoded.dense() - delta
+    assert np.linalg.norm(error[1:]) < 0.3 * np.linalg.norm(delta[1:])

@@ -44,6 +44,8 @@ LEAST = 1e-30
 """Smaller magnitudes than this are zero: a step of them could not be told from nothing."""
 STEP_MIN = 0.02
 """Of the values' root mean square: a smaller step would tell a last half per cent."""
+OUTLIER_MIN, OUTLIER_FACTOR, BULK_SHARE = 32.0, 8.0, 0.99
+"""A few large values that dominate that mean, as variances of unscaled inputs do, are left out."""
 HISTOGRAM_LEVELS = 64
 BORDERS = np.arange(1, HISTOGRAM_LEVELS + 1) - float(ROUNDING)
 """Where the levels of a histogram begin, in steps."""
@@ -128,6 +130,10 @@ def _peak(delta: Floats) -> float:
     return float(np.uint32(peak).view(np.float32))
 
 
+def _root_mean_square(values: NDArray[np.float32]) -> float:
+    return float(np.square(values, dtype=np.float64).mean() ** 0.5) if values.size else 0.0
+
+
 class _SizeEstimate:
     """How many bytes a step leads to, by the entropy of a sample's levels."""
 
@@ -141,7 +147,10 @@ class _SizeEstimate:
         self._ascending = np.sort(np.abs(sampled))
         self._size, self._peak = delta.size, peak
         kept = self._ascending[np.searchsorted(self._ascending, LEAST) :]
-        usual = float(np.square(kept, dtype=np.float64).mean() ** 0.5) if kept.size else 0.0
+        usual = _root_mean_square(kept)
+        if peak > OUTLIER_MIN:
+            bulk = _root_mean_square(kept[: ceil(BULK_SHARE * kept.size)])
+            usual = bulk if OUTLIER_FACTOR * bulk < usual else usual
         self.least = max(peak / (LEVEL_MAX - 1), STEP_MIN * usual)
         """No step is smaller: its largest level has no number, or nobody needs it."""
 

@@ -1,0 +1,48 @@
+"""A fleet learns targets far beyond the first limit on values, also behind gateways."""
+
+import pytest
+import torch
+from torch import nn
+
+from hetertrain import Task
+from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.simulator import simulate
+
+X = torch.linspace(-1, 1, 16)[:, None]
+
+
+class Prices(Task):
+    headline_metric = "mae"
+
+    def model(self, _node):
+        return nn.Linear(1, 1)
+
+    def train_batches(self, _node):
+        return [X]
+
+    def examples(self, _node):
+        return len(X)
+
+    def loss(self, model, x):
+        return (model(x) - 300_000 - 90_000 * x).square().mean()
+
+    def evaluate(self, model, _node):
+        return {"mae": (model(X) - 300_000 - 90_000 * X).abs().mean()}
+
+    def optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), 0.3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("forward", [None, "exact", "encoded", "bundle"])
+def test_prices_are_learnt_and_nothing_is_refused(forward):
+    scenario = {
+        "name": "prices",
+        "seconds": 45,
+        "vehicles": [{"count": 3, "step_seconds": [0.2, 0.3]}],
+        "gateways": {"count": int(forward is not None), "forward": forward or "exact"},
+        "learning": {"task": f"{__name__}:Prices"},
+    }
+    result = simulate(parse_scenario(scenario), 0)
+    assert not result.refused
+    assert result.last.metrics["mae"] < 3000
