@@ -15,6 +15,8 @@ from hetertrain.key_holder.interface import open_batch
 from hetertrain.privacy.masking import make_report
 from hetertrain.privacy.reports import Report
 from hetertrain.wire import topics
+from hetertrain.wire.questions import ReplyTaken
+from hetertrain_vehicle.statistics.questions import Answered
 from tests.property.virtual_agent import HOLDER, JOB, NODE, SIZE, Data, Run, plan
 
 LATITUDE, SPEED = "Vehicle.CurrentLocation.Latitude", "Vehicle.Speed"
@@ -132,3 +134,17 @@ def test_a_newly_enrolled_vehicle_with_a_pin_refuses_a_plan_without_noise(tmp_pa
     assert not run.sent(Begin)
     assert "allows ε = 8 a year" in state.waiting_for
     assert (state.epsilon_spent, state.epsilon_left) == (0, 8)
+
+
+def test_the_heartbeat_shows_what_a_question_has_cost(tmp_path):
+    run, asked = Run(tmp_path, Data(), max_epsilon=8), plan()
+
+    def answer() -> Answered:
+        run.settings.privacy_budget().report(asked, asked.terms.scope, [0] * SIZE)
+        run.agent._questions._queue.append(ReplyTaken(node=NODE, plan=asked.digest))
+        return Answered(b"")
+
+    run.after(10, answer)
+    run.send(20, b"", topics.probe(NODE, "cloud"))
+    spent = [state.epsilon_spent for state in run.live(30).sent(PrivateState)]
+    assert (spent[0], spent[-1]) == (0, pytest.approx(asked.terms.epsilon(1)))

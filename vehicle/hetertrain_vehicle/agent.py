@@ -346,6 +346,7 @@ class Agent:
                 self._driver.written(event, now)
             case Answered():
                 self._link.publish(self._questions.finish(event))
+                self._driver.read_balance(now)
 
     def _take_link(self, linked: Linked, now: float) -> None:
         event = self._link.hear(linked)

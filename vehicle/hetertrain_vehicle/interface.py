@@ -170,5 +170,8 @@ class Driver(ABC):
     def data_changed(self, examples: int, stamp: str, now: float) -> None:  # noqa: B027
         """Learn how many examples the node holds; ``stamp`` changes whenever they do."""
 
+    def read_balance(self, now: float) -> None:  # noqa: B027
+        """Read the privacy ledger again, which another process may have charged."""
+
     def keep_progress(self, now: float) -> None:  # noqa: B027
         """Save the training that is in no update yet."""

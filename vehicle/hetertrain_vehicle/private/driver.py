@@ -159,7 +159,7 @@ class PrivateDriver(Driver):
     def recover(self, now: float, writer: Writer | None = None) -> None:
         """From now on ``writer`` uses the disk. A pending report waits for its plan's call."""
         self.store.start(writer, now)
-        self._read_balance(now)
+        self.read_balance(now)
 
     def permit(self, refusal: str, now: float) -> None:
         """Train only while ``refusal`` is empty. Its text, which may quote a signal, stays here."""
@@ -210,7 +210,7 @@ class PrivateDriver(Driver):
             (_, plan, answer), self._held = self._held, None
             self._take_answer(plan, answer, now)
         if now >= self._balance_at:
-            self._read_balance(now)
+            self.read_balance(now)
         if now >= self.upstream.wakes_at:
             self.notice(now)
         try:
@@ -308,8 +308,8 @@ class PrivateDriver(Driver):
             self._said = said
             self.upstream.apply(self.uplink.follow(follows, now), now)
 
-    def _read_balance(self, now: float) -> None:
-        """Statistics charge the ledger in another process, and yearly spending expires."""
+    def read_balance(self, now: float) -> None:
+        """Read the ledger now and every ``BALANCE_SECONDS``, since yearly spending expires."""
         self._balance_at = now + BALANCE_SECONDS
         found: list[Balance] = []
 
