@@ -93,6 +93,12 @@ def test_a_car_that_logs_grams_keeps_no_trained_model_from_release_and_can_be_ex
         assert max(errors[car] for car in SOUND) < 0.6
         assert "warning: car-4 dominates the mean mae" in said
 
+        def status():
+            return " ".join(terminal.run("hetertrain job status fuel").split())
+
+        wait_until(lambda: "car-4 differs from the fleet" in status(), "the car's name")
+        assert "agreement with its data is" in status()
+
         said = terminal.run("hetertrain job exclude fuel car-4")
         assert "hetertrain version rollback fuel" in said
         before = history.newest()

@@ -31,7 +31,7 @@ def bench(tmp_path, monkeypatch):
         fleet.begin()
         fleet.run_for(25)
         fleet.fault = {"mse": 900.0, "~agreement": 0.0}
-        fleet.run_for(25)
+        made.fleet = fleet
         yield made
 
 
@@ -40,6 +40,7 @@ def alerted(bench):
 
 
 def test_alert_page_status_and_results_give_the_evidence_and_the_commands(bench, capsys):
+    bench.fleet.run_for(25)
     job = bench.get("/jobs/fleet")
     (outlier,) = job["outliers"]
     sound = outlier["sound_version"]
@@ -64,3 +65,15 @@ def test_alert_page_status_and_results_give_the_evidence_and_the_commands(bench,
     assert bench.client().post("/api/v1/jobs/fleet/stop").is_success
     assert not alerted(bench)
     assert bench.get("/jobs/fleet")["outliers"] == [outlier]
+
+
+def test_one_differing_result_names_a_node_only_if_the_job_completes_with_it(bench):
+    for _ in range(30):
+        if not bench.fleet.suspects:
+            bench.fleet.run_for(1)
+    assert not alerted(bench)
+
+    with bench.plane.database.begin() as transaction:
+        transaction.get_one(Job, "fleet").state = "completed"
+
+    assert [each["node"] for each in bench.get("/jobs/fleet")["outliers"]] == [FAULTY]

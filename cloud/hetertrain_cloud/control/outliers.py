@@ -35,7 +35,12 @@ def outliers(plane: ControlPlane, job: Job) -> list[Outlier]:
     if not given.get("evaluate_on_nodes") or given.get("outliers") == "ignore":
         return []
     note = plane.history(job.name).notes([SUSPECTS_NOTE]).get(SUSPECTS_NOTE)
-    named = {node: each for node, each in read_suspects(note).items() if each.is_named}
+    # A completed job has no further round to confirm what its last one found.
+    named = {
+        node: each
+        for node, each in read_suspects(note).items()
+        if each.is_named or (each.num_differing and job.state == "completed")
+    }
     if not named:
         return []
     with plane.database.read() as transaction:

@@ -43,7 +43,8 @@ class FaultyDriving(DrivingTask):
     ``faulty`` have the label's ``fault`` in their CO2 values, held-out ones included.
     """
 
-    headline_metric, headline_direction = "mse", "min"
+    headline_metric = "mse"
+    headline_direction = "min"  # type: ignore[assignment]  # inferred from the parent's value
 
     def all_examples(self, node: Node) -> Batch:
         """Return what the car has logged for training."""
