@@ -22,6 +22,7 @@ from torch import nn
 from hetertrain.errors import TaskError
 from hetertrain.export.check import check_axes, outputs_for, reason_of, run_model, verify
 from hetertrain.export.inputs import COMPILED, Axis, DynamicAxes, Example
+from hetertrain.export.simplify import simplified
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,13 +151,19 @@ def _trace(model: nn.Module, attempt: _Attempt) -> ir.Model:
     shapes = collection.dynamic_shapes(model, args, kwargs)
     if attempt.is_strict:
         traced = torch.export.export(model, args, kwargs, dynamic_shapes=shapes, strict=True)
-        program = torch.onnx.export(traced, dynamo=True, verbose=False)
+        program = torch.onnx.export(traced, dynamo=True, optimize=False, verbose=False)
     else:
         program = torch.onnx.export(
-            model, args, kwargs=kwargs, dynamo=True, dynamic_shapes=shapes, verbose=False
+            model,
+            args,
+            kwargs=kwargs,
+            dynamo=True,
+            dynamic_shapes=shapes,
+            optimize=False,
+            verbose=False,
         )
     assert program is not None, "it was asked for"
-    return program.model
+    return simplified(program)
 
 
 def _name_values(graph: ir.Graph, example: Example, outputs: Sequence[str]) -> None:

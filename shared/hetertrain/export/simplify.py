@@ -1,4 +1,4 @@
-"""Simplifies a traced graph without making new weights of the model's large ones.
+"""Simplifies a traced graph without making new weights of a large model's.
 
 The optimiser would fold BatchNorm into convolutions, and store linear layers transposed. The graph
 could then not refer to ``model.safetensors``, and a vehicle would download each weight twice.
@@ -6,6 +6,8 @@ onnxruntime makes the same changes when it loads the file.
 """
 
 from __future__ import annotations
+
+import logging
 
 import onnx_ir as ir
 import torch
@@ -26,7 +28,13 @@ def simplified(program: torch.onnx.ONNXProgram) -> ir.Model:
     kept = [value for value, _ in floats if is_large and value.shape and value.uses()]
     num_inputs = len(graph.inputs)
     graph.inputs.extend(kept)  # The optimiser takes no input for a constant.
-    program.optimize()
+    log = logging.getLogger("onnx_ir.passes.common.initializer_deduplication")
+    level = log.level
+    log.setLevel(logging.ERROR)  # It warns of each of them.
+    try:
+        program.optimize()
+    finally:
+        log.setLevel(level)
     inputs = program.model.graph.inputs
     while len(inputs) > num_inputs:
         inputs.pop()
