@@ -225,3 +225,12 @@ def test_the_way_from_the_gateways_leads_to_a_claim_for_one(page: Page) -> None:
     page.get_by_role("link", name="Add a gateway").first.click()
     dialog = page.get_by_role("dialog", name="Add a node")
     expect(dialog.get_by_label("For", exact=True)).to_have_value("edge")
+
+
+def test_a_vehicle_is_excluded_and_included_on_its_jobs_page(page: Page) -> None:
+    go(page, "jobs/fleet")
+    undo = page.get_by_role("link", name="to undo its work")
+    for action, count in (("Exclude", 1), ("Include", 0)):
+        page.get_by_label("Vehicle", exact=True).fill("car-1")
+        page.get_by_role("button", name=action).click()
+        expect(undo).to_have_count(count)
