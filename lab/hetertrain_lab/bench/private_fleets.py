@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from time import process_time
 from typing import Any
 
-from hetertrain_cloud.aggregator.private.timetable import DEADLINE_DAYS
+from hetertrain_cloud.options import DEADLINE_DAYS
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.driving import CLASS_NAMES
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
