@@ -204,7 +204,7 @@ def add_flags(parser: argparse._ActionsContainer, settings_class: type[Settings]
             options["action"] = argparse.BooleanOptionalAction
         elif _container(info) is dict:
             options |= {"action": "append", "metavar": "KEY=VALUE"}
-        elif get_origin(info.annotation) is tuple:
+        elif _container(info) is tuple:
             options |= {"action": "append", "metavar": "TEXT"}
         elif choices := choices_of(info.annotation):
             # Only shown: a wrong value gets the same error as from a file or a variable.
@@ -233,6 +233,8 @@ def _container(info: FieldInfo) -> object:
     """Return the container of a field's values; a nested model is given like a dict."""
     kinds = get_args(info.annotation)
     is_model = any(isinstance(each, type) and issubclass(each, BaseModel) for each in kinds)
+    if type(None) in kinds and tuple in map(get_origin, kinds):
+        return tuple
     return dict if is_model and type(None) in kinds else get_origin(info.annotation)
 
 

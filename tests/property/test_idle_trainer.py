@@ -75,8 +75,7 @@ def test_a_pinned_vehicle_does_not_show_how_its_trainer_ends(tmp_path, data):
     one, other = (
         stopped_run(tmp_path / str(i), "completed", d) for i, d in enumerate((Data(), data))
     )
-    # The last message follows the owner's shutdown, which the cloud cannot cause.
-    assert one.transcript[:-1] == other.transcript[:-1]
+    assert one.transcript == other.transcript
 
 
 class Threaded:

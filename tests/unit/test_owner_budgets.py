@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import shutil
 from datetime import UTC, datetime
 
@@ -9,6 +10,7 @@ import msgpack
 import numpy as np
 import pytest
 
+from hetertrain import config
 from hetertrain.doctor.run import Status, examine, exit_code
 from hetertrain.identity.enrolment import write_enrolment
 from hetertrain.logging import silent_logger
@@ -133,3 +135,12 @@ def test_what_depends_on_the_data_never_pauses_a_pinned_vehicle(tmp_path, owner,
     (settings.directory / file).write_bytes(bytes(2 << 20))
     ledger = Ledger(settings.directory, settings.limits, silent_logger())
     assert bool(ledger.train_refusal(0.0, datetime(2027, 3, 1))) == (not owner)
+
+
+def test_a_list_that_may_be_unset_is_given_as_other_lists_are(monkeypatch):
+    monkeypatch.setenv("HETERTRAIN_VEHICLE_JOB_RULE_SIGNALS", "A.*;B")
+    config.add_flags(parser := argparse.ArgumentParser(), VehicleSettings)
+    words = ["--node", "a", "--trusted-tasks", "one:*", "--trusted-tasks", "two:*"]
+    flags = config.flags_of(parser.parse_args(words), VehicleSettings)
+    loaded = config.load(VehicleSettings, flags, None).settings
+    assert (loaded.job_rule_signals, loaded.trusted_tasks) == (("A.*", "B"), ("one:*", "two:*"))

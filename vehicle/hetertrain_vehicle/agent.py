@@ -278,6 +278,8 @@ class Agent:
             event = self._mailbox.take(wakes_at)
             now = time.monotonic()
             if isinstance(event, Stop):
+                if self._settings.is_pinned:  # First, or its time would show how the trainer ends.
+                    self._link.close(self._driver.uplink.will)
                 self._hear_out_trainer(now + LAST_REPORT_SECONDS)
                 return
             if event is not None:
