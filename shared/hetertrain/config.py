@@ -233,7 +233,7 @@ def _container(info: FieldInfo) -> object:
     """Return the container of a field's values; a nested model is given like a dict."""
     kinds = get_args(info.annotation)
     is_model = any(isinstance(each, type) and issubclass(each, BaseModel) for each in kinds)
-    if type(None) in kinds and tuple in map(get_origin, kinds):
+    if type(None) in kinds and any(get_origin(each) is tuple for each in kinds):
         return tuple
     return dict if is_model and type(None) in kinds else get_origin(info.annotation)
 

@@ -31,7 +31,9 @@ class LastVersions:
 
     def tick(self) -> None:
         """Ask for each evaluation that is due."""
-        asked = select(Question.job).where(Question.is_reserved.is_(True), Question.job.is_not(None))
+        asked = select(Question.job).where(
+            Question.is_reserved.is_(True), Question.job.is_not(None)
+        )
         query = select(Job).where(Job.state == "completed", Job.name.not_in(asked))
         with self._plane.database.read() as transaction:
             found = transaction.scalars(query)
