@@ -109,10 +109,19 @@ def create(tmp_path, monkeypatch):
     return create
 
 
-def test_inputs_of_the_wrong_width_are_refused_without_data_and_nothing_is_sent(plan, create):
+def test_inputs_of_the_wrong_width_are_warned_of_without_data(plan, create, capsys):
+    made, place = plan(TOO_WIDE)
+    assert create(Cloud(), made)["specification"]["task"] == "mine:Mine"
+    said = capsys.readouterr().err
+    assert "warning: no release will work" in said
+    assert place in said
+
+
+@slow
+def test_inputs_of_the_wrong_width_are_refused_with_a_sample_and_nothing_is_sent(plan, create):
     (made, place), cloud = plan(TOO_WIDE), Cloud()
     with pytest.raises(TaskError, match=r"export.*inputs\(\).*\[2, 4\].*in training") as refusal:
-        create(cloud, made)
+        create(cloud, made, sample=made.node.data_directory)
     assert place in str(refusal.value)
     assert "--skip-export" in str(refusal.value)
     assert cloud.sent == []

@@ -186,7 +186,9 @@ def prepare(
         )
         found = rehearse(plan)
         sys.stderr.writelines(f"warning: {printable(text)}\n" for text in found.warnings)
-        if found.failure:
+        if found.failure and found.trains and sample is None:  # Released scripts send such tasks.
+            sys.stderr.write(f"warning: no release will work: {printable(found.failure)}\n")
+        elif found.failure:
             way_out = ". To train it although it cannot be released, give --skip-export"
             raise TaskError(found.failure + way_out * found.trains)
         if not exports:
