@@ -7,11 +7,13 @@ import pytest
 from safetensors.numpy import load_file
 
 from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.evaluation import Result
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain.errors import SettingsError
 from hetertrain.logging import silent_logger
 from hetertrain.wire.downlink import Downlink
+from hetertrain.wire.evaluation import EvaluationReport
 from hetertrain_cloud.aggregator.code_change import CodeChange
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.aggregator.replay import replay
@@ -19,6 +21,8 @@ from hetertrain_cloud.control.doubts import release_doubts
 from hetertrain_cloud.control.job_code import misfit
 from hetertrain_cloud.control.models import best, model_file, order_rollback
 from hetertrain_cloud.evaluation.files import Subject
+from hetertrain_cloud.evaluation.job import EvaluationSetup
+from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.history import JobHistory
 from tests.builders import SIZE, SilentLink, make_update
@@ -141,6 +145,56 @@ def test_a_rollback_to_a_model_that_no_longer_fits_does_not_stop_the_job(tmp_pat
     start(tmp_path, "new", RESHAPED, generation=1).close(0.0)
     order_rollback(tmp_path, 4)
     assert start(tmp_path, "new", RESHAPED, generation=1).machine.checkpoint.version == 14
+
+
+@pytest.fixture(params=["new model, corrected again", "rollback to 0"])
+def untrained(request, tmp_path):
+    """A driver that evaluates on nodes, and whose newest version is a copy of an untrained one."""
+    driver = start(tmp_path)
+    driver.start(0.0)
+    driver._begin(0.0)
+    train(driver, 3)
+    driver.close(0.0)
+    code = {}
+    if request.param == "rollback to 0":
+        order_rollback(tmp_path, 0)
+    else:
+        start(tmp_path, generation=1).close(0.0)
+        code = {"generation": 1, "code_number": 1}
+    options = JobOptions(evaluate_on_nodes=True, evaluation_seconds=10, stop_when="mae <= 5")
+    driver = start(tmp_path, evaluation=EvaluationSetup(options), **code)
+    driver.start(0.0)
+    driver._begin(0.0)
+    yield driver
+    driver.close(100.0)
+
+
+def evaluate(driver, now, *errors):
+    """Complete a round; ``errors``: of each car, for the challenger and then the incumbent."""
+    for moment in (now, now + 1):
+        driver.evaluation.tick(moment)
+        driver.tick(moment)
+    for entry, values in zip(driver.evaluation.on_nodes.rounds.on_offer, errors, strict=True):
+        asked = {"version": entry.candidate.version, "request": entry.candidate.request}
+        results = (Result(node=f"n{n}", metrics={"mae": v}, **asked) for n, v in enumerate(values))
+        driver._take_cell(EvaluationReport(node="n0", results=tuple(results)), now + 1)
+    for moment in (now + 2, now + 3):
+        driver.evaluation.tick(moment)
+        driver.tick(moment)
+
+
+def test_a_copy_of_an_untrained_model_ends_no_job_and_loses_as_version_0_does(tmp_path, untrained):
+    first = untrained.machine.checkpoint.version
+    evaluate(untrained, 0.0, [2, 2, 2, 3])
+    assert (best(tmp_path), untrained.evaluation.standing.outcome) == (None, "")
+    train(untrained, 1)
+    evaluate(untrained, 50.0, [1.9, 1.9, 1.9, 9000], [2, 2, 2, 3])
+    assert best(tmp_path) == first + 1
+
+
+def test_a_release_of_a_copy_of_an_untrained_model_is_warned_of(tmp_path, untrained):
+    version = untrained.machine.checkpoint.version
+    assert "untrained" in " ".join(release_doubts(JobHistory(tmp_path), "fleet", version))
 
 
 def test_a_job_without_versions_begins_with_the_model_of_its_new_code(tmp_path):

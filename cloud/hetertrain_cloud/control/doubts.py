@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from hetertrain_cloud.control.problems import some_names
 from hetertrain_cloud.figure_text import number
-from hetertrain_cloud.store.code_record import code_at
+from hetertrain_cloud.store.code_record import code_at, is_untrained
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import JobHistory
 
@@ -19,9 +19,9 @@ BEHIND_VERSIONS_MIN = 20
 def release_doubts(history: JobHistory, job: str, version: int) -> list[str]:
     """Return the warnings for a release of a job's version, each with its reason."""
     evaluated = history.evaluations([version]).get(version)
+    if version and is_untrained(history, version):
+        return [f"version {version} is untrained: it has the weights that a model began with"]
     if 0 < version == code_at(history, version).first_version and (row := history.row(version)):
-        if row["rolled_back_to"] is None:
-            return [f"version {version} is untrained: the job began a new model with it"]
         version = row["rolled_back_to"]  # The same weights, carried over to other code.
     found = list(far_behind(history, version))
     if not version and not found:

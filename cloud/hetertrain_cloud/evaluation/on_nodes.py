@@ -37,6 +37,7 @@ from hetertrain_cloud.evaluation.standing import Standing
 from hetertrain_cloud.evaluation.watch import Watch
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.checkpoints import BEST, EVALUATED, kept_versions
+from hetertrain_cloud.store.code_record import is_untrained
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import (
     ROUNDS_NOTE,
@@ -111,6 +112,9 @@ class NodeEvaluation:
             rounds.incumbent = self._best  # Chosen without rounds: it is evaluated like any other.
         rounds.challenger = self._load(rounds.challenger, history)
         rounds.incumbent = self._load(rounds.incumbent, history)
+        # Only a start makes such a version, so no later one is.
+        versions = {*rounds.entries, history.newest() or 0}
+        rounds.untrained |= {each for each in versions if is_untrained(history, each)}
         self._changed = set(rounds.entries)
 
     def _load(self, version: int | None, history: JobHistory) -> int | None:
@@ -336,7 +340,8 @@ class NodeEvaluation:
             self._record_entry(rounds.entries[version], now)
         best = rounds.winner(standing.headline)
         # The initial model is the best only once it has beaten a trained one.
-        is_earned = best or any(v and entry.is_complete for v, entry in rounds.entries.items())
+        trained = (entry for v, entry in rounds.entries.items() if v not in rounds.untrained)
+        is_earned = best not in rounds.untrained or any(each.is_complete for each in trained)
         if standing.source == "nodes" and best is not None and is_earned and best != self._best:
             self._best = best
             crown = partial(self._crown, best)
@@ -346,7 +351,9 @@ class NodeEvaluation:
         """Let the watch judge what is new of these versions' results, and store its suspects."""
         watch, headline = self.watch, self._standing.headline
         if headline is not None and self._options.compares_nodes:
-            entries = [self.rounds.entries[version] for version in versions]
+            entries = [
+                self.rounds.entries[version] for version in {*versions} - self.rounds.untrained
+            ]
             watch.judge(entries, headline, self._elapsed(now), self._followed.included)
         if watch.suspects != self._noted_suspects:
             self._noted_suspects = dict(watch.suspects)
@@ -378,4 +385,5 @@ class NodeEvaluation:
         )
         num_failed = sum(bool(result.failure) for result in results.values())
         is_sound = 2 * num_failed < len(results)
-        standing.record(record, may_stop=is_sound and version > self._stops_after)
+        is_new = version > self._stops_after and version not in rounds.untrained
+        standing.record(record, may_stop=is_sound and is_new)

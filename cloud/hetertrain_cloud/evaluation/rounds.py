@@ -64,6 +64,8 @@ class Rounds:
     """Nodes whose results are kept, and count for nothing."""
     distrusted: frozenset[str] = frozenset()
     """Those of them that are left out because of their data."""
+    untrained: frozenset[int] = frozenset({0})
+    """Versions that have the weights of an initial model."""
 
     @property
     def on_offer(self) -> list[Entry]:
@@ -151,5 +153,5 @@ class Rounds:
                 self.counted(best, best.current()) or self.counted(best, best.results) or inherited
             )
         results = self.counted(first, first.current())
-        wins = is_better(headline, results, known, is_untrained=self.incumbent == 0)
+        wins = is_better(headline, results, known, is_untrained=self.incumbent in self.untrained)
         return self.challenger if wins else self.incumbent

@@ -52,6 +52,15 @@ def code_at(history: JobHistory, version: int | None = None) -> CodeRecord:
     return code_among(code_records(history), version)
 
 
+def is_untrained(history: JobHistory, version: int) -> bool:
+    """Tell whether a version is the first of a model, or a copy of that, as a rollback makes."""
+    while version and (row := history.row(version)):
+        if (older := row["rolled_back_to"]) is None or older >= version:
+            return older is None and version == code_at(history, version).first_version
+        version = older
+    return not version
+
+
 def code_among(records: Sequence[CodeRecord], version: int | None) -> CodeRecord:
     """As ``code_at``, with the result of ``code_records``."""
     found = [e for e in records if version is None or e.first_version <= version]
