@@ -42,6 +42,19 @@ def test_the_first_job_that_nobody_refuses_is_taken_and_kept_over_a_restart(tmp_
     assert taken(choice(tmp_path)) == "night"
 
 
+def test_a_job_whose_model_is_behind_its_code_is_tried_again_a_few_times(tmp_path: Path) -> None:
+    made = choice(tmp_path, fleet_key=FINGERPRINT, allow_weak_sandbox=True)
+    made.take(order(1, "fuel", package="0" * 64))
+    tries = []
+    for minute in range(600):
+        made.poll(60.0 * minute)
+        if taken(made):
+            tries.append(minute)
+            made.postpone("the job's layout is not this task's", 60.0 * minute)
+    assert tries == [0, 2, 12, 72]
+    assert made.refused == {"fuel": "the job's layout is not this task's"}
+
+
 def test_an_old_order_that_is_sent_again_changes_nothing(tmp_path: Path) -> None:
     choice(tmp_path).take(order(7, "new"))
     again = choice(tmp_path)

@@ -418,6 +418,7 @@ class Agent:
             self._check_scratch(self._choice, now)
             if self._choice.job == self._job and self._driver.refusal:
                 self._choice.pass_over(self._driver.refusal)
+            self._choice.poll(now)
 
     def _evaluate(self, now: float, *, may_evaluate: bool) -> None:
         """Begin a private evaluation that is ready, or end one that the owner's rules forbid."""

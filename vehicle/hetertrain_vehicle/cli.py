@@ -7,6 +7,7 @@ import importlib.util
 import json
 import signal
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from types import FrameType
@@ -120,7 +121,9 @@ def _work_as_assigned(settings: VehicleSettings) -> int:
             return 0
         try:
             agent.run()
-        except (TrainError, LayoutError) as error:
+        except LayoutError as error:
+            choice.postpone(str(error), time.monotonic())
+        except TrainError as error:
             choice.give_up(str(error))
 
 

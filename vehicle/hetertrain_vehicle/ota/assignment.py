@@ -42,6 +42,8 @@ REASON_CHARACTERS_MAX = 128
 SCRATCH_BYTES_MAX = 1 << 30
 REPAIRS_MAX = 3
 """Of one package, until the next order or start: a broken disk must not use up the data plan."""
+POSTPONED_SECONDS = (120.0, 600.0, 3600.0)
+"""Between the tries of a job whose model does not fit its package; each may cost a model."""
 _TASK = re.compile(r"[A-Za-z_][\w.]*:\w+")
 
 
@@ -54,6 +56,9 @@ class Choice:
         self._path = settings.directory / FILE
         self._failed: dict[str, str] = {}
         """Jobs whose task cannot be trained here, and why, until there is another order."""
+        self._postponed: Counter[str] = Counter()
+        self._retry_at: dict[str, float] = {}
+        """When those of them that are only postponed are tried again."""
         self._is_intact: dict[str, bool] = {}
         """By package, as it was last verified."""
         self._repairs: Counter[str] = Counter()
@@ -81,6 +86,8 @@ class Choice:
             return
         self._order = order
         self._failed.clear()
+        self._postponed.clear()
+        self._retry_at.clear()
         self._repairs.clear()
         try:
             write_whole(self._path, (pack(order),))
@@ -179,6 +186,23 @@ class Choice:
         assert self.job is not None, "a job was tried"
         self._failed[self.job.job] = reason
         self._choose()
+
+    def postpone(self, reason: str, now: float) -> None:
+        """Give up a job whose model does not fit its package, and try it again a few times: after a
+        change of code, a gateway may still serve the earlier model.
+        """
+        assert self.job is not None, "a job was tried"
+        job, num = self.job.job, self._postponed[self.job.job]
+        # A task's layout may depend on the data, so a pinned vehicle shows it no more than once.
+        if self._package and num < len(POSTPONED_SECONDS) and not self._settings.is_pinned:
+            self._postponed[job], self._retry_at[job] = num + 1, now + POSTPONED_SECONDS[num]
+        self.give_up(reason)
+
+    def poll(self, now: float) -> None:
+        """Take up the postponed jobs whose time has come."""
+        for job in [job for job, at in self._retry_at.items() if now >= at]:
+            del self._retry_at[job], self._failed[job]
+            self._choose()
 
     def pass_over(self, reason: str) -> None:
         """The vehicle can add nothing to the present job: take another one, if there is any."""
