@@ -12,10 +12,13 @@ from hetertrain.core.messages import Assignment, Begin, JobOrder
 from hetertrain.core.private import PrivateState
 from hetertrain.identity.enrolment import SAFE_DEFAULTS
 from hetertrain.key_holder.interface import open_batch
+from hetertrain.privacy.evaluation import Evaluation
 from hetertrain.privacy.masking import make_report
 from hetertrain.privacy.reports import Report
+from hetertrain.privacy.statistics import Column
 from hetertrain.wire import topics
-from hetertrain.wire.questions import ReplyTaken
+from hetertrain.wire.questions import Question, ReplyTaken
+from hetertrain_vehicle.rules.signals import SignalsHeard
 from hetertrain_vehicle.statistics.questions import Answered
 from tests.property.virtual_agent import HOLDER, JOB, NODE, SIZE, Data, Run, plan
 
@@ -73,6 +76,41 @@ def test_two_vehicles_with_different_data_have_the_same_transcript(tmp_path, see
     for other in runs[1:]:
         assert other.transcript == runs[0].transcript, other.trainers.data
         assert other.now == runs[0].now, "when it could connect for its next job"
+
+
+@pytest.mark.parametrize(("load_seconds", "speed"), [(7.3, 50.0), (1.0, 60.0)])
+def test_no_file_is_requested_when_the_trainer_is_ready_or_the_speed_changes(
+    tmp_path, load_seconds, speed
+):
+    wanted = {"job": JOB, "version": 1, "model": "0" * 64, "task": "", "package": "", "needs": ()}
+    evaluation = Evaluation(**wanted, metric=Column(name="error", low=0, high=1))
+    question, signed = Question(node=NODE, name="q", definition=b"", plan=b""), plan()
+
+    def transcript(name: str, load_seconds: float, speed: float) -> list:
+        run = Run(tmp_path / name, Data(load_seconds=load_seconds, signals=((SPEED, 50.0),)))
+        order = JobOrder(number=1, state="running", train_when=(f"{SPEED} > 5",))
+        run.send(1, order, topics.order(JOB))
+        run.put(SignalsHeard({SPEED: 50.0}, is_whole=True), 7)
+        run.invite(10, signed)
+        run.after(19.2, lambda: run.agent._evaluations.hold(question, evaluation, run.now))
+        run.put(SignalsHeard({SPEED: speed}, is_whole=True), 19.6)
+        return run.live(25).transcript
+
+    usual = transcript("usual", 1.0, 50.0)
+    assert any(topic == topics.files(NODE, "cloud") for _, topic, _ in usual)
+    assert transcript("other", load_seconds, speed) == usual
+
+
+def test_what_an_earlier_task_has_left_in_scratch_does_not_show(tmp_path):
+    runs, signed = [Run(tmp_path / name, Data(), disk_mib=2) for name in "ab"], plan()
+    (runs[1].settings.directory / "scratch").mkdir()
+    (runs[1].settings.directory / "scratch" / "left").write_bytes(b"x" * (3 << 20))
+    for run in runs:
+        run.invite(10, signed)
+        run.live(60)
+
+    assert runs[0].sent(Begin)
+    assert runs[1].transcript == runs[0].transcript
 
 
 @pytest.mark.parametrize(

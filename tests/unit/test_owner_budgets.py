@@ -128,7 +128,14 @@ def test_a_budget_and_plans_without_noise_exclude_each_other():
 
 
 @pytest.mark.parametrize("owner", [{}, PIN])
-@pytest.mark.parametrize("file", ["scratch/cache", "jobs/a/personal.npz", "releases/a/0/model"])
+@pytest.mark.parametrize(
+    "file",
+    ["scratch/cache", "releases/a/0/model"]
+    + [
+        f"jobs/a/{name}"
+        for name in ("personal.npz", "personal.tmp", "position.json", "position.tmp")
+    ],
+)
 def test_what_depends_on_the_data_never_pauses_a_pinned_vehicle(tmp_path, owner, file):
     settings = VehicleSettings(node="a", state_directory=tmp_path, disk_mib=1, **owner)
     (settings.directory / file).parent.mkdir(parents=True)

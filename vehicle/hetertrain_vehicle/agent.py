@@ -124,6 +124,7 @@ class Agent:
             LinkType(),
             install_when=settings.install_when,
             job_signals=settings.job_rule_signals if settings.is_pinned else ("*",),
+            hides_signals=settings.is_pinned,
         )
         self._downloads = Downloads(settings.directory / "files", self._log)
         self._releases = Releases(settings, self._downloads, self._run_on_disk, self._log)
@@ -270,12 +271,14 @@ class Agent:
 
     def _serve(self) -> None:
         self._check(time.monotonic())
+        has_checked = False
         while True:
             fetches_at = self._downloads.wakes_at(self._driver.uplink)
             wakes_at = min(
                 self._driver.wakes_at, self._trainer.wakes_at, self._check_at, fetches_at
             )
-            event = self._mailbox.take(wakes_at)
+            # What a check has decided waits for no event, whose time might then show the data.
+            event = None if has_checked else self._mailbox.take(wakes_at)
             now = time.monotonic()
             if isinstance(event, Stop):
                 if self._settings.is_pinned:  # First, or its time would show how the trainer ends.
@@ -296,7 +299,8 @@ class Agent:
             self._fetch(now)
             uncounted = self._link.bytes_up + self._link.bytes_down - self._bytes_counted
             is_due = uncounted >= CHECK_BYTES and self._settings.megabytes_per_month
-            if now >= self._check_at or is_due:
+            has_checked = not has_checked and bool(now >= self._check_at or is_due)
+            if has_checked:
                 self._check(now)
             self._verify_code(now)
             self._trainer.tick(now)

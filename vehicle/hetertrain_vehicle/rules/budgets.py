@@ -30,7 +30,10 @@ DISK_SECONDS = 10.0
 UNSAVED_SHARE = 0.002
 """This share of a budget is saved at once, so that short trips that end in a power cut count."""
 _NEVER_COUNTED = ("data", "evaluation")
-_OF_THE_DATA = ("scratch", "releases", "starts", "personal.npz")
+_OF_THE_DATA = (
+    *("scratch", "releases", "starts"),
+    *("personal.npz", "personal.tmp", "position.json", "position.tmp"),
+)
 """Folders and files whose sizes depend on the data: the task's, the trainer's, and the releases
 that verdicts have kept."""
 

@@ -72,11 +72,15 @@ class Permissions:
         link_type: Callable[[], str] = network_type,
         install_when: tuple[str, ...] = (),
         job_signals: Sequence[str] | None = ("*",),
+        hides_signals: bool = False,
     ) -> None:
         """Begin with the owner's rules; ``link_type`` looks at the link itself. ``job_signals``:
-        what a job's rules may use, as for ``forbidden_signal``.
+        what a job's rules may use, as for ``forbidden_signal``. ``hides_signals``: a signal's
+        change matters only if it changes a decision, since the time of a check can show.
         """
-        self._job_signals = job_signals
+        self._job_signals, self._hides_signals = job_signals, hides_signals
+        self._network_and_time: dict[str, Value] = {}
+        """As last judged."""
         self.refused_rule = ""
         """Why the vehicle does not train under the job's rules, whatever its signals say."""
         self._own = (parse_rules(train_when), parse_rules(send_when))
@@ -109,9 +113,17 @@ class Permissions:
 
     def hear(self, heard: SignalsHeard, now: float) -> bool:
         """Take what a source says; tell whether anything that matters is otherwise now."""
-        before = self._that_matter(now)
+        look = self._decisions if self._hides_signals else self._that_matter
+        before = look(now)
         self._table.take(heard, now, self.names | {CELL, NETWORK} | POSITION)
-        return self._that_matter(now) != before
+        return look(now) != before
+
+    def _decisions(self, now: float) -> object:
+        """Return whether the rules for training, sending and installing hold, and the link."""
+        signals = self._that_matter(now) | self._network_and_time
+        kinds = (self._own[0] + self._job[0], self._own[1] + self._job[1], self._install)
+        holds = [not _unmet(rules, signals) for rules in kinds]
+        return holds, self._table.known(now, [CELL, NETWORK])
 
     def _that_matter(self, now: float) -> dict[str, Value]:
         return self._table.known(now, self.names | {CELL, NETWORK})
@@ -131,8 +143,8 @@ class Permissions:
         """Decide for a type of link, monotonic time ``now`` and the vehicle's local time ``wall``.
         The time of day is the agent's word alone.
         """
-        signals = self._that_matter(now)
-        signals |= {NETWORK: network, TIME: 60.0 * wall.hour + wall.minute}
+        self._network_and_time = {NETWORK: network, TIME: 60.0 * wall.hour + wall.minute}
+        signals = self._that_matter(now) | self._network_and_time
         train = self.refused_rule or _unmet((*self._own[0], *self._job[0]), signals)
         owners = _unmet(self._own[1], signals) or self.ledger.send_refusal(network, wall)
         jobs = _unmet(self._job[1], signals)

@@ -191,7 +191,11 @@ class TrainerSupervisor:
         self.driver.trainer_replaced(now)
 
     def retire(self, reason: str, now: float) -> None:
-        """Kill the trainer, and start no other."""
+        """Kill the trainer, and start no other. One that has not built its model yet is spared: the
+        cause is an earlier one's, and the heartbeat would show it.
+        """
+        if not self._is_known:
+            return
         self._trainers.kill()
         self._lose(reason, now)
         self._watchdog.start_at = math.inf
