@@ -4,7 +4,8 @@
 
     change accepted -> nodes rest -> the aggregator carries the models over -> vehicles get the code
 
-So no vehicle trains the new run with the old code, or is offered a model that its code lacks.
+The order to train and the assignment travel apart, so a vehicle may hear the first a moment before
+the second, and make one update of the new run with the old code.
 """
 
 from __future__ import annotations
