@@ -90,7 +90,8 @@ class _Rehearsal:
             except TaskError as error:
                 # The trainer begins such a message with the method whose result it refuses.
                 name = re.split(r"\W", str(error))[0]
-                self._stages.method = getattr(self._class, name, self._stages.method)
+                if callable(method := getattr(self._class, name, None)):
+                    self._stages.method = method
                 raise
         if (origin := self._asked["private_origin"]) is not None:
             self._begin(Stage.EXAMINE, self._class.local_step)
