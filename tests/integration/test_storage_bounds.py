@@ -199,6 +199,7 @@ def test_a_vehicle_keeps_the_folders_of_its_newest_jobs(tmp_path):
     folder = tmp_path / "car-1" / "jobs"
     for age in range(JOBS_KEPT + 5):
         (folder / str(age)).mkdir(parents=True)
+        (folder / str(age) / FILE).touch()
         os.utime(folder / str(age), (0, 1000 - age))
     choice(tmp_path).take(order(1, "0"))
     assert {int(path.name) for path in folder.iterdir()} == set(range(JOBS_KEPT))
