@@ -1,4 +1,4 @@
-"""The norm check of a private sum, and who is excluded when sums fail it."""
+"""The norm check on private sums, and the exclusion of vehicles that keep failing it."""
 
 import math
 

@@ -67,7 +67,7 @@ class Standing:
             self._store.note(JUDGED_NOTE, str(version))
 
     def count_from(self, version: int) -> None:
-        """Begin the count of ``stop_when`` anew with a version that continues another model."""
+        """Reset the ``stop_when`` count at a version that continues from another model."""
         if self._rule is not None and version > self._counted_until:
             self._counted_until, self._held = version - 1, 0
             self._note_held(version - 1)

@@ -208,5 +208,5 @@ class ReportLedger:
             each.is_forgiven |= each.key[0] in nodes
 
     def forget_budget(self, node: str) -> None:
-        """Let a vehicle whose ledger is lost spend anew. The key holder's count stays."""
+        """Reset the spending of a vehicle that lost its ledger; the key holder keeps its count."""
         self._costs.pop(node, None)
