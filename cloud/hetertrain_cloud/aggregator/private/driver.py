@@ -47,7 +47,7 @@ from hetertrain.wire.events import FrameRefused
 from hetertrain.wire.private import frames_in, read_report
 from hetertrain.wire.reports import AggregatorStatus
 from hetertrain_cloud.aggregator.driver import WAITING_BYTES_MAX
-from hetertrain_cloud.aggregator.private.batches import Batches, Held, tag_of
+from hetertrain_cloud.aggregator.private.batches import NEVER, Batches, Held, tag_of
 from hetertrain_cloud.aggregator.private.journal import (
     ChosenBatch,
     ClosedBatch,
@@ -76,8 +76,6 @@ from hetertrain_cloud.store.privacy_record import VersionPrivacy, note_plan, not
 INSTANCE_NOTE = "privacy instance"
 BATCH_BYTES_MAX = 2 << 30
 """A batch's reports are in memory until it is opened."""
-NEVER = 1 << 61
-"""A batch that no plan has."""
 DIAGNOSIS_SECONDS = 2.0
 """Saying what a batch waits for walks over the fleet."""
 
