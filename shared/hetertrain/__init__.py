@@ -39,7 +39,7 @@ __all__ = [
     "release",
     "save_initial",
 ]
-__version__ = "0.4.0.dev0"
+__version__ = "0.5.0.dev0"
 
 _LATER = {
     "Checkpoint": "hetertrain.client",

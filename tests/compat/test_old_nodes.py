@@ -69,7 +69,7 @@ def wait_for_release(directory: Path, cars: dict[str, Release], number: int) -> 
 
 @needs_sandbox
 @pytest.mark.parametrize(
-    ("commit", "has_upgraded_vehicle"), [("9600e20", False), ("2f97f46", True)]
+    ("commit", "has_upgraded_vehicle"), [("9600e20", False), ("2f97f46", True), ("6a62d9e", True)]
 )
 def test_old_nodes_train_and_take_releases_and_their_take_backs(
     commit: str,
@@ -93,7 +93,8 @@ def test_old_nodes_train_and_take_releases_and_their_take_backs(
         processes.enrolled(fleet, release, "vehicle", car, *cell)
     wait_until(lambda: cars.keys() <= fleet_of(fleet, "slope"), "updates of all")
     wait_until(lambda: fleet.json("job", "status", "slope")["best"], "a best version")
-    assert fleet.json("job", "status", "slope")["recording"]["too_old"] >= 2
+    too_old = fleet.json("job", "status", "slope")["recording"]["too_old"]
+    assert too_old >= 2 if commit in ("9600e20", "2f97f46") else too_old == 0
     fleet.run("job", "stop", "slope")
 
     def is_complete(number: int) -> bool:
@@ -206,10 +207,11 @@ def test_the_examples_of_9092b99_train_under_its_policies(
     wait_until(lambda: fewest_updates() > 5, "updates of both")
 
 
+@pytest.mark.parametrize("commit", RELEASES[2:])
 def test_a_vehicle_that_goes_back_to_the_release_before_trains_on_with_todays_state(
-    release_of: Callable[[str], Release], broker: Mosquitto, processes: Processes
+    commit: str, release_of: Callable[[str], Release], broker: Mosquitto, processes: Processes
 ) -> None:
-    older = release_of("2f97f46")
+    older = release_of(commit)
     example = older.tree / "examples" / "numpy_loop.py"
     history = start_job(processes, broker, TODAY, example)
 

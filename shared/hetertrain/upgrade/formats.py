@@ -3,7 +3,7 @@
 Numbers only grow, and none is used twice. These are taken:
 
 =================  ==========  ==========  ==========  ==========
-what               0.1.0       0.2.0       0.3.0       since
+what               0.1.0       0.2.0       0.3.0       0.4.0
 =================  ==========  ==========  ==========  ==========
 node's folder      1 (no file) 2 (no file) 3           3; next: 5
 job's folder       1 (no file) 2 (no file) 3           4
