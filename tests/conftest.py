@@ -11,7 +11,7 @@ from hypothesis import settings
 from hetertrain.startup import large_imports
 from tests.support.marks import SLOW_FILE
 
-pytest_plugins = ["tests.support.skips"]
+pytest_plugins = ["tests.support.costs.plugin", "tests.support.skips"]
 
 # No test asserts how long something takes.
 settings.register_profile("any speed", deadline=None)

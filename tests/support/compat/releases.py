@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.costs.plugin import SITE
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_SECONDS
 
@@ -27,7 +28,7 @@ class Release:
 
     def environment(self, base: Mapping[str, str] = os.environ) -> dict[str, str]:
         """Return ``base``, changed so that Python and its children import this release."""
-        path = os.pathsep.join(str(self.tree / part) for part in PARTS)
+        path = os.pathsep.join(map(str, (*(self.tree / part for part in PARTS), SITE)))
         # Without cached bytecode, each of its processes would compile the source again.
         return {**base, "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": ""}
 
