@@ -7,6 +7,7 @@ import argparse
 from hetertrain.cli import Command
 from hetertrain.cli.broker_command import BROKER_RENEW
 from hetertrain.config import Settings
+from hetertrain.startup import large_imports
 from hetertrain_cloud.backup import commands as backup
 from hetertrain_cloud.cluster import commands as cluster
 
@@ -58,7 +59,8 @@ def run_replay(arguments: argparse.Namespace) -> int:
 
 def run_cloud(arguments: argparse.Namespace) -> int:
     """Be the cloud side until stopped."""
-    from hetertrain_cloud.server.supervisor import Supervisor
+    with large_imports():
+        from hetertrain_cloud.server.supervisor import Supervisor
 
     arguments.settings.key_holders.check()
     return Supervisor(arguments.settings).run()

@@ -1,4 +1,4 @@
-"""Keeps a library from loading modules that an agent never uses. Each function works for the time
+"""Keeps a library from loading modules that a process never uses. Each function works for the time
 of a ``with`` block around the library's import, and does nothing where the module is loaded.
 """
 

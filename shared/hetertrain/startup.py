@@ -1,8 +1,14 @@
-"""Faster start of a process of our own that imports large libraries."""
+"""Faster start of a process of our own that imports large libraries.
+
+``python -m hetertrain.startup MODULE`` runs a short program, whose time is mostly imports, entirely
+within ``large_imports``.
+"""
 
 from __future__ import annotations
 
 import gc
+import runpy
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -21,3 +27,8 @@ def large_imports() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.set_threshold(*usual)
+
+
+if __name__ == "__main__":
+    with large_imports():
+        runpy.run_module(sys.argv.pop(1), run_name="__main__")

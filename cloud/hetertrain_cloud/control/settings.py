@@ -6,17 +6,18 @@ import ipaddress
 import socket
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import AfterValidator, Field, SecretStr, model_validator
 
 from hetertrain.config import is_secret, variable_name
 from hetertrain.service import ConnectionSettings
 from hetertrain.wire import topics
-from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.db.engines import read_password
 from hetertrain_cloud.key_holders import KeyHolders
 from hetertrain_cloud.store.bucket import StoreSettings
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.control.db.database import Database
 
 CONTROL_DIRECTORY = "control"
 MANAGED_PORT = 8883
@@ -281,6 +282,10 @@ class CloudSettings(StoreSettings, ConnectionSettings):
             SettingsError: the file of its password cannot be read.
             StoreError: its address is wrong.
         """
+        # The file server and several commands need the settings, but no database library.
+        from hetertrain_cloud.control.db.database import Database
+        from hetertrain_cloud.control.db.engines import read_password
+
         url = f"sqlite:///{self.directory / 'control.db'}"
         if self.database_url is not None:
             url = self.database_url.get_secret_value()

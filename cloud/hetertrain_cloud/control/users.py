@@ -85,8 +85,6 @@ def csrf_token_of(session: str) -> str:
 
 
 _hasher = PasswordHasher()
-_nobodys_hash = _hasher.hash(secrets.token_urlsafe())
-"""Compared for names that do not exist, so that timing does not tell which do."""
 _room = threading.BoundedSemaphore(COMPARED_MAX)
 
 
@@ -113,11 +111,13 @@ def room_to_compare() -> Iterator[None]:
 
 def is_password(user: User | None, password: str) -> bool:
     """Tell whether a password is the user's; as slow as ``hash_password``, also for no user."""
+    if user is None:
+        hash_password(password)  # The same work, so that timing does not tell which names exist.
+        return False
     try:
-        _hasher.verify(_nobodys_hash if user is None else user.password_hash, password)
+        return _hasher.verify(user.password_hash, password)
     except VerificationError:
         return False
-    return user is not None
 
 
 def _lock_accounts(change: Change) -> None:

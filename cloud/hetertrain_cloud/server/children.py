@@ -6,11 +6,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hetertrain.errors import HetertrainError
+from hetertrain.lean_imports import hidden
 from hetertrain.logging import capture_libraries, configure, get_logger
 from hetertrain.service import end_with_parent
 from hetertrain.startup import large_imports
@@ -23,6 +25,9 @@ if TYPE_CHECKING:
 def run_control(settings: CloudSettings) -> None:
     """Run the control plane."""
     with large_imports():
+        # The console uses the server of this library, and only its clients need these two.
+        with hidden("aiohttp"), hidden("requests"):
+            import_module("socketio")
         from hetertrain_cloud.server import service
 
     service.run_control(settings)
@@ -38,6 +43,8 @@ def run_aggregator(settings: dict[str, Any]) -> str:
     with large_imports():
         from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
 
+        if settings.get("task") is not None:
+            import_module("torch")
         if cloud is not None:
             from hetertrain_cloud.cluster.fence import open_fence
 

@@ -60,7 +60,7 @@ def run(
     with tempfile.TemporaryFile() as asked, tempfile.TemporaryFile() as printed:
         asked.write(json.dumps({**question, "code": code, "seconds": seconds}).encode())
         asked.seek(0)
-        command = python_command(sandbox, module)
+        command = python_command(sandbox, "hetertrain.startup", module)
         with subprocess.Popen(  # noqa: S603  # our own program
             command, stdin=asked, stdout=subprocess.PIPE, stderr=printed, process_group=0
         ) as process:

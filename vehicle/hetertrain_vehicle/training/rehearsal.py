@@ -38,6 +38,7 @@ from hetertrain.task import (
 from hetertrain.task.failures import causes, definition_of, describe
 from hetertrain.task.private import SUITABILITY_KEY, examine
 from hetertrain_vehicle.training.device import called_from_processor
+from hetertrain_vehicle.training.eager_optimizers import defer_compiler
 from hetertrain_vehicle.training.trainer import Trainer, start_trainer
 from hetertrain_vehicle.training.trainer_state import TrainerState
 
@@ -266,4 +267,5 @@ class _Rehearsal:
 
 
 if __name__ == "__main__":
+    defer_compiler()
     serve(lambda stages: _Rehearsal(stages).run())

@@ -15,7 +15,6 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
-from importlib import import_module
 from multiprocessing.connection import Connection, Pipe, wait
 from multiprocessing.context import ForkServerContext, SpawnContext
 from multiprocessing.process import BaseProcess
@@ -318,9 +317,10 @@ def run_trainer(
 
 def _import_serve() -> Callable[..., None]:
     with large_imports():
+        from hetertrain_vehicle.training.eager_optimizers import defer_compiler
         from hetertrain_vehicle.training.trainer_loop import serve
 
-        import_module("torch._dynamo")  # The first optimiser would.
+    defer_compiler()
     return serve
 
 

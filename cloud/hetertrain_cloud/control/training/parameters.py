@@ -27,6 +27,11 @@ from hetertrain_cloud.control.training.job_specification import JobSpecification
 from hetertrain_cloud.store.checkpoints import metadata_of
 
 LOAD_SECONDS = 60.0
+IMPORT_TORCH = """
+from hetertrain.startup import large_imports
+with large_imports():
+    import torch
+"""
 ASK = """
 import json, sys
 from hetertrain.errors import HetertrainError
@@ -143,6 +148,7 @@ def _ask_installed(
     name = task.partition(":")[0].partition(".")[0]
     if not is_installed(name):
         raise TaskError(f"{name} of {task} is not installed here")
+    program = IMPORT_TORCH + program
     command, text = (sys.executable, "-c", program, task), json.dumps(dict(parameters))
     try:
         done = subprocess.run(  # noqa: S603  # our own program; the task is one that the job would run
