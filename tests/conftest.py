@@ -11,7 +11,7 @@ from hypothesis import settings
 from hetertrain.startup import large_imports
 from tests.support.marks import SLOW_FILE
 
-pytest_plugins = ["tests.support.costs.plugin", "tests.support.skips"]
+pytest_plugins = ["tests.support.costs.plugin", "tests.support.hangs", "tests.support.skips"]
 
 # No test asserts how long something takes.
 settings.register_profile("any speed", deadline=None)
@@ -22,9 +22,6 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # Vehicles that trained without a pause would keep the processor from all that tests wait for.
 os.environ["HETERTRAIN_VEHICLE_STEP_SECONDS_MIN"] = "0.02"
-# Whether a long-lived fleet reaches its plateau and rests would depend on the machine's speed.
-# Tests of turns and of documented commands switch this on again.
-os.environ["HETERTRAIN_VEHICLE_TAKES_TURNS"] = "false"
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"
 # Thread pools that spin for each other take hundreds of times as long on a busy machine.
 os.environ["OMP_NUM_THREADS"] = "1"
@@ -61,9 +58,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return None
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run tests that share a fleet in one process: those of a file, and all of the browser's."""
+    """Run tests in one process if they share a file, the browser or earlier releases."""
     for item in items:
         folder = item.path.parent
-        shares = folder if folder.name == "browser" else item.path
+        shares = folder if folder.name in ("browser", "compat") else item.path
         item.add_marker(pytest.mark.xdist_group(str(shares)))

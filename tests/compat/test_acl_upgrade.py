@@ -41,7 +41,7 @@ def test_nodes_of_9600e20_train_on_after_their_cloud_has_switched_to_the_acl_fil
 ) -> None:
     fleet, folder = OldFleet(tmp_path), tmp_path / "broker"
     try:
-        fleet.set_up(extract("9600e20", tmp_path))
+        fleet.set_up(extract("9600e20"))
         old = fleet.environment
         upgrade_cloud(fleet, folder)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -17,18 +17,17 @@ from tests.support.compat.old_nodes import (
     TODAY,
     Processes,
     processes,
-    release_of,
     second,
     start_job,
 )
-from tests.support.compat.releases import Release
+from tests.support.compat.releases import Release, extract
 from tests.support.compat.stored import RELEASES
 from tests.support.processes.over_the_air import TASK, create, fleet_of, write_data
 from tests.support.processes.production import Production
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
-__all__ = ["processes", "release_of", "second"]
+__all__ = ["processes", "second"]
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
 needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
@@ -53,8 +52,8 @@ def fleet(tmp_path: Path) -> Iterator[Production]:
 
 
 @pytest.fixture(scope="module")
-def first(release_of: Callable[[str], Release]) -> Release:
-    return release_of("9092b99")
+def first() -> Release:
+    return extract("9092b99")
 
 
 def wait_for_release(directory: Path, cars: dict[str, Release], number: int) -> None:
@@ -62,7 +61,7 @@ def wait_for_release(directory: Path, cars: dict[str, Release], number: int) -> 
 
     def in_use(car: str) -> int:
         folder = directory / car / "state" / car / "releases" / "slope"
-        return int(cars[car].python("-c", NUMBER_IN_USE, folder))
+        return int(cars[car].forked("-c", NUMBER_IN_USE, folder))
 
     wait_until(lambda: all(in_use(car) == number for car in cars), f"release {number} in use")
 
@@ -74,11 +73,10 @@ def wait_for_release(directory: Path, cars: dict[str, Release], number: int) -> 
 def test_old_nodes_train_and_take_releases_and_their_take_backs(
     commit: str,
     has_upgraded_vehicle: bool,
-    release_of: Callable[[str], Release],
     fleet: Production,
     processes: Processes,
 ) -> None:
-    old = release_of(commit)
+    old = extract(commit)
     behind = {"behind": old} | ({"upgraded": TODAY} if has_upgraded_vehicle else {})
     cars = {"direct": old} | behind
     fleet.run("publisher", "create", "anna")
@@ -93,7 +91,7 @@ def test_old_nodes_train_and_take_releases_and_their_take_backs(
         processes.enrolled(fleet, release, "vehicle", car, *cell)
     wait_until(lambda: cars.keys() <= fleet_of(fleet, "slope"), "updates of all")
     wait_until(lambda: fleet.json("job", "status", "slope")["best"], "a best version")
-    too_old = fleet.json("job", "status", "slope")["recording"]["too_old"]
+    too_old = fleet.json("job", "status", "slope")["recording"].get("too_old", 0)
     assert too_old >= 2 if commit in ("9600e20", "2f97f46") else too_old == 0
     fleet.run("job", "stop", "slope")
 
@@ -145,15 +143,15 @@ DEEPER = "torch.nn.Sequential(torch.nn.Linear(1, 2), torch.nn.Linear(2, 1))"
 
 @needs_sandbox
 def test_a_task_whose_export_fails_is_corrected_and_released_and_all_agents_follow(
-    release_of: Callable[[str], Release], fleet: Production, processes: Processes
+    fleet: Production, processes: Processes
 ) -> None:
-    cars = {"old": release_of("9600e20"), "behind": TODAY}
+    cars = {"old": extract("9600e20"), "behind": TODAY}
     fleet.run("publisher", "create", "anna")
     options, file = fleet.directory / "job.toml", fleet.directory / "slope.py"
     options.write_text('stop_when = "score >= 0.99"')
     file.write_text(TASK + FAILS_WHEN_TRAINED)
     fleet.run("job", "create", "slope", str(options), "--task", str(file), "--start")
-    processes.enrolled(fleet, release_of("2f97f46"), "edge", "edge-1")
+    processes.enrolled(fleet, extract("2f97f46"), "edge", "edge-1")
     processes.enrolled(fleet, cars["old"], "vehicle", "old")
     cell = ("--cell", "edge-1", "--cell-patience-seconds", str(WAIT_SECONDS))
     processes.enrolled(fleet, TODAY, "vehicle", "behind", *cell)
@@ -209,9 +207,9 @@ def test_the_examples_of_9092b99_train_under_its_policies(
 
 @pytest.mark.parametrize("commit", RELEASES[2:])
 def test_a_vehicle_that_goes_back_to_the_release_before_trains_on_with_todays_state(
-    commit: str, release_of: Callable[[str], Release], broker: Mosquitto, processes: Processes
+    commit: str, broker: Mosquitto, processes: Processes
 ) -> None:
-    older = release_of(commit)
+    older = extract(commit)
     example = older.tree / "examples" / "numpy_loop.py"
     history = start_job(processes, broker, TODAY, example)
 
@@ -227,8 +225,8 @@ def test_a_vehicle_that_goes_back_to_the_release_before_trains_on_with_todays_st
         processes.started[name].wait(WAIT_SECONDS)
 
 
-def test_the_scenarios_of_every_release_load(release_of: Callable[[str], Release]) -> None:
-    paths = [path for each in RELEASES for path in release_of(each).tree.glob("scenarios/*.toml")]
+def test_the_scenarios_of_every_release_load() -> None:
+    paths = [path for each in RELEASES for path in extract(each).tree.glob("scenarios/*.toml")]
 
     assert {load_scenario(path).name for path in paths} >= {"digits", "tunnel"}
 

@@ -57,7 +57,7 @@ def test_an_old_agent_loses_a_model_only_by_a_take_back(tmp_path):
         cloud.release()
         story.append((cloud.frames(), 4))
     orders = [pack(Assignment(node="car", number=1, releases=each)).hex() for each, _ in story]
-    used = extract("9600e20", tmp_path).python("-c", OLD_AGENT, tmp_path, FINGERPRINT, *orders)
+    used = extract("9600e20").python("-c", OLD_AGENT, tmp_path, FINGERPRINT, *orders)
     assert used.split() == [str(number) for _, number in story]
 
     upgraded = Car(tmp_path)

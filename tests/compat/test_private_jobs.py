@@ -10,15 +10,15 @@ from tests.support.compat.old_nodes import (
     TODAY,
     Processes,
     processes,
-    release_of,
     second,
     start_job,
 )
+from tests.support.compat.releases import extract
 from tests.support.compat.stored_job import JOB, layout
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
-__all__ = ["processes", "release_of", "second"]
+__all__ = ["processes", "second"]
 
 
 def test_nodes_of_9600e20_and_own_loops_are_told_that_the_job_is_private(
@@ -46,9 +46,7 @@ def test_nodes_of_9600e20_and_own_loops_are_told_that_the_job_is_private(
     assert history.newest() == 0
 
 
-def test_a_running_private_job_of_2f97f46_ends_within_its_plan_after_an_upgrade(
-    release_of, tmp_path
-) -> None:
+def test_a_running_private_job_of_2f97f46_ends_within_its_plan_after_an_upgrade(tmp_path) -> None:
     """The cloud, its key holder and a pinned vehicle are upgraded; the other vehicle stays old."""
     fleet, folder = OldFleet(tmp_path), tmp_path / "cloud" / JOB
     privacy = {"epsilon": 8, "vehicles": 2, "reports": 8, "versions": 6, "batch_min": 2}
@@ -64,7 +62,7 @@ def test_a_running_private_job_of_2f97f46_ends_within_its_plan_after_an_upgrade(
         return [each.node for each in journal.reports.values()]
 
     try:
-        fleet.start_as(release_of("2f97f46"))
+        fleet.start_as(extract("2f97f46"))
         cars = {car: ("--config", str(fleet.enrol(car))) for car in ("car-1", "car-2")}
         fleet.create_job(task=TASK, privacy=privacy, keep_journal=True)
         wait_until(lambda: "plan_confirmed" in fleet.logs("cloud"), "the plan")

@@ -348,7 +348,7 @@ def test_old_model_files_keep_their_meaning(oldest):
 def test_an_upgraded_fleet_delivers_what_was_queued_and_trains_on(commit, tmp_path):
     fleet = OldFleet(tmp_path)
     try:
-        fleet.set_up(extract(commit, tmp_path))
+        fleet.set_up(extract(commit))
         fleet.train("exact")
         fleet.strand()
         installed = fleet.installed()

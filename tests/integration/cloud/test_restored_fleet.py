@@ -20,7 +20,7 @@ def fleet(tmp_path: Path, postgres: Postgres, monkeypatch) -> Iterator[Productio
     """As in compose.yaml: PostgreSQL, and the passphrase in a file of its own."""
     (secret := tmp_path / "passphrase").write_text("of the authority")
     monkeypatch.setenv("HETERTRAIN_CLOUD_AUTHORITY_PASSPHRASE_FILE", str(secret))
-    made = Production(tmp_path, postgres.database("lost"))
+    made = Production(tmp_path, postgres.database("lost"), broker="mosquitto-acl")
     try:
         made.start()
         yield made
@@ -41,11 +41,11 @@ def test_training_and_the_fleet_resume_after_a_restore(fleet: Production, postgr
     def doings() -> set[str]:
         return {node["live"]["doing"] for node in fleet.json("node", "list") if node["live"]}
 
-    fleet.create_job(sync_seconds=4.0, evaluate_on_nodes=True)
+    fleet.create_loop_job(sync_seconds=4.0, evaluate_on_nodes=True)
     fleet.spawn("edge-1", "edge", "--config", str(fleet.enrol("edge-1", "edge")))
     for index, cell in enumerate(("cloud", "edge-1")):
         fleet.enrol(f"car-{index}")
-        fleet.vehicle(f"car-{index}", index, 2, "--cell", cell)
+        fleet.loop(f"car-{index}", cell)
     wait_until(lambda: contributors(0) == {"car-0", "car-1"}, "both vehicles' updates")
     archive = piped(fleet, "backup", "-")
     ahead = fleet.history().newest() + 10

@@ -1,4 +1,8 @@
-"""Every command block of the documentation is run as it stands."""
+"""The manual's ``bash`` blocks, and its production set-up, run without an error.
+
+CI shortens the demo and the commands in ``SHORTENED``; ``script/soak`` runs them at full length.
+Only exit codes and progress are checked here, not the figures that the manual gives.
+"""
 
 from __future__ import annotations
 
@@ -40,43 +44,42 @@ def blocks() -> list[str]:
     return list(dict.fromkeys(re.sub(r" +# .*", "", block) for block in found))
 
 
-@pytest.fixture(autouse=True)
-def default_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("HETERTRAIN_VEHICLE_TAKES_TURNS")
-
-
 def environment() -> dict[str, str]:
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     return os.environ | {"PATH": path, "HETERTRAIN_BROKER_PORT": str(reserve_port())}
 
 
-def command(line: str, tmp_path: Path) -> str:
+def shortened(line: str) -> str:
     # A short run stands for the demo's minute; what it prints and writes is the same.
     if line.startswith("script/demo"):
-        return f"{ROOT}/{line} --seconds 5 --vehicles 4 --edges 1 --no-baseline --output {tmp_path}"
+        return f"{line} --seconds 5 --vehicles 4 --edges 1 --no-baseline"
     for full, short in SHORTENED.items():
         line = line.replace(full, short)
-    return in_place(line)
+    return line
 
 
 def in_place(line: str) -> str:
     """Let a command find what it names from the repository's root."""
-    return line.replace("scenarios/", f"{ROOT}/scenarios/").replace(
-        "examples/", f"{ROOT}/examples/"
-    )
+    return re.sub(r"(scenarios|examples|script)/", lambda found: f"{ROOT}/{found[0]}", line)
 
 
 BACKGROUND = [block for block in blocks() if "&" in block]
 COMMANDS = {line: None for block in blocks() if "&" not in block for line in block.splitlines()}
-"""Each once. ``script/test`` is what runs this."""
+RUNS = [line for line in COMMANDS if not line.startswith("script/test")]
+"""Each command once, except the one that runs these tests."""
+AT_FULL_LENGTH = [
+    pytest.param(line, marks=pytest.mark.soak)
+    for line in RUNS
+    if shortened(line) != line and "--console" not in line  # The console runs until Ctrl-C.
+]
 
 
 @pytest.mark.slow
 @pytest.mark.broker
-@pytest.mark.parametrize("line", [c for c in COMMANDS if not c.startswith("script/test")])
+@pytest.mark.parametrize("line", [*map(shortened, RUNS), *AT_FULL_LENGTH])
 def test_a_documented_command_runs(line: str, tmp_path: Path) -> None:
     done = subprocess.run(
-        ["bash", "-c", command(line, tmp_path)],
+        ["bash", "-c", in_place(line)],
         cwd=tmp_path,
         env=environment(),
         capture_output=True,
@@ -95,7 +98,7 @@ def test_documented_parts_train_together(block: str, tmp_path: Path) -> None:
         ["bash", "-c", in_place(block) + "wait"],
         cwd=tmp_path,
         env=environment(),
-        start_new_session=True,
+        process_group=0,
     )
     history = JobHistory(tmp_path / "state" / "fleet")
     try:

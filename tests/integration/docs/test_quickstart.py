@@ -53,7 +53,8 @@ def test_the_quickstart_releases_a_new_task_to_three_secured_vehicles_that_answe
                 stdin=subprocess.PIPE,
                 stdout=ends.enter_context(log.open("w")),
                 stderr=subprocess.STDOUT,
-                start_new_session=True,  # Without a terminal, the password is read from stdin.
+                # Without a terminal, the password is read from stdin.
+                start_new_session=line.startswith("hetertrain login"),
             )
             ends.callback(process.wait, WAIT_SECONDS)
             ends.callback(process.terminate)

@@ -13,7 +13,7 @@ from hetertrain.ota.released import find_release
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
-from tests.support.processes.production import TASK, Production, shipped_cell_mosquitto
+from tests.support.processes.production import IMPROVING, Production, shipped_cell_mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
@@ -24,6 +24,7 @@ class Cell(Production):
 
     def start(self) -> None:
         super().start()
+        self.environment["HETERTRAIN_VEHICLE_STEP_SECONDS_MIN"] = "0.1"
         self.run("publisher", "create", "anna")
         self.create_job()
         files = self.directory / "south"
@@ -48,7 +49,7 @@ class Cell(Production):
         with own.open("a") as settings:
             settings.write('labels = {index = "0", of = "2"}\n')
         config = str(self.enrol("edge-1", "edge"))
-        work = ("--own-work-config", str(own), "--task", TASK)
+        work = ("--own-work-config", str(own), "--task", self.task)
         self.spawn("edge-1", "edge", "--config", config, *south, *work)
         self.enrol("car-1")
         where = ("--cell", "edge-1", "--broker-port", str(self.south.port), "--job", "fleet")
@@ -58,7 +59,7 @@ class Cell(Production):
 
 @pytest.fixture(scope="module")
 def cell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cell]:
-    made = Cell(tmp_path_factory.mktemp("cell"))
+    made = Cell(tmp_path_factory.mktemp("cell"), task=IMPROVING)
     try:
         made.start()
         made.fill()

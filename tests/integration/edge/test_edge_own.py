@@ -23,6 +23,7 @@ from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_edge.service import EdgeService, EdgeSettings
+from tests.support.processes.commands import Forked
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = pytest.mark.broker
@@ -55,7 +56,7 @@ class Site:
 
     def spawn(self, name: str, *command: str) -> None:
         log = (self.directory / f"{name}.log").open("ab")
-        self.processes[name] = subprocess.Popen(
+        self.processes[name] = Forked(
             [HETERTRAIN, *command, "--job", "fleet", "--log-json"],
             env=self.environment,
             stdout=log,

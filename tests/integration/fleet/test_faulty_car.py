@@ -29,6 +29,7 @@ def test_a_car_that_logs_grams_keeps_no_trained_model_from_release_and_can_be_ex
     history = JobHistory(tmp_path / "state" / "jobs" / "fuel")
     with ExitStack() as ends:
         terminal = Terminal(tmp_path, ends)
+        terminal.environment["HETERTRAIN_VEHICLE_STEP_SECONDS_MIN"] = "0.01"
         terminal.run(new)
         data = tmp_path / "fuel" / "data"
         log_grams(data / "car-1" / "trips.csv", data / "car-4" / "trips.csv")

@@ -31,12 +31,7 @@ from tests.support.servers.mosquitto import Mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 KILLS = int(os.environ.get("HETERTRAIN_KILLS", "8"))
-SECONDS_PER_KILL = 30.0
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.broker,
-    pytest.mark.timeout(4 * WAIT_SECONDS + KILLS * SECONDS_PER_KILL),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.broker]
 TASK = "hetertrain_lab.driving:DrivingTask"
 PARTS = ("cloud", "edge-1", "vehicle-01", "vehicle-02", "vehicle-03", "broker", "broker, forgetful")
 

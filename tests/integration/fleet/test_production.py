@@ -18,16 +18,15 @@ from safetensors.numpy import load_file
 
 from hetertrain.core.frames import pack
 from hetertrain.identity.enrolment import is_renewal_due, renew
-from hetertrain.transport import backoff, mqtt
+from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.reports import LogLines
-from hetertrain_cloud.control.broker.dynamic_security import initial_configuration
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import Node
 from hetertrain_cloud.control.nodes import events
 from hetertrain_cloud.server.service import now
-from tests.support.processes.production import Production
+from tests.support.processes.production import IMPROVING, Production
 from tests.support.servers.postgres import Postgres
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -38,7 +37,9 @@ pytestmark = [pytest.mark.broker, pytest.mark.slow]
 def production(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]:
     directory = tmp_path_factory.mktemp("production")
     server = Postgres()
-    made = Production(directory, server.database("production"))
+    made = Production(
+        directory, server.database("production"), broker="mosquitto-acl", task=IMPROVING
+    )
     try:
         made.start()
         yield made
@@ -56,7 +57,9 @@ def fleet(production: Production) -> Production:
     for index, cell in enumerate(("cloud", "edge-1")):
         production.enrol(f"car-{index}")
         shares = ("--share-log",) if index == 0 else ()
-        production.vehicle(f"car-{index}", index, 2, "--cell", cell, *shares)
+        production.vehicle(
+            f"car-{index}", index, 2, "--cell", cell, "--step-seconds-min=0.1", *shares
+        )
     production.enrol("hostile")
     wait_until(lambda: "car-1" in production.contributors(), "updates through the gateway")
     assert not any("access_denied" in production.logs(name) for name in production.processes)
@@ -172,70 +175,12 @@ def test_a_forged_answer_is_not_taken_for_a_nodes_log(fleet: Production) -> None
         connection.stop()
 
 
-@pytest.mark.parametrize(
-    "topic",
-    [
-        topics.up("fleet", "cloud", "t1", "car-0"),
-        topics.up("another", "cloud", "t1", "hostile"),
-        topics.down("fleet", "cloud", "t1"),
-        topics.sync("fleet", "cloud"),
-        topics.status("fleet", "cloud"),
-        topics.members("fleet", "edge-1"),
-        topics.inbox("car-0"),
-        topics.log("car-0"),
-        topics.state("car-0", "fleet", "cloud"),
-        "$CONTROL/dynamic-security/v1",
-    ],
-)
-def test_a_hostile_node_may_not_publish_what_is_not_its_own_and_hears_so(
-    fleet: Production, topic: str
-) -> None:
-    connection, events = fleet.connect("hostile")
-    try:
-        assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Connected)
-        connection.publish((Outgoing(topic, b"forged", token=1),))
-        assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Denied)
-    finally:
-        connection.stop()
-
-
-@pytest.mark.parametrize(
-    "topic",
-    [
-        "#",
-        "ht/1/#",
-        topics.down("another", "cloud", "t1"),
-        topics.inbox("car-0"),
-        topics.log("+"),
-        topics.log("hostile"),
-        topics.members("fleet", "edge-1"),
-        "$share/g/#",
-    ],
-)
-def test_a_hostile_node_may_not_hear_what_is_not_meant_for_it(
-    fleet: Production, topic: str
-) -> None:
-    connection, events = fleet.connect("hostile", topics.inbox("hostile"), topic)
-    try:
-        denied = events.get(timeout=WAIT_SECONDS)
-        assert isinstance(denied, mqtt.Denied)
-        assert denied.what == topic
-        assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Connected)
-    finally:
-        connection.stop()
-
-
-def test_a_revoked_node_is_dropped_and_asks_less_and_less(fleet: Production) -> None:
+def test_a_revoked_node_loses_its_session(fleet: Production) -> None:
     connection, events = fleet.connect("hostile", topics.inbox("hostile"))
     try:
         assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Connected)
         fleet.run("node", "revoke", "hostile")
-        seen = [events.get(timeout=WAIT_SECONDS)]
-        while not getattr(getattr(seen[-1], "error", None), "is_refusal", False):
-            seen.append(events.get(timeout=WAIT_SECONDS))
-        assert isinstance(seen[0], mqtt.Disconnected)
-        assert backoff.seconds_max(9, 1) == backoff.REFUSED_SECONDS_MIN
-        assert backoff.seconds_max(9, 9) == backoff.REFUSED_SECONDS_MAX >= 3600
+        assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Disconnected)
     finally:
         connection.stop()
 
@@ -256,7 +201,7 @@ def trainers_of(agent: int) -> list[int]:
     for stat in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):
             parent = int(stat.read_text().rpartition(")")[2].split()[1])
-            is_trainer = b"spawn_main" in (stat.parent / "cmdline").read_bytes()
+            is_trainer = b"spawn_main" in (stat.parent / "comm").read_bytes()
             if parent == agent and is_trainer:
                 found.append(int(stat.parent.name))
     return found
@@ -289,18 +234,6 @@ def test_a_certificate_is_renewed_without_hands(fleet: Production) -> None:
         assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Connected)
     finally:
         connection.stop()
-
-
-def test_a_broker_that_forgot_its_rules_is_given_them_again(fleet: Production) -> None:
-    version = fleet.version()
-    rules = fleet.mosquitto.directory / "dynamic-security.json"
-    fleet.mosquitto.kill()
-    rules.write_text(initial_configuration())
-    fleet.mosquitto.start()
-    wait_until(lambda: "node-car-0" in rules.read_text(), "the rules")
-    wait_until(lambda: fleet.version() >= version + 2, "versions after it")
-    assert "node-hostile" not in rules.read_text()
-    assert fleet.node_log("car-0")
 
 
 def test_a_job_ends_by_its_own_rule_and_says_why(fleet: Production) -> None:

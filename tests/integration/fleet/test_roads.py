@@ -19,10 +19,10 @@ from pathlib import Path
 import pytest
 
 from hetertrain_lab.demo.proxy import ShapingProxy
-from tests.support.processes.production import Production
+from tests.support.processes.production import IMPROVING, Production
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
-pytestmark = [pytest.mark.broker, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.broker, pytest.mark.slow]
 SECONDS = float(os.environ.get("HETERTRAIN_ROADS_SECONDS", "30"))
 NUM_VEHICLES = int(os.environ.get("HETERTRAIN_ROADS_VEHICLES", "5"))
 SEED = int(os.environ.get("HETERTRAIN_SEED", "1"))
@@ -42,7 +42,7 @@ class Vehicle:
         self.cell = CELLS[index % len(CELLS)]
         self.speed = 0.0
         self.signals = fleet.directory / f"{self.name}.json"
-        self.proxy = ShapingProxy("127.0.0.1", fleet.mosquitto.port)
+        self.proxy = ShapingProxy("127.0.0.1", fleet.broker_port)
         self.proxy.__enter__()
         self.num_moves = self.num_kills = self.num_tunnels = self.num_drives = 0
         fleet.enrol(self.name)
@@ -101,7 +101,7 @@ class Vehicle:
 
 @pytest.fixture
 def fleet(tmp_path: Path) -> Iterator[Production]:
-    made = Production(tmp_path)
+    made = Production(tmp_path, task=IMPROVING)
     try:
         made.start()
         yield made

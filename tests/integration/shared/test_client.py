@@ -26,6 +26,7 @@ from hetertrain.errors import AgentError, LayoutError, TrainError
 from hetertrain_lab.demo.proxy import ShapingProxy
 from tests.support.paths import ROOT
 from tests.support.processes.client_job import INITIAL, LOCAL, Job, job_of
+from tests.support.processes.commands import Forked
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -141,9 +142,7 @@ def test_two_loops_learn_together_and_end_with_ctrl_c(example: str, tmp_path: Pa
         for node in ("car-0", "car-1"):
             with (tmp_path / f"{node}.log").open("wb") as log:
                 command = [sys.executable, script, "--node", node]
-                loops.append(
-                    subprocess.Popen(command, env=os.environ | variables, stdout=log, stderr=log)
-                )
+                loops.append(Forked(command, env=os.environ | variables, stdout=log, stderr=log))
         try:
             wait_until(
                 lambda: all(min(losses(n), default=9) < GOOD_LOSS for n in ("car-0", "car-1")),
@@ -347,11 +346,11 @@ def loop_process(job: Job, node: str) -> Iterator[tuple[subprocess.Popen[bytes],
         "HETERTRAIN_VEHICLE_NODE": node,
         "HETERTRAIN_STATE_DIRECTORY": str(job.directory / "state"),
     }
-    loop = subprocess.Popen(
+    loop = Forked(
         [sys.executable, "-c", LOOP],
         env=os.environ | variables,
         stdout=subprocess.PIPE,
-        start_new_session=True,
+        process_group=0,
     )
     try:
         assert loop.stdout is not None

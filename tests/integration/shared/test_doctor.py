@@ -43,8 +43,12 @@ NOW = datetime.datetime.now(datetime.UTC)
 
 
 @pytest.fixture(scope="module")
-def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]:
-    production = Production(tmp_path_factory.mktemp("doctor"))
+def fleet(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Production]:
+    production = Production(
+        tmp_path_factory.mktemp("doctor"), broker=getattr(request, "param", "managed")
+    )
     try:
         production.start()
         production.create_job()
@@ -176,6 +180,14 @@ def test_a_healthy_vehicle_and_gateway_are_well_in_every_layer(fleet: Production
     assert "more days" in vehicle["certificate"].found
 
 
+def as_revoked(scene: Scene) -> Changes:
+    return {
+        "node": "revoked",
+        "tls_certificate_file": scene.of("revoked", "node.crt"),
+        "tls_key_file": scene.of("revoked", "node.key"),
+    }
+
+
 FAULTS: list[tuple[str, str, Callable[[Scene], Changes]]] = [
     ("disk", "cannot be created", lambda s: {"state_directory": s.directory / "file" / "state"}),
     ("clock", "NTP", lambda s: {"control_url": f"http://127.0.0.1:{s.web()}"}),
@@ -197,17 +209,8 @@ FAULTS: list[tuple[str, str, Callable[[Scene], Changes]]] = [
         lambda s: {"tls_ca_file": s.certificate(-1, 9)["tls_certificate_file"]},
     ),
     ("tls", "our certificate's authority", lambda s: s.certificate(-1, 9)),
-    (
-        # The shipped broker lets it connect, and do nothing.
-        "acl",
-        "revoked",
-        lambda s: {
-            "node": "revoked",
-            "tls_certificate_file": s.of("revoked", "node.crt"),
-            "tls_key_file": s.of("revoked", "node.key"),
-        },
-    ),
-    ("acl", "hear ht/1/another/cloud/down", lambda _: {"job": "another"}),
+    ("tls", "revoked", as_revoked),
+    ("acl", "publish on ht/1/another/cloud/up", lambda _: {"job": "another"}),
     ("control", "control_url", lambda _: {"control_url": f"https://127.0.0.1:{reserve_port()}"}),
 ]
 
@@ -330,3 +333,20 @@ def test_the_command_disturbs_no_running_agent_and_says_that_it_is_there(
     wait_until(lambda: fleet.version() >= 1, "versions with it")
     assert "disconnected" not in fleet.logs("car-2")
     assert fleet.processes["car-2"].poll() is None
+
+
+@pytest.mark.parametrize("fleet", ["mosquitto"], indirect=True)
+def test_dynamic_security_lets_a_revoked_node_connect_and_refuses_subscriptions(
+    fleet: Production, tmp_path: Path, servers: ExitStack
+) -> None:
+    revoked = as_revoked(Scene(fleet, tmp_path, servers))
+    for text, changes in (
+        ("revoked", revoked),
+        ("hear ht/1/another/cloud/down", {"job": "another"}),
+    ):
+        findings = diagnose(enrolled(fleet), **changes)
+
+        name, said = first_failed(findings)
+        assert (name, exit_code(findings)) == ("acl", EXIT_CODES["acl"])
+        assert text in said
+        assert Status.SKIPPED not in (findings["control"].status, findings["disk"].status)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from hetertrain_lab.demo.monitor import Monitor
+from tests.support.processes.commands import Forked
 from tests.support.processes.first_model import aggregator_of
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
@@ -34,7 +35,7 @@ def start(broker: Mosquitto, tmp_path: Path) -> Iterator[Start]:
         def start(part: list[str]) -> subprocess.Popen[str]:
             directory = tmp_path / f"machine-{len(started)}"
             command = [HETERTRAIN, *part, "--job", "job", "--broker-port", str(broker.port)]
-            process = subprocess.Popen(
+            process = Forked(
                 [*command, "--state-directory", directory],
                 stderr=(tmp_path / f"log-{len(started)}").open("w"),
                 text=True,
@@ -128,7 +129,6 @@ def test_a_vehicle_on_a_plateau_rests_keeps_its_name_and_wakes_with_new_data(
     start: Start, monitor: Monitor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "flat.py").write_text(FLAT)
-    monkeypatch.delenv("HETERTRAIN_VEHICLE_TAKES_TURNS")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     (data := tmp_path / "machine-1" / "car-1" / "data").mkdir(parents=True)
     (data / "monday").touch()

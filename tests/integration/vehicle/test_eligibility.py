@@ -31,6 +31,7 @@ from hetertrain_lab.demo.monitor import Monitor
 from hetertrain_vehicle.rules.signals import SignalsHeard, SignalTable
 from hetertrain_vehicle.rules.sources import open_source
 from hetertrain_vehicle.saved_progress import SavedVector
+from tests.support.processes.commands import Forked
 from tests.support.processes.first_model import aggregator_of
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.waiting import WAIT_SECONDS, has_ended, poll, wait_until
@@ -134,7 +135,7 @@ def running(
 ) -> Iterator[subprocess.Popen[str]]:
     common = ["--job", "job", "--broker-port", str(broker.port)]
     with (directory / f"{part[0]}.log").open("w") as log, ExitStack() as ends:
-        process = subprocess.Popen(
+        process = Forked(
             [*program, *part, *common, "--state-directory", directory / part[0]],
             stderr=log,
             text=True,
@@ -149,7 +150,7 @@ def trainer_of(agent: int) -> int | None:
     for status in Path("/proc").glob("[0-9]*/status"):
         try:
             text = status.read_text()
-            command = (status.parent / "cmdline").read_bytes()
+            command = (status.parent / "comm").read_bytes()
         except OSError:
             continue
         if f"PPid:\t{agent}\n" in text and b"spawn_main" in command:
@@ -489,7 +490,7 @@ def test_what_a_trainer_took_that_failed_before_its_first_report_is_counted(
     tmp_path: Path, broker: Mosquitto
 ) -> None:
     vehicle = ["vehicle", "--node", "car-1", "--task", "hetertrain_lab.driving:NoSuchTask"]
-    with running(tmp_path, broker, vehicle) as agent:
+    with running(tmp_path, broker, vehicle, ("env", HETERTRAIN)) as agent:  # It is not forked.
         assert agent.wait(WAIT_SECONDS) != 0
     (ledger,) = tmp_path.glob("**/ledger.json")
     (seconds,) = json.loads(ledger.read_text())["days"].values()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from tests.support.compat.stored import files
 from tests.support.nodes.assignments import order
 from tests.support.nodes.owners_files import OWNERS_FILES, furnish
 from tests.support.nodes.publishers import FINGERPRINT
+from tests.support.processes.commands import Forked
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -42,7 +42,7 @@ def test_no_order_deletes_a_vehicles_privacy_ledger_or_data(
     command += ["--broker-host", broker.host, "--broker-port", str(broker.port)]
     command += ["--fleet-key", FINGERPRINT, "--allow-weak-sandbox"]
     with log.open("wb") as output:
-        agent = subprocess.Popen(command, cwd=tmp_path, stdout=output, stderr=output)
+        agent = Forked(command, cwd=tmp_path, stdout=output, stderr=output)
     try:
         for number, package in enumerate(OWNERS_FILES, 1):
             send(order(number, "air", package=package))

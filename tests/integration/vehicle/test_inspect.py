@@ -37,6 +37,7 @@ from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.files import FileRequest
 from tests.support.paths import ROOT
+from tests.support.processes.commands import Forked
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.tasks.canary_task import CANARY, FILE, PERSONAL
 from tests.support.waiting import WAIT_SECONDS, wait_until
@@ -93,7 +94,7 @@ class Fleet:
 
     def _spawn(self, directory: Path, name: str, command: list[str]) -> subprocess.Popen[bytes]:
         with (directory / f"{name}.log").open("wb") as log:
-            return subprocess.Popen([HETERTRAIN, *command], env=ENVIRONMENT, stdout=log, stderr=log)
+            return Forked([HETERTRAIN, *command], env=ENVIRONMENT, stdout=log, stderr=log)
 
     def published(self) -> list[mqtt.Received]:
         """Return all that was published until now."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 import threading
 from contextlib import ExitStack
@@ -20,6 +19,7 @@ from hetertrain.task import Task, layout_of
 from hetertrain.wire import topics
 from tests.support.nodes.virtual_agent import HOLDER, JOB, RUN, model_frames
 from tests.support.paths import ROOT
+from tests.support.processes.commands import Forked
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -95,7 +95,7 @@ def test_vehicles_report_and_say_the_same_whatever_their_data_do_to_the_trainer(
             command += ["--task", f"{__name__}:Telling", "--state-directory", str(tmp_path)]
             command += ["--key-holder-fingerprint", HOLDER.fingerprint]
             log = stack.enter_context((tmp_path / f"{name}.log").open("wb"))
-            agent = subprocess.Popen(command, cwd=ROOT, stdout=log, stderr=log)
+            agent = Forked(command, cwd=ROOT, stdout=log, stderr=log)
             stack.callback(agent.wait, WAIT_SECONDS)
             stack.callback(agent.terminate)
         wait_until(lambda: reported == said.keys(), "a report of each")

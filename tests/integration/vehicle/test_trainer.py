@@ -22,6 +22,7 @@ from hetertrain_lab.demo.monitor import Monitor
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer_process import TrainerProcess
 from tests.support.paths import ROOT
+from tests.support.processes.commands import Forked
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.ports import reserve_port
 from tests.support.tasks.troubled_task import HANGS, MISSING
@@ -55,7 +56,7 @@ def part(
     if memory_bytes is not None:
         command = ["prlimit", f"--data={memory_bytes}", *command]
     with (directory / f"{name}.log").open("wb") as log:
-        process = subprocess.Popen(command, cwd=ROOT, stderr=log, start_new_session=True)
+        process = Forked(command, cwd=ROOT, stderr=log, process_group=0)
     try:
         yield process
     finally:

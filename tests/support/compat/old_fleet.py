@@ -32,6 +32,9 @@ class OldFleet(Production):
     def start_as(self, release: Release) -> None:
         """Start the release's cloud. Until ``upgrade``, commands and nodes are that release's."""
         shutil.copy(TASK_FILE, release.tree / "lab")
+        # The broker is separate, so that nodes still reach it after ``strand`` has ended the cloud.
+        has_acl = (release.tree / "broker_cfg" / "mosquitto-dynamic-security.conf").exists()
+        self.broker = "mosquitto-acl" if has_acl else "mosquitto"
         with mock.patch.dict(os.environ, release.environment()):
             self.start()
 

@@ -6,16 +6,16 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cache
 from pathlib import Path
 
 import pytest
 
 from hetertrain_cloud.store.history import JobHistory
 from tests.support.compat.releases import ROOT, Release, extract
+from tests.support.processes.commands import Forked
 from tests.support.processes.over_the_air import write_data
 from tests.support.processes.production import Production
 from tests.support.servers.mosquitto import Mosquitto
@@ -34,13 +34,13 @@ class Processes:
 
     def start(self, name: str, release: Release, *arguments: str | Path) -> None:
         with (self.directory / f"{name}.log").open("ab") as log:
-            self.started[name] = subprocess.Popen(
+            self.started[name] = Forked(
                 [sys.executable, "-P", *arguments],  # Else tasks could read the folder of state.
                 env=release.environment(self.environment),
                 cwd=self.directory,
                 stdout=log,
                 stderr=log,
-                start_new_session=True,
+                process_group=0,
             )
 
     def enrolled(
@@ -49,7 +49,7 @@ class Processes:
         """Enrol and start a node, both with its own release."""
         claim, folder = fleet.run("claim", "create", "--role", role).strip(), self.directory / node
         where = ("--url", fleet.url, "--claim", claim, "--node", node, "--directory", folder)
-        release.python("-m", "hetertrain", role, "enroll", *where)
+        release.forked("-m", "hetertrain", role, "enroll", *where)
         write_data(folder / "state" / node / "data")
         settings = folder / "hetertrain.toml"
         self.start(node, release, "-m", "hetertrain", role, "--config", settings, *more)
@@ -71,14 +71,8 @@ def processes(tmp_path: Path) -> Iterator[Processes]:
 
 
 @pytest.fixture(scope="module")
-def release_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Release]:
-    """Returns a commit's release, which is extracted once."""
-    return cache(lambda commit: extract(commit, tmp_path_factory.mktemp("release")))
-
-
-@pytest.fixture(scope="module")
-def second(release_of: Callable[[str], Release]) -> Release:
-    return release_of("9600e20")
+def second() -> Release:
+    return extract("9600e20")
 
 
 def start_job(
@@ -91,7 +85,7 @@ def start_job(
         "HETERTRAIN_BROKER_PORT": str(broker.port),
         "HETERTRAIN_STATE_DIRECTORY": str(state),
     }
-    cloud.python(example, "--save-initial", initial)
+    cloud.forked(example, "--save-initial", initial)
     job = ("--job", "fleet", "--initial-model", initial, *more)
     processes.start("aggregator", cloud, "-m", "hetertrain", "aggregator", *job)
     wait_until(lambda: "connected" in processes.log("aggregator"), "the aggregator")

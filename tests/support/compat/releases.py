@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import shutil
 import subprocess
 import sys
+import tempfile
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import pytest
 
 from tests.support.costs.plugin import SITE
-from tests.support.paths import ROOT
+from tests.support.paths import PARTS, ROOT
+from tests.support.processes import commands
 from tests.support.waiting import WAIT_SECONDS
-
-PARTS = ("shared", "cloud", "edge", "vehicle", "lab")
 
 
 @dataclass(frozen=True)
@@ -36,6 +38,12 @@ class Release:
         """Return ``hetertrain ARGUMENTS``, to be started in ``environment()``."""
         return [sys.executable, "-m", "hetertrain", *arguments]
 
+    def forked(self, *arguments: str | Path) -> str:
+        """Do the same as ``python``, for tests that start many of the release's processes."""
+        done = commands.run_program([sys.executable, *arguments], env=self.environment())
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
     def python(self, *arguments: str | Path) -> str:
         """Run Python with this release to its end; return what it printed."""
         done = subprocess.run(
@@ -50,16 +58,17 @@ class Release:
         return done.stdout
 
 
-def extract(commit: str, directory: Path) -> Release:
-    """Write the release ``commit`` below ``directory``; skip the test if git does not have it."""
+@cache
+def extract(commit: str) -> Release:
+    """Return the release ``commit``, extracted once; skip the test if git does not have it."""
     git = ("git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT))
     if shutil.which("git") is None:
         pytest.skip(f"release {commit} is taken from git, which is not installed")
     archive = subprocess.run([*git, "archive", commit], capture_output=True, check=False)
     if archive.returncode != 0:
         pytest.skip(f"this checkout has no commit {commit}: clone with the whole git history")
-    release = Release(directory / commit)
-    release.tree.mkdir(parents=True, exist_ok=True)
+    release = Release(Path(tempfile.mkdtemp(prefix=f"hetertrain-{commit}-")))
+    atexit.register(shutil.rmtree, release.tree)
     subprocess.run(["tar", "-x", "-C", release.tree], input=archive.stdout, check=True)
     _write_metadata(release.tree)
     # If the installed package won, a test would compare today's code with itself, and pass.

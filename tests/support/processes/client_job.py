@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ import hetertrain
 from hetertrain.client import Session
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain_lab.demo.monitor import Monitor
+from tests.support.processes.commands import Forked
 from tests.support.waiting import WAIT_SECONDS
 
 INITIAL = {"w": np.zeros((2, 3)), "counter": np.zeros((), np.int64), "own": np.full(2, 7.0)}
@@ -53,7 +53,7 @@ def job_of(directory: Path, save: Callable[[Path], object], *more: str) -> Itera
         flags = ["--job", "fleet", "--initial-model", str(initial), *more]
         flags += ["--broker-port", str(broker.port), "--state-directory", str(directory / "state")]
         with (directory / "aggregator.log").open("wb") as log:
-            aggregator = subprocess.Popen(
+            aggregator = Forked(
                 [sys.executable, "-m", "hetertrain", "aggregator", *flags], stdout=log, stderr=log
             )
         try:

@@ -1,107 +1,88 @@
-"""Runs ``hetertrain`` commands in processes that are forked from one that has done the imports.
+"""Runs ``hetertrain`` and other Python programs without paying for their imports each time.
 
-Most of a short command's time goes to imports, and a test may run hundreds. The tests of the
-documentation start a new process for each command.
+The tests of the manual use ``subprocess`` instead, so every part is also started as users start it.
 """
 
 from __future__ import annotations
 
 import atexit
-import gc
-import json
+import inspect
 import os
-import signal
 import socket
 import subprocess
 import sys
-import tempfile
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import cache
-from importlib import import_module
 from pathlib import Path
+from subprocess import DEVNULL, PIPE
 
-from tests.support.paths import ROOT
+from tests.support.costs.plugin import SITE
+from tests.support.paths import PARTS, ROOT
+from tests.support.processes import fork_server
 from tests.support.waiting import WAIT_SECONDS
 
 HETERTRAIN = Path(sys.executable).with_name("hetertrain")
-PRELOADED = ("hetertrain.logging", "hetertrain.identity.enrolment", "httpx2", "httpcore2")
-_PYTHONPATH = os.environ.get("PYTHONPATH")
+_ENVIRONMENT = dict(os.environ)
+
+
+class Forked(subprocess.Popen):
+    """A ``Popen`` that takes ``HETERTRAIN`` and ``sys.executable`` from a ``fork_server``.
+
+    Other programs, and interpreters with a ``sitecustomize.py`` of a test, start as usual.
+    """
+
+    def _execute_child(self, *arguments) -> None:
+        given = inspect.signature(super()._execute_child).bind(*arguments).arguments
+        assert not any(given[name] for name in ("preexec_fn", "shell", "start_new_session", "uid"))
+        environment = given["env"] or os.environ
+        paths = [Path(each) for each in environment.get("PYTHONPATH", "").split(os.pathsep)]
+        is_customised = any((path / "sitecustomize.py").exists() for path in paths if path != SITE)
+        if is_customised or str(self.args[0]) not in (sys.executable, str(HETERTRAIN)):
+            super()._execute_child(*arguments)
+            return
+        tree = next((path.parent for path in paths if (path / "hetertrain").is_dir()), ROOT)
+        streams = enumerate((given["p2cread"], given["c2pwrite"], given["errwrite"]))
+        descriptors = {number: number if ours < 0 else ours for number, ours in streams}
+        self.pid = fork_server.start(
+            _server(tree),
+            self.args[1:] if self.args[0] == sys.executable else self.args,
+            environment,
+            given["cwd"] or ".",
+            descriptors | {number: number for number in given["pass_fds"]},
+            has_own_group=given["process_group"] == 0,
+        )
+        self._child_created = True
+        self._close_pipe_fds(*map(given.get, inspect.signature(self._close_pipe_fds).parameters))
 
 
 def run(arguments: Sequence[str], env: Mapping[str, str]) -> subprocess.CompletedProcess[str]:
-    """Run a command to its end."""
-    if not env.get("PYTHONPATH") == os.environ.get("PYTHONPATH") == _PYTHONPATH:
-        # Other code, such as an earlier release's.
-        return subprocess.run(
-            [HETERTRAIN, *arguments],
-            env=env,
-            capture_output=True,
-            text=True,
-            timeout=WAIT_SECONDS,
-            check=False,
-        )
-    request = json.dumps([[*map(str, arguments)], dict(env), str(Path.cwd())]).encode()
-    ours, theirs = socket.socketpair()
-    with ours, tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
-        with theirs:
-            socket.send_fds(_server(), [request], [out.fileno(), err.fileno(), theirs.fileno()])
-        ours.settimeout(2 * WAIT_SECONDS)
-        code = int(ours.recv(16))
-        out.seek(0)
-        err.seek(0)
-        return subprocess.CompletedProcess(arguments, code, out.read(), err.read())
+    """Run ``hetertrain ARGUMENTS`` to its end."""
+    return run_program([HETERTRAIN, *map(str, arguments)], env=env)
+
+
+def run_program(command: Sequence[str | Path], **options) -> subprocess.CompletedProcess[str]:
+    """Run a ``Forked`` program to its end, and capture its output."""
+    with Forked(command, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, text=True, **options) as process:
+        try:
+            printed = process.communicate(timeout=WAIT_SECONDS)
+        finally:
+            process.kill()
+    return subprocess.CompletedProcess(command, process.returncode, *printed)
 
 
 @cache
-def _server() -> socket.socket:
-    """Start the process to fork from; it ends when its socket closes."""
+def _server(tree: Path) -> socket.socket:
+    """Start the server for today's code or a release's; it ends when its socket closes."""
+    command, environment = [sys.executable, "-P", fork_server.__file__], _ENVIRONMENT
+    if tree != ROOT:
+        command.append("torch._dynamo")  # The trainers of releases up to 0.4.0 import it.
+        path = os.pathsep.join(map(str, (*(tree / part for part in PARTS), SITE)))
+        environment = environment | {"PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": ""}
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     with theirs:
-        process = subprocess.Popen([sys.executable, "-m", __name__], stdin=theirs, cwd=ROOT)
+        # Python takes the buffering of its streams from these first descriptors.
+        process = subprocess.Popen(command, stdin=theirs, stdout=DEVNULL, env=environment, cwd=ROOT)
+    ours.settimeout(WAIT_SECONDS)
     atexit.register(process.wait, WAIT_SECONDS)
     atexit.register(ours.shutdown, socket.SHUT_RDWR)
     return ours
-
-
-def _serve() -> list[str]:
-    """Fork for each request; return in a command's process, with its arguments."""
-    requests = socket.socket(fileno=os.dup(0))
-    while True:
-        request, descriptors, *_ = socket.recv_fds(requests, 1 << 20, 3)
-        with suppress(ChildProcessError):
-            while os.waitpid(-1, os.WNOHANG)[0]:
-                pass
-        if not request:
-            sys.exit()
-        if not os.fork():
-            requests.close()
-            return _become_command(request, *descriptors)
-        for descriptor in descriptors:
-            os.close(descriptor)
-
-
-def _become_command(request: bytes, out: int, err: int, answer: int) -> list[str]:
-    """Fork again: the parent stays to report the exit code."""
-    if child := os.fork():
-        os.write(answer, b"%d" % os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
-        os._exit(0)
-    signal.alarm(int(WAIT_SECONDS))
-    arguments, environment, directory = json.loads(request)
-    os.environ.clear()
-    os.environ.update(environment)
-    os.chdir(directory)
-    for target, descriptor in enumerate((os.open(os.devnull, os.O_RDONLY), out, err)):
-        os.dup2(descriptor, target)
-    return list(arguments)
-
-
-if __name__ == "__main__":
-    from hetertrain import cli
-
-    del sys.path[0]  # An installed command does not import from the current folder.
-    cli.installed_commands()
-    for name in PRELOADED:
-        import_module(name)
-    gc.freeze()
-    sys.exit(cli.main(_serve()))

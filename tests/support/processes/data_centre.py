@@ -20,6 +20,7 @@ HOSTS = {"cell-0": "127.0.0.2", "cell-1": "127.0.0.3"}
 class Centre(Production):
     """A cloud with cells, each at an address of its own on loopback."""
 
+    broker: str = "mosquitto-acl"
     ports: dict[str, tuple[int, int]] = field(default_factory=dict)
 
     def cell(self, name: str) -> None:

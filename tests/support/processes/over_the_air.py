@@ -55,8 +55,8 @@ def write_data(folder: Path) -> None:
 def create(fleet: Production, name: str, text: str, *more: str, code: int = 0) -> str:
     file = fleet.directory / f"{name}.py"
     file.write_text(text)
-    more = ("--sample", str(fleet.directory / "sample"), *more)
-    return fleet.run("job", "create", name, "--task", str(file), *more, "--start", code=code)
+    more = (*more, "--sample", str(fleet.directory / "sample"))
+    return fleet.run("job", "create", name, *more, "--task", str(file), "--start", code=code)
 
 
 def fleet_of(fleet: Production, job: str) -> set[str]:

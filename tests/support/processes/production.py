@@ -1,5 +1,5 @@
-"""The cloud side as an operator runs it: real processes, a Mosquitto with TLS and dynamic security,
-a control plane that is spoken to over HTTPS.
+"""The cloud side as an operator runs it: real processes, a Mosquitto with TLS and access rights,
+and a control plane that is spoken to over HTTPS.
 """
 
 from __future__ import annotations
@@ -9,14 +9,18 @@ import os
 import queue
 import socket
 import subprocess
+import sys
+import time
 from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from hetertrain import save_initial
 from hetertrain.identity.security import utc_now
 from hetertrain.service import ConnectionSettings
 from hetertrain.transport import mqtt
+from hetertrain_cloud.control.nodes.node_logs import REUSE_SECONDS
 from hetertrain_cloud.control.pki.authority import Authority, write_server
 from hetertrain_cloud.store.history import JobHistory
 from tests.support.cloud.control import PASSWORD
@@ -25,10 +29,12 @@ from tests.support.processes import commands
 from tests.support.processes.commands import HETERTRAIN
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.ports import reserve_port
+from tests.support.tasks import numpy_loop
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 CONFIGURATION = ROOT / "broker_cfg" / "mosquitto.conf"
 TASK = "hetertrain_lab.driving:DrivingTask"
+IMPROVING = "tests.support.tasks.improving:Improving"
 
 
 def shipped_mosquitto(directory: Path, name: str = "mosquitto-dynamic-security.conf") -> Mosquitto:
@@ -53,8 +59,10 @@ class Production:
     directory: Path
     database_url: str | None = None
     processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
-    broker: str = "mosquitto"
-    """Or ``mosquitto-acl``: with ``broker renew`` as a sidecar that fills an empty folder."""
+    broker: str = "managed"
+    """Or ``mosquitto-acl``, with ``broker renew`` as a sidecar that fills an empty folder, as in
+    Compose and Kubernetes; or ``mosquitto``, with the dynamic security of older installations."""
+    task: str = TASK
 
     def start(self, broker_age_days: int = 0) -> None:
         """Start broker and cloud, and make the first admin."""
@@ -67,19 +75,28 @@ class Production:
             "HETERTRAIN_CLOUD_LISTEN_PORT": str(self.port),
             "XDG_CONFIG_HOME": str(self.directory / "operator"),
         }
+        if self.task == IMPROVING:
+            path = f"{os.environ['PYTHONPATH']}{os.pathsep}{ROOT}"
+            self.environment |= {"PYTHONPATH": path, "FLEET_STARTED_AT": str(time.time())}
         if self.database_url is not None:
             self.environment["HETERTRAIN_CLOUD_DATABASE_URL"] = self.database_url
         broker = self.directory / "broker"
-        self.run("broker", "files", "--to", str(broker), "--broker-hosts", "localhost,127.0.0.1")
+        if self.broker != "managed":
+            self.run(
+                "broker", "files", "--to", str(broker), "--broker-hosts", "localhost,127.0.0.1"
+            )
         if broker_age_days:
             self.age_broker(broker, broker_age_days)
-        self.environment["HETERTRAIN_CLOUD_BROKER_PORT"] = str(self.prepare_broker(broker))
+        self.broker_port = self.prepare_broker(broker)
+        self.environment["HETERTRAIN_CLOUD_BROKER_PORT"] = str(self.broker_port)
         self.spawn("cloud", "cloud", "--log-json")
         control = self.directory / "cloud" / "control"
         wait_until((control / "bootstrap-token").exists, "the token for the first admin")
         wait_until(self._answers, "the API")
         if self.broker == "mosquitto-acl":
             self._start_with_sidecar(broker)
+        if self.broker in ("managed", "mosquitto-acl"):
+            wait_until(lambda: "broker_connected" in self.logs("cloud"), "the cloud at its broker")
         password = self.directory / "password"
         password.write_text(PASSWORD)
         self.run(
@@ -90,6 +107,8 @@ class Production:
 
     def prepare_broker(self, folder: Path) -> int:
         """Make the broker, and start it unless it needs the cloud; return its port."""
+        if self.broker == "managed":
+            return reserve_port()
         if self.broker == "mosquitto":
             self.mosquitto = shipped_mosquitto(folder)
             self.mosquitto.start()
@@ -106,7 +125,6 @@ class Production:
         entrypoint = CONFIGURATION.with_name("mosquitto-reloading")
         self.mosquitto.command[:1] = [str(entrypoint), str(folder / "broker.crt")]
         self.mosquitto.start()
-        wait_until(lambda: "broker_connected" in self.logs("cloud"), "the cloud at its broker")
 
     @property
     def authority(self) -> Authority:
@@ -132,18 +150,20 @@ class Production:
         return commands.run(arguments, self.environment)
 
     def node_log(self, node: str) -> list[str]:
-        """Ask for the end of a node's log until it answers; return its lines.
+        """Return the end of a node's log; fail if the request or its answer is lost.
 
-        A node on its way back to the broker leaves a request unanswered, and a busy one may.
+        On a busy machine an answer can miss the API's deadline. The request is repeated only once
+        the cloud has logged that late answer.
         """
-        lines: list[str] = []
-
-        def answers() -> bool:
-            lines[:] = self._command("node", "log", node).stdout.splitlines()
-            return bool(lines)
-
-        wait_until(answers, f"the log of {node}")
-        return lines
+        num_late = self.logs("cloud").count("unasked")
+        done = self._command("node", "log", node)
+        if "did not answer" in done.stderr:
+            wait_until(lambda: self.logs("cloud").count("unasked") > num_late, "the late answer")
+            time.sleep(REUSE_SECONDS)  # A node ignores a request that closely follows its answer.
+            done = self._command("node", "log", node)
+        assert done.returncode == 0, done.stderr
+        assert done.stdout
+        return done.stdout.splitlines()
 
     def json(self, *arguments: str) -> Any:
         """Run an operator's command; return what it answered."""
@@ -151,10 +171,13 @@ class Production:
 
     def spawn(self, name: str, *arguments: str) -> None:
         """Start a part."""
-        log = (self.directory / f"{name}.log").open("ab")
-        self.processes[name] = subprocess.Popen(
-            [HETERTRAIN, *arguments], env=self.environment, stdout=log, stderr=log
-        )
+        self._start_program(name, [HETERTRAIN, *arguments])
+
+    def _start_program(self, name: str, command: list[str | Path]) -> None:
+        with (self.directory / f"{name}.log").open("ab") as log:
+            self.processes[name] = commands.Forked(
+                command, env=self.environment, stdout=log, stderr=log
+            )
 
     def enrol(self, node: str, role: str = "vehicle", *claim: str) -> Path:
         """Enrol a node; return its settings file."""
@@ -173,7 +196,12 @@ class Production:
         """Start an enrolled vehicle."""
         labels = ("--labels", f"index={index}", "--labels", f"of={of}")
         settings = str(self.directory / node / "hetertrain.toml")
-        self.spawn(node, "vehicle", "--config", settings, "--task", TASK, *labels, *more)
+        self.spawn(node, "vehicle", "--config", settings, "--task", self.task, *labels, *more)
+
+    def loop(self, node: str, cell: str = "cloud") -> None:
+        """Start an enrolled node that trains the job of ``create_loop_job`` with NumPy."""
+        settings = self.directory / node / "hetertrain.toml"
+        self._start_program(node, [sys.executable, "-P", numpy_loop.__file__, settings, cell])
 
     def connect(
         self, node: str, *subscriptions: str, broker: Mosquitto | None = None
@@ -182,7 +210,7 @@ class Production:
         directory = self.directory / node
         settings = ConnectionSettings(
             broker_host="localhost",
-            broker_port=(broker or self.mosquitto).port,
+            broker_port=broker.port if broker else self.broker_port,
             tls_ca_file=str(directory / "authority.crt"),
             tls_certificate_file=str(directory / "node.crt"),
             tls_key_file=str(directory / "node.key"),
@@ -196,8 +224,14 @@ class Production:
     def create_job(self, name: str = "fleet", **options: object) -> None:
         """Add a job and start it."""
         file = self.directory / f"{name}.json"
-        file.write_text(json.dumps({"task": TASK} | options))
+        file.write_text(json.dumps({"task": self.task} | options))
         self.run("job", "create", name, str(file), "--start")
+
+    def create_loop_job(self, **options: object) -> None:
+        """Add a job without a task, and start it."""
+        save_initial(numpy_loop.INITIAL, initial := self.directory / "initial.safetensors")
+        (file := self.directory / "fleet.json").write_text(json.dumps(options))
+        self.run("job", "create", "fleet", str(file), "--initial-model", str(initial), "--start")
 
     def version(self, job: str = "fleet") -> int:
         """Return a job's newest version."""

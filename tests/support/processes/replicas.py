@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 from hetertrain.errors import ControlError
@@ -12,10 +13,14 @@ from hetertrain.identity.control import ControlClient
 from tests.support.cloud.control import PASSWORD
 from tests.support.processes.production import Production
 from tests.support.servers.ports import reserve_port
+from tests.support.waiting import wait_until
 
 
+@dataclass
 class Replicas(Production):
     """Processes with a state directory each."""
+
+    broker: str = "mosquitto-acl"
 
     def prepare(self) -> None:
         self.secret, self.ports = self.directory / "secret", dict[str, int]()
@@ -31,7 +36,8 @@ class Replicas(Production):
         self.run("authority", "create")
         broker = self.directory / "broker"
         self.run("broker", "files", "--to", str(broker), "--broker-hosts", "localhost")
-        self.environment["HETERTRAIN_CLOUD_BROKER_PORT"] = str(self.prepare_broker(broker))
+        self.broker_port = self.prepare_broker(broker)
+        self.environment["HETERTRAIN_CLOUD_BROKER_PORT"] = str(self.broker_port)
         self.token: str | None = None
 
     def add(self, name: str, role: str = "control") -> None:
@@ -42,6 +48,13 @@ class Replicas(Production):
     def through(self, name: str) -> None:
         """Send the commands that follow to one replica."""
         self.url = f"https://localhost:{self.ports[name]}"
+
+    def start_broker(self, name: str) -> None:
+        """Start the broker, whose sidecar fetches the access rights from one replica."""
+        self.through(name)
+        self.port = self.ports[name]
+        wait_until(self._answers, "the API")
+        self._start_with_sidecar(self.directory / "broker")
 
     def api(self, name: str) -> ControlClient:
         pem = (self.secret / "authority.crt").read_text()

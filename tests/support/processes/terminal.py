@@ -34,7 +34,9 @@ class Terminal:
             stdout=output,
             stderr=subprocess.STDOUT,
             text=True,
-            start_new_session=True,  # Without a terminal, the password is read from stdin.
+            # Without a terminal, the password is read from stdin. The rest stays in our session:
+            # Linux shares the CPU by session, so a vehicle with its own would starve other tests.
+            start_new_session=line.startswith("hetertrain login"),
         )
         self.ends.callback(process.wait, WAIT_SECONDS)
         self.ends.callback(process.terminate)

@@ -46,7 +46,9 @@ def train_through_kills_to_a_release(fleet, machines):
     for car in CARS:
         fleet.spawn(car, "vehicle", "--config", str(fleet.enrol(car)))
     config, task = fleet.enrol("depot"), str(EXAMPLE / "task.py")
-    fleet.run("job", "create", "stops", "--task", task, "--start")
+    # The cars would reach their plateau and rest while the site restarts.
+    (options := fleet.directory / "job.toml").write_text('pacing = "fixed"')
+    fleet.run("job", "create", "stops", str(options), "--task", task, "--start")
     await_updates(fleet, CARS)  # First, or the site would take the processor while they load.
     machines += [start_machine(fleet, rank, config) for rank in range(RANKS)]
     await_updates(fleet, ("depot", *CARS))

@@ -1,5 +1,6 @@
 """What CI runs, and what it does not let pass."""
 
+import json
 import os
 import subprocess
 import sys
@@ -22,25 +23,93 @@ def test_listed(): pytest.skip({ALLOWED[0]!r})
 """
 
 
-@pytest.mark.slow
+def run_pytest(folder, *arguments, **variables):
+    variables |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT)}
+    return subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", *arguments],
+        cwd=folder,
+        env=variables | {"PATH": os.environ["PATH"]},
+        capture_output=True,
+        text=True,
+        timeout=WAIT_SECONDS,
+        check=False,
+    ).stdout
+
+
 @pytest.mark.parametrize(
     ("strict", "summary"), [("1", "1 failed, 1 skipped, 2 errors"), ("", "4 skipped")]
 )
 def test_a_skip_fails_in_ci_unless_its_reason_is_listed(tmp_path, strict, summary):
     (tmp_path / "test_some.py").write_text(TESTS)
     (tmp_path / "test_module.py").write_text("import pytest\npytest.importorskip('not_there')\n")
-    arguments = ["-q", "-p", "tests.support.skips", "--continue-on-collection-errors"]
-    environment = {"STRICT_SKIPS": strict, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    done = subprocess.run(
-        [sys.executable, "-m", "pytest", *arguments],
-        cwd=tmp_path,
-        env=environment | {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT)},
-        capture_output=True,
-        text=True,
-        timeout=WAIT_SECONDS,
-        check=False,
-    )
-    assert summary in done.stdout.splitlines()[-1]
+    arguments = ["-p", "tests.support.skips", "--continue-on-collection-errors"]
+    assert summary in run_pytest(tmp_path, *arguments, STRICT_SKIPS=strict).splitlines()[-1]
+
+
+HANGING = """
+import signal, threading, pytest
+
+@pytest.fixture
+def stuck():
+    yield
+    threading.Event().wait()
+
+def test_twice(stuck): threading.Event().wait()
+
+def test_deaf():
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGALRM])
+    threading.Event().wait()
+"""
+
+
+@pytest.mark.parametrize(
+    ("name", "limits", "summary"),
+    [
+        ("test_twice", "--timeout=2", "1 failed, 1 deselected, 1 error"),
+        ("test_deaf", "-o faulthandler_timeout=1 -p xdist -n1 --max-worker-restart=0", "1 failed"),
+    ],
+)
+def test_a_hung_test_fails_by_name(tmp_path, name, limits, summary):
+    (tmp_path / "test_some.py").write_text(HANGING)
+    ours = [
+        "-c",
+        ROOT / "pyproject.toml",
+        "--rootdir=.",
+        "-p",
+        "timeout",
+        "-p",
+        "tests.support.hangs",
+    ]
+
+    printed = run_pytest(tmp_path, *ours, *limits.split(), "-k", name, "test_some.py")
+
+    assert f"\nfailed: test_some.py::{name}\n" in printed
+    assert summary in printed.splitlines()[-1]
+
+
+COSTLY = """
+import subprocess, sys
+BURN = "import time\\nwhile time.process_time() < 0.2: pass\\nprint(flush=True); input()"
+running = []
+
+def test_children():
+    subprocess.run([sys.executable, "-c", BURN], input=b".")
+    running.append(subprocess.Popen([sys.executable, "-c", BURN], stdin=-1, stdout=-1))
+    running[0].stdout.readline()
+
+def test_nothing(): pass
+"""
+
+
+def test_a_tests_cost_includes_its_ended_and_its_running_children(tmp_path):
+    (tmp_path / "test_some.py").write_text(COSTLY)
+
+    printed = run_pytest(tmp_path, "-p", "tests.support.costs.plugin", "--costs=costs")
+
+    costly, free = map(json.loads, (tmp_path / "costs").read_text().splitlines())
+    assert (costly["interpreter_starts"], free["interpreter_starts"]) == (2, 0)
+    assert costly["children_cpu_seconds"] > 0.35 > 0.1 > free["children_cpu_seconds"]
+    assert " 2  test_some.py\n" in printed
 
 
 @pytest.mark.slow

@@ -24,7 +24,7 @@ HOSTS = ("localhost", "127.0.0.1")
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]:
-    made = Production(tmp_path_factory.mktemp("renewal"))
+    made = Production(tmp_path_factory.mktemp("renewal"), broker="mosquitto")
     try:
         made.start(broker_age_days=87)
         made.enrol("car-1")

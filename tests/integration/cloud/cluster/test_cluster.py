@@ -146,7 +146,7 @@ def fleet(s3: Seaweed, postgres: Postgres, tmp_path: Path) -> Iterator[Fleet]:
         for name in ("a", "b"):
             made.environment["HETERTRAIN_CLOUD_SUPERVISOR_NAME"] = name
             made.add(name, "aggregators")
-        made.through("control")
+        made.start_broker("control")
         wait_until(lambda: made.is_well("control"), "the control plane")
         made.log_in("control")
         (tmp_path / "password").write_text(PASSWORD)
@@ -176,7 +176,9 @@ def test_a_job_goes_from_creation_to_a_release_through_a_move_and_a_takeover(
     write_data(fleet.directory / "sample")
     fleet.spawn("car-0", "vehicle", "--config", str(settings))
     wait_until(lambda: len(fleet.json("supervisor", "list")) == 2, "both supervisors")
-    create(fleet, "slope", EXPORTS)
+    # The slope is learnt long before the last move, and a vehicle on a plateau would rest.
+    (options := fleet.directory / "job.toml").write_text('pacing = "fixed"')
+    create(fleet, "slope", EXPORTS, str(options))
     fleet.await_versions("a", 3)
 
     # A hand-over: the same run goes on.

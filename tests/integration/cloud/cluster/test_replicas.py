@@ -6,7 +6,6 @@ import json
 import os
 import queue
 import signal
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -26,6 +25,7 @@ from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import Installation, NodeEvent
 from hetertrain_cloud.operator.login import NOT_READY
 from tests.support.cloud.control import JOB
+from tests.support.processes.commands import Forked
 from tests.support.processes.replicas import Replicas
 from tests.support.servers.ports import reserve_port
 from tests.support.servers.postgres import Postgres, num_waiting
@@ -56,6 +56,8 @@ def heard(events: queue.Queue[mqtt.Event], *jobs: str, after: int = 0) -> int:
             return order.number
 
 
+# Only dynamic security needs the leader for an enrolment, which a follower must pass on.
+@pytest.mark.parametrize("cloud", ["mosquitto"], indirect=True)
 def test_the_other_replica_takes_over_from_a_leader_that_is_paused_killed_or_ended(
     cloud: Replicas,
 ) -> None:
@@ -136,14 +138,10 @@ def test_the_other_replica_takes_over_from_a_leader_that_is_paused_killed_or_end
     assert {path.name: path.read_bytes() for path in cloud.secret.iterdir()} == secret
 
 
-@pytest.mark.parametrize("cloud", ["mosquitto-acl"], indirect=True)
 def test_a_follower_revokes_a_node_at_a_broker_with_an_acl_file(cloud: Replicas) -> None:
     cloud.add("cloud")
     cloud.add("other")
-    cloud.through("other")
-    cloud.port = cloud.ports["other"]
-    wait_until(cloud._answers, "the API")
-    cloud._start_with_sidecar(cloud.directory / "broker")
+    cloud.start_broker("other")
     wait_until(lambda: cloud.is_well("cloud") and cloud.is_well("other"), "both at the broker")
     cloud.log_in("other")
     wait_until(lambda: cloud.leads("cloud") or cloud.leads("other"), "a leader")
@@ -202,7 +200,7 @@ def test_processes_that_start_together_all_get_the_schema(postgres: Postgres, is
             make_old(database)
         with database.begin() as transaction:  # Holds each one up at its first new table.
             transaction.execute(text("LOCK TABLE pg_catalog.pg_depend IN SHARE MODE"))
-            started = [subprocess.Popen([sys.executable, "-c", code, url]) for _ in range(2)]
+            started = [Forked([sys.executable, "-c", code, url]) for _ in range(2)]
             wait_until(lambda: num_waiting(database) == len(started), "both migrations")
         assert [each.wait(WAIT_SECONDS) for each in started] == [0, 0]
         with database.read() as transaction:

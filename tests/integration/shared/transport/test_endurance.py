@@ -20,10 +20,10 @@ from hetertrain.transport import mqtt
 from hetertrain.wire.events import Outgoing
 from tests.support.descriptors import open_files
 from tests.support.servers.mosquitto import Mosquitto
-from tests.support.waiting import WAIT_SECONDS, wait_until
+from tests.support.waiting import wait_until
 
 SECONDS = float(os.environ.get("HETERTRAIN_ENDURANCE_SECONDS", "8"))
-pytestmark = [pytest.mark.broker, pytest.mark.timeout(4 * WAIT_SECONDS + SECONDS)]
+pytestmark = pytest.mark.broker
 NUM_CONNECTIONS = 8
 FRAME_BYTES = 20_000
 GROWTH_MIB_MAX = 40

@@ -49,8 +49,8 @@ def counted(bench, client):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("commit", "version"), [("9600e20", "0.2.0"), ("2f97f46", "0.3.0")])
-def test_a_release_is_told_by_its_own_heartbeat_and_last_will(bench, commit, version, tmp_path):
-    will, beat = map(bytes.fromhex, json.loads(extract(commit, tmp_path).python("-Pc", FRAMES)))
+def test_a_release_is_told_by_its_own_heartbeat_and_last_will(bench, commit, version):
+    will, beat = map(bytes.fromhex, json.loads(extract(commit).python("-Pc", FRAMES)))
     client = bench.client()
     enrol(bench, client, ["car"])
     assert unpack(beat).agent == "0.1.0"

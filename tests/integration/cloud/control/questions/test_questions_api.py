@@ -330,7 +330,7 @@ def test_nobody_is_asked_once_refusals_leave_too_few_for_a_result(fleet):
 @pytest.mark.slow
 @pytest.mark.parametrize("file", ["*.csv", "recordings:fuel"])
 def test_an_agent_of_2f97f46_answers_for_a_table_and_refuses_others_for_free(fleet, tmp_path, file):
-    old, frame_file = extract("2f97f46", tmp_path / "old"), tmp_path / "frame"
+    old, frame_file = extract("2f97f46"), tmp_path / "frame"
     program = (
         "import sys; from hetertrain.core.frames import pack, unpack\n"
         "from hetertrain_vehicle.settings import VehicleSettings as S\n"
