@@ -292,13 +292,14 @@ class Connection(threading.Thread):
         client.on_message = self._received
         client.on_publish = self._published
         client.on_log = self._logged
+        client.on_socket_close = self._read_alert
         return client
 
     def _tls_context(self) -> ssl.SSLContext | None:
         return tls_context(self._endpoint)
 
     def _connect(self) -> bool:
-        self._is_revoked = False
+        self._is_revoked = self._is_answered = self._respells_will = False
         try:
             # A new client each time: certificates may have been renewed, and an old one would
             # repeat its frames regardless of the limits that the broker has now.
@@ -316,7 +317,6 @@ class Connection(threading.Thread):
         except (LinkError, OSError, ValueError) as error:
             self._fail(link_error(error, self._endpoint))
             return False
-        self._is_answered = self._respells_will = False
         raw = self._client.socket()
         if raw is not None:
             # Else a chunk's last piece waits for the acknowledgement of the one before: 40 ms each.
@@ -446,6 +446,14 @@ class Connection(threading.Thread):
     def _logged(self, _client: Any, _data: Any, _level: int, text: str) -> None:
         """Until the CONNACK: TLS 1.3 refuses a certificate late, and paho only logs the alert."""
         self._is_revoked |= REVOKED in text
+
+    def _read_alert(self, _client: Any, _data: Any, raw: Any) -> None:
+        """Look for that alert where paho does not: after CONNECT could not even be written."""
+        if not self._is_answered:
+            try:
+                _tcp(raw).recv(1)  # The socket does not block.
+            except OSError as error:
+                self._is_revoked |= REVOKED in str(error)
 
     def _connected(
         self, _client: paho.Client, _data: Any, _flags: Any, code: ReasonCode, properties: Any

@@ -7,6 +7,7 @@ from __future__ import annotations
 import datetime
 import http.server
 import json
+import select
 import shutil
 import socket
 import subprocess
@@ -24,6 +25,7 @@ from cryptography.x509.oid import NameOID
 from hetertrain import config
 from hetertrain.doctor.run import EXIT_CODES, Finding, Status, examine, exit_code
 from hetertrain.identity.security import load_or_make_key
+from hetertrain.transport import mqtt
 from hetertrain_edge.checks import edge_checks
 from hetertrain_edge.service import EdgeSettings
 from hetertrain_vehicle.checks import vehicle_checks
@@ -33,7 +35,7 @@ from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.mute_broker import MuteBroker
 from tests.support.servers.ports import reserve_port
 from tests.support.servers.websocket_proxy import WebSocketProxy
-from tests.support.waiting import wait_until
+from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = pytest.mark.broker
 
@@ -235,6 +237,25 @@ def test_the_layer_that_fails_is_named_with_what_to_do(
     # What has nothing to do with it was looked at all the same.
     assert findings["control"].status is not Status.SKIPPED
     assert findings["disk"].status is not Status.SKIPPED
+
+
+def test_a_revocation_is_named_though_the_broker_hangs_up_before_the_first_packet(
+    fleet: Production, tmp_path: Path, servers: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = mqtt.paho.Client._sock_send
+
+    def send_after_the_hang_up(client, data):
+        poller = select.poll()
+        poller.register(client.socket(), select.POLLRDHUP)
+        assert poller.poll(1000 * WAIT_SECONDS)
+        while True:  # After an orderly close, only a later write fails.
+            send(client, data)
+
+    monkeypatch.setattr(mqtt.paho.Client, "_sock_send", send_after_the_hang_up)
+
+    findings = diagnose(enrolled(fleet), **as_revoked(Scene(fleet, tmp_path, servers)))
+
+    assert "our certificate is revoked" in first_failed(findings)[1]
 
 
 def plain(**changes: object) -> VehicleSettings:
