@@ -34,7 +34,6 @@ TIER_CYCLE = ("t3", "t2", "t1", "t0")
 SLOWDOWN_MAX = 10.0
 PRELOADED = (
     "torch",
-    "torch._dynamo",  # the first optimiser imports it
     "hetertrain_lab.driving",
     "hetertrain_cloud.aggregator.service",
     "hetertrain_edge.service",
@@ -202,7 +201,7 @@ class Fleet:
 def fork_server() -> ForkServerContext:
     """Return the context whose server has torch loaded."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(list(PRELOADED))
+    context.set_forkserver_preload(["hetertrain_lab.demo.preloaded"])
     return context
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import importlib.util
 from collections.abc import Iterator
+from functools import cache
 from importlib.metadata import EntryPoint, entry_points
 
 from hetertrain.cli.broker_check import BROKER_CHECK
@@ -29,8 +30,14 @@ def installed_commands(only: str | None = None) -> dict[str, Command]:
 
 def parts(only: str | None = None) -> Iterator[tuple[str, list[str], tuple[Command, ...]]]:
     """Yield each part's name, the modules that it lacks, and its commands."""
-    for entry_point in sorted((*entry_points(group=GROUP), _OWN), key=lambda point: point.name):
+    for entry_point in _entry_points():
         if only in (None, entry_point.name):
             part = entry_point.load()
             missing = [module for module in part.NEEDS if not importlib.util.find_spec(module)]
             yield entry_point.name, missing, part.COMMANDS
+
+
+@cache
+def _entry_points() -> tuple[EntryPoint, ...]:
+    """Return the parts by name. Finding them reads a file of every installed package."""
+    return tuple(sorted((*entry_points(group=GROUP), _OWN), key=lambda point: point.name))

@@ -1,0 +1,13 @@
+"""Prepares the fork server of ``demo`` and ``try``. No other process imports this module."""
+
+from importlib import import_module
+
+from hetertrain.startup import large_imports
+
+with large_imports():
+    from hetertrain_lab.demo.fleet import PRELOADED
+    from hetertrain_vehicle.training.eager_optimizers import defer_compiler
+
+    for name in PRELOADED:
+        import_module(name)
+defer_compiler()
