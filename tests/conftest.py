@@ -12,6 +12,8 @@ from hetertrain.startup import large_imports
 from tests.support.marks import SLOW_FILE
 
 pytest_plugins = ["tests.support.costs.plugin", "tests.support.hangs", "tests.support.skips"]
+QUICK = "not slow and not soak"
+"""The selection of script/test."""
 
 # No test asserts how long something takes.
 settings.register_profile("any speed", deadline=None)
@@ -29,7 +31,7 @@ os.environ["OMP_NUM_THREADS"] = "1"
 
 def pytest_configure(config: pytest.Config) -> None:
     """Try fewer examples of each property where slow tests are left out."""
-    if config.getoption("markexpr") == "not slow":
+    if config.getoption("markexpr") == QUICK:
         settings.register_profile("quick", deadline=None, max_examples=20)
         settings.load_profile("quick")
 
@@ -52,13 +54,12 @@ def pytest_collection() -> Generator[None, object, object]:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Do not even import a file of slow tests where those are left out."""
-    if config.getoption("markexpr") == "not slow" and collection_path.match("test_*.py"):
+    if config.getoption("markexpr") == QUICK and collection_path.match("test_*.py"):
         source = collection_path.read_text(encoding="utf-8")
         return bool(SLOW_FILE.search(source)) or None
     return None
 
 
-@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run tests in one process if they share a file, the browser or earlier releases."""
     for item in items:

@@ -143,7 +143,6 @@ class Plain:
         self.supervisor.tick(now)
 
 
-@pytest.mark.slow
 def test_personal_tensors_outlast_an_idle_trainer(tmp_path):
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "slopes").write_text("2\n" * 5)

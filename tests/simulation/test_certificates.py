@@ -208,7 +208,6 @@ def test_a_reload_that_failed_is_made_up_for_even_without_the_cloud(years: Years
     assert broker.presented.not_valid_after_utc > years.clock.at
 
 
-@pytest.mark.slow
 def test_only_a_broker_in_service_is_renewed_and_only_with_its_own_key(years: Years) -> None:
     broker, car = Broker(years, "cell"), Car(years, "car")
     other = Authority(years.directory / "other", years.clock.at)

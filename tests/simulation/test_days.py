@@ -60,7 +60,6 @@ def test_a_seed_repeats():
     assert (first.model_digest, first.bytes_up) == (second.model_digest, second.bytes_up)
 
 
-@pytest.mark.slow
 def test_ignition_off_is_a_power_cut_without_warning(directory, monkeypatch):
     monkeypatch.delattr(VehicleDriver, "keep_progress")
     monkeypatch.delattr(VehicleDriver, "close")
@@ -69,7 +68,6 @@ def test_ignition_off_is_a_power_cut_without_warning(directory, monkeypatch):
     assert all(car.driver.store.lost_power and car.num_starts == 4 for car in fleet.vehicles)
 
 
-@pytest.mark.slow
 def test_counts_cover_all_lives(monkeypatch):
     links, connect = set(), VirtualLink.connect
     monkeypatch.setattr(VirtualLink, "connect", lambda it: (links.add(it), connect(it)))
@@ -103,7 +101,6 @@ def test_a_write_counts_once_and_for_its_own_car(directory):
     assert car.usage().bytes_written == before + 1234
 
 
-@pytest.mark.slow
 def test_writes_that_cannot_be_measured_are_not_zero(monkeypatch, tmp_path):
     monkeypatch.setattr(write_meter, "COUNTERS", tmp_path / "missing")
     assert simulate(scenario(), 1, is_checked=False).bytes_written is None
@@ -135,7 +132,6 @@ def test_a_task_whose_data_cannot_arrive_is_refused():
         Lesson(Learning(task=f"{__name__}:Fixed", arrives=True), 5, 1)
 
 
-@pytest.mark.slow
 def test_the_city_holds_the_same_windows_as_the_pilot():
     city, pilot = (
         torch.cat([task.all_examples(node)[1] for node in Learning().nodes(count, 1)]).sort()[0]

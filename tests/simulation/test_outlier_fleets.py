@@ -107,7 +107,6 @@ def test_an_ordered_rollback_survives_a_crash_unless_an_operator_orders_another(
     assert (to, noted.version) == ((0, None) if is_superseded else (noted.to, made))
 
 
-@pytest.mark.slow
 def test_by_default_a_car_that_differs_is_named_and_trains_on(directory):
     fleet = OutlierFleet(directory)
     fleet.fault = STUCK

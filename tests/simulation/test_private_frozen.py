@@ -4,7 +4,6 @@ import shutil
 from dataclasses import replace
 
 import numpy as np
-import pytest
 
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import unpack
@@ -52,7 +51,6 @@ def unchanged(world):
     return {name for name, content in newest(world).items() if content == TENSORS[name].tobytes()}
 
 
-@pytest.mark.slow
 def test_frozen_values_keep_their_bits_over_a_rollback_and_a_restore(tmp_path):
     world = world_of(tmp_path, FROZEN)
     world.until(lambda: world.version == 1)

@@ -124,7 +124,6 @@ def test_sums_are_exact_when_vehicles_vanish_and_each_report_weighs_one(tmp_path
     assert world.epsilons == [None, None]
 
 
-@pytest.mark.slow
 def test_cars_that_are_never_online_together_keep_the_gap_of_correlated_noise(tmp_path):
     privacy = {"vehicles": 8, "reports": 2, "versions": 6, "noise": "correlated"}
     world = World(tmp_path, epsilon=8, **privacy).start()
@@ -279,7 +278,6 @@ def test_a_rollback_and_a_restore_go_on_with_what_is_left_of_the_budget(tmp_path
     assert sum(car.spent for car in cars) == before
 
 
-@pytest.mark.slow
 def test_a_job_that_has_lost_its_journal_goes_on_from_its_history_and_the_key_holder(tmp_path):
     world = World(tmp_path, epsilon=4, reports=4, versions=4).start()
     cars = world.online(6)

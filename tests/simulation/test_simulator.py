@@ -107,7 +107,6 @@ def test_an_update_counted_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> No
         [simulate(scenario, seed) for seed in range(20)]
 
 
-@pytest.mark.slow
 def test_progress_that_comes_back_after_a_crash_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     load = SavedProgress.load
 

@@ -201,7 +201,6 @@ def test_refused_updates_are_reported_with_their_number_tensor_and_cause(run, ca
     assert "updates were refused" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_a_trial_says_where_its_references_are_limited(run, monkeypatch) -> None:
     monkeypatch.setattr(trial, "SECONDS", 0.0)
     warnings = "\n".join(run(vehicles=2)["warnings"])

@@ -73,7 +73,6 @@ def test_a_car_alone_in_its_cell_takes_turns_with_the_whole_fleet(make):
     assert fleet.vehicles[3].usage().steps == TURN_STEPS
 
 
-@pytest.mark.slow
 def test_a_car_without_a_link_takes_one_turn_which_keeps_its_base_version(make, monkeypatch):
     fleet = make()
     car = fleet.vehicles[1]

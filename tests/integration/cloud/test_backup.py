@@ -216,7 +216,6 @@ def test_a_job_deleted_meanwhile_fails_the_backup_and_leaves_no_file(source, tmp
     assert list(tmp_path.iterdir()) == [source.state_directory]
 
 
-@pytest.mark.slow
 def test_nodes_that_are_far_ahead_take_the_restored_versions_and_orders(site, source):
     target, later = put_back(site(), backup_of(source)), NOW + timedelta(days=9)
     runs = []
@@ -268,7 +267,6 @@ def test_what_was_revoked_later_stays_out_even_with_a_certificate_renewed_later(
         assert code(client.post("/api/v1/enrolments", json=body)) == "old_certificate_valid"
 
 
-@pytest.mark.slow
 def test_every_cut_and_every_flipped_member_is_noticed(source):
     content = backup_of(source)
     with tarfile.open(fileobj=io.BytesIO(content)) as archive:
@@ -283,7 +281,6 @@ def test_every_cut_and_every_flipped_member_is_noticed(source):
                 verify(reader(flipped))
 
 
-@pytest.mark.slow
 def test_an_unusable_archive_is_refused_by_name_and_leaves_the_target_empty(site, source):
     good, target, stray = backup_of(source), site(), io.BytesIO()
     writer = ArchiveWriter(stray, reader(good).header, quiet)
@@ -336,7 +333,6 @@ def test_a_running_or_used_target_is_refused_and_untouched(site, source):
     assert files(used) == {"jobs/notes": b"mine"}
 
 
-@pytest.mark.slow
 def test_an_authority_kept_elsewhere_needs_its_passphrase_and_replaces_no_other(
     site, source, tmp_path
 ):
@@ -394,7 +390,6 @@ def test_no_command_uses_half_restored_state(tmp_path, capsys):
     assert not (tmp_path / "control" / "authority").exists()
 
 
-@pytest.mark.slow
 def test_damage_in_the_source_is_named_and_the_rest_is_saved(site, source, tmp_path, capsys):
     (source.jobs_directory / "fleet" / "state.db").write_bytes(b"no database" * 1000)
     (source.files_directory / PACKAGE_NAME).write_bytes(b"flipped")
@@ -441,7 +436,6 @@ def test_a_full_disk_is_a_typed_error_and_leaves_nothing(source):
     assert files(source) == before
 
 
-@pytest.mark.slow
 def test_jobs_may_be_on_another_file_system(site, source):
     target = site()
     target.state_directory.mkdir()

@@ -63,7 +63,6 @@ def move_ledger(source, target):
         path.rename(target / path.name)
 
 
-@pytest.mark.slow
 def test_a_missing_ledger_is_reported_and_works_again_once_it_is_back(state, tmp_path):
     plan = holder(state).make_plan(TERMS)
     move_ledger(state, tmp_path / "old")

@@ -159,7 +159,6 @@ def test_old_metrics_are_thinned_evenly_but_not_those_of_promoted_versions(tmp_p
     assert len(evaluations) <= 45
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("_forty_rows")
 def test_metrics_from_before_the_bound_and_of_a_kept_journal_all_stay(tmp_path):
     before, _ = measure(tmp_path, 60, keep_journal=True)
@@ -172,7 +171,6 @@ def test_metrics_from_before_the_bound_and_of_a_kept_journal_all_stay(tmp_path):
     assert len(after - before) <= 45
 
 
-@pytest.mark.slow
 def test_downloads_leave_a_bounded_number_of_exports(tmp_path):
     driver = start(tmp_path)
     for version in range(10, 130, 10):

@@ -129,7 +129,6 @@ def test_a_vehicle_without_the_memory_to_train_a_whole_model_trains_a_part(
             wait_until(lambda: (JobHistory(tmp_path / "job").newest() or 0) > 0, "a version")
 
 
-@pytest.mark.slow
 @pytest.mark.broker
 def test_an_agent_whose_task_does_not_exist_says_so_and_ends(
     tmp_path: Path, broker: Mosquitto, monitor: Monitor

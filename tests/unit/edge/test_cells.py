@@ -128,7 +128,6 @@ def test_without_a_link_nothing_is_told_and_all_of_it_as_soon_as_it_stands() -> 
     assert gateway.told(40.1)
 
 
-@pytest.mark.slow
 def test_a_large_cell_is_told_of_in_parts_of_bounded_size_that_are_whole_together() -> None:
     gateway = Gateway()
     names = {f"car-{number:04}" for number in range(2000)}

@@ -120,7 +120,6 @@ def test_what_a_thin_uplink_leaves_out_goes_with_the_next_partials(gateway: Edge
     np.testing.assert_allclose(sent, done, rtol=1e-4, atol=0.05)
 
 
-@pytest.mark.slow
 def test_a_thin_uplink_brings_a_days_work_in_partials_that_the_cloud_takes(
     gateway: Edge,
 ) -> None:

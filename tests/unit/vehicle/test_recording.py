@@ -522,7 +522,6 @@ def test_the_reader_invents_no_row_where_the_condition_did_not_hold(tmp_path, pa
     assert [len(trip.values) for trip in trips] == [39, 40]
 
 
-@pytest.mark.slow
 def test_the_time_before_a_vehicle_may_train_does_not_count_against_its_gateway(tmp_path):
     rules = {"signals": "file:none", "train_when": ("Speed < 1",)}
     run = Run(tmp_path / "state", Data(), cell="edge", **rules)

@@ -135,7 +135,6 @@ def test_download_promotion_and_rollback_need_no_disk_of_the_aggregator(any_clus
     assert not cluster.bench.plane.jobs_directory.exists()
 
 
-@pytest.mark.slow
 def test_new_jobs_go_to_the_least_loaded_live_supervisor_and_stay(cluster):
     cluster.create("second")
     cluster.supervise()
@@ -248,7 +247,6 @@ def test_of_two_copies_of_a_volume_only_the_last_to_take_the_lease_has_it(cluste
     assert "job move fleet --force" in reason
 
 
-@pytest.mark.slow
 def test_a_supervisors_full_volume_raises_an_alert(cluster, monkeypatch):
     monkeypatch.setattr(member, "disk_free", lambda path: (0.01 if path.name == "b" else 0.5, 9))
     cluster.supervise()
@@ -286,7 +284,6 @@ def test_a_deleted_job_leaves_nothing_and_a_new_one_of_its_name_begins_afresh(an
     assert cluster.aggregate("a").driver.machine.checkpoint.version == 0
 
 
-@pytest.mark.slow
 def test_an_altered_object_is_never_served_and_an_upload_repairs_it(cluster):
     content, files = b"a package", cluster.bench.plane.files
     name = hashlib.sha256(content).hexdigest()
@@ -306,7 +303,6 @@ def test_an_altered_object_is_never_served_and_an_upload_repairs_it(cluster):
     assert files.fetch(name) is None
 
 
-@pytest.mark.slow
 def test_the_cache_keeps_its_bound_but_for_what_was_just_used(cluster, monkeypatch):
     cluster.objects.cache = replace(cluster.objects.cache, bytes_max=25)
 
@@ -320,7 +316,6 @@ def test_the_cache_keeps_its_bound_but_for_what_was_just_used(cluster, monkeypat
     assert upload(b"x" * 10) == 2
 
 
-@pytest.mark.slow
 def test_another_bucket_is_refused_and_an_absent_one_leaves_the_api_working(cluster):
     job = cluster.aggregate("a")
     job.train(10)

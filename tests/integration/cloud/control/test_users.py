@@ -58,7 +58,6 @@ def test_who_guesses_passwords_learns_no_name_and_shuts_nobody_out(bench: Bench)
     assert guess(user, "a-viewer", PASSWORD) == "in"
 
 
-@pytest.mark.slow
 def test_who_mistyped_a_password_and_keeps_trying_gets_in(bench: Bench) -> None:
     bench.client("viewer")
     bench.limit_calls()
@@ -158,7 +157,6 @@ def test_who_changes_the_own_password_stays_and_whatever_knew_the_old_one_is_out
     assert fresh.post("/api/v1/sessions", json=renewed).status_code == 201
 
 
-@pytest.mark.slow
 def test_guesses_of_a_present_password_are_limited_too(bench: Bench) -> None:
     client = bench.log_in("viewer")
     bench.limit_calls()
@@ -335,7 +333,6 @@ def test_a_stolen_token_of_an_admin_makes_no_user_and_changes_none(
     assert ask(own_password=PASSWORD).is_success
 
 
-@pytest.mark.slow
 def test_a_new_password_ends_sessions_and_tokens(bench: Bench) -> None:
     viewer, admin = bench.client("viewer"), bench.client("admin")
     change = {"password": "another long password", "own_password": PASSWORD}

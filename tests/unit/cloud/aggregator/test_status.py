@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
-import pytest
 from safetensors.numpy import save_file
 
 from hetertrain.core.aggregation.update import Checkpoint, Model
@@ -33,7 +32,6 @@ def test_an_aggregator_whose_broker_is_away_leaves_no_statuses_to_be_sent(tmp_pa
     assert len(waiting) == 1
 
 
-@pytest.mark.slow
 def test_a_gateway_whose_cloud_is_away_leaves_no_statuses_to_be_sent(tmp_path: Path) -> None:
     service = EdgeService(EdgeSettings(job="fleet", node="edge-1", state_directory=tmp_path))
     driver, waiting = service._driver, service._north._queue

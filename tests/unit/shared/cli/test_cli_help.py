@@ -107,7 +107,6 @@ def test_choices_are_listed(run) -> None:
     assert set(re.findall(r"\w+:(?:read|write)", run("token create --help").out)) == ROLES["admin"]
 
 
-@pytest.mark.slow
 def test_limit_acts_where_it_is_shown_and_warns_elsewhere(run, monkeypatch) -> None:
     def get(_path, cursor=None, limit=0, **_):
         begin = cursor or 0

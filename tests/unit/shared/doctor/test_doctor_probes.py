@@ -72,7 +72,6 @@ def test_a_packaged_task_is_verified_and_imported_in_the_sandbox(tmp_path: Path)
     assert "is damaged" in finding("task", tmp_path).found
 
 
-@pytest.mark.slow
 def test_an_older_kernel_fails_until_it_is_accepted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -102,7 +102,6 @@ def test_the_planner_knows_which_counts_overlap_in_pytorch(num_stages, count) ->
         ScheduleInterleaved1F1B([stage], count)
 
 
-@pytest.mark.slow
 def test_faster_devices_get_more_layers() -> None:
     plan = make_plan(site([4, 1, 2]), 64)
     assert {s.rank: s.stop - s.start for s in plan.stages} == {1: 4, 2: 2, 0: 1}

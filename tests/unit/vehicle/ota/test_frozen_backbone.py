@@ -161,7 +161,6 @@ def test_an_older_agent_is_offered_no_spans_whichever_files_it_has(cloud):
     assert {(store / packed).read_bytes()[:4] for _, packed in taken} == {b"\x28\xb5\x2f\xfd"}
 
 
-@pytest.mark.slow
 def test_a_pinned_vehicles_downloads_are_small_whatever_its_verdicts(tmp_path, cloud):
     releases = [cloud.release("error <= 0.2 for 3s") for _ in range(3)]
     costs = []

@@ -102,7 +102,6 @@ def test_inspect_imports_nothing_that_needs_the_sandbox(tmp_path, trace, package
 
 
 @needs_kernel
-@pytest.mark.slow
 def test_the_doctor_imports_an_untrusted_module_in_the_sandbox(tmp_path, trace):
     named(tmp_path, "tool:Task", trusted_tasks=())
     settings = VehicleSettings(node="car-1", state_directory=tmp_path / "state", trusted_tasks=())

@@ -248,7 +248,6 @@ def test_a_large_fleet_is_counted_now_and_then_and_a_small_one_for_each_look(
     assert online() == 1
 
 
-@pytest.mark.slow
 def test_a_list_by_what_nodes_do_takes_as_many_queries_whatever_the_fleets_size(
     bench: Bench,
 ) -> None:

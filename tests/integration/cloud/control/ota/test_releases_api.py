@@ -186,7 +186,6 @@ def test_a_release_claims_no_figure_that_is_not_its_own(bench, client, flaw):
     assert origin["caveat"].startswith("no metrics")
 
 
-@pytest.mark.slow
 def test_a_release_whose_frozen_tensors_no_node_has_is_refused_by_name(bench, client):
     evaluate(bench, {"car-1": 0.9}, differing=("base.weight",))
     refused = client.post(PATH, json={"job": "fleet"})
@@ -194,13 +193,11 @@ def test_a_release_whose_frozen_tensors_no_node_has_is_refused_by_name(bench, cl
     assert "base.weight" in refused.json()["detail"]
 
 
-@pytest.mark.slow
 def test_a_release_of_the_initial_model_warns_that_it_is_untrained(bench, client):
     keep_versions(bench, 0, 9)
     assert "version 0 is untrained" in create(client, version=0)["warnings"][0]
 
 
-@pytest.mark.slow
 def test_job_and_release_say_why_the_best_version_is_far_behind_the_newest(bench, client):
     directory = bench.directory / "jobs" / "fleet"
     note_version(directory, 118)
@@ -216,7 +213,6 @@ def test_job_and_release_say_why_the_best_version_is_far_behind_the_newest(bench
     assert warning in create(client)["warnings"]
 
 
-@pytest.mark.slow
 def test_operators_learn_which_node_dominates_a_mean_and_vehicles_do_not(bench, client):
     evaluate(bench, {"car-1": 0.9, "car-2": 0.9, "car-3": 0.9, "car-4": -500.0})
 
@@ -264,7 +260,6 @@ def test_each_nodes_result_is_listed_with_its_problem(bench, client):
     assert figure["basis"] == "1 of 2 nodes, 10 examples"
 
 
-@pytest.mark.slow
 def test_a_version_that_is_bad_in_one_region_is_not_released(
     bench: Bench, client: TestClient
 ) -> None:
@@ -344,7 +339,6 @@ SCORES = np.linspace(0, 1, 50)
 SOUND = {f"car-{i}": SCORES * (1 + i / 10) for i in range(5)}
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("weights_only")
 def test_a_vehicles_program_reads_the_pooled_threshold_from_the_signed_manifest(bench, client):
     evaluate_scores(bench, SOUND)
@@ -379,7 +373,6 @@ def test_a_release_warns_of_a_threshold_that_is_not_the_fleets(
     assert create(client)["warnings"][0].startswith(warning)
 
 
-@pytest.mark.slow
 def test_a_version_without_a_metric_that_the_job_wants_released_is_refused(bench, client):
     wanted = JOB["specification"] | {"release_metrics": ["threshold"]}
     tag = {"If-Match": client.get("/api/v1/jobs/fleet").headers["ETag"]}
@@ -392,7 +385,6 @@ def test_a_version_without_a_metric_that_the_job_wants_released_is_refused(bench
     )
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("weights_only")
 def test_release_sign_warns_before_it_signs(bench, client, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))

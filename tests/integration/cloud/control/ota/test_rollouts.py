@@ -79,7 +79,6 @@ def test_a_release_without_a_rule_says_that_nothing_rolls_it_back(cloud):
     assert "nothing will roll it back" in cloud.show(1)["warnings"][0]
 
 
-@pytest.mark.slow
 def test_a_rollout_is_stalled_after_a_day_without_progress(cloud):
     cloud.release()
     for day in range(3):
@@ -96,7 +95,6 @@ def test_a_rollout_that_cannot_end_is_stalled_at_once(cloud):
     assert "no reports" in cloud.show(1)["waiting_for"]
 
 
-@pytest.mark.slow
 def test_a_first_stage_stays_small_when_its_vehicles_enrol_later(cloud):
     frame = cloud.release(share=0.2, labels={"region": "south"})
     assert "no active vehicle" in cloud.alerts()["release_stalled"]

@@ -11,7 +11,6 @@ def cloud(bench):
     return Cloud(bench, 10)
 
 
-@pytest.mark.slow
 def test_a_release_to_all_completes_without_verdicts_and_the_next_staged_one_warns(cloud):
     cloud.release()
     cloud.say(1, *range(4), state="undisclosed")
@@ -35,7 +34,6 @@ def test_a_stage_waits_for_half_of_the_vehicles_that_disclose(cloud, share):
     assert cloud.show(1)["stages"][0]["good"] == 2
 
 
-@pytest.mark.slow
 def test_a_release_never_spreads_further_without_a_verdict(cloud):
     cloud.release(share=0.99)
     cloud.say(1, *range(10), state="undisclosed")

@@ -136,7 +136,6 @@ def test_a_job_with_the_default_momentum_is_told_how_to_train_without_it(bench: 
     assert 'set strategy = "fedavg"' in alerted(bench)[0]["advice"]
 
 
-@pytest.mark.slow
 def test_both_clear_when_the_job_recovers_but_not_when_it_restarts(bench: Bench) -> None:
     train(bench, *FALLING)
     train(bench, math.nan)
@@ -145,7 +144,6 @@ def test_both_clear_when_the_job_recovers_but_not_when_it_restarts(bench: Bench)
     assert (shown(bench), alerted(bench)) == (None, [])
 
 
-@pytest.mark.slow
 def test_after_a_rollback_only_the_new_run_is_judged(bench: Bench) -> None:
     train(bench, *FALLING)
     order_rollback(bench.directory / "jobs" / "fleet", 3)
@@ -189,7 +187,6 @@ def note_round(directory: Path, version: int, rate: float = 0.1, **values: float
     note_results(directory, version, "digest", *results)
 
 
-@pytest.mark.slow
 def test_rounds_on_nodes_are_compared_on_common_nodes_and_causes_are_named(bench: Bench) -> None:
     train(bench)
     directory = bench.directory / "jobs" / "fleet"
@@ -249,7 +246,6 @@ def note_pooled(directory: Path, version: int, **values: Any) -> None:
     note_results(directory, version, "digest", *results)
 
 
-@pytest.mark.slow
 def test_a_pooled_auc_diverges_though_no_node_has_a_value_of_its_own(bench: Bench) -> None:
     train(bench)
     directory, scores = bench.directory / "jobs" / "fleet", np.linspace(0, 1, 20)

@@ -1,7 +1,5 @@
 """ε stands beside each private version and its release, in the API, the CLI and the console."""
 
-import pytest
-
 from hetertrain_cloud.console.screens import versions
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.store.history import open_store
@@ -16,7 +14,6 @@ SPENT = "3.11 of 4 (δ = 10⁻⁶)"
 TRUSTED = "own (the cloud is trusted)"
 
 
-@pytest.mark.slow
 def test_a_version_and_its_release_say_what_was_spent_and_who_holds_the_key(bench, printed):
     client = bench.client()
     assert client.post("/api/v1/jobs", json=JOB).is_success

@@ -162,7 +162,6 @@ def test_a_resting_job_yields_its_cars_and_has_them_back_for_a_day_each_week(ben
     assert jobs.first(day - 1, fleet=1e6) == "fleet"
 
 
-@pytest.mark.slow
 def test_a_job_that_keeps_failing_yields_its_cars_until_it_runs_steadily(bench, client):
     jobs = TwoJobs(bench, client)
     for restarts, first in enumerate(("fleet", "fleet", "later", "later"), 1):
@@ -173,7 +172,6 @@ def test_a_job_that_keeps_failing_yields_its_cars_until_it_runs_steadily(bench, 
     assert jobs.first(5) == "fleet"
 
 
-@pytest.mark.slow
 def test_an_operators_start_gives_a_job_its_cars_back_at_once(bench, client):
     jobs = TwoJobs(bench, client)
     assert jobs.first(fleet=660.0) == "later"

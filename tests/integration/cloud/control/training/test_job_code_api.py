@@ -81,7 +81,6 @@ def test_nodes_rest_with_the_old_code_until_the_aggregator_has_the_new(bench):
     assert client.get(f"{PATH}/versions/3").json()["task"] == "old:Task"
 
 
-@pytest.mark.slow
 def test_vehicles_are_sent_the_new_code_before_the_order_to_train(bench):
     client, sent = begin(bench), []
     enrol(bench, client, ["car"])
@@ -127,7 +126,6 @@ def test_an_earlier_package_is_kept_and_its_initial_model_is_not(bench):
     ]
 
 
-@pytest.mark.slow
 def test_a_private_job_takes_only_code_with_the_layout_of_its_plan(bench):
     bench.plane.key_holders = KeyHolders(None, bench.directory)
     private = {"privacy": {}}

@@ -107,7 +107,6 @@ def test_a_job_says_what_it_waits_for_and_what_compression_saves(bench: Bench) -
     assert live["num_parameters"] == 1000
 
 
-@pytest.mark.slow
 def test_a_long_job_is_drawn_from_few_points_and_by_bytes(bench: Bench) -> None:
     client = bench.client()
     for version in range(101):

@@ -79,7 +79,6 @@ def test_a_custom_strategy_is_tried_outside_the_control_plane(
     assert "own_strategy" not in sys.modules
 
 
-@pytest.mark.slow
 def test_a_job_says_why_it_does_not_go_on(bench: Bench) -> None:
     client = bench.client()
 
@@ -113,7 +112,6 @@ def test_a_job_says_why_it_does_not_go_on(bench: Bench) -> None:
     assert waiting() == "job_paused"
 
 
-@pytest.mark.slow
 def test_a_job_whose_nodes_have_closed_their_links_says_so_and_misses_nobody(
     bench: Bench,
 ) -> None:

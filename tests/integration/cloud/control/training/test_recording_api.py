@@ -61,7 +61,6 @@ def test_vehicles_are_asked_to_record_from_a_jobs_creation_until_it_is_stopped(b
         ({"signals": ["time"]}, "not a signal"),
     ],
 )
-@pytest.mark.slow
 def test_a_record_table_that_cannot_work_is_refused_with_the_cause(bench, record, text):
     refused = create(bench.client(), **record)
     assert (refused.status_code, text in refused.text) == (422, True), refused.text
