@@ -15,6 +15,8 @@ from typing import Any, Literal
 from nicegui.element import Element
 from nicegui.elements.mixins.text_element import TextElement
 
+from hetertrain_cloud.console.connection import keep_listeners
+
 Tone = Literal["good", "busy", "warning", "bad", "quiet"]
 Handler = Callable[..., Any]
 Stat = tuple[str, str, str]
@@ -252,6 +254,15 @@ class Region(Element):
         with self:
             self._build(value)
         _name(self)
+        keep_listeners(self, [(_label(each), each) for each in self.descendants()])
+
+
+def _label(element: Element) -> str:
+    """Return the label of a button or a field; most other elements have none."""
+    if element.tag != "button":
+        return str(element.props.get("label", ""))
+    texts = (e.text for e in element.descendants(include_self=True) if isinstance(e, TextElement))
+    return str(element.props.get("aria-label") or " ".join(texts))
 
 
 def _name(element: Element) -> str:
@@ -268,5 +279,5 @@ def _name(element: Element) -> str:
         with child.props.suspend_updates():
             child.props["key"] = f"{name} {names[name]}"
     if element.tag == "button":
-        return " ".join(e.text for e in element.descendants() if isinstance(e, TextElement))
+        return _label(element)
     return str(element.props.get("href", first))

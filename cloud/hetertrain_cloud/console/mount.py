@@ -7,14 +7,14 @@ from nicegui import app as pages
 from nicegui import ui
 from starlette.middleware.gzip import DEFAULT_EXCLUDED_CONTENT_TYPES, GZipMiddleware
 
-from hetertrain_cloud.console import screens
+from hetertrain_cloud.console import connection, screens
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.gate import MOUNT, STATIC, Gate, session_of
 from hetertrain_cloud.console.view import register
 from hetertrain_cloud.control.users import by_session
 
 RECONNECT_SECONDS = 30.0
-"""A page whose connection comes back within so long goes on as it was."""
+"""NiceGUI derives its pings from this time: a silent connection is replaced after 36 seconds."""
 INCOMPRESSIBLE = (*DEFAULT_EXCLUDED_CONTENT_TYPES, "application/octet-stream")
 """Models among them: it would save 7 % of one, keep the server busy, and hide how large it is."""
 
@@ -36,6 +36,7 @@ def mount_console(app: FastAPI) -> None:
         address = request.client.host if request.client else "unknown"
         return ApiClient(app, session_of(request.headers), address)
 
+    connection.listen()
     for screen in screens.ALL:
         register(screen, client_of, screens.ALL)
     # No bar at the top whenever the browser asks for a file: screens say themselves how they are.

@@ -19,6 +19,7 @@ from nicegui.events import GenericEventArguments
 
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ApiClient, ProblemAnswer
+from hetertrain_cloud.console.connection import KEEP_SECONDS, Connection
 from hetertrain_cloud.console.elements import Region, button, empty, icon, link, tag
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.gate import LOGIN, MOUNT
@@ -98,6 +99,7 @@ class View:
 
     async def open(self) -> None:
         """Make the page."""
+        Connection(lambda text: self.say(text, is_bad=True))
         mode = ui.dark_mode(self._is_dark)
         try:
             me = await self.api.get("/me")
@@ -410,6 +412,9 @@ def register(
         ui.add_head_html(f'<link rel="stylesheet" href="{MOUNT}/static/console.css">')
         await View(screen, client_of(request), request, screens).open()
 
-    ui.page(screen.path, title=f"{screen.title} · Heter-Train", response_timeout=BUILD_SECONDS)(
-        page
-    )
+    ui.page(
+        screen.path,
+        title=f"{screen.title} · Heter-Train",
+        response_timeout=BUILD_SECONDS,
+        reconnect_timeout=KEEP_SECONDS,
+    )(page)
