@@ -41,6 +41,7 @@ class ApiClient:
             transport=transport,
             base_url="https://console/api/v1",
             cookies={SESSION_COOKIE: session},
+            headers={"Accept-Encoding": "identity"},  # The answer never leaves the process.
             timeout=TIMEOUT_SECONDS,
         )
 

@@ -27,6 +27,8 @@ LOGIN = f"{MOUNT}/login"
 STATIC = Path(__file__).parent / "static"
 OPEN_FILES = ("console.css", "login.js", "mark.svg")
 """What the login page needs; all else is for those who are in."""
+_SCRIPTS = re.compile(rf"{MOUNT}/_nicegui/[^/]+/(components|esm)/")
+"""These addresses change with their files. NiceGUI omits their cache header when mounted."""
 _POLICY = "; ".join(
     (
         "default-src 'self'",
@@ -78,7 +80,8 @@ class Gate:
         elif not is_same_origin(headers):
             await _refuse(scope, receive, send, 403, "the request comes from another site")
         elif await run_in_threadpool(self._has_session, session_of(headers)):
-            await self._app(scope, receive, _page_sender(send))
+            sender = _caching_sender(send) if _SCRIPTS.match(path) else send
+            await self._app(scope, receive, _page_sender(sender))
         elif scope["type"] == "http" and "text/html" in headers.get("accept", ""):
             query = scope["query_string"].decode("latin-1")
             wanted = quote(path + (f"?{query}" if query else ""))
@@ -115,6 +118,17 @@ async def _refuse(scope: Scope, receive: Receive, send: Send, status: int, text:
         await send({"type": "websocket.close", "code": 4000 + status, "reason": text})
         return
     await PlainTextResponse(text, status)(scope, receive, send)
+
+
+def _caching_sender(send: Send) -> Send:
+    """Let the browser keep a file for an hour, as it keeps NiceGUI's static files."""
+
+    async def sender(message: Message) -> None:
+        if message["type"] == "http.response.start" and message["status"] == 200:
+            MutableHeaders(scope=message)["Cache-Control"] = "private, max-age=3600"
+        await send(message)
+
+    return sender
 
 
 def _page_sender(send: Send) -> Send:
