@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import hashlib
-import inspect
 import queue
 import ssl
 import threading
-import warnings
 from base64 import b64encode
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 
 import pytest
@@ -33,25 +31,6 @@ MARKUP = "<img src=x onerror=document.title='taken'>"
 HEARTBEAT_SECONDS = 5.0
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
-    """Repeat a failed test once, with a warning, if its page lost the connection and reloaded.
-
-    A reload drops any click that the server has not received.
-    """
-    given = pyfuncitem.funcargs
-    reloads = getattr(given.get("looker"), "reloads", [])
-    reloads.clear()
-    try:
-        return (yield)
-    except Exception:
-        if not reloads:
-            raise
-    warnings.warn(f"repeated after {reloads[0]}", stacklevel=1)
-    pyfuncitem.obj(**{name: given[name] for name in inspect.signature(pyfuncitem.obj).parameters})
-    return True
-
-
 @pytest.fixture(scope="package")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]:
     """Two vehicles at work, one node that calls itself by markup, and an operator of each role."""
@@ -60,7 +39,8 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]:
     try:
         made.start()
         made.run("publisher", "create", "anna")
-        made.create_job(sync_seconds=4.0)
+        # With adaptive pacing the vehicles would rest on a plateau, and versions would stop.
+        made.create_job(sync_seconds=4.0, pacing="fixed")
         for index in range(2):
             made.enrol(f"car-{index}")
             made.vehicle(f"car-{index}", index, 2, "--step-seconds-min", "0.5")
@@ -133,6 +113,9 @@ def browser(playwright: Playwright, fleet: Production) -> Iterator[Browser]:
     key = x509.load_pem_x509_certificate(served.encode()).public_key()
     digest = hashlib.sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
     flags.append(f"--ignore-certificate-errors-spki-list={b64encode(digest.digest()).decode()}")
+    # A context's pages share one process, no spare process is started, and no GPU is emulated.
+    flags += ["--process-per-site", "--renderer-process-limit=1"]
+    flags += ["--disable-gpu", "--disable-software-rasterizer"]
     made = playwright.chromium.launch(executable_path=chromium(), args=flags)
     yield made
     made.close()

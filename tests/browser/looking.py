@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from playwright.sync_api import Browser, BrowserContext, Page, expect
+from playwright.sync_api import Browser, BrowserContext, ConsoleMessage, Page, expect
 
 from hetertrain_cloud.console import screens
 from hetertrain_cloud.console.view import Screen
@@ -26,6 +26,13 @@ window.violations = [];
 document.addEventListener("securitypolicyviolation",
   (event) => window.violations.push(`${event.violatedDirective} ${event.blockedURI}`));
 """
+_IS_READY = "window.socket.connected && document.fonts.status === 'loaded'"
+_PARK = """() => {
+  if (!window.socket?.connected || document.querySelector(".loading")) return false;
+  socket.emit("leave", clientId).off().disconnect();
+  return true;
+}"""
+"""Disconnects a page for its tab's reuse. One that is still loading could disturb the next test."""
 expect.set_options(timeout=WAIT_MS)
 
 
@@ -46,8 +53,7 @@ class Looker:
     password: str
     contexts: dict[tuple[str, tuple[int, int]], BrowserContext] = field(default_factory=dict)
     """Of each user who logged in, at a size: so files are loaded once."""
-    reloads: list[str] = field(default_factory=list)
-    """Why pages reloaded themselves, as NiceGUI does when its connection was lost for long."""
+    idle_tabs: dict[BrowserContext, list[Page]] = field(default_factory=dict)
 
     def ask(self, method: str, path: str, body: object = None) -> Any:
         """Ask the API something in anna's name, past the page that a test looks at."""
@@ -64,24 +70,51 @@ class Looker:
         self.ask("POST", "/users", body | {"role": "admin"})
 
     @contextmanager
-    def page(self, user: str | None, *, size: tuple[int, int] = DESKTOP) -> Iterator[Page]:
-        """Open a page as a user; None: as nobody yet. It fails where anything goes wrong in it."""
+    def page(
+        self,
+        user: str | None,
+        *,
+        size: tuple[int, int] = DESKTOP,
+        own_tab: bool = False,
+        may_reload: bool = False,
+    ) -> Iterator[Page]:
+        """Open a page as a user, or without a session for None. Fail if anything goes wrong in it.
+
+        Tabs are reused, so a test that adds an init script or needs a blank page sets ``own_tab``.
+        A page that reloads itself is closed, which ends the test's current wait with the reason.
+        """
         context = self._context(user, size)
-        page = context.new_page()
+        if user is None:
+            context.clear_cookies()
+        idle = [] if own_tab else self.idle_tabs.setdefault(context, [])
+        page = idle.pop() if idle else context.new_page()
+        page.set_viewport_size({"width": size[0], "height": size[1]})
         wrong: list[str] = []
-        page.on("console", lambda said: note(wrong, said.type, said.text))
-        page.on("console", lambda said: self._note_reload(said.text))
-        page.on("pageerror", lambda error: wrong.append(str(error)))
+        reloads: list[str] = []
+
+        def on_console(said: ConsoleMessage) -> None:
+            note(wrong, said.type, said.text)
+            if said.text.startswith("reloading because") and not may_reload:
+                reloads.append(said.text)
+                page.close(reason=said.text)
+
+        def on_error(error: Exception) -> None:
+            wrong.append(str(error))
+
+        page.on("console", on_console)
+        page.on("pageerror", on_error)
         try:
             yield page
             wrong += page.evaluate("window.violations")
             assert not wrong, f"{page.url}: {wrong}"
+            if not own_tab and page.evaluate(_PARK):
+                idle.append(page)
         finally:
-            page.close()
-
-    def _note_reload(self, text: str) -> None:
-        if text.startswith("reloading because"):
-            self.reloads.append(text)
+            page.remove_listener("console", on_console)
+            page.remove_listener("pageerror", on_error)
+            if page not in idle:
+                page.close()
+            assert not reloads, f"{page.url}: {reloads[0]}"
 
     def close(self) -> None:
         """Close all pages."""
@@ -90,12 +123,13 @@ class Looker:
 
     def _context(self, user: str | None, size: tuple[int, int]) -> BrowserContext:
         known = (user or "", size)
-        if user is not None and known in self.contexts:
+        if known in self.contexts:
             return self.contexts[known]
         context = self.browser.new_context(
             viewport={"width": size[0], "height": size[1]},
             ignore_https_errors=True,
             timezone_id="Asia/Kolkata",  # Another than the server's, and not by whole hours.
+            reduced_motion="reduce",
             base_url=f"{self.url}/console/",
         )
         self.contexts[known] = context
@@ -128,10 +162,17 @@ ALL = [(screen.title, address(screen)) for screen in screens.ALL]
 def go(page: Page, path: str) -> None:
     """Open a page, and wait until it is there and connected."""
     page.goto(path)
+    wait_until_built(page)
+
+
+def wait_until_built(page: Page) -> None:
+    """Wait until a page is connected, and has all of its content and its fonts."""
+    page.get_by_role("main").wait_for()
+    page.locator(".loading").wait_for(state="detached")
+    until(page, lambda: page.evaluate(_IS_READY), "the page's connection and fonts")
     heading = page.get_by_role("heading", level=1)
     expect(heading).to_be_visible()
     expect(heading).not_to_have_text("This page cannot be shown")
-    page.wait_for_load_state("networkidle")
 
 
 def until(page: Page, condition: Callable[[], bool], what: str) -> None:

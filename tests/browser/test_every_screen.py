@@ -12,8 +12,9 @@ from tests.browser.looking import ALL, PHONE, WAIT_MS, Looker, go, until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
 SEVERE = ("serious", "critical")
-AXE = {"resultTypes": ["violations"], "preload": {"assets": ["cssom", "media"], "timeout": WAIT_MS}}
-"""By default it waits 10 s for style sheets, and then warns."""
+AXE = {"resultTypes": ["violations"], "preload": {"assets": ["media"], "timeout": WAIT_MS}}
+"""By default axe also parses all style sheets again, for an experimental rule that does not run."""
+VIOLATIONS = "async (options) => (await axe.run(options)).violations"
 TABS_MAX = 400
 IS_DARK = "document.body.classList.contains('body--dark')"
 
@@ -45,9 +46,14 @@ def tabs_through(page: Page, num_max: int) -> list[str]:
 
 def severe_violations(page: Page) -> list[tuple[str, list[str]]]:
     """Return what axe finds that keeps somebody from using a page: its rules, and where."""
+    if not page.evaluate("'axe' in window"):
+        # Playwright's own evaluation would wrap and serialise the large script first.
+        session = page.context.new_cdp_session(page)
+        session.send("Runtime.evaluate", {"expression": Axe().axe_script})
+        session.detach()
     return [
         (each["id"], [node["html"][:200] for node in each["nodes"]][:3])
-        for each in Axe().run(page, options=AXE).response["violations"]
+        for each in page.evaluate(VIOLATIONS, AXE)
         if each["impact"] in SEVERE
     ]
 
@@ -74,12 +80,13 @@ def test_a_screen_is_for_keyboards_and_screen_readers_in_both_colours_and_fits_a
     assert page.evaluate("document.documentElement.scrollWidth") <= PHONE[0]
 
 
-def test_a_chart_that_has_not_been_resized_yet_does_not_widen_the_page(page: Page) -> None:
-    page.add_init_script("ResizeObserver.prototype.observe = () => {}")
-    go(page, "jobs/fleet")
-    page.locator("canvas").first.wait_for()
-    page.set_viewport_size({"width": PHONE[0], "height": PHONE[1]})
-    assert page.evaluate("document.documentElement.scrollWidth") <= PHONE[0]
+def test_a_chart_that_has_not_been_resized_yet_does_not_widen_the_page(looker: Looker) -> None:
+    with looker.page("anna", own_tab=True) as page:
+        page.add_init_script("ResizeObserver.prototype.observe = () => {}")
+        go(page, "jobs/fleet")
+        page.locator("canvas").first.wait_for()
+        page.set_viewport_size({"width": PHONE[0], "height": PHONE[1]})
+        assert page.evaluate("document.documentElement.scrollWidth") <= PHONE[0]
 
 
 def test_who_skips_is_past_the_menu(page: Page) -> None:

@@ -10,22 +10,23 @@ from tests.browser.looking import go
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
 
 
-@pytest.mark.parametrize("path", ["", "jobs/fleet", "nodes/car-0"])
-def test_a_page_links_to_the_release(page: Page, path: str) -> None:
-    go(page, path)
+def test_the_overview_links_to_the_release(page: Page) -> None:
+    go(page, "")
     expect(page.get_by_role("link", name="fleet-1")).to_be_visible()
 
 
-def test_the_main_menu_leads_to_the_releases_of_all_jobs(page: Page) -> None:
+def test_a_node_links_to_its_release_and_the_main_menu_to_those_of_all_jobs(page: Page) -> None:
     go(page, "nodes/car-0")
+    expect(page.get_by_role("link", name="fleet-1")).to_be_visible()
     expect(page.get_by_role("main")).to_contain_text(re.compile(r"ε spent\s*not reported"))
     page.get_by_role("navigation", name="Screens").get_by_role("link", name="Releases").click()
     row = page.get_by_role("table", name="Releases").get_by_role("row").nth(1)
     expect(row.get_by_role("link")).to_have_text(["fleet-1", "fleet"])
 
 
-def test_a_job_shows_its_best_version_its_curves_and_default_parameters(page: Page) -> None:
+def test_a_job_shows_its_release_best_version_curves_and_default_parameters(page: Page) -> None:
     go(page, "jobs/fleet")
+    expect(page.get_by_role("link", name="fleet-1")).to_be_visible()
     expect(page.get_by_text("Best r2, version")).to_be_visible()
     charts = page.get_by_role("img", name=re.compile(" of fleet$"))
     expect(charts.first).to_have_accessible_name("r2 of fleet")
@@ -56,3 +57,13 @@ def test_a_page_says_that_it_is_loading_until_it_is_built(page: Page) -> None:
     bar = "getComputedStyle(document.documentElement, '::after').animationName"
     assert page.evaluate(bar) == "none"
     assert page.evaluate(f"dispatchEvent(new Event('beforeunload')), {bar}") == "progress"
+
+
+def test_the_scripts_of_charts_and_components_are_downloaded_only_once(page: Page) -> None:
+    for _ in range(2):
+        go(page, "jobs/fleet")
+    loaded = dict(
+        page.evaluate("performance.getEntriesByType('resource').map(e => [e.name, e.transferSize])")
+    )
+    for folder in ("/esm/", "/components/"):
+        assert {size for address, size in loaded.items() if folder in address} == {0}

@@ -7,7 +7,7 @@ import re
 import pytest
 from playwright.sync_api import Page, expect
 
-from tests.browser.looking import Looker, go
+from tests.browser.looking import Looker, go, wait_until_built
 from tests.support.cloud.control import PASSWORD
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
@@ -34,7 +34,7 @@ def test_who_has_no_session_logs_in_and_gets_the_page_that_was_wanted(looker: Lo
 
 
 def test_a_link_in_a_mail_leads_to_its_page(looker: Looker) -> None:
-    with looker.page("viewer") as page:
+    with looker.page("viewer", own_tab=True) as page:
         page.set_content(f'<a href="{looker.url}/console/nodes/car-0">why does it not train?</a>')
         page.get_by_role("link").click()
         expect(page.get_by_role("heading", name="car-0", level=1)).to_be_visible()
@@ -102,7 +102,7 @@ def test_a_form_says_that_the_session_is_over_and_stays(looker: Looker) -> None:
         log_in(page, PASSWORD)
         name = page.get_by_role("textbox", name="Name of the job")
         name.fill("late")
-        page.wait_for_load_state("networkidle")
+        wait_until_built(page)
         page.evaluate(LOG_OUT)
         page.get_by_role("button", name="Create", exact=True).click()
         dialog = page.get_by_role("dialog", name="Your session has expired")
@@ -118,7 +118,7 @@ def test_who_logs_out_is_out(looker: Looker) -> None:
         page.goto("login")
         log_in(page, PASSWORD)
         expect(page.get_by_role("heading", name="Overview", level=1)).to_be_visible()
-        page.wait_for_load_state("networkidle")
+        wait_until_built(page)
         page.get_by_role("button", name="Log out").click()
         expect(page).to_have_url(re.compile("/console/login"))
         page.goto("nodes")
