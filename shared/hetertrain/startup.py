@@ -1,7 +1,6 @@
 """Faster start of a process of our own that imports large libraries.
 
-``python -m hetertrain.startup MODULE`` runs a short program, whose time is mostly imports, entirely
-within ``large_imports``.
+``python -m hetertrain.startup MODULE`` runs a program that needs PyTorch.
 """
 
 from __future__ import annotations
@@ -10,7 +9,8 @@ import gc
 import runpy
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from importlib import import_module
 
 OBJECTS_PER_COLLECTION = 100_000
 
@@ -29,6 +29,14 @@ def large_imports() -> Iterator[None]:
         gc.set_threshold(*usual)
 
 
+def preload(*names: str) -> None:
+    """Import libraries within ``large_imports``. A missing one is left to its user to report."""
+    gc.collect()  # Garbage that exists now would otherwise be frozen too.
+    with large_imports(), suppress(ImportError):
+        for name in names:
+            import_module(name)
+
+
 if __name__ == "__main__":
-    with large_imports():
-        runpy.run_module(sys.argv.pop(1), run_name="__main__")
+    preload("torch")
+    runpy.run_module(sys.argv.pop(1), run_name="__main__")

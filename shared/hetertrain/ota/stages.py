@@ -62,7 +62,7 @@ def run(
         asked.seek(0)
         command = python_command(sandbox, "hetertrain.startup", module)
         with subprocess.Popen(  # noqa: S603  # our own program
-            command, stdin=asked, stdout=subprocess.PIPE, stderr=printed, process_group=0
+            command, stdin=asked, stdout=subprocess.PIPE, stderr=printed
         ) as process:
             try:
                 is_complete = _follow(process, outcome, on_stage, seconds + GRACE_SECONDS)

@@ -19,6 +19,7 @@ from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.errors import TaskError
 from hetertrain.ota.sandbox import Sandbox
 from hetertrain.ota.stages import Stages, run, serve
+from hetertrain.startup import preload
 from hetertrain.task import (
     FROZEN_KEY,
     Task,
@@ -140,6 +141,8 @@ def export(stages: Stages, task: Task, model: Any) -> Path:
     stages.method = task.inputs if type(task).export is Task.export else task.export
     folder = Path(stages.asked["scratch"]) / EXPORTED
     folder.mkdir(parents=True)
+    if type(task).export is Task.export and type(task).inputs is not Task.inputs:
+        preload("torch._dynamo", "torch.onnx", "onnxscript")
     task.export(model, folder)
     return folder
 

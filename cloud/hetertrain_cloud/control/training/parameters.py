@@ -27,11 +27,7 @@ from hetertrain_cloud.control.training.job_specification import JobSpecification
 from hetertrain_cloud.store.checkpoints import metadata_of
 
 LOAD_SECONDS = 60.0
-IMPORT_TORCH = """
-from hetertrain.startup import large_imports
-with large_imports():
-    import torch
-"""
+IMPORT_TORCH = "from hetertrain.startup import preload; preload('torch')\n"
 ASK = """
 import json, sys
 from hetertrain.errors import HetertrainError
