@@ -41,7 +41,7 @@ from tests.support.builders import make_aggregator
 from tests.support.compat.old_fleet import NODES, OldFleet, query
 from tests.support.compat.releases import extract
 from tests.support.compat.stored import OLDEST, RELEASES, dump, execute, files, is_killed, unpacked
-from tests.support.compat.stored_job import JOB, aggregator, layout, opened
+from tests.support.compat.stored_job import JOB, aggregator, layout, opened, replayed_to
 from tests.support.nodes.conversation import Conversation, content_of
 from tests.support.waiting import wait_until
 
@@ -194,11 +194,13 @@ def test_a_node_keeps_the_version_that_it_was_given(commit, folder, tmp_path):
 
     kept = ModelCache(root / folder / "model.frame", pytest.fail, LOG).load().checkpoint
 
-    digest = read_digests(root / JOB)[kept.version]
     if (commit, folder) == ("6a62d9e", "edge-1"):
-        # This gateway was given a delta, whose float32 sum differs from the version by 6e-11.
-        digest = "718cef9c210b1b5f3ed8265501a35b30"
-    assert kept.digest() == digest
+        # This gateway has added a delta in float32, so it holds the version up to rounding.
+        assert kept.vector.tobytes() in (root / folder / "model.frame").read_bytes()
+        exact = replayed_to(root, kept.version)
+        np.testing.assert_allclose(kept.vector, exact.vector, rtol=0, atol=1e-10)
+        kept = replace(kept, vector=exact.vector)
+    assert kept.digest() == read_digests(root / JOB)[kept.version]
 
 
 def test_an_old_copy_in_the_brokers_queue_does_not_settle_the_converted_update(oldest):

@@ -45,7 +45,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]:
     made = Production(tmp_path_factory.mktemp("cloud"))
     try:
         made.start()
-        made.create_job(sync_seconds=10.0, cut_seconds=3.0)
+        made.create_job(sync_seconds=10.0, cut_seconds=3.0, pacing="fixed")
         yield made
     finally:
         made.stop()

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from hetertrain_cloud.store.history import RESTORED_FILE
 from tests.support.processes.production import HETERTRAIN, Production
 from tests.support.servers.postgres import Postgres
 from tests.support.waiting import WAIT_SECONDS, wait_until
@@ -61,11 +62,13 @@ def test_training_and_the_fleet_resume_after_a_restore(fleet: Production, postgr
 
     piped(fleet, "restore", "-", content=archive)
     kept = fleet.versions()
+    assert (mark := fleet.directory / "cloud" / "control" / RESTORED_FILE).exists()
     fleet.spawn("cloud", "cloud", "--log-json")
 
     assert kept == lost[: len(kept)] != lost
     wait_until(lambda: contributors(kept[-1]["version"] + 1) == {"car-0", "car-1"}, "training")
     assert fleet.versions()[-1]["run_id"] > lost[-1]["run_id"]
+    assert not mark.exists(), "the start has allowed for the lost cloud's orders and certificates"
     assert "journal_damaged" not in fleet.logs("cloud")
     fleet.run("node", "show", "late", code=11)
     fleet.enrol("late")

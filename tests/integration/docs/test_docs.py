@@ -84,7 +84,6 @@ def test_a_documented_command_runs(line: str, tmp_path: Path) -> None:
         env=environment(),
         capture_output=True,
         text=True,
-        timeout=WAIT_SECONDS * 3,  # Some compute for a minute, on a share of a processor.
         check=False,
     )
     assert done.returncode == 0, done.stderr

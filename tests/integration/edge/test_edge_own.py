@@ -24,6 +24,7 @@ from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_edge.service import EdgeService, EdgeSettings
 from tests.support.processes.commands import Forked
+from tests.support.processes.production import IMPROVING, improving_environment
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = pytest.mark.broker
@@ -41,17 +42,28 @@ class Site:
         self.directory, self.north = directory, north
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.messages: dict[str, bytes] = {}
-        self.environment = os.environ | {
-            "HETERTRAIN_BROKER_HOST": north.host,
-            "HETERTRAIN_BROKER_PORT": str(north.port),
-            "HETERTRAIN_STATE_DIRECTORY": str(directory / "state"),
-            "HETERTRAIN_VEHICLE_LABELS": "index=0,of=2",
-        }
-        self.spawn("cloud", "aggregator", "--task", TASK)
+        self.environment = (
+            os.environ
+            | improving_environment()
+            | {
+                "HETERTRAIN_BROKER_HOST": north.host,
+                "HETERTRAIN_BROKER_PORT": str(north.port),
+                "HETERTRAIN_STATE_DIRECTORY": str(directory / "state"),
+                "HETERTRAIN_VEHICLE_LABELS": "index=0,of=2",
+            }
+        )
+        self.spawn("cloud", "aggregator", "--task", IMPROVING)
         self.spawn_edge()
 
     def spawn_edge(self) -> None:
-        own = ("--south-embedded", "--task", TASK, "--local-versions", "--local-after-seconds", "1")
+        own = (
+            "--south-embedded",
+            "--task",
+            IMPROVING,
+            "--local-versions",
+            "--local-after-seconds",
+            "1",
+        )
         self.spawn("edge-1", "edge", "--node", "edge-1", *own)
 
     def spawn(self, name: str, *command: str) -> None:

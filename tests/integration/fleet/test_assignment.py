@@ -52,7 +52,8 @@ def test_a_job_with_priority_takes_those_that_its_labels_name_and_gives_them_bac
     fleet: Production,
 ) -> None:
     wait_until(lambda: set(jobs_of(fleet).values()) == {("none", "no_job")}, "idle vehicles")
-    fleet.create_job("everyday")
+    # The test tells a vehicle's job by its training, so none may rest on a plateau.
+    fleet.create_job("everyday", pacing="fixed")
     wait_until(lambda: work_on(fleet, "everyday", "everyday", "everyday"), "all at work")
 
     fleet.create_job("urgent", priority=5, eligible_labels={"region": "north"})

@@ -38,7 +38,11 @@ def production(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]
     directory = tmp_path_factory.mktemp("production")
     server = Postgres()
     made = Production(
-        directory, server.database("production"), broker="mosquitto-acl", task=IMPROVING
+        directory,
+        server.database("production"),
+        broker="mosquitto-acl",
+        task=IMPROVING,
+        cold=("cloud", "edge-1"),
     )
     try:
         made.start()

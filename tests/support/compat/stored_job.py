@@ -35,3 +35,12 @@ def aggregator(root):
     with opened(root / JOB, ladder=LADDER) as store:
         list(repeat(machine, Inbox(store).since(machine.checkpoint.version), pytest.fail))
     return machine
+
+
+def replayed_to(root, version):
+    """Return a version as the job's journal gives it."""
+    first = CheckpointStore(root / JOB / "checkpoints", layout()).load(is_oldest=True)
+    machine = restored(first, layout())
+    with opened(root / JOB, ladder=LADDER) as store:
+        steps = repeat(machine, Inbox(store).since(machine.checkpoint.version), pytest.fail)
+        return next(machine.checkpoint for _ in steps if machine.checkpoint.version == version)

@@ -37,6 +37,12 @@ TASK = "hetertrain_lab.driving:DrivingTask"
 IMPROVING = "tests.support.tasks.improving:Improving"
 
 
+def improving_environment() -> dict[str, str]:
+    """Return the variables that a process needs for the task ``IMPROVING``."""
+    path = f"{os.environ['PYTHONPATH']}{os.pathsep}{ROOT}"
+    return {"PYTHONPATH": path, "FLEET_STARTED_AT": str(time.time())}
+
+
 def shipped_mosquitto(directory: Path, name: str = "mosquitto-dynamic-security.conf") -> Mosquitto:
     """Return a broker with a configuration that we ship, and its files in ``directory``."""
     text = CONFIGURATION.with_name(name).read_text()
@@ -63,6 +69,8 @@ class Production:
     """Or ``mosquitto-acl``, with ``broker renew`` as a sidecar that fills an empty folder, as in
     Compose and Kubernetes; or ``mosquitto``, with the dynamic security of older installations."""
     task: str = TASK
+    cold: tuple[str, ...] = ()
+    """The parts that start as new interpreters, with their own import order and hash seed."""
 
     def start(self, broker_age_days: int = 0) -> None:
         """Start broker and cloud, and make the first admin."""
@@ -76,8 +84,7 @@ class Production:
             "XDG_CONFIG_HOME": str(self.directory / "operator"),
         }
         if self.task == IMPROVING:
-            path = f"{os.environ['PYTHONPATH']}{os.pathsep}{ROOT}"
-            self.environment |= {"PYTHONPATH": path, "FLEET_STARTED_AT": str(time.time())}
+            self.environment |= improving_environment()
         if self.database_url is not None:
             self.environment["HETERTRAIN_CLOUD_DATABASE_URL"] = self.database_url
         broker = self.directory / "broker"
@@ -175,9 +182,8 @@ class Production:
 
     def _start_program(self, name: str, command: list[str | Path]) -> None:
         with (self.directory / f"{name}.log").open("ab") as log:
-            self.processes[name] = commands.Forked(
-                command, env=self.environment, stdout=log, stderr=log
-            )
+            start = subprocess.Popen if name in self.cold else commands.Forked
+            self.processes[name] = start(command, env=self.environment, stdout=log, stderr=log)
 
     def enrol(self, node: str, role: str = "vehicle", *claim: str) -> Path:
         """Enrol a node; return its settings file."""
