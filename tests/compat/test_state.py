@@ -350,7 +350,8 @@ def test_old_model_files_keep_their_meaning(oldest):
 def test_an_upgraded_fleet_delivers_what_was_queued_and_trains_on(commit, tmp_path):
     fleet = OldFleet(tmp_path)
     try:
-        fleet.set_up(extract(commit))
+        # Since 0.3.0, vehicles on a plateau rest, and would leave nothing in their queues.
+        fleet.set_up(extract(commit), **({"pacing": "fixed"} if commit in RELEASES[2:] else {}))
         fleet.train("exact")
         fleet.strand()
         installed = fleet.installed()

@@ -47,10 +47,10 @@ class OldFleet(Production):
         for event in ("access_reconciled", "aggregator_recovered"):
             wait_until(lambda event=event: event in self.logs("cloud"), event)
 
-    def set_up(self, release: Release) -> None:
-        """Start the release's cloud, and fill its database."""
+    def set_up(self, release: Release, **options: object) -> None:
+        """Start the release's cloud, and fill its database; ``options`` are the job's."""
         self.start_as(release)
-        self.create_job(task=TASK, sync_seconds=8.0, keep_journal=True)
+        self.create_job(task=TASK, sync_seconds=8.0, keep_journal=True, **options)
         self.has_releases = any(release.tree.glob("shared/hetertrain/**/released.py"))
         if self.has_releases:
             self.run("publisher", "create", "anna")
