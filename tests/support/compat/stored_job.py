@@ -42,5 +42,6 @@ def replayed_to(root, version):
     first = CheckpointStore(root / JOB / "checkpoints", layout()).load(is_oldest=True)
     machine = restored(first, layout())
     with opened(root / JOB, ladder=LADDER) as store:
-        steps = repeat(machine, Inbox(store).since(machine.checkpoint.version), pytest.fail)
-        return next(machine.checkpoint for _ in steps if machine.checkpoint.version == version)
+        records = list(Inbox(store).since(machine.checkpoint.version))
+    steps = repeat(machine, records, pytest.fail)
+    return next(machine.checkpoint for _ in steps if machine.checkpoint.version == version)
