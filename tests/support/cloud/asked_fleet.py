@@ -24,6 +24,7 @@ from tests.support.cloud.questions import light_agent, vehicle
 
 PATH = "/api/v1/questions"
 ASKED = {"name": "q", "file": "trips.csv", "epsilon": 50, "rows_cap": 4, "bins": 4}
+ASKED |= {"columns": [{"name": "metres", "low": 0, "high": 2000}]}
 NUM_VEHICLES = 24
 
 

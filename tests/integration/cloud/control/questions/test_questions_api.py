@@ -35,8 +35,6 @@ from tests.support.cloud.control import code, control_plane
 from tests.support.cloud.questions import light_agent
 from tests.support.compat.releases import extract
 
-ASKED |= {"columns": [{"name": "metres", "low": 0, "high": 2000}]}
-
 
 @pytest.fixture
 def fleet(tmp_path, monkeypatch):
