@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from math import inf
+from statistics import median_low
 from typing import Any
 
 import numpy as np
@@ -128,6 +129,8 @@ class Aggregator(Collector):
     optimizer: ServerOptimizer = field(init=False)
     _variances: NDArray[np.intp] = field(init=False)
     _refused: list[Verdict] = field(default_factory=list)
+    _steps: dict[str, int] = field(default_factory=dict)
+    """The local steps in each node's newest update."""
     _crowd: int = 0
     """The most nodes that trained at once since none did."""
     _newest_at: float | None = None
@@ -424,7 +427,11 @@ class Aggregator(Collector):
     def _attendance(self) -> Attendance | None:
         if not self.policy.awaits_merge:
             return None
-        return Attendance(self.members.num_active, self.is_apart, bool(self.members.older))
+        self._steps = {node: n for node, n in self._steps.items() if node in self.fleet.samples}
+        self._steps |= {item.node: item.steps for item in self.open.in_order()}
+        # Nobody can verify steps. With the lower median, only a majority can overstate them.
+        steps = median_low(self._steps.values())
+        return Attendance(self.members.num_active, self.is_apart, bool(self.members.older), steps)
 
     def _cut(self, sync: int | None, attendance: Attendance | None) -> NewVersion:
         """Make the next version of all that is open; ``sync`` is the synchronisation that ends."""

@@ -53,6 +53,9 @@ class Attendance:
     """All work comes in turns (``core.turns``)."""
     has_older: bool = False
     """Some nodes get no receipts, and so send work twice on slow links."""
+    steps: int | None = None
+    """The local steps in the median node's newest update. None: 0.4.0 wrote the record, and the cut
+    is repeated by that release's rules."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ Numbers only grow, and none is used twice. These are taken:
 =================  ==========  ==========  ==========  ==========
 what               0.1.0       0.2.0       0.3.0       0.4.0
 =================  ==========  ==========  ==========  ==========
-node's folder      1 (no file) 2 (no file) 3           3; next: 5
+node's folder      1 (no file) 2 (no file) 3           3; next: 6
 job's folder       1 (no file) 2 (no file) 3           4
 model file         2           1           3           3
 codec              1 and 2     1           1           1; next: 3
@@ -13,7 +13,8 @@ control database   0006        0001        0012        0017
 =================  ==========  ==========  ==========  ==========
 
 Raise a folder's format whenever a file without a number of its own changes in a way that the
-version before would take for damage. A job's format 4 has the attendance in its journal's cuts.
+version before would take for damage. A job's format 4 has the attendance in its journal's cuts,
+and format 5, which this version writes, has the median steps in that attendance.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from hetertrain.storage.files import write_whole
 from hetertrain.storage.notes import seal, unseal
 
 FOLDER_FILE, FOLDER_FORMAT = "format", "hetertrain-state-3"
-JOB_FOLDER_FORMAT = "hetertrain-state-4"
+JOB_FOLDER_FORMAT = "hetertrain-state-5"
+FOLDER_FORMATS = (FOLDER_FORMAT, "hetertrain-state-4", JOB_FOLDER_FORMAT)
 MODEL_FORMAT, OLD_MODEL_FORMAT = "hetertrain-3", "hetertrain-2"
 MODEL_FORMATS = ("hetertrain-1", OLD_MODEL_FORMAT, MODEL_FORMAT)
 OLD_INBOX, OLD_OUTBOX, OLD_CODEC = "inbox.db", "outbox.db", 2
@@ -39,7 +41,7 @@ _VECTOR_KINDS = {"model.frame": (18, 82), "progress.frame": (54,), "residual.fra
 
 def check_folder(directory: Path) -> None:
     """Raise ``FormatError`` if a folder of state says that it has another format."""
-    if (found := _stamp_of(directory)) not in (None, FOLDER_FORMAT, JOB_FOLDER_FORMAT):
+    if (found := _stamp_of(directory)) not in (None, *FOLDER_FORMATS):
         raise FormatError.of(directory, f"format {found}")
 
 

@@ -52,6 +52,8 @@ class Together:
     """Z / W: turns the cut's delta into its part of the fleet's mean."""
     is_first_pass: bool
     """Many of the nodes are heard for the first time."""
+    steps: int | None = None
+    """As in ``Attendance``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +101,10 @@ def _push(weights: Vector, delta: Vector, state: State, cut: Together) -> State:
             velocity[run] += np.float32(1 - FADE * cut.share) * before[run]
     speed, limit = _norm(velocity), BRAKE * float(state[EARLY_NORM][0])
     slowing = limit / speed if speed > limit else 1.0
-    factor = np.float32(PUSH * cut.share * slowing * slowing)
+    # A node's optimiser remembers about ten steps. With fewer in an update, momentum on top of it
+    # filters what is already filtered, and the model oscillates.
+    fade = 1.0 if cut.steps is None else min(1.0, (cut.steps - 1) / 9)
+    factor = np.float32(PUSH * cut.share * slowing * slowing * fade)
     for run in codec.runs(delta.size):
         weights[run] += factor * velocity[run]
     return {VELOCITY: velocity}

@@ -113,7 +113,7 @@ class FleetStatistics:
         is_first_pass = num_heard - len(fleet.nodes) >= NEWCOMERS_SHARE * num_heard
         concurrent = whole if is_first_pass else own + self._missed(partial, fleet)
         least = max(weights.fleet_share * whole, concurrent) if weights.fleet_share else own
-        phase = Together(own / whole, least / whole, is_first_pass)
+        phase = Together(own / whole, least / whole, is_first_pass, attendance.steps)
         return CutTerms(replace(weights, fleet_share=least / known), heard, phase)
 
     def _missed(self, partial: Partial, fleet: Mass) -> float:

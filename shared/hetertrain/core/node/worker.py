@@ -151,6 +151,8 @@ class Worker:
     version: int = -1
     run_id: str = ""
     num_updates: int = 0
+    num_clamped: int = 0
+    """How many of its updates had values cut off (``large_values``)."""
     num_steps: int = 0
     local: LocalModel = field(default_factory=LocalModel)
     unmerged: Unmerged = field(default_factory=Unmerged)
@@ -539,6 +541,7 @@ class Worker:
             self._fills_link = restarts and 2 * airtime > BUDGET_SHARE * self._period_seconds()
         self.next_seq += 1
         self.num_updates += 1
+        self.num_clamped += self.local.was_clamped
         self.in_flight, self._has_sent = update, True
         self._steps_unsent, self._seconds_unsent = 0, 0.0
         self._published_at = now
