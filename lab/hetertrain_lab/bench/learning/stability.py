@@ -2,6 +2,7 @@
 
 Jobs have their defaults. FedAvg chooses its local work for each case on a seed of its own, and is
 scored by the better of its averaged and its newest model. Figures are medians over the other seeds.
+A second part, ``stability_varied``, varies the task and the time of a step instead of the delay.
 """
 
 from __future__ import annotations
@@ -25,12 +26,15 @@ from hetertrain_lab.bench.learning.stability_run import (
     Outcome,
     run_one,
 )
+from hetertrain_lab.bench.learning.stability_varied import run_varied
 
 TUNING_SEED, SEEDS = 30, (31, 32, 33)
 ERROR_RATIO_MAX = 2.0
 """Of least squares, over the same fleet's error at the shortest round trip."""
 BEHIND_MAX = 0.02
 """Of R² or accuracy, behind FedAvg."""
+DELAYS_SHARE = 0.75
+"""The cases of delay take about this share of the time, and the varied tasks the rest."""
 SAP = "sap"
 FEDAVGS: dict[str, dict[str, Any]] = {
     f"{steps} steps": {"policy": "fedavg", "sync": {"pace_steps": steps}}
@@ -81,17 +85,30 @@ def cases(*, is_quick: bool) -> list[Case]:
 
 def run(bench: Bench) -> Results:
     """Run all cases; ``failures`` has a row for each target that one of them misses."""
-    all_cases, seeds = cases(is_quick=bench.is_quick), bench.choose(SEEDS, SEEDS[:1])
+    seeds = bench.choose(SEEDS, SEEDS[:1])
+    delays = _run_delays(_part(bench, 0.0, DELAYS_SHARE), seeds)
+    varied = run_varied(_part(bench, DELAYS_SHARE, 1.0), seeds)
+    failed = delays.pop("failures") + varied.pop("failures")
+    num_cases = len(cases(is_quick=bench.is_quick)) + len(varied["tasks"])
+    counts = {"cases": num_cases, "seeds": len(seeds), "failed": len(failed)}
+    return counts | delays | varied | {"failures": failed}
+
+
+def _part(bench: Bench, start: float, end: float) -> Bench:
+    """Return a bench whose progress counts from ``start`` to ``end`` of the whole."""
+    return replace(bench, on_progress=lambda done: bench.on_progress(start + (end - start) * done))
+
+
+def _run_delays(bench: Bench, seeds: Sequence[int]) -> Results:
+    all_cases = cases(is_quick=bench.is_quick)
     compared = [case for case in all_cases if case.task != LEAST_SQUARES]
     jobs: list[Job] = [(case, name, TUNING_SEED) for case in compared for name in _fedavgs(case)]
     jobs += [(case, SAP, seed) for case in all_cases for seed in seeds]
     share = len(jobs) / (len(jobs) + len(compared) * len(seeds))
-    first = replace(bench, on_progress=lambda done: bench.on_progress(share * done))
-    found = dict(first.run_all(_measure, jobs))
+    found = dict(_part(bench, 0.0, share).run_all(_measure, jobs))
     chosen = {case: _tuned(case, found) for case in compared}
     jobs = [(case, name, seed) for case, name in chosen.items() for seed in seeds]
-    last = replace(bench, on_progress=lambda done: bench.on_progress(share + (1 - share) * done))
-    found |= last.run_all(_measure, jobs)
+    found |= _part(bench, share, 1.0).run_all(_measure, jobs)
 
     def outcomes(case: Case, name: str = SAP) -> list[Outcome]:
         return [found[case, name, seed] for seed in seeds]
@@ -103,8 +120,7 @@ def run(bench: Bench) -> Results:
     ]
     others = [compared_row(c, outcomes(c), outcomes(c, name), name) for c, name in chosen.items()]
     failed = [failure for row in (*exact, *others) for failure in failures(row)]
-    counts = {"cases": len(all_cases), "seeds": len(seeds), "failed": len(failed)}
-    return counts | {"least_squares": exact, "against_fedavg": others, "failures": failed}
+    return {"least_squares": exact, "against_fedavg": others, "failures": failed}
 
 
 def _fedavgs(case: Case) -> dict[str, dict[str, Any]]:
@@ -156,7 +172,8 @@ def failures(row: Results) -> Iterator[Results]:
         "lead": (-BEHIND_MAX, inf),
         "worst_over_version_0": (0.0, inf),
     }
-    case = {name: row[name] for name in Case.__dataclass_fields__}
+    # A table takes its columns from its first row, and the varied tasks' failures name a fleet.
+    case = {name: row[name] for name in Case.__dataclass_fields__} | {"fleet": None}
     for name, (least, most) in targets.items():
         if name in row and not (isfinite(row[name]) and least <= row[name] <= most):
             limit = most if isfinite(most) else least

@@ -111,8 +111,10 @@ class Outcome:
 class _WatchedFleet(SimulatedFleet):
     """Evaluates each of the early versions, where an overshoot is brief."""
 
+    early_versions = EARLY_VERSIONS
+
     def version_made(self, new_version: NewVersion) -> None:
-        if new_version.model.version <= EARLY_VERSIONS:
+        if new_version.model.version <= self.early_versions:
             self._evaluate_at = 0.0
         super().version_made(new_version)
 
@@ -135,10 +137,15 @@ class _WatchedFleet(SimulatedFleet):
         )
 
 
-def run_one(scenario: Scenario, seed: int) -> Outcome:
-    """Simulate a scenario whose task has a headline; if its training diverges, all is NaN."""
+def run_one(scenario: Scenario, seed: int, *, early_versions: int = EARLY_VERSIONS) -> Outcome:
+    """Simulate a scenario whose task has a headline; if its training diverges, all is NaN.
+
+    Each version up to ``early_versions`` is evaluated, and later ones as the scenario says.
+    """
     with memory_directory() as directory:
         try:
-            return _WatchedFleet(scenario, seed, directory, is_checked=False).outcome()
+            fleet = _WatchedFleet(scenario, seed, directory, is_checked=False)
+            fleet.early_versions = early_versions
+            return fleet.outcome()
         except TrainError:
             return Outcome()

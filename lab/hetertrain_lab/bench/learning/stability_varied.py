@@ -1,0 +1,121 @@
+"""Do the defaults of a job beat the plain server step, whatever the task and the time of a step?
+
+This part of ``bench stability`` runs each task on each fleet from two sides: with the defaults, and
+with a baseline that adds the updates as they are, once a second.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
+from math import inf, isfinite, nan
+from statistics import geometric_mean, median
+from typing import Any
+
+from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.learning.month_run import worst
+from hetertrain_lab.bench.learning.stability_fleets import FLEETS
+from hetertrain_lab.bench.learning.stability_run import Outcome, run_one
+
+DEFAULT, BASELINE = "default", "baseline"
+SIDES: dict[str, dict[str, Any]] = {
+    DEFAULT: {},
+    BASELINE: {"strategy": "fedavg", "pace_seconds": 1, "pacing": "adaptive"},
+}
+MEAN_RATIO_MAX, TASK_RATIO_MAX = 0.92, 1.10
+"""These limit the error over the baseline's: a fleet's geometric mean, and each single task."""
+BYTES_RATIO_MAX, SLOW_STEP_SECONDS = 0.25, 1.0
+"""The bytes over the baseline's have this limit in fleets whose steps all take at least so long."""
+ALL_TASKS = "all"
+"""A failure names this task where a fleet's mean misses its target."""
+
+Job = tuple[str, str, str, int]
+"""A job names a task, a fleet, a side and a seed."""
+
+
+def pairs(*, is_quick: bool) -> list[tuple[str, str]]:
+    """List the tasks that are run, each with the name of its fleet."""
+    if is_quick:
+        return [("offset", "short"), ("wide", "short"), ("lora", "slow")]
+    return [(task, name) for name, fleet in FLEETS.items() for task in fleet.tasks]
+
+
+def run_varied(
+    bench: Bench, seeds: Sequence[int], fleets: Sequence[str] = tuple(FLEETS)
+) -> Results:
+    """Run both sides of these fleets' tasks, and return what ``summary`` makes of them."""
+    chosen = [pair for pair in pairs(is_quick=bench.is_quick) if pair[1] in fleets]
+    jobs: list[Job] = [(*pair, side, seed) for pair in chosen for side in SIDES for seed in seeds]
+    found = dict(bench.run_all(_measure, jobs))
+    return summary({job: found[job] for job in jobs})
+
+
+def run_task(task: str, fleet: str, side: str, seed: int) -> Outcome:
+    """Simulate one of ``RECIPES`` on one of ``FLEETS`` with one of ``SIDES``, in this process."""
+    return run_one(FLEETS[fleet].scenario(task, seed, SIDES[side]), seed, early_versions=0)
+
+
+def summary(found: Mapping[Job, Outcome]) -> Results:
+    """Sum up runs of both sides as the tables ``tasks``, ``fleets`` and ``failures``."""
+    runs: dict[tuple[str, str], dict[str, list[Outcome]]] = {}
+    for (task, fleet, side, _), outcome in found.items():
+        runs.setdefault((task, fleet), {}).setdefault(side, []).append(outcome)
+    tasks = [_task_row(task, fleet, sides) for (task, fleet), sides in runs.items()]
+    fleets = [
+        _fleet_row(name, rows)
+        for name in FLEETS
+        if (rows := [row for row in tasks if row["fleet"] == name])
+    ]
+    return {"tasks": tasks, "fleets": fleets, "failures": list(_failures(tasks, fleets))}
+
+
+def _measure(task: str, fleet: str, side: str, seed: int) -> tuple[Job, Outcome]:
+    return (task, fleet, side, seed), run_task(task, fleet, side, seed)
+
+
+def _task_row(task: str, fleet: str, runs: Mapping[str, Sequence[Outcome]]) -> Results:
+    error = {side: _median([run.final for run in each]) for side, each in runs.items()}
+    megabytes = {side: _median([run.megabytes for run in each]) for side, each in runs.items()}
+    return {
+        "fleet": fleet,
+        "task": task,
+        "error": error[DEFAULT],
+        "baseline_error": error[BASELINE],
+        "error_over_baseline": error[DEFAULT] / error[BASELINE],
+        "megabytes": megabytes[DEFAULT],
+        "bytes_over_baseline": megabytes[DEFAULT] / megabytes[BASELINE],
+    }
+
+
+def _fleet_row(fleet: str, tasks: Sequence[Results]) -> Results:
+    errors = [row["error_over_baseline"] for row in tasks]
+    return {
+        "fleet": fleet,
+        "tasks": len(tasks),
+        "error_over_baseline": _mean(errors),
+        "worst_over_baseline": worst(errors, -1.0),
+        "bytes_over_baseline": _mean([row["bytes_over_baseline"] for row in tasks]),
+    }
+
+
+def _median(values: Sequence[float]) -> float:
+    """Return NaN unless all values are positive and finite, so that no diverged seed is hidden."""
+    return median(values) if all(0 < value < inf for value in values) else nan
+
+
+def _mean(ratios: Sequence[float]) -> float:
+    return geometric_mean(ratios) if all(map(isfinite, ratios)) else nan
+
+
+def _failures(tasks: Sequence[Results], fleets: Sequence[Results]) -> Iterator[Results]:
+    slow = [row for row in fleets if min(FLEETS[row["fleet"]].step_seconds) >= SLOW_STEP_SECONDS]
+    for rows, figure, limit in (
+        (tasks, "error_over_baseline", TASK_RATIO_MAX),
+        (fleets, "error_over_baseline", MEAN_RATIO_MAX),
+        (slow, "bytes_over_baseline", BYTES_RATIO_MAX),
+    ):
+        for row in rows:
+            if not isfinite(row[figure]) or row[figure] > limit:
+                case = asdict(FLEETS[row["fleet"]].case(row.get("task", ALL_TASKS)))
+                missed = {"figure": figure, "value": row[figure], "limit": limit}
+                yield case | {"fleet": row["fleet"]} | missed
