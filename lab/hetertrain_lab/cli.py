@@ -139,12 +139,24 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
         "--by", default="", metavar="COLUMN", help="the column that names a row's vehicle"
     )
     parser.add_argument("--set", **PARAMETERS)
+    parser.add_argument(
+        "--compare",
+        action="append",
+        metavar="NAME=A,B,C",
+        help="train with each of these values of one task parameter, and mark the best",
+    )
     parser.add_argument("--scaling", **SCALING)
     parser.add_argument(
         "--steps",
         type=_at_least(1),
         metavar="N",
         help="training steps of each vehicle (as many as fit in two minutes)",
+    )
+    parser.add_argument(
+        "--step-seconds",
+        type=float,
+        metavar="S",
+        help="how long a step takes on the median vehicle (measured on this machine)",
     )
     parser.add_argument(
         "--days", type=_at_least(1), metavar="N", help="train on trips for N days, not --steps"
@@ -180,10 +192,12 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
 def run_try(arguments: argparse.Namespace) -> int:
     """Try a task on a small fleet."""
     from hetertrain_lab.trial import TrialSettings, run_trial
+    from hetertrain_lab.trial_settings import read_comparison
 
     keys = ("minutes_a_day", "trips_a_day", "never_together")
     given = {key: value for key, value in vars(arguments).items() if value is not None}
-    scaling = scaling_parameters(arguments.scaling, arguments.parameters)
+    compare, values = read_comparison(given.get("compare", ()))
+    scaling = scaling_parameters(arguments.scaling, {*arguments.parameters, compare})
     settings = TrialSettings(
         task=arguments.task,
         num_vehicles=arguments.vehicles,
@@ -198,6 +212,9 @@ def run_try(arguments: argparse.Namespace) -> int:
         is_quiet=arguments.json,
         privacy=given.get("privacy", {}) | {k: given[k] for k in ("epsilon",) if k in given},
         exports=not given.get("skip_export"),
+        step_seconds=given.get("step_seconds"),
+        compare=compare,
+        compare_values=values,
     )
     results = run_trial(settings)
     if arguments.json:

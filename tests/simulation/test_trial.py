@@ -117,6 +117,7 @@ def run(table: Path, monkeypatch: pytest.MonkeyPatch):
             task=f"{__name__}:{task}",
             num_vehicles=vehicles,
             steps=steps,
+            step_seconds=0.16,
             days=days,
             schedule=dict(schedule),
             parameters=parameters,
@@ -198,6 +199,7 @@ def test_refused_updates_are_reported_with_their_number_tensor_and_cause(run, ca
     assert warning.startswith(f"{count} of ")
     assert "from car anna: tensor 'bias' changed by up to" in warning
     assert "learning rate" in warning
+    assert found["update_problems"]["too_large"]["count"] == count
     assert "updates were refused" in capsys.readouterr().out
 
 

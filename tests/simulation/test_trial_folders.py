@@ -14,6 +14,8 @@ from hetertrain.ota.sandbox import weaknesses
 from hetertrain_lab import trial
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.sim.arrival import series_in
+from hetertrain_lab.sim.fleet_task import FleetTask
+from hetertrain_lab.sim.traffic import Traffic
 
 TASK = """
 import os
@@ -89,13 +91,15 @@ def run(task, fleet, tmp_path, monkeypatch):
     monkeypatch.setattr(trial, "listen_for_interrupts", threading.Event)
     monkeypatch.setattr(trial, "write_report", lambda _, directory: directory)
     monkeypatch.setattr(trial, "write_privacy_report", lambda _, directory: directory)
-    monkeypatch.setattr(trial, "sampled_traffic", lambda *_: trial.Traffic(None, "not here"))
+    monkeypatch.setattr(trial, "sampled_traffic", lambda *_: Traffic(None, "not here"))
 
     def run(*, rehearses=False, **given):
         if not rehearses:
             monkeypatch.setattr(trial, "rehearsal_warnings", lambda *_, **__: [])
             monkeypatch.setenv("SEEN_LOG", str(tmp_path / "seen"))
         given = {"steps": 30, "data": fleet, "directory": tmp_path / "out"} | given
+        if "privacy" not in given:
+            given["step_seconds"] = 0.16
         settings = trial.TrialSettings(task=task, **given)
         return json.loads(json.dumps(trial.run_trial(settings)))
 
@@ -178,13 +182,13 @@ def test_skipped_files_and_cells_are_warnings_under_their_own_names(run, fleet, 
     write(fleet, {"anna/a.log": "not\nframes\n", "bert/b.parquet": ""})
     write(fleet, {f"{car}/more/t.csv.1": "time [s],y\n0,1\n1,2\n2,?\n3,4\n" for car in CARS})
     monkeypatch.setenv("XDG_CACHE_HOME", str(fleet.with_name("cache")))
-    real = trial.FleetTask.trainer
+    real = FleetTask.trainer
 
     def trainer(self, node, *more, **named):
         read_trips(node, ["y"], rate=1)
         return real(self, node, *more, **named)
 
-    monkeypatch.setattr(trial.FleetTask, "trainer", trainer)
+    monkeypatch.setattr(FleetTask, "trainer", trainer)
     warnings = run(steps=5)["warnings"]
     assert any(text.startswith(f"{fleet}/anna/a.log: skipped the file") for text in warnings)
     assert "in 12 more files: skipped 9 files, 0 rows, 3 cells" in warnings

@@ -79,6 +79,15 @@ class Run:
         return sum(vehicle.bytes_down for vehicle in self.vehicles)
 
 
+@dataclass(frozen=True, slots=True)
+class Lead:
+    """A table, its notes and a plot that open a report. The plot is saved as ``metric.png``."""
+
+    table: Rows
+    notes: tuple[str, ...]
+    png: bytes
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
     """All that is shown."""
@@ -102,6 +111,7 @@ class Report:
     names: Mapping[str, str] = field(default_factory=dict)
     """What the user's table calls the vehicles, by node id."""
     warnings: tuple[str, ...] = ()
+    lead: Lead | None = None
 
     @property
     def goal(self) -> Headline:
@@ -205,7 +215,8 @@ def _write_report(report: Report, directory: Path) -> Path:
         "bytes": draw(partial(_draw_bytes, report=report), (4.2, 3.4)),
         "lag": draw(partial(draw_lags, lags=fleet.updates_by_lag), (4.2, 3.4)),
     }
-    for name, png in pictures.items():
+    files = pictures if report.lead is None else pictures | {"metric": report.lead.png}
+    for name, png in files.items():
         (directory / f"{name}.png").write_bytes(png)
     tiles = [
         (format_number(value), f"{report.metric}, {label}", basis)
@@ -225,6 +236,7 @@ def _write_report(report: Report, directory: Path) -> Path:
     notes = "".join(f"<p>{escape(note)}</p>" for note in report.notes)
     parts = [
         f"<h1>{escape(report.title)}</h1><p>Heter-Train run report</p>",
+        *_lead_sections(report.lead),
         f'<section class="figures">{figures}</section>',
         *(f"<section>{escape(text)}</section>" for text in _warnings(report)),
         f"<section>{image(pictures['metric'], 'metric over time')}</section>",
@@ -236,6 +248,13 @@ def _write_report(report: Report, directory: Path) -> Path:
     path = directory / "report.html"
     write_page(path, report.title, parts)
     return path
+
+
+def _lead_sections(lead: Lead | None) -> list[str]:
+    if lead is None:
+        return []
+    notes = "".join(f"<p>{escape(note)}</p>" for note in lead.notes)
+    return [section(lead.table), f"<section>{image(lead.png, lead.table[0])}{notes}</section>"]
 
 
 def _draw_metric(axes: Any, report: Report) -> None:
@@ -315,7 +334,10 @@ def draw_lags(axes: Any, lags: dict[int, int]) -> None:
 def summary_table(report: Report) -> RenderableType:
     """Return the summary for a terminal."""
     tables = (terminal_table(_outcome(report)), terminal_table(_speed(report)))
-    return Group(*tables, *(Text(text, "yellow") for text in _warnings(report)))
+    lead: list[RenderableType] = []
+    if report.lead is not None:
+        lead = [terminal_table(report.lead.table), *map(Text, report.lead.notes)]
+    return Group(*lead, *tables, *(Text(text, "yellow") for text in _warnings(report)))
 
 
 def _warnings(report: Report) -> list[str]:
@@ -337,7 +359,7 @@ def _outcome(report: Report) -> Rows:
         rows += [(name, *(format_number(value) for value, _ in columns[name])) for name in names]
         rows.append(("basis", *bases))
     unit, unit_seconds = time_unit(report.runs[0].seconds)
-    length = f"{report.runs[0].seconds / unit_seconds:.0f} {unit[0]}"
+    length = f"{_whole_or_small(report.runs[0].seconds / unit_seconds)} {unit[0]}"
     title = f"Best models in {length} by {report.metric} ({_better(report)})"
     return title, ("held out", *report.figures(report.metric)), rows
 
@@ -376,7 +398,7 @@ def _vehicles(report: Report) -> Rows:
             vehicle.label,
             vehicle.cell,
             vehicle.tier,
-            f"{vehicle.step_seconds * 1000:.0f}",
+            _whole_or_small(vehicle.step_seconds * 1000),
             str(vehicle.steps),
             str(vehicle.updates),
             human_bytes(vehicle.bytes_up),
@@ -392,6 +414,10 @@ def _vehicles(report: Report) -> Rows:
     ]
     alone = ("on all data", "on its own") if report.own else ("on all data",)
     return f"Vehicles, and the {report.metric} of each alone", (*header, *alone), rows
+
+
+def _whole_or_small(value: float) -> str:
+    return f"{value:.0f}" if value >= 1 else f"{value:.2g}"
 
 
 def format_number(value: float | None) -> str:

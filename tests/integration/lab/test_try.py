@@ -77,7 +77,7 @@ def test_a_file_and_a_table_are_enough_to_see_what_a_fleet_brings(
     command = [sys.executable, "-m", "hetertrain", "try", "slopes.py", "--vehicles", "5"]
     command += ["--data", table.name, "--by", "car", "--steps", "300", "--set", "rate=0.02"]
     done = subprocess.run(
-        [*command, "--json"],
+        [*command, "--step-seconds", "0.16", "--json"],
         cwd=tmp_path,
         capture_output=True,
         text=True,

@@ -161,6 +161,12 @@ class VehicleProcess(Vehicle):
 
     fleet: PlainWorld
     driver: VehicleDriver
+    _clamped_earlier = 0
+
+    @property
+    def num_clamped(self) -> int:
+        """The number of updates that the vehicle has clamped, over all of its lives."""
+        return self._clamped_earlier + self.driver.worker.num_clamped if self.links else 0
 
     def work(self) -> tuple[int, int]:
         """Return the worker's counts."""
@@ -169,6 +175,7 @@ class VehicleProcess(Vehicle):
     def build(self) -> None:
         """Recover the vehicle from its directory."""
         fleet, plan = self.fleet, self._plan
+        self._clamped_earlier = self.num_clamped
         outbox = WatchedOutbox(
             Store(self.directory / FILE, page_bytes=PAGE_BYTES, log_bytes=LOG_BYTES), fleet
         )

@@ -1,0 +1,111 @@
+"""The check before a trial trains: which vehicles can run the task, and how fast is a step?"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+import torch
+
+from hetertrain.errors import TaskError
+from hetertrain.task import Node
+from hetertrain_lab.reports.report import (
+    by_reason,
+)
+from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to
+from hetertrain_lab.sim.scenario import Learning
+from hetertrain_lab.trial_data import (
+    TrialData,
+)
+from hetertrain_lab.trial_settings import TrialSettings
+from hetertrain_lab.trial_timing import time_step
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Probe:
+    """What one step and one evaluation on each vehicle have shown."""
+
+    settings: TrialSettings
+    learning: Learning
+    nodes: tuple[Node, ...]
+    """The vehicles that can train."""
+    left_out: dict[str, str]
+    """Why each of the other vehicles cannot train, by id."""
+    sound: Node
+    """The first vehicle that both trains and evaluates."""
+    typical: Node
+    """The vehicle with the median number of examples."""
+
+    def new_task(self) -> FleetTask:
+        """Build the task with the probed parameters."""
+        settings = self.settings
+        return FleetTask(settings.task, settings.parameters, settings.seed, self.learning.names)
+
+    def measure_step(self) -> float:
+        """Return the seconds that a step of the typical vehicle takes on this machine."""
+        task = self.new_task()
+        trainer = task.trainer(self.typical)
+        with attributed_to(task.name(self.typical)):
+            trainer.ready()
+        return time_step(trainer.step)
+
+
+def probe_task(settings: TrialSettings, data: TrialData) -> Probe:
+    """Make one step and one evaluation on each vehicle.
+
+    Raises:
+        TaskError, TrainError: the task fails, no vehicle can train, or ``evaluate`` raises on all.
+    """
+    learning, names = _learning(settings, data), data.names
+    nodes = learning.nodes(data.num_vehicles, settings.seed)
+    torch.set_num_threads(1)
+    fleet = FleetTask(settings.task, settings.parameters, settings.seed, names)
+    left_out, failures, examples = {}, {}, {}
+    for node in nodes:
+        try:
+            trainer = fleet.trainer(node)
+            with attributed_to(fleet.name(node)):
+                examples[node.id] = trainer.ready().examples
+                trainer.step()
+                trainer.write(fleet.initial.vector.copy())
+        except TaskError as error:
+            if _has_no_examples(fleet, node):
+                left_out[node.id] = "no training examples"
+            elif isinstance(error.__cause__, TaskError | FileNotFoundError):
+                left_out[node.id] = str(error.__cause__)
+            else:
+                raise
+        else:
+            failures[node.id] = fleet.result(trainer.model, trainer).failure
+    if not failures:
+        raise TaskError(f"no vehicle can train: {by_reason(left_out, names)}")
+    if all(failures.values()):
+        raise TaskError(f"no vehicle has a value: {by_reason(failures, names)}")
+    nodes = tuple(node for node in nodes if node.id not in left_out)
+    return Probe(
+        settings=settings,
+        learning=learning.model_copy(update={"left_out": tuple(left_out)}),
+        nodes=nodes,
+        left_out=left_out,
+        sound=next(node for node in nodes if not failures[node.id]),
+        typical=sorted(nodes, key=lambda node: examples[node.id])[len(nodes) // 2],
+    )
+
+
+def _learning(settings: TrialSettings, data: TrialData) -> Learning:
+    return Learning(
+        task=settings.task,
+        task_parameters=dict(settings.parameters),
+        data_directory=data.directory,
+        whole_files=data.whole_files,
+        measures_on_nodes=True,
+        averages=True,
+        names=data.names,
+    )
+
+
+def _has_no_examples(fleet: FleetTask, node: Node) -> bool:
+    with suppress(Exception):  # The caller has the first error, which says more.
+        task = fleet.new_task()
+        return task.examples(replace(node, parameters=task.parameters)) < 1
+    return False

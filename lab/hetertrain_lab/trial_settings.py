@@ -1,0 +1,121 @@
+"""The options of ``hetertrain try``, and which of them go together."""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from hetertrain.errors import SettingsError
+
+STEP_SECONDS_MIN, STEP_SECONDS_MAX = 1e-5, 500.0
+VALUES_MAX = 12
+"""One trial compares at most this many values."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrialSettings:
+    """What is tried."""
+
+    task: str
+    num_vehicles: int | None = None
+    """None: one for each subfolder of ``data``, or else eight."""
+    steps: int | None = None
+    """Of each vehicle on average; None: as many as fit in about two minutes."""
+    days: int | None = None
+    """Train on the schedule for so long, instead of ``steps``; None: all vehicles at once."""
+    schedule: Mapping[str, Any] = field(default_factory=dict)
+    """Keys of a ``Schedule``. Without ``days``, it decides only the month's traffic."""
+    parameters: Mapping[str, Any] = field(default_factory=dict)
+    data: Path | None = None
+    """A folder with a subfolder for each vehicle, or a table (Parquet or CSV) whose rows are dealt
+    to the vehicles; None: the task has its own."""
+    by: str = ""
+    """The column that says which vehicle a row is of."""
+    seed: int = 1
+    directory: Path = Path("runs/try")
+    is_quiet: bool = False
+    privacy: Mapping[str, Any] = field(default_factory=dict)
+    """Keys of a job's ``[privacy]``; empty: a plain job. ``steps`` are then those of a report."""
+    exports: bool = True
+    """Whether the rehearsal exports the model."""
+    step_seconds: float | None = None
+    """The step time of the median vehicle, or None to measure it on this machine."""
+    compare: str = ""
+    """The name of the task parameter whose values are compared, or empty for a single run."""
+    compare_values: tuple[str, ...] = ()
+    """The values to compare, as text."""
+
+    def with_value(self, value: str) -> TrialSettings:
+        """Return the settings of a single run with one of the compared values."""
+        parameters = {**self.parameters, self.compare: value}
+        return replace(self, parameters=parameters, compare="", compare_values=())
+
+
+def read_comparison(given: Sequence[str]) -> tuple[str, tuple[str, ...]]:
+    """Return the parameter's name and values from the uses of ``--compare``, if there is one.
+
+    Raises:
+        SettingsError: they name several parameters, or one is not a name and a line of CSV.
+    """
+    if not given:
+        return "", ()
+    names, lists = zip(*map(_read_values, given), strict=True)
+    if len(set(names)) > 1:
+        raise SettingsError(
+            f"--compare takes one parameter, not {' and '.join(sorted(set(names)))}"
+        )
+    return names[0], tuple(value for values in lists for value in values)
+
+
+def _read_values(given: str) -> tuple[str, tuple[str, ...]]:
+    name, _, text = given.partition("=")
+    problem = f"--compare {given}: write NAME=A,B,C, with double quotes around a value's commas"
+    try:
+        values = tuple(next(csv.reader([text], skipinitialspace=True, strict=True)))
+    except csv.Error as error:
+        raise SettingsError(problem) from error
+    if not name or not values:
+        raise SettingsError(problem)
+    if not all(values):
+        raise SettingsError(f"--compare {given}: a value is empty")
+    return name, values
+
+
+def check_settings(settings: TrialSettings) -> None:
+    """Raise a ``SettingsError`` for an option that is out of range or could not take effect."""
+    if settings.days is not None and settings.steps is not None:
+        raise SettingsError("use --days or --steps: over days, the job decides how much is trained")
+    if settings.privacy and (settings.days is not None or any(settings.schedule.values())):
+        raise SettingsError(
+            "--epsilon takes no days or trips: it assumes that all vehicles report equally "
+            "often. A fleet in which some rarely drive takes longer, and learns less of them"
+        )
+    if (seconds := settings.step_seconds) is not None:
+        if not STEP_SECONDS_MIN <= seconds <= STEP_SECONDS_MAX:
+            raise SettingsError(
+                f"--step-seconds must be from {STEP_SECONDS_MIN:.5f} to {STEP_SECONDS_MAX:g}, "
+                f"not {seconds:g}"
+            )
+        if settings.privacy:
+            raise SettingsError(
+                "--epsilon takes no --step-seconds: a private report has --steps steps, however "
+                "long they take"
+            )
+    if settings.compare or settings.compare_values:
+        _check_comparison(settings)
+
+
+def _check_comparison(settings: TrialSettings) -> None:
+    name, count = settings.compare, len(settings.compare_values)
+    if settings.privacy:
+        raise SettingsError(
+            "--epsilon takes no --compare: it already compares server rates, with and without "
+            "noise. Run it once for each value, with --set"
+        )
+    if not 2 <= count <= VALUES_MAX:
+        raise SettingsError(f"--compare {name} needs 2 to {VALUES_MAX} values, not {count}")
+    if name in settings.parameters:
+        raise SettingsError(f"{name} is in both --set and --compare: leave out one")
