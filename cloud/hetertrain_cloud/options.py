@@ -19,6 +19,7 @@ from pydantic import (
     model_validator,
 )
 
+from hetertrain.core.pacing.period import TIMINGS
 from hetertrain.core.pacing.turns import TURN_STEPS
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain.core.private import STEPS_MAX, TURN_SECONDS_MAX, TURN_SECONDS_MIN
@@ -127,7 +128,8 @@ class JobOptions(BaseModel):
     pace_seconds: Seconds = option(
         None,
         Section.MORE,
-        description="time between a node's updates; replaces the scheme's count of steps. In a "
+        description="time between a node's updates; replaces the scheme's count of steps. Unset "
+        "with sap: ten steps of the median node, and the other unset times grow with it. In a "
         "private job: the fixed time of a pinned vehicle's turn",
     )
     pacing: Literal["auto", "adaptive", "fixed"] = option(
@@ -339,11 +341,20 @@ class JobOptions(BaseModel):
         given = {n: getattr(self, n) for n in PRESET_OPTIONS if getattr(self, n) is not None}
         if self.pace_seconds is not None:
             given["pace_steps"] = self.pace_steps  # The preset's could always come first.
+            given["budget_seconds"] = self.pace_seconds  # So nodes write no drafts in between.
         if self.compression != "auto":
             given["is_dense"] = self.compression == "off"
         given["evaluate_on_nodes"] = self.evaluate_on_nodes
         given["parameters"] = self.parameters_json()
         return replace(SYNC_PRESETS[self.policy], **given)
+
+    def adaptive_timings(self) -> frozenset[str]:
+        """Name the timing options that follow the fleet's step time: with ``sap`` and without
+        ``pace_seconds``, those that are not set.
+        """
+        if self.policy != "sap" or self.pace_seconds is not None:
+            return frozenset()
+        return frozenset(name for name in TIMINGS if getattr(self, name) is None)
 
     @property
     def compares_nodes(self) -> bool:

@@ -44,6 +44,7 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
+from hetertrain.core.pacing.period import median_step_seconds
 from hetertrain.core.private import PRIVATE, Call, MaskedReport
 from hetertrain.core.reasons import Code, Coded, reasons_in
 from hetertrain.core.tiers import Tier
@@ -588,6 +589,7 @@ class GatewayDriver:
                 older=sum(each.num_older for each in self.cell.downlink.nodes.values()),
                 backlog_updates=backlog_updates,
                 backlog_bytes=backlog_bytes,
+                step_seconds=median_step_seconds(self.cell.downlink.nodes.values()),
                 active=sum(each.active for each in self.cell.downlink.nodes.values()),
                 doing=f"{doing}; {self.own_work}"[:500] if self.own_work else doing,
                 waiting_for=waiting_for[:500],

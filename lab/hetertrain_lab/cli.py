@@ -152,6 +152,10 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="training steps of each vehicle (as many as fit in two minutes)",
     )
+    # These abbreviated --steps before --step-seconds made them ambiguous.
+    parser.add_argument(
+        "--st", "--ste", "--step", dest="steps", type=_at_least(1), help=argparse.SUPPRESS
+    )
     parser.add_argument(
         "--step-seconds",
         type=float,

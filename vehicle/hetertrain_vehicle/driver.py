@@ -22,6 +22,7 @@ from hetertrain.core.messages import (
     Assignment,
     Invitation,
     JobOrder,
+    Mode,
     Need,
     Outcome,
     TrainCommand,
@@ -254,11 +255,15 @@ class VehicleDriver(Driver):
             self.upstream.apply(self.uplink.tick(now), now)
         else:
             self._is_training = False
+            # The fleet's period waits for the first step time; a turn has no period.
+            is_news = not self._step_seconds and self.participation.mode != Mode.TURN
             if report.steps:
                 self._step_seconds = report.seconds / report.steps
             self.participation.take_report(report)
             if report.examples and report.examples != self.worker.examples:
                 self.participation.plateau.on_data(report.examples, str(report.examples))
+            if is_news and self._step_seconds:
+                self.beat(None, now)
             self._step(report, now)
             self._follow(now)
         self._order()
@@ -500,7 +505,8 @@ class VehicleDriver(Driver):
         self._step(verdict, now)
 
     def _take_up_progress(self, model: Model) -> None:
-        progress, held = self._progress.load(model.config.layout), model.checkpoint
+        config, held = model.config, model.checkpoint
+        progress = self._progress.load(config.layout, config.run_id)
         if progress is None:
             return
         if (progress.delta.size, progress.integers.size) == (held.vector.size, held.integers.size):

@@ -5,6 +5,9 @@ Where the link is closed for a day, one update waits in the outbox and all that 
 gathers in memory. So where no update is made for long, that is written now and then, and once more
 at a stop. It is one vector, however long that lasts.
 
+With slow steps, updates are many seconds apart. In between, a compressed *draft* is written about
+once a second, so that a power cut takes no more than it would with an update each second.
+
 Nothing of it may be sent twice. The file says which number the next update will get. The outbox
 stores an update and counts its number in one transaction, and with that the file is void, whenever
 the power goes.
@@ -13,6 +16,7 @@ the power goes.
 from __future__ import annotations
 
 from contextlib import suppress
+from math import inf
 
 import numpy as np
 
@@ -20,7 +24,7 @@ from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.frames import Message, Payload, message
 from hetertrain.core.layout import LAYOUT_OF_RUN
 from hetertrain.core.messages import Count, Digest, Integer, Name
-from hetertrain.core.node.worker import Progress, Worker
+from hetertrain.core.node.worker import Draft, Progress, Worker
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
 from hetertrain.storage.outbox import Outbox
@@ -31,7 +35,7 @@ FILE = "progress.frame"
 
 @message(54)
 class SavedVector(Message):
-    """What a node has learnt and has in no update; the payload is that as it is."""
+    """What a node has learnt and has in no update; the payload is that, exact or as a draft."""
 
     job: Name
     next_seq: Count
@@ -42,6 +46,8 @@ class SavedVector(Message):
     integers: tuple[Integer, ...]
     version: Integer = -1
     """What it was learnt on; -1: not known."""
+    run_id: Digest = ""
+    """The run of that version; empty: not known."""
     payload: Payload = b""
 
 
@@ -56,12 +62,15 @@ class SavedProgress:
         self._save_at = SAVE_SECONDS
         self._saved: tuple[int, int, bool] | None = None
         """What the worker had done when it was written; None: this life has written nothing."""
+        self._is_writing = False
+        self._draft_at = 0.0
+        """When the next draft is due; never while the file is exact, since a draft has less."""
         self.is_on_disk = False
         """Only a durable update makes what is saved void: it must not be offered before."""
 
-    def load(self, layout: str) -> Progress | None:
+    def load(self, layout: str, run_id: str = "") -> Progress | None:
         """Return what an earlier life had not sent; None where there is nothing, or nothing that
-        can be used for this job and its model's layout.
+        can be used for this job, its model's layout and, if that is given, its run.
         """
         self._layout = layout
         found = self._file.load()
@@ -75,6 +84,12 @@ class SavedProgress:
         if head.job != self._job or head.layout not in (layout, LAYOUT_OF_RUN):
             self._log.error("progress_unusable", job=head.job, layout=head.layout)
             return None
+        if run_id and head.run_id not in ("", run_id):
+            # It would bring back what a rollback has discarded.
+            self._log.info("progress_dropped", reason="its run has ended")
+            self._forget()
+            return None
+        self._draft_at = inf
         self._log.info("progress_taken_up", steps=head.steps)
         integers = np.asarray(head.integers, np.int64)
         return Progress(delta, integers, head.steps, head.examples, head.version)
@@ -85,20 +100,27 @@ class SavedProgress:
         self._forget()
 
     def tick(self, worker: Worker, now: float, room_bytes: float) -> None:
-        """Write what is due: the progress that has waited for long."""
-        if now >= self._save_at:
+        """Write what is due: a draft, or exactly the progress that has waited for long."""
+        # Behind a slow disk, each waiting draft would hold a copy of the model.
+        is_due = now >= self._draft_at and not self._is_writing
+        if is_due and (draft := worker.draft(now)) is not None:
+            self.save(worker, now, room_bytes, draft)
+        elif now >= self._save_at:
             self._save_at = now + SAVE_SECONDS  # To look costs as much as to write.
             self.save(worker, now, room_bytes)
 
-    def save(self, worker: Worker, now: float, room_bytes: float) -> None:
+    def save(
+        self, worker: Worker, now: float, room_bytes: float, draft: Draft | None = None
+    ) -> None:
         """Write what has changed, if it takes no more than ``room_bytes`` beside what it replaces.
-        Where the disk does not take it, what is there stays.
+        Where the disk does not take it, what is there stays. Without a ``draft``, it is exact.
         """
         done = (worker.num_steps, worker.next_seq, worker.in_flight is not None)
         progress = worker.unsent() if done != self._saved else None
         if progress is None:
             return
-        self._saved, self.is_on_disk = done, True
+        self._saved, self.is_on_disk = None if draft else done, True
+        self._draft_at = now + draft.seconds if draft else inf
         self._save_at = now + pause_seconds(progress.delta)
         head = SavedVector(
             job=self._job,
@@ -107,26 +129,34 @@ class SavedProgress:
             examples=progress.examples,
             steps=progress.steps,
             version=progress.version,
+            run_id=worker.run_id,
             integers=plain_integers(progress.integers),
         )
-        store = self._outbox.store
+        store, self._is_writing = self._outbox.store, True
         if worker.in_flight is None:
             # An update that was refused may be part of this progress again: it goes first.
             self._outbox.settle()
         store.then(
-            lambda _now: store.write(lambda _database: self._write(head, progress, room_bytes)), now
+            lambda _now: store.write(
+                lambda _database: self._write(head, progress, room_bytes, draft)
+            ),
+            now,
         )
 
-    def _write(self, head: SavedVector, progress: Progress, room_bytes: float) -> None:
-        num_bytes, path = progress.delta.nbytes, self._file.path
+    def _write(
+        self, head: SavedVector, progress: Progress, room_bytes: float, draft: Draft | None
+    ) -> None:
+        budget, tolerance = (draft.budget_bytes, draft.tolerance) if draft else (None, 0.0)
+        num_bytes, path = budget or progress.delta.nbytes, self._file.path
         try:
             left_bytes = room_bytes + (path.stat().st_size if path.exists() else 0)
             if num_bytes > left_bytes:
                 raise StoreError(f"{num_bytes} bytes are over the {left_bytes:.0f} that are left")
-            self._file.save(head, progress.delta)
+            self._file.save(head, progress.delta, budget, tolerance)
         except StoreError as error:
             self._log.error("progress_not_kept", steps=progress.steps, error=str(error))
             self._saved = None
+        self._is_writing = False
 
     def discard(self) -> None:
         """Delete what an earlier life had not sent, so that ``load`` returns nothing."""
@@ -134,10 +164,10 @@ class SavedProgress:
 
     def not_saved(self) -> None:
         """The disk did not take what was written last."""
-        self._saved = None
+        self._saved, self._is_writing = None, False
 
     def _forget(self) -> None:
-        self._saved = None
+        self._saved, self._draft_at = None, 0.0
         if self.is_on_disk:
             self.is_on_disk = False
             self._outbox.store.write(self._remove)

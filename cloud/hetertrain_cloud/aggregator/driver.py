@@ -27,6 +27,7 @@ from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, Bundle, Content, NodeState, PartialSums
+from hetertrain.core.pacing.period import Period
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.errors import FrameError, SettingsError
@@ -78,6 +79,7 @@ class JobDriver:
         policy: SyncPolicy,
         weights: WeightPolicy,
         strategy: StrategyConfig = FEDAVG,
+        timings: frozenset[str] = frozenset(),
         run_id: str,
         directory: Path,
         keep_journal: bool = False,
@@ -94,6 +96,7 @@ class JobDriver:
         """Take up the job where its state in ``directory`` stands, else begin with ``initial`` as
         version 0. ``run_id`` names a run that begins now, by the clock; where that went back, the
         run gets a later name. ``new_run``: begin though nodes hold versions of another run.
+        ``timings`` names the fields of ``policy`` that follow the fleet's step time.
 
         ``on_version`` hears of the first version and each new one. ``wall_seconds`` is the time of
         day, in seconds since 1970; it is written down, and nothing depends on it. ``keep_journal``
@@ -144,6 +147,7 @@ class JobDriver:
         self._must_sync, self._stalled_at = False, inf
         self.machine = self._recover(initial, policy, weights)
         self.machine.adapts_pace = bool(downlink.turns.steps)
+        self.machine.period = Period(timings, downlink.tiers)
         self._first_version = self.machine.checkpoint.version
         self._must_sync |= self._parameters != policy.parameters
         self._is_finished = self._had_older = False

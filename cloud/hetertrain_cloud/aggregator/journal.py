@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict
 
 from hetertrain.core.aggregation.gate import Gate
+from hetertrain.core.aggregation.momentum import blocks_of
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.aggregator import Aggregator, NewVersion
 from hetertrain.core.events import Attendance, ConfigRecord, CutRecord, Record, SkipRecord
@@ -102,6 +103,7 @@ def new_machine(
         gate=gate, policy=policy, weights=weights, checkpoint=checkpoint, buffers=buffers
     )
     machine.optimizer.adopt(strategy)
+    machine.optimizer.blocks = blocks_of(layout.places)
     return machine
 
 

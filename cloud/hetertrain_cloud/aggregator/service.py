@@ -247,6 +247,7 @@ class AggregatorService:
             policy=settings.sync_policy(),
             weights=settings.weight_policy(),
             strategy=settings.strategy_config(),
+            timings=settings.adaptive_timings(),
             run_id=run_id_at(
                 time.time(),
                 secrets.randbits(16),

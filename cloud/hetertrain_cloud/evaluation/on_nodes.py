@@ -154,7 +154,8 @@ class NodeEvaluation:
 
     def has_older_agents(self, now: float) -> bool:
         """Tell whether candidates must be versions that end a synchronisation."""
-        seconds = self._sync_seconds
+        model = self._cell.downlink.broadcaster.model  # Its interval follows the step time.
+        seconds = self._sync_seconds if model is None else model.config.policy.sync_seconds
         return seconds is not None and now < self._older_at + 2 * seconds + OLDER_PATIENCE_SECONDS
 
     def propose(self, subject: Subject, now: float, *, ends_sync: bool) -> None:

@@ -11,6 +11,7 @@ import numpy as np
 
 import hetertrain
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
+from hetertrain_lab.rivals.learner import tensors
 from hetertrain_lab.rivals.runner import JOB, NodeOrder, PacedLearner, ServerOrder, hand_in, main
 
 
@@ -27,7 +28,7 @@ class _WatchedAggregator(AggregatorService):
 def serve(order: ServerOrder) -> None:
     """Aggregate, through the broker at the order's port."""
     path = Path("initial.safetensors")
-    hetertrain.save_initial({"weights": np.load("initial.npy")}, path)
+    hetertrain.save_initial(tensors(np.load("initial.npy")), path)
     chosen: dict[str, Any] = {"policy": order.scheme, **order.options}
     settings = AggregatorSettings(
         job=JOB,
@@ -43,10 +44,11 @@ def serve(order: ServerOrder) -> None:
 def train(order: NodeOrder) -> None:
     """Be one node."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # The session then ends its agent.
-    paced = PacedLearner(order)
+    paced, weights = PacedLearner(order), np.load("initial.npy")
+    arrays = tensors(weights)
     with hetertrain.join(
         JOB,
-        {"weights": np.load("initial.npy")},
+        arrays,
         node=f"node-{order.index}",
         broker_host="127.0.0.1",
         broker_port=order.port,
@@ -54,9 +56,10 @@ def train(order: NodeOrder) -> None:
         agent_log=f"agent-{order.index}.log",
     ) as session:
         for checkpoint in session:
-            weights = np.asarray(checkpoint.arrays["weights"], np.float32)
+            for name, array in arrays.items():
+                array[:] = checkpoint.arrays[name]
             steps = paced.train(weights, checkpoint.steps, lambda: session.is_due)
-            session.publish({"weights": weights}, examples=len(paced.learner.labels), steps=steps)
+            session.publish(arrays, examples=len(paced.learner.labels), steps=steps)
 
 
 if __name__ == "__main__":

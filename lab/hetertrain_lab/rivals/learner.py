@@ -31,6 +31,17 @@ def is_right(weights: Floats, pixels: Floats, labels: NDArray[np.int64]) -> NDAr
     return np.asarray((logits.argmax(axis=1) == labels) & np.isfinite(logits).all(axis=1))
 
 
+def tensors(weights: Floats) -> dict[str, Floats]:
+    """Return views of the weight matrices and biases, by name and in the vector's order."""
+    first, second = _layers(weights)
+    return {
+        "0.kernel": first[:-1],
+        "0.offset": first[-1],
+        "1.kernel": second[:-1],
+        "1.offset": second[-1],
+    }
+
+
 def _layers(weights: Floats) -> tuple[Floats, Floats]:
     """Return views of both layers; the last row of each is its bias."""
     border = weights.size - (HIDDEN_UNITS + 1) * NUM_LABELS

@@ -8,8 +8,9 @@ from pathlib import Path
 import numpy as np
 
 from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.layout import ParameterLayout
 from hetertrain_lab.rivals.course import Course, Finish, Referee, Setting
-from hetertrain_lab.rivals.learner import Learner
+from hetertrain_lab.rivals.learner import Learner, tensors
 from hetertrain_lab.sim.processes import VehicleProcess
 from hetertrain_lab.sim.scenario import NodePlan, Scenario, parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
@@ -98,7 +99,10 @@ class _Fleet(SimulatedFleet):
         super().__init__(scenario, seed, directory, is_checked=False)
         self.lesson = _Lesson(scenario, course.learners(setting.learning_rate, seed))
         self.initial = replace(self.initial, vector=course.initial(seed))
-        self.installed = replace(self.installed, checkpoint=self.initial)
+        named = tensors(self.initial.vector)
+        self.layout = self.lesson.layout = ParameterLayout.of(named, named)
+        config = replace(self.installed.config, layout=self.layout.digest)
+        self.installed = replace(self.installed, checkpoint=self.initial, config=config)
         self.on_version, self._referee = self._score, Referee(course)
         self.finished_at: float | None = None
 

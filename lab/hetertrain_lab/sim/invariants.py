@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from hetertrain import codec
+from hetertrain.core.aggregation.momentum import Block
 from hetertrain.core.aggregation.server_step import ServerOptimizer
 from hetertrain.core.aggregation.statistics import FleetStatistics
 from hetertrain.core.aggregation.update import Checkpoint, Partial, cut
@@ -54,6 +55,7 @@ class Ledger:
     is_exact: bool = True
     """Gateways pass sums on as they are; else a version cannot be repeated from its updates."""
     strategy: StrategyConfig = FEDAVG
+    blocks: tuple[Block, ...] | None = None
     optimizer: ServerOptimizer = field(init=False)
     stored: dict[Key, Update] = field(default_factory=dict)
     weights_of: dict[int, WeightPolicy] = field(default_factory=dict)
@@ -83,7 +85,7 @@ class Ledger:
         self.checkpoint, self.digest = start, start.digest()
         self.statistics = {start.version: Statistics()}
         self.fleet = FleetStatistics()
-        self.optimizer = ServerOptimizer(self.strategy, self.buffers)
+        self.optimizer = ServerOptimizer(self.strategy, self.buffers, blocks=self.blocks)
 
     def update_stored(self, update: Update) -> None:
         """Note an update that entered its outbox; it may only have steps that no other has."""
@@ -132,6 +134,7 @@ class Ledger:
             self.statistics[before.version],
             before.version,
             self.policy.max_lag,
+            attendance,
         )
         self.digest = digest
         if self.is_exact and self.checkpoint.digest() != digest:
@@ -158,7 +161,7 @@ def check_aggregator(
     ``open_since``: when the open version got its first update, if it has any. Gateways may bring
     accepted updates later than ``max_lag``.
     """
-    policy = machine.policy
+    policy = machine.period.applied_to(machine.policy)
     if open_since is not None:
         limit = policy.cut_seconds + policy.sync_deadline_seconds + SLACK_SECONDS
         if now > open_since + limit:

@@ -313,6 +313,12 @@ class Scenario(_Part):
         sync = _changed(self.options().sync_policy(), self.sync)
         return sync, _changed(self.options().weight_policy(), self.weights)
 
+    def adaptive_timings(self) -> frozenset[str]:
+        """Name the timings that follow the step time; those in ``sync`` count as set."""
+        if "pace_seconds" in self.sync:
+            return frozenset()
+        return self.options().adaptive_timings().difference(self.sync)
+
     def tiers(self, message_scale: float) -> dict[str, Tier]:
         """Return the tiers, for messages whose bytes stand for ``message_scale`` each."""
         rates = {tier.name: float(tier.rate_bits_per_second) for tier in TIERS.values()}

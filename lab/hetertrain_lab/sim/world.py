@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from hetertrain.core.aggregation.momentum import blocks_of
 from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.aggregator import Aggregator, NewVersion
 from hetertrain.core.frames import unpack, unpack_as
@@ -179,6 +180,7 @@ class PlainWorld(World):
             may_restart,
             is_exact,
             self.strategy,
+            blocks_of(self.layout.places),
         )
         config = JobConfig(
             layout=self.layout.digest,

@@ -67,14 +67,13 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
+from hetertrain.core.pacing.period import UPDATES_PER_SECOND, Period
 from hetertrain.core.pacing.turns import TURN_NODES
 from hetertrain.core.policy import JobConfig, Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.strategies import StrategyConfig
 from hetertrain.errors import FrameError
 
 FULL = "the open version is full"
-UPDATES_PER_SECOND = 100
-"""What one aggregator asks for at most, where the pace is its own to choose."""
 Event = Content | NodeState | NodeGone | Flushed | SyncOrdered | Tick
 
 
@@ -125,6 +124,7 @@ class Aggregator(Collector):
     """Announce a slower pace to many nodes: those that take no turns obey nothing else."""
     is_apart: bool = False
     """All work comes in turns; the driver, which knows the schedule, sets it."""
+    period: Period = field(default_factory=Period)
     open: Partial = field(default_factory=Partial)
     optimizer: ServerOptimizer = field(init=False)
     _variances: NDArray[np.intp] = field(init=False)
@@ -137,6 +137,8 @@ class Aggregator(Collector):
     """When the newest version came out."""
     _cut_due_at: float | None = None
     """When the open one will be cut; None: it has no updates yet."""
+    _synced_at: float = 0.0
+    """When the interval to the next synchronisation began."""
     _sync_due_at: float | None = None
     _sync_closes_at: float | None = None
 
@@ -190,6 +192,8 @@ class Aggregator(Collector):
     def _take_member(self, event: NodeState | NodeGone | Flushed) -> None:
         members, before = self.members, self.members.num_active
         members.handle(event)
+        if not isinstance(event, Flushed):
+            self.period.on_member(event)
         if members.num_active:
             self._crowd = max(members.num_active, self._crowd if before else 0)
         elif members.sync is None:
@@ -223,9 +227,14 @@ class Aggregator(Collector):
     def _config_record(self) -> ConfigRecord:
         return ConfigRecord(self.policy, self.weights, self.gate.run_id, self.optimizer.config)
 
+    @property
+    def paced_policy(self) -> SyncPolicy:
+        """The policy with the timings that are in effect. Turns have no period."""
+        return self.policy if self.is_apart else self.period.applied_to(self.policy)
+
     def model(self, sync: int | None = None) -> Model:
         """Return the newest version as nodes are to have it."""
-        policy = self.policy
+        policy = self.paced_policy
         senders = min(self.members.num_active, len(self.members.active))
         if self.adapts_pace and senders > UPDATES_PER_SECOND * (policy.pace_seconds or inf):
             policy = replace(policy, pace_seconds=senders / UPDATES_PER_SECOND)
@@ -382,15 +391,21 @@ class Aggregator(Collector):
         if self.members.sync is not None:
             return False
         if self._sync_due_at is None and self.members.num_active and self.policy.sync_seconds:
-            self._sync_due_at = now + self.policy.sync_seconds
+            self._schedule_sync(now)
         return self._sync_due_at is not None and now >= self._sync_due_at
+
+    def _schedule_sync(self, since: float) -> None:
+        seconds = self.paced_policy.sync_seconds
+        if seconds and self.members.num_active:
+            self._synced_at, self._sync_due_at = since, since + seconds
 
     def _begin_sync(self, now: float) -> Sync:
         self.last_sync += 1
         self.members.begin_sync(self.last_sync)
         self._sync_due_at = None
-        self._sync_closes_at = now + self.policy.sync_deadline_seconds
-        return Sync(sync=self.last_sync, deadline_seconds=self.policy.sync_deadline_seconds)
+        seconds = self.paced_policy.sync_deadline_seconds
+        self._sync_closes_at = now + seconds
+        return Sync(sync=self.last_sync, deadline_seconds=seconds)
 
     def _close(self, now: float) -> NewVersion | None:
         """Cut if it is time; end the synchronisation if it is over."""
@@ -402,8 +417,7 @@ class Aggregator(Collector):
             sync = self.members.sync
             self.members.end_sync()
             self._sync_closes_at = None
-            if self.policy.sync_seconds and self.members.num_active:
-                self._sync_due_at = now + self.policy.sync_seconds
+            self._schedule_sync(now)
             if self.open.contributions:
                 return self._cut(sync, self._attendance())
             return NewVersion(self.model(sync), ())
@@ -416,7 +430,8 @@ class Aggregator(Collector):
         """Return when the open version, which has updates, will be cut if no more come."""
         num_nodes, due_at = self.open.num_nodes, self._cut_due_at
         if due_at is None:
-            due_at = now + self.policy.cut_seconds  # What a replay brought back waits from now on.
+            # What a replay brought back waits from now on.
+            due_at = now + self.paced_policy.cut_seconds
         if num_nodes >= self.members.num_active:
             return now
         if num_nodes < self.nodes_for_cut:
@@ -458,12 +473,15 @@ class Aggregator(Collector):
             phase=terms.phase,
         )
         self.statistics[version + 1] = self.fleet.learn(
-            closed, self.weights, self.statistics[version], version, self.policy.max_lag
+            closed, self.weights, self.statistics[version], version, self.policy.max_lag, attendance
         )
         self.statistics.pop(version - self.policy.max_lag, None)
         self.open = Partial()
         self.norm_budget.renew()
         self._cut_due_at = None
+        self.period.advance(self.policy, self.gate.size)
+        if self._sync_due_at is not None:
+            self._schedule_sync(self._synced_at)
         contributions = tuple(closed.in_order())
         return NewVersion(self.model(sync), contributions, counted, attendance)
 

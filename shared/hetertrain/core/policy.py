@@ -33,6 +33,9 @@ VALUE_LIMIT_MEDIANS = 32.0
 VALUE_LIMIT_MIN, VALUE_LIMIT_MAX = codec.VALUE_MAX, 2.0**20
 """An update is refused for a value beyond so many times the median norm, within these bounds."""
 
+PERIOD_STEPS = 10
+"""The local steps that the median node's update should have: about what the momentum of a local
+optimiser remembers."""
 PACE_DENSITY = 0.001
 """A slow link paces itself so that an update can hold this share of the parameters."""
 VALUE_BYTES = 2.0
@@ -117,7 +120,8 @@ class SyncPolicy:
     """What the job sets of its task's ``Parameters``, as JSON. Nodes take it up with the next
     version; older agents only with one that ends a synchronisation."""
     budget_seconds: _Seconds = 1.0
-    """The time whose share of the link an update may fill, in schemes that pace by steps."""
+    """The time whose share of the link an update may fill, in schemes that pace by steps. Where
+    ``pace_seconds`` is longer, a node saves a draft of its next update so often."""
 
     def __post_init__(self) -> None:
         if self.pace_seconds is None and self.pace_steps is None:
@@ -170,12 +174,23 @@ class SyncPolicy:
         enough = max(ceil(ENOUGH_BYTES * size), ENOUGH_BYTES_MIN)
         return codec.MINIMUM_BUDGET_BYTES + min(budget, enough)
 
+    def for_drafts(self) -> SyncPolicy | None:
+        """Return the policy whose period and budget apply to the drafts that a node saves between
+        two updates, against a power cut. None: the updates themselves are frequent enough.
+        """
+        if not self.awaits_merge or (self.pace_seconds or 0.0) <= self.budget_seconds:
+            return None
+        return replace(self, pace_seconds=self.budget_seconds)
+
     def tolerance(self, seconds: float, *, is_version: bool = False) -> float:
         """Return the share of its squared norm that an update or a version may leave out,
         ``seconds`` after the last one: what it leaves out waits about as long for the next.
         """
         haste = sqrt(TOLERANCE_SECONDS / max(seconds, TOLERANCE_SECONDS))
-        most = VERSION_TOLERANCE_MAX if is_version else TOLERANCE_MAX
+        most = TOLERANCE_MAX
+        if is_version:  # With a period of under a second, the error is corrected sooner.
+            waits = min(max(seconds, self.pace_seconds or 1.0), 1.0)
+            most = min(most, VERSION_TOLERANCE_MAX / waits)
         return 0.0 if self.is_dense else max(most * haste, TOLERANCE_MIN)
 
     def nodes_for_cut(self, num_active: int) -> int:
@@ -265,8 +280,8 @@ class JobConfig:
         return min(self.num_nodes / RETURNS_PER_SECOND, RETURN_SECONDS_MAX)
 
 
-_SAP = SyncPolicy()
-_NEVER_SYNC = replace(_SAP, sync_seconds=None, pull_lag=None, cut_gather=0.0)
+_SAP = SyncPolicy(cut_fraction=0.5)
+_NEVER_SYNC = SyncPolicy(sync_seconds=None, pull_lag=None, cut_gather=0.0)
 _ONE_UPDATE = 1e-9
 """The share of any fleet that is one node."""
 

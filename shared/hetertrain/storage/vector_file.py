@@ -40,18 +40,24 @@ class VectorFile(Generic[M]):
             self._log.error("saved_vector_unusable", path=str(self.path), error=str(error))
             return None
 
-    def save(self, head: M, vector: Vector) -> None:
-        """Write the file.
+    def save(
+        self, head: M, vector: Vector, budget_bytes: int | None = None, tolerance: float = 0.0
+    ) -> None:
+        """Write the file: exactly, or with ``budget_bytes`` compressed as by ``codec.encode``.
 
         Raises:
             StoreError: the disk is full or broken, or the vector is not finite; what was there
             stays.
         """
         try:
-            start, values = codec.whole(vector)
+            parts: tuple[bytes | memoryview, ...] = (
+                codec.whole(vector)
+                if budget_bytes is None
+                else (codec.encode(vector, budget_bytes, tolerance).payload,)
+            )
         except PayloadError as error:
             raise StoreError(f"cannot write {self.path}: {error}") from error
-        write_whole(self.path, (pack_head(head, start, values), start, values))
+        write_whole(self.path, (pack_head(head, *parts), *parts))
 
 
 def pause_seconds(vector: Vector) -> float:

@@ -37,7 +37,7 @@ class JobForm(Body):
     presets: dict[str, dict[str, float | int | None]] = Field(
         description="what each scheme uses for options that a specification leaves out (null: "
         "never)",
-        examples=[{"sap": {"sync_seconds": 20.0, "cut_fraction": 0.25}}],
+        examples=[{"sap": {"sync_seconds": 20.0, "cut_fraction": 0.5}}],
     )
 
 

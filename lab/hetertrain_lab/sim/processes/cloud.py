@@ -74,6 +74,7 @@ class CloudProcess(Process):
             policy=fleet.policy,
             weights=fleet.weights,
             strategy=fleet.strategy,
+            timings=fleet.scenario.adaptive_timings(),
             run_id=fleet.run_id(),
             directory=self.directory,
             new_run=True,

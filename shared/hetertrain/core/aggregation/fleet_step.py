@@ -1,10 +1,6 @@
 """The default strategy, ``auto``: a server step that follows how the fleet attends.
 
-*Together*, it is Nesterov's momentum whose clock is the share of the fleet that was heard, so many
-small cuts act like a few large ones::
-
-    v ← (1 - FADE f) v + Δ Z / W        f: the cut's share of the fleet's mass W; Z: its divisor
-    x ← x + Δ + PUSH b f v              b = min(1, (BRAKE R / ‖v‖)²), R: the model's early norm
+*Together*, the plain step is followed by a push (``momentum``).
 
 *Apart*, each step is one vehicle's turn, and mostly noise. The rate falls so that a random walk of
 all turns stays within the model's early norm::
@@ -13,24 +9,23 @@ all turns stays within the model's early norm::
 
 ``k`` counts turns, ``L`` is the running mean of ‖Δ‖, and ``n`` the nodes heard lately.
 
-Journals name this strategy and not its constants: other numbers need another name, or a replay
-would give other models.
+Journals name this strategy and not its constants: other numbers need a mark in the record of a cut,
+or a replay would give other models.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import sqrt
 
 import numpy as np
 
 from hetertrain import codec
+from hetertrain.core.aggregation.momentum import AGE, Block, Together, push
 from hetertrain.core.layout import Vector
 from hetertrain.core.strategies import State
 
-FADE, PUSH = 0.2, 0.8
-BRAKE = 0.2
-"""A velocity beyond this share of the model's norm means that the learning rate is high already."""
 REACH, RATE_MIN = 0.5, 0.25
 PASS_TURNS = 10
 """A pass over the fleet counts as so many whole turns at least: a small fleet has few turns a day,
@@ -39,21 +34,7 @@ EARLY_TURNS = 32
 """So many turns count in full, and give the model its early norm."""
 SMOOTHING = 0.9
 VELOCITY, EARLY_NORM, TURNS = "velocity", "early_norm", "turns"
-"""Keys of the state; the last has k, L and R."""
-
-
-@dataclass(frozen=True, slots=True)
-class Together:
-    """A cut of a fleet that trains continuously."""
-
-    share: float
-    """f: the cut's mass over the fleet's."""
-    scale: float
-    """Z / W: turns the cut's delta into its part of the fleet's mean."""
-    is_first_pass: bool
-    """Many of the nodes are heard for the first time."""
-    steps: int | None = None
-    """As in ``Attendance``."""
+"""Keys of the state; only 0.4.0 wrote the first two, and the last has k, L and R."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +49,13 @@ Phase = Together | Apart | None
 """None: the plain step, as with nodes that send work twice, whose overshoot momentum multiplies."""
 
 
-def fleet_step(weights: Vector, delta: Vector, state: State, phase: Together | Apart) -> State:
+def fleet_step(
+    weights: Vector,
+    delta: Vector,
+    state: State,
+    phase: Together | Apart,
+    blocks: Sequence[Block] = (),
+) -> State:
     """Move a model's parameters in place.
 
     Args:
@@ -76,35 +63,37 @@ def fleet_step(weights: Vector, delta: Vector, state: State, phase: Together | A
         delta: the cut's weighted mean, of the same shape.
         state: what the step before returned, or empty; it is not written to.
         phase: how the fleet attends.
+        blocks: the parameters that get momentum.
 
     Returns:
         The next state.
     """
-    if isinstance(phase, Together):
-        return state | _push(weights, delta, state, phase)
-    return _anneal(weights, delta, state, phase)
+    if isinstance(phase, Apart):
+        return without_momentum(state) | _anneal(weights, delta, state, phase)
+    weights += delta
+    if phase.steps is None:
+        return state | _push_of_0_4(weights, delta, state, phase)
+    state = {key: array for key, array in state.items() if key not in (VELOCITY, EARLY_NORM)}
+    return state | push(weights, delta, state, phase, blocks)
 
 
 def without_momentum(state: State) -> State:
     """Return the state after a plain step: a velocity is out of date by the time it could apply."""
-    return {TURNS: state[TURNS]} if TURNS in state else {}
+    return {key: state[key] for key in (TURNS, AGE) if key in state}
 
 
-def _push(weights: Vector, delta: Vector, state: State, cut: Together) -> State:
-    weights += delta
+def _push_of_0_4(weights: Vector, delta: Vector, state: State, cut: Together) -> State:
+    """Repeat a cut in a journal of 0.4.0: Nesterov's momentum, damped by the model's early norm."""
     if cut.is_first_pass or EARLY_NORM not in state:
         return {EARLY_NORM: np.array([_norm(weights)])}
     velocity, before = np.empty_like(delta), state.get(VELOCITY)
     for run in codec.runs(delta.size):
         velocity[run] = np.float32(cut.scale) * delta[run]
         if before is not None:
-            velocity[run] += np.float32(1 - FADE * cut.share) * before[run]
-    speed, limit = _norm(velocity), BRAKE * float(state[EARLY_NORM][0])
+            velocity[run] += np.float32(1 - 0.2 * cut.share) * before[run]
+    speed, limit = _norm(velocity), 0.2 * float(state[EARLY_NORM][0])
     slowing = limit / speed if speed > limit else 1.0
-    # A node's optimiser remembers about ten steps. With fewer in an update, momentum on top of it
-    # filters what is already filtered, and the model oscillates.
-    fade = 1.0 if cut.steps is None else min(1.0, (cut.steps - 1) / 9)
-    factor = np.float32(PUSH * cut.share * slowing * slowing * fade)
+    factor = np.float32(0.8 * cut.share * slowing * slowing)
     for run in codec.runs(delta.size):
         weights[run] += factor * velocity[run]
     return {VELOCITY: velocity}

@@ -9,7 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain.core.aggregation.fleet_step import Phase, fleet_step, without_momentum
-from hetertrain.core.layout import Marks, Vector
+from hetertrain.core.aggregation.momentum import Block, blocks_of
+from hetertrain.core.layout import Marks, Role, TensorPlace, Vector
 from hetertrain.core.strategies import AUTO, FEDAVG, State, StrategyConfig
 from hetertrain.errors import StrategyError
 
@@ -27,6 +28,8 @@ class ServerOptimizer:
     """Marks what is no parameter; None: all are."""
     state: State = field(default_factory=dict)
     """Replaced by each step and never written to, so another thread may save it."""
+    blocks: tuple[Block, ...] | None = None
+    """The parameters as ``auto`` pushes them; None: the model is one vector."""
 
     def adopt(self, config: StrategyConfig) -> None:
         """Change the strategy; the state is kept if only options change."""
@@ -69,7 +72,9 @@ class ServerOptimizer:
         moved = into[buffers]
         into[:] = before
         into[buffers] = delta[buffers] = 0
-        self.state = fleet_step(into, delta, self.state, phase)
+        if self.blocks is None:
+            self.blocks = blocks_of([TensorPlace("", before.shape, Role.PARAMETER, 0)])
+        self.state = fleet_step(into, delta, self.state, phase, self.blocks)
         into[buffers] = moved
 
 

@@ -15,9 +15,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
+from statistics import median_low
 from typing import Any
 
-from hetertrain.core.aggregation.fleet_step import Apart, Phase, Together
+from hetertrain.core.aggregation.fleet_step import Apart, Phase
+from hetertrain.core.aggregation.momentum import Together
 from hetertrain.core.aggregation.update import Mass, Partial
 from hetertrain.core.events import Attendance
 from hetertrain.core.layout import WHOLE, Range
@@ -63,11 +65,15 @@ class FleetStatistics:
         before: Statistics,
         version: int,
         max_lag: int,
+        attendance: Attendance | None = None,
     ) -> Statistics:
         """Take the samples of a cut of ``version``; return the statistics for the next one.
 
         What was admitted in time and delayed over ``max_lag`` is not a fleet's usual lag: a
         gateway's day without the cloud would make everybody's next work count twice.
+
+        The median norm of a fleet that is together rises at once. Updates grow with the period, and
+        with the limit on values, and a smoothed threshold would clip most of them.
         """
         newest = {item.node: item for item in partial.in_order()}
         for node, item in newest.items():
@@ -83,10 +89,11 @@ class FleetStatistics:
             usual = sum(discounts) / len(discounts)
             self.mean_discount = _smooth(self.mean_discount, usual)
         cap = EXAMPLES_CAP_MEDIANS * _median(sample.examples for sample in samples)
-        return Statistics(
-            max(1, round(cap)),
-            _smooth(before.norm_median, _median(sample.norm for sample in samples)),
-        )
+        norms = [sample.norm for sample in samples]
+        norm = _smooth(before.norm_median, _median(norms))
+        if attendance is not None and attendance.steps is not None and not attendance.is_apart:
+            norm = max(norm, median_low(norms))
+        return Statistics(max(1, round(cap)), norm)
 
     def mass(self, cap: int) -> Mass:
         """Return the fleet's examples, of each node ``cap`` at most."""
@@ -113,7 +120,8 @@ class FleetStatistics:
         is_first_pass = num_heard - len(fleet.nodes) >= NEWCOMERS_SHARE * num_heard
         concurrent = whole if is_first_pass else own + self._missed(partial, fleet)
         least = max(weights.fleet_share * whole, concurrent) if weights.fleet_share else own
-        phase = Together(own / whole, least / whole, is_first_pass, attendance.steps)
+        examples = cap / EXAMPLES_CAP_MEDIANS
+        phase = Together(own / whole, least / whole, is_first_pass, attendance.steps, examples)
         return CutTerms(replace(weights, fleet_share=least / known), heard, phase)
 
     def _missed(self, partial: Partial, fleet: Mass) -> float:

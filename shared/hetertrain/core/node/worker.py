@@ -122,6 +122,17 @@ class Progress:
 
 
 @dataclass(frozen=True, slots=True)
+class Draft:
+    """How a node saves its unsent progress while the next update is not due yet."""
+
+    seconds: float
+    """The time between two drafts."""
+    budget_bytes: int | None
+    tolerance: float
+    """These two are the arguments of ``codec.encode``."""
+
+
+@dataclass(frozen=True, slots=True)
 class Ready:
     """What the driver must do after one step, in this order."""
 
@@ -274,6 +285,19 @@ class Worker:
         if not self._steps_unsent and not delta.any():
             return None
         return Progress(delta, self._integers, self._steps_unsent, self.examples, self.version)
+
+    def draft(self, now: float) -> Draft | None:
+        """Return how to save the unsent progress; None unless a long period holds it back."""
+        policy = self.policy.for_drafts()
+        is_paced = self.in_flight is None and self._invited.steps is None and not self.is_dismissed
+        if policy is None or not is_paced or not self._steps_unsent:
+            return None
+        seconds = policy.period_seconds(self.tier.rate_bits_per_second, self.local.size)
+        waited = now - self._published_at
+        if waited < seconds or seconds >= self._period_seconds():
+            return None
+        budget = policy.budget_bytes(self.tier, self.local.size, seconds)
+        return Draft(seconds, budget, policy.tolerance(waited))
 
     def restore(self, progress: Progress) -> None:
         """Have what an earlier life had not sent; the first model is to come."""

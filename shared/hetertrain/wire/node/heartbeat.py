@@ -7,10 +7,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import inf
 
-from hetertrain.core.messages import Need, NodeState
+from hetertrain.core.messages import GATEWAY_ROLE, Need, NodeState
 from hetertrain.core.pacing.turns import QUIET_SECONDS
+from hetertrain.core.policy import PERIOD_STEPS, SyncPolicy
 
-UNANSWERED_SECONDS_MAX = 30.0
+UNANSWERED_SECONDS_MAX = PACED_SECONDS_MAX = 30.0
 _NO_NUMBERS = str.maketrans("", "", "0123456789.,-")
 
 
@@ -53,6 +54,16 @@ class Heartbeat:
         seconds = max(seconds, min(now - self._news_at, QUIET_SECONDS))
         self._sent_at, self.due_at = now, now + seconds
         return seconds
+
+
+def paced_seconds(state: NodeState, policy: SyncPolicy) -> float:
+    """Return the time between the heartbeats of a training vehicle with slow steps: half a period.
+    With a small model, they would otherwise cost more bytes than its updates. 0: any other node.
+    """
+    if state.role == GATEWAY_ROLE or not state.active:
+        return 0.0
+    period = min(policy.pace_seconds or 0.0, PERIOD_STEPS * state.step_seconds)
+    return min(period / 2, PACED_SECONDS_MAX)
 
 
 def _rests(state: NodeState) -> bool:

@@ -53,7 +53,7 @@ from hetertrain.wire.evaluation import (
 from hetertrain.wire.events import FrameRefused, LinkReady, Outgoing
 from hetertrain.wire.model_content import VersionFloor, read_model
 from hetertrain.wire.node.evaluation_client import EvaluationClient, Fetched
-from hetertrain.wire.node.heartbeat import Heartbeat
+from hetertrain.wire.node.heartbeat import Heartbeat, paced_seconds
 from hetertrain.wire.node.log_share import LogShare
 from hetertrain.wire.node.reassembly import Reassembly
 from hetertrain.wire.outdated import NOTICE
@@ -381,6 +381,7 @@ class Uplink:
         self.report(self.state)
         asked = max(
             self.model.config.heartbeat_seconds if self.model else 0.0,
+            paced_seconds(self.state, self.model.config.policy) if self.model else 0.0,
             self.invitation.heartbeat_seconds if self.invitation else 0.0,
             self._heartbeat.patience(now, is_answered=self._is_answered),
         )

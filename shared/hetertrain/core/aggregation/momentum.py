@@ -1,0 +1,200 @@
+"""Server momentum for a fleet that trains continuously. docs/algorithm.md has the formulas.
+
+After the plain step, each *block* of parameters is pushed along its velocity. In a weight matrix, a
+few directions hold most of that velocity, and local steps are slow in all the others. So it gets a
+second, *orthogonal* push, which moves all weak directions equally far and leaves the strongest
+alone. That one sets the size of the push, so the push cannot feed on itself.
+
+Momentum overshoots wherever the nodes need no help. Each block therefore compares the new delta
+with its velocity, and is pushed only as far as the two agree.
+
+A replay must give the same bits, on any machine. Only exactly rounded operations are used, and
+other constants need a new mark in the journal's ``Attendance``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise, product
+from math import ceil, sqrt
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hetertrain.core.aggregation.orthogonal import COLUMNS_MAX, ROWS_MAX, Spectrum, one_thread
+from hetertrain.core.layout import Role, TensorPlace, Vector
+from hetertrain.core.strategies import State
+
+DECAY = 0.4
+"""The share of the velocity that is forgotten in one pass over the fleet."""
+ORTHOGONAL_GAIN = 2.0
+"""The push in each weak direction of a matrix, over the velocity in its strongest."""
+FADE_STEPS = 5
+"""Momentum fades in up to so many steps an update. With fewer, it filters what a local optimiser's
+momentum has filtered already, and the model oscillates."""
+STABLE_RANK = 4.0
+"""A velocity with many strong directions is noise, or belongs to a well-conditioned problem, which
+orthogonalising would destabilise. That push fades out between so many and twice as many."""
+BRAKE = 0.12
+"""A velocity beyond this share of the weights' norm means that the learning rate is high."""
+OPPOSED, TRUST_FALL, TRUST_MIN = 0.25, 0.1, 0.01
+"""A block's trust falls while the cosine of delta and velocity is below ``-OPPOSED``, to
+``TRUST_FALL`` of itself at most. Otherwise it recovers as fast as the velocity decays."""
+YOUNG_PASSES, YOUNG_STEPS_PER_EXAMPLE = 20, 0.125
+"""Beyond both, the orthogonal push fades out: on data that was seen many times, it overfits."""
+MOMENTUM, TRUST, AGE = "momentum", "trust", "age"
+"""Keys of the state: the velocity, each block's trust, and the passes and median steps so far."""
+
+Floats = NDArray[np.float32]
+
+
+@dataclass(frozen=True, slots=True)
+class Together:
+    """A cut of a fleet that trains continuously."""
+
+    share: float
+    """The cut's mass over the fleet's. It is the clock, so many small cuts act like a large one."""
+    scale: float
+    """The cut's divisor over the fleet's mass, which turns its delta into a part of their mean."""
+    is_first_pass: bool
+    """Many of the nodes are heard for the first time."""
+    steps: int | None = None
+    """As in ``Attendance``."""
+    examples: float = 0.0
+    """The training examples of the median node."""
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """Some rows and columns of a tensor, seen as a matrix with no more rows than columns."""
+
+    place: slice
+    first_dimension: int
+    rows: slice
+    columns: slice
+
+    def of(self, vector: Vector) -> Floats:
+        """Return a view of the block in a model's vector."""
+        matrix = vector[self.place].reshape(self.first_dimension, -1)
+        return (matrix.T if len(matrix) > matrix.shape[1] else matrix)[self.rows, self.columns]
+
+
+def blocks_of(places: Iterable[TensorPlace]) -> tuple[Block, ...]:
+    """Split a model's shared parameters into blocks; tied tensors count once. A tensor's first
+    dimension is one side of its matrix, and all other dimensions are the other.
+    """
+    blocks = []
+    for tensor in places:
+        if tensor.role is Role.PARAMETER and tensor.size and not tensor.tied_to:
+            place, first = slice(tensor.start, tensor.start + tensor.size), (*tensor.shape, 1)[0]
+            rows, columns = sorted((first, tensor.size // first))
+            width = COLUMNS_MAX if rows > 1 else ROWS_MAX * COLUMNS_MAX
+            parts = product(_split(rows, ROWS_MAX), _split(columns, width))
+            blocks += [Block(place, first, *part) for part in parts]
+    return tuple(blocks)
+
+
+def _split(length: int, most: int) -> Iterator[slice]:
+    count = ceil(length / most)
+    return (slice(*ends) for ends in pairwise(length * i // count for i in range(count + 1)))
+
+
+def push(
+    weights: Vector, delta: Vector, state: State, cut: Together, blocks: Sequence[Block]
+) -> State:
+    """Add the momentum to a model in place.
+
+    Args:
+        weights: the model after the plain step, shape ``(size,)``.
+        delta: that step, of the same shape.
+        state: what the step before returned, or empty; it is not written to.
+        cut: the cut, with its ``steps``.
+        blocks: the model's parameters.
+
+    Returns:
+        The entries of the state that change.
+    """
+    assert cut.steps is not None, "the cuts of 0.4.0 have a rule of their own"
+    if cut.is_first_pass:
+        return {}
+    velocity = np.float32(cut.scale) * delta
+    if MOMENTUM not in state:
+        return {MOMENTUM: velocity, TRUST: np.ones(len(blocks))}
+    fade = cut.share * _unit((cut.steps - 1) / (FADE_STEPS - 1))
+    age = state.get(AGE, 0.0) + np.array([cut.share, cut.share * cut.steps])
+    youth = _damping(max(YOUNG_PASSES / age[0], YOUNG_STEPS_PER_EXAMPLE * cut.examples / age[1]))
+    trust, decay = state[TRUST].copy(), DECAY * cut.share
+    for index, block in enumerate(blocks):
+        own, moved = block.of(velocity), block.of(weights)
+        if (found := _accumulate(own, block.of(state[MOMENTUM]), decay)) is None:
+            continue
+        growth = 1 + min(cut.share * (1 + found.cosine / OPPOSED), decay)
+        trust[index] = max(_unit(trust[index] * max(growth, TRUST_FALL)), TRUST_MIN)
+        rate = fade * trust[index]
+        if len(own) == 1:
+            # A vector has no orthogonal push, so it needs momentum under noise too.
+            moved += np.float32(rate * (1 - DECAY) * found.support) * own
+            continue
+        brake = _damping(BRAKE * sqrt(_dot(moved, moved) / found.energy))
+        with one_thread():
+            gain = _push_orthogonally(moved, own, rate * youth * brake * found.support)
+        moved += np.float32(rate * (1 - DECAY) * found.drift - gain) * own
+    return {MOMENTUM: velocity, TRUST: trust, AGE: age}
+
+
+@dataclass(frozen=True, slots=True)
+class _Agreement:
+    """How a block's delta relates to its velocity."""
+
+    cosine: float
+    """Between the delta and the previous velocity."""
+    drift: float
+    """1 if the delta continues the previous velocity at full speed; 0 for noise or a reversal."""
+    support: float
+    """1 if the delta sustains the new velocity, as noise does too; 0 if nodes stop or reverse."""
+    energy: float
+    """The squared norm of the new velocity."""
+
+
+def _accumulate(delta: Floats, before: Floats, decay: float) -> _Agreement | None:
+    """Turn a block's ``delta`` into its new velocity in place, given the one ``before``.
+
+    Returns:
+        None if one of the three is zero, as in a frozen block: such a block is not pushed.
+    """
+    new, both, old = _dot(delta, delta), _dot(delta, before), _dot(before, before)
+    kept = 1 - decay
+    delta += np.float32(kept) * before
+    energy = new + 2 * kept * both + kept * kept * old
+    if min(new, old, energy) <= 0 or not delta.any():
+        return None
+    drift, support = both / (decay * old), (new + kept * both) / (decay * energy)
+    return _Agreement(both / sqrt(new * old), _unit(drift), _unit(support), energy)
+
+
+def _push_orthogonally(weights: Floats, velocity: Floats, rate: float) -> float:
+    """Add a multiple of the orthogonalised velocity to ``weights``, and return that factor."""
+    if rate < TRUST_MIN:  # So an old job does not pay for a push that has faded out.
+        return 0.0
+    spectrum = Spectrum(velocity)
+    gain = ORTHOGONAL_GAIN * rate * _unit(2 - spectrum.stable_rank / STABLE_RANK)
+    if gain:
+        step = spectrum.orthogonalised()
+        step *= np.float32(gain)
+        step *= velocity != 0  # What no node trains, such as a pruned weight, stays as it is.
+        weights += step
+    return gain
+
+
+def _dot(left: Floats, right: Floats) -> float:
+    """Return the inner product. Unlike the BLAS, numpy's own sum adds in a fixed order."""
+    return float(np.multiply(left, right, dtype=np.float64).sum())
+
+
+def _unit(value: float) -> float:
+    return min(max(value, 0.0), 1.0)
+
+
+def _damping(ratio: float) -> float:
+    return _unit(ratio) * _unit(ratio)

@@ -1,0 +1,95 @@
+"""The time between a node's updates, which follows the fleet's step time.
+
+The aggregator reads step times from heartbeats, and announces the period as ``pace_seconds`` with
+each version, so agents and gateways of every release obey it. No replay depends on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from itertools import accumulate
+from typing import Any
+
+from hetertrain.core.events import NodeGone
+from hetertrain.core.messages import GATEWAY_ROLE, NodeState
+from hetertrain.core.policy import BUDGET_SHARE, ENOUGH_BYTES, PERIOD_STEPS, SyncPolicy
+from hetertrain.core.tiers import Tier
+
+FIRST_SECONDS = 1.0
+"""The period until the step time is known. The preset's deadlines are meant for it."""
+SECONDS_MIN, SECONDS_MAX = 0.4, 120.0
+GROWTH_MAX = 1.3
+"""The period grows by this factor with each version at most. So one slow step, such as a trainer's
+first, does not delay the next version for long, and the clipping threshold keeps up."""
+UPDATES_PER_SECOND = 100
+"""What one aggregator asks for at most, where the pace is its own to choose."""
+TIMINGS = frozenset({"pace_seconds", "cut_seconds", "sync_seconds", "sync_deadline_seconds"})
+"""The fields of a policy that can follow the step time."""
+
+
+@dataclass(slots=True)
+class Period:
+    """One job's period."""
+
+    timings: frozenset[str] = frozenset()
+    """Those of ``TIMINGS`` that follow the step time. The others keep the policy's value."""
+    tiers: Mapping[str, Tier] = field(default_factory=dict)
+    seconds: float = FIRST_SECONDS
+    _training: dict[str, NodeState] = field(default_factory=dict)
+    """The newest heartbeat of each node that trains, or whose cell does."""
+
+    def on_member(self, event: NodeState | NodeGone) -> None:
+        """Note a node's heartbeat, or that it is gone."""
+        if isinstance(event, NodeState) and event.active and self.timings:
+            self._training[event.node] = event
+        else:
+            self._training.pop(event.node, None)
+
+    def advance(self, policy: SyncPolicy, size: int) -> None:
+        """Choose the period for the next version of a model with ``size`` values."""
+        step_seconds = median_step_seconds(self._training.values())
+        if not step_seconds:
+            return
+        wanted = min(policy.pace_steps or PERIOD_STEPS, PERIOD_STEPS) * step_seconds
+        # A shorter period would end updates before the steps that the job has asked for.
+        least = FIRST_SECONDS if policy.pace_steps else self._shortest_seconds(size)
+        most = min(GROWTH_MAX * max(self.seconds, step_seconds), SECONDS_MAX)
+        self.seconds = round(max(least, min(wanted, most)), 2)
+
+    def applied_to(self, policy: SyncPolicy) -> SyncPolicy:
+        """Return the policy with this period. Deadlines grow with it, but never shrink: they also
+        cover round trips.
+        """
+        changes: dict[str, Any] = {
+            name: seconds * max(1.0, self.seconds / FIRST_SECONDS)
+            for name in self.timings
+            if (seconds := getattr(policy, name)) is not None
+        }
+        if "pace_seconds" in changes:
+            changes["pace_seconds"] = self.seconds
+        return replace(policy, **changes)
+
+    def _shortest_seconds(self, size: int) -> float:
+        """Return the shortest period for which the links and the aggregator have room. The links
+        behind a gateway are unknown, and nodes without receipts would repeat more of their work.
+        """
+        states = self._training.values()
+        if any(state.num_older or state.role == GATEWAY_ROLE for state in states):
+            return FIRST_SECONDS
+        tiers = (self.tiers[name] for name in {state.tier for state in states})
+        airtime = max(tier.seconds_for(round(ENOUGH_BYTES * size)) for tier in tiers)
+        needed = max(SECONDS_MIN, airtime / BUDGET_SHARE, len(states) / UPDATES_PER_SECOND)
+        return min(needed, FIRST_SECONDS)
+
+
+def median_step_seconds(states: Iterable[NodeState]) -> float:
+    """Return the step time of the median training node, or 0 if no node has reported one.
+
+    A gateway reports its cell's median, which counts once for each of its training nodes. Of two
+    middle values the lower one is taken, so only a majority can slow the fleet down.
+    """
+    known = sorted((s.step_seconds, s.active) for s in states if s.step_seconds and s.active)
+    counts = list(accumulate(active for _, active in known))
+    upper_half = (s for (s, _), count in zip(known, counts, strict=True) if 2 * count >= counts[-1])
+    return next(upper_half, 0.0)
