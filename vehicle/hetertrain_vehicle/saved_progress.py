@@ -28,7 +28,12 @@ from hetertrain.core.node.worker import Draft, Progress, Worker
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
 from hetertrain.storage.outbox import Outbox
-from hetertrain.storage.vector_file import SAVE_SECONDS, VectorFile, pause_seconds
+from hetertrain.storage.vector_file import (
+    SAVE_BYTES_PER_SECOND,
+    SAVE_SECONDS,
+    VectorFile,
+    pause_seconds,
+)
 
 FILE = "progress.frame"
 
@@ -146,13 +151,13 @@ class SavedProgress:
     def _write(
         self, head: SavedVector, progress: Progress, room_bytes: float, draft: Draft | None
     ) -> None:
-        budget, tolerance = (draft.budget_bytes, draft.tolerance) if draft else (None, 0.0)
-        num_bytes, path = budget or progress.delta.nbytes, self._file.path
+        budget = round(SAVE_BYTES_PER_SECOND * draft.seconds) if draft else None
+        num_bytes, path = min(budget or inf, progress.delta.nbytes), self._file.path
         try:
             left_bytes = room_bytes + (path.stat().st_size if path.exists() else 0)
             if num_bytes > left_bytes:
                 raise StoreError(f"{num_bytes} bytes are over the {left_bytes:.0f} that are left")
-            self._file.save(head, progress.delta, budget, tolerance)
+            self._file.save(head, progress.delta, budget, draft.tolerance if draft else 0.0)
         except StoreError as error:
             self._log.error("progress_not_kept", steps=progress.steps, error=str(error))
             self._saved = None

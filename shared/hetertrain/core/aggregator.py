@@ -18,7 +18,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from math import inf
-from statistics import median_low
 from typing import Any
 
 import numpy as np
@@ -129,8 +128,6 @@ class Aggregator(Collector):
     optimizer: ServerOptimizer = field(init=False)
     _variances: NDArray[np.intp] = field(init=False)
     _refused: list[Verdict] = field(default_factory=list)
-    _steps: dict[str, int] = field(default_factory=dict)
-    """The local steps in each node's newest update."""
     _crowd: int = 0
     """The most nodes that trained at once since none did."""
     _newest_at: float | None = None
@@ -419,12 +416,20 @@ class Aggregator(Collector):
             self._sync_closes_at = None
             self._schedule_sync(now)
             if self.open.contributions:
-                return self._cut(sync, self._attendance())
+                return self._cut_now(sync, now)
             return NewVersion(self.model(sync), ())
         if not self.open.contributions:
             return None
         self._cut_due_at = self._next_cut_at(now)
-        return self._cut(None, self._attendance()) if now >= self._cut_due_at else None
+        return self._cut_now(None, now) if now >= self._cut_due_at else None
+
+    def _cut_now(self, sync: int | None, now: float) -> NewVersion:
+        """Choose the period that the next version announces, and make that version."""
+        interval = 0.0 if self._newest_at is None else now - self._newest_at
+        self.period.advance(self.policy, self.gate.size, interval)
+        if self._sync_due_at is not None:
+            self._schedule_sync(self._synced_at)
+        return self._cut(sync, self._attendance())
 
     def _next_cut_at(self, now: float) -> float:
         """Return when the open version, which has updates, will be cut if no more come."""
@@ -442,10 +447,7 @@ class Aggregator(Collector):
     def _attendance(self) -> Attendance | None:
         if not self.policy.awaits_merge:
             return None
-        self._steps = {node: n for node, n in self._steps.items() if node in self.fleet.samples}
-        self._steps |= {item.node: item.steps for item in self.open.in_order()}
-        # Nobody can verify steps. With the lower median, only a majority can overstate them.
-        steps = median_low(self._steps.values())
+        steps = self.fleet.median_steps(self.open)
         return Attendance(self.members.num_active, self.is_apart, bool(self.members.older), steps)
 
     def _cut(self, sync: int | None, attendance: Attendance | None) -> NewVersion:
@@ -479,9 +481,6 @@ class Aggregator(Collector):
         self.open = Partial()
         self.norm_budget.renew()
         self._cut_due_at = None
-        self.period.advance(self.policy, self.gate.size)
-        if self._sync_due_at is not None:
-            self._schedule_sync(self._synced_at)
         contributions = tuple(closed.in_order())
         return NewVersion(self.model(sync), contributions, counted, attendance)
 

@@ -175,7 +175,7 @@ class SyncPolicy:
         return codec.MINIMUM_BUDGET_BYTES + min(budget, enough)
 
     def for_drafts(self) -> SyncPolicy | None:
-        """Return the policy whose period and budget apply to the drafts that a node saves between
+        """Return the policy whose period applies to the drafts that a node saves between
         two updates, against a power cut. None: the updates themselves are frequent enough.
         """
         if not self.awaits_merge or (self.pace_seconds or 0.0) <= self.budget_seconds:

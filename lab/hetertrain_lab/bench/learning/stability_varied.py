@@ -20,7 +20,12 @@ from hetertrain_lab.bench.learning.stability_run import Outcome, run_one
 DEFAULT, BASELINE = "default", "baseline"
 SIDES: dict[str, dict[str, Any]] = {
     DEFAULT: {},
-    BASELINE: {"strategy": "fedavg", "pace_seconds": 1, "pacing": "adaptive"},
+    BASELINE: {
+        "strategy": "fedavg",
+        "pace_seconds": 1,
+        "pacing": "adaptive",
+        "sync": {"cut_fraction": 0.25},
+    },
 }
 MEAN_RATIO_MAX, TASK_RATIO_MAX = 0.92, 1.10
 """These limit the error over the baseline's: a fleet's geometric mean, and each single task."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise, product
-from math import ceil, sqrt
+from math import ceil, fsum, sqrt
 
 import numpy as np
 from numpy.typing import NDArray
@@ -36,13 +36,15 @@ momentum has filtered already, and the model oscillates."""
 STABLE_RANK = 4.0
 """A velocity with many strong directions is noise, or belongs to a well-conditioned problem, which
 orthogonalising would destabilise. That push fades out between so many and twice as many."""
-BRAKE = 0.12
-"""A velocity beyond this share of the weights' norm means that the learning rate is high."""
+RADIUS = 1 / 6
+"""In one pass, the orthogonal push moves a block by at most this share of its norm."""
 OPPOSED, TRUST_FALL, TRUST_MIN = 0.25, 0.1, 0.01
 """A block's trust falls while the cosine of delta and velocity is below ``-OPPOSED``, to
 ``TRUST_FALL`` of itself at most. Otherwise it recovers as fast as the velocity decays."""
 YOUNG_PASSES, YOUNG_STEPS_PER_EXAMPLE = 20, 0.125
 """Beyond both, the orthogonal push fades out: on data that was seen many times, it overfits."""
+SUM_TERMS = 8192
+"""All versions of numpy add up to so many terms in the same order; longer sums differ."""
 MOMENTUM, TRUST, AGE = "momentum", "trust", "age"
 """Keys of the state: the velocity, each block's trust, and the passes and median steps so far."""
 
@@ -119,11 +121,12 @@ def push(
     if cut.is_first_pass:
         return {}
     velocity = np.float32(cut.scale) * delta
-    if MOMENTUM not in state:
+    # New code can make a parameter of a buffer, and keep the model and its state.
+    if MOMENTUM not in state or len(state[TRUST]) != len(blocks):
         return {MOMENTUM: velocity, TRUST: np.ones(len(blocks))}
     fade = cut.share * _unit((cut.steps - 1) / (FADE_STEPS - 1))
     age = state.get(AGE, 0.0) + np.array([cut.share, cut.share * cut.steps])
-    youth = _damping(max(YOUNG_PASSES / age[0], YOUNG_STEPS_PER_EXAMPLE * cut.examples / age[1]))
+    youth = _unit(max(YOUNG_PASSES / age[0], YOUNG_STEPS_PER_EXAMPLE * cut.examples / age[1]))
     trust, decay = state[TRUST].copy(), DECAY * cut.share
     for index, block in enumerate(blocks):
         own, moved = block.of(velocity), block.of(weights)
@@ -136,9 +139,8 @@ def push(
             # A vector has no orthogonal push, so it needs momentum under noise too.
             moved += np.float32(rate * (1 - DECAY) * found.support) * own
             continue
-        brake = _damping(BRAKE * sqrt(_dot(moved, moved) / found.energy))
         with one_thread():
-            gain = _push_orthogonally(moved, own, rate * youth * brake * found.support)
+            gain = _push_orthogonally(moved, own, rate * youth * youth * found.support, cut.share)
         moved += np.float32(rate * (1 - DECAY) * found.drift - gain) * own
     return {MOMENTUM: velocity, TRUST: trust, AGE: age}
 
@@ -153,8 +155,6 @@ class _Agreement:
     """1 if the delta continues the previous velocity at full speed; 0 for noise or a reversal."""
     support: float
     """1 if the delta sustains the new velocity, as noise does too; 0 if nodes stop or reverse."""
-    energy: float
-    """The squared norm of the new velocity."""
 
 
 def _accumulate(delta: Floats, before: Floats, decay: float) -> _Agreement | None:
@@ -170,31 +170,34 @@ def _accumulate(delta: Floats, before: Floats, decay: float) -> _Agreement | Non
     if min(new, old, energy) <= 0 or not delta.any():
         return None
     drift, support = both / (decay * old), (new + kept * both) / (decay * energy)
-    return _Agreement(both / sqrt(new * old), _unit(drift), _unit(support), energy)
+    return _Agreement(both / sqrt(new * old), _unit(drift), _unit(support))
 
 
-def _push_orthogonally(weights: Floats, velocity: Floats, rate: float) -> float:
-    """Add a multiple of the orthogonalised velocity to ``weights``, and return that factor."""
+def _push_orthogonally(weights: Floats, velocity: Floats, rate: float, share: float) -> float:
+    """Add a multiple of the orthogonalised velocity to ``weights``, and return that factor.
+
+    ``rate``, from 0 to 1, scales the push, and ``share`` is the cut's share of a pass.
+    """
     if rate < TRUST_MIN:  # So an old job does not pay for a push that has faded out.
         return 0.0
     spectrum = Spectrum(velocity)
     gain = ORTHOGONAL_GAIN * rate * _unit(2 - spectrum.stable_rank / STABLE_RANK)
-    if gain:
-        step = spectrum.orthogonalised()
-        step *= np.float32(gain)
-        step *= velocity != 0  # What no node trains, such as a pruned weight, stays as it is.
-        weights += step
+    if not gain:
+        return 0.0
+    step = spectrum.orthogonalised()
+    step *= velocity != 0  # What no node trains, such as a pruned weight, stays as it is.
+    if energy := _dot(step, step):
+        gain = min(gain, RADIUS * share * sqrt(_dot(weights, weights) / energy))
+    step *= np.float32(gain)
+    weights += step
     return gain
 
 
 def _dot(left: Floats, right: Floats) -> float:
-    """Return the inner product. Unlike the BLAS, numpy's own sum adds in a fixed order."""
-    return float(np.multiply(left, right, dtype=np.float64).sum())
+    """Return the inner product, with the same bits on every machine."""
+    products = np.multiply(left, right, dtype=np.float64, order="C").ravel()
+    return fsum(products[i : i + SUM_TERMS].sum() for i in range(0, products.size, SUM_TERMS))
 
 
 def _unit(value: float) -> float:
     return min(max(value, 0.0), 1.0)
-
-
-def _damping(ratio: float) -> float:
-    return _unit(ratio) * _unit(ratio)

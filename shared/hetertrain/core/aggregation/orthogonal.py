@@ -22,7 +22,7 @@ ROWS_MAX, COLUMNS_MAX = 1 << 6, 1 << 13
 WIDE_BITS, SQUARE_BITS = 20, 23
 """The precision of a matrix and of its square factors. Two of these, and the bits that count the
 terms of a sum, fit into the 53 bits of a float64."""
-FLOOR = 0.01
+FLOOR = 0.03
 """Singular values below about this share of the largest are raised only in proportion."""
 POWER_ITERATIONS = 6
 CONVERGED = 0.99
@@ -92,5 +92,5 @@ def _rounded(values: Matrix, bits: int = SQUARE_BITS) -> Matrix:
 
 
 def _norm(values: Matrix) -> float:
-    """Return the Euclidean norm. Unlike the BLAS, numpy's own sum adds in a fixed order."""
+    """Return the Euclidean norm. Unlike the BLAS, numpy adds so few terms in a fixed order."""
     return sqrt(np.square(values).sum())

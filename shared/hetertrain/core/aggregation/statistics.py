@@ -48,6 +48,8 @@ class Sample:
     examples: int
     norm: float
     covers: Range = WHOLE
+    steps: int = 1
+    """Snapshots up to 0.4.0 lack them, so a replay must not depend on them."""
 
 
 @dataclass(slots=True)
@@ -77,7 +79,7 @@ class FleetStatistics:
         """
         newest = {item.node: item for item in partial.in_order()}
         for node, item in newest.items():
-            self.samples[node] = Sample(version, item.examples, item.norm, item.covers)
+            self.samples[node] = Sample(version, item.examples, item.norm, item.covers, item.steps)
         oldest = version - max_lag
         self.samples = {
             node: sample for node, sample in self.samples.items() if sample.version >= oldest
@@ -99,6 +101,14 @@ class FleetStatistics:
         """Return the fleet's examples, of each node ``cap`` at most."""
         samples = self.samples.items()
         return Mass({node: (min(each.examples, cap), each.covers) for node, each in samples})
+
+    def median_steps(self, partial: Partial) -> int:
+        """Return the local steps in the median node's newest update, ``partial`` included.
+
+        Nobody can verify steps. With the lower median, only a majority can overstate them.
+        """
+        steps = {node: sample.steps for node, sample in self.samples.items()}
+        return median_low((steps | {item.node: item.steps for item in partial.in_order()}).values())
 
     def terms(
         self, partial: Partial, weights: WeightPolicy, cap: int, attendance: Attendance | None
@@ -154,8 +164,8 @@ class FleetStatistics:
     def from_plain(cls, samples: Mapping[str, Any], mean_discount: float) -> FleetStatistics:
         """Rebuild from ``to_plain``."""
         known = {
-            node: Sample(version, examples, norm, *map(tuple, covers))
-            for node, (version, examples, norm, *covers) in samples.items()
+            node: Sample(version, examples, norm, tuple(rest[0] if rest else WHOLE), *rest[1:])
+            for node, (version, examples, norm, *rest) in samples.items()
         }
         return cls(known, mean_discount)
 

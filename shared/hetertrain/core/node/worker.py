@@ -127,9 +127,8 @@ class Draft:
 
     seconds: float
     """The time between two drafts."""
-    budget_bytes: int | None
     tolerance: float
-    """These two are the arguments of ``codec.encode``."""
+    """The share of the squared norm that a draft may leave out, as an update would now."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,8 +295,7 @@ class Worker:
         waited = now - self._published_at
         if waited < seconds or seconds >= self._period_seconds():
             return None
-        budget = policy.budget_bytes(self.tier, self.local.size, seconds)
-        return Draft(seconds, budget, policy.tolerance(waited))
+        return Draft(seconds, policy.tolerance(waited))
 
     def restore(self, progress: Progress) -> None:
         """Have what an earlier life had not sent; the first model is to come."""

@@ -46,15 +46,25 @@ class Period:
         else:
             self._training.pop(event.node, None)
 
-    def advance(self, policy: SyncPolicy, size: int) -> None:
-        """Choose the period for the next version of a model with ``size`` values."""
+    def advance(self, policy: SyncPolicy, size: int, interval_seconds: float) -> None:
+        """Choose the period for the next version.
+
+        Args:
+            policy: the job's policy, with its own timings.
+            size: the number of values in the model.
+            interval_seconds: the time since the last version, or 0 if there was none.
+        """
         step_seconds = median_step_seconds(self._training.values())
         if not step_seconds:
             return
         wanted = min(policy.pace_steps or PERIOD_STEPS, PERIOD_STEPS) * step_seconds
         # A shorter period would end updates before the steps that the job has asked for.
         least = FIRST_SECONDS if policy.pace_steps else self._shortest_seconds(size)
-        most = min(GROWTH_MAX * max(self.seconds, step_seconds), SECONDS_MAX)
+        # With steps longer than the period, updates are one step apart already.
+        present = max(self.seconds, min(step_seconds, interval_seconds))
+        most = min(GROWTH_MAX * present, SECONDS_MAX)
+        if policy.sync_seconds and "sync_seconds" not in self.timings:
+            most = min(most, max(policy.sync_seconds / 2, FIRST_SECONDS))
         self.seconds = round(max(least, min(wanted, most)), 2)
 
     def applied_to(self, policy: SyncPolicy) -> SyncPolicy:
@@ -84,12 +94,14 @@ class Period:
 
 
 def median_step_seconds(states: Iterable[NodeState]) -> float:
-    """Return the step time of the median training node, or 0 if no node has reported one.
+    """Return the step time of the median training node, or 0 if no node trains.
 
     A gateway reports its cell's median, which counts once for each of its training nodes. Of two
-    middle values the lower one is taken, so only a majority can slow the fleet down.
+    middle values the lower one is taken, so only a majority can slow the fleet down. A node
+    without a step time, such as an older gateway, counts as one that suits the first period.
     """
-    known = sorted((s.step_seconds, s.active) for s in states if s.step_seconds and s.active)
+    assumed = FIRST_SECONDS / PERIOD_STEPS
+    known = sorted((s.step_seconds or assumed, s.active) for s in states if s.active)
     counts = list(accumulate(active for _, active in known))
     upper_half = (s for (s, _), count in zip(known, counts, strict=True) if 2 * count >= counts[-1])
     return next(upper_half, 0.0)
