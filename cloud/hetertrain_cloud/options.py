@@ -341,7 +341,7 @@ class JobOptions(BaseModel):
         given = {n: getattr(self, n) for n in PRESET_OPTIONS if getattr(self, n) is not None}
         if self.pace_seconds is not None:
             given["pace_steps"] = self.pace_steps  # The preset's could always come first.
-            given["budget_seconds"] = self.pace_seconds  # So nodes write no drafts in between.
+            given["budget_seconds"] = self.pace_seconds  # See ``SyncPolicy.stretch``.
         if self.compression != "auto":
             given["is_dense"] = self.compression == "off"
         given["evaluate_on_nodes"] = self.evaluate_on_nodes

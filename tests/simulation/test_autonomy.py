@@ -89,7 +89,7 @@ def test_a_cell_without_its_cloud_is_served_local_versions_and_loses_no_update(
     assert len(set(run.digests)) == 3
     assert len(set(run.versions)) == 1
     assert "local version" in run.waiting[2]
-    assert len(run.fleet.ledger.acknowledged) > 200
+    assert len(run.fleet.ledger.acknowledged) > 100
     assert run.lost() == []
 
 
@@ -111,7 +111,7 @@ def test_a_cell_learns_on_without_its_cloud_and_each_of_its_updates_is_counted_o
     assert "local version" in local.waiting[2]
     assert "out of reach" in alone.waiting[2]
     for run in (alone, local):
-        assert len(run.fleet.ledger.acknowledged) > 200
+        assert len(run.fleet.ledger.acknowledged) > 100
         assert run.lost() == []
         assert run.result.refused == {}
         assert run.result.evaluations[-1].metrics["accuracy"] > 0.5

@@ -80,7 +80,9 @@ def test_least_squares_converges_whatever_delays_it(scenario: Scenario) -> None:
 @pytest.mark.slow
 def test_the_first_versions_do_not_overshoot(tmp_path: Path) -> None:
     """Each node solves the task in its first update, and they arrive one after the other."""
-    plain = far(seconds=12, pace_seconds=4).model_dump(exclude_unset=True)
+    plain = far(seconds=12, pace_seconds=4, sync={"cut_fraction": 0.25}).model_dump(
+        exclude_unset=True
+    )
     car = plain["vehicles"][0] | {"count": 1}
     cars = [car | {"latency_seconds": 0.1 + 0.6 * index} for index in range(4)]
     fleet = SimulatedFleet(parse_scenario(plain | {"vehicles": cars}), 1, tmp_path)

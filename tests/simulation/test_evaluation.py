@@ -208,13 +208,13 @@ def test_an_older_agents_reports_count_and_are_marked_as_approximate(make):
     fleet = make({"evaluation_nodes": 4})
     run(fleet, 1, *fleet.processes)
     topic = topics.state("old", processes.JOB, "cloud")
-    for _ in range(70):
+    for _ in range(250):  # A synchronisation comes every 200 steps.
         synced = [row["version"] for row in fleet.history.after(0) if row["sync"]]
         said = {"metrics": {"mse": 1.0}, "measured": synced[-1]} if synced else {}
         state = replace(make_state("old", **said), job=processes.JOB)
         fleet.cloud.handle("", mqtt.Received(topic, pack(state)))
         run(fleet, 1)
-    record = fleet.history.evaluations(synced)[synced[-2]]
+    _, record = max(fleet.history.evaluations(synced[:-1]).items())
     assert (record.is_complete, record.summary.answered, record.summary.approximate) == (True, 4, 1)
 
 

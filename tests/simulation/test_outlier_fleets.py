@@ -38,7 +38,7 @@ def contributors(fleet, seconds):
 def test_a_suspended_car_is_left_out_through_a_restart_until_it_is_repaired(directory, gateways):
     fleet = OutlierFleet(directory, outliers="suspend", gateways={"count": gateways})
     fleet.begin()
-    fleet.run_for(15)
+    fleet.run_for(25)
     fleet.fault = STUCK
     fleet.run_for(30)
     sound = fleet.suspects[FAULTY].sound_version

@@ -49,6 +49,17 @@ def test_prices_are_learnt_and_nothing_is_refused(forward):
     assert result.last.metrics["mae"] < 3000
 
 
+def test_prices_are_learnt_within_a_hundred_steps():
+    scenario = {
+        "name": "prices",
+        "seconds": 10,
+        "installed": True,
+        "vehicles": [{"count": 2, "step_seconds": [0.1, 0.1]}],
+        "learning": {"task": f"{__name__}:Prices"},
+    }
+    assert simulate(parse_scenario(scenario), 0, is_checked=False).last.metrics["mae"] < 300
+
+
 class Jumping(Prices):
     def local_step(self, model, _optimizer, _batches, _step):
         model.bias.data += 1e7

@@ -110,14 +110,14 @@ def test_an_update_counted_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> No
 def test_progress_that_comes_back_after_a_crash_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     load = SavedProgress.load
 
-    def careless(self: SavedProgress, layout: str) -> Progress | None:
+    def careless(self: SavedProgress, layout: str, run_id: str) -> Progress | None:
         found = self._file.load()
         if found is None:
             return None
         head, _ = found
         with monkeypatch.context() as patch:
             patch.setattr(self._outbox, "found_seq", head.next_seq)
-            return load(self, layout)
+            return load(self, layout, run_id)
 
     monkeypatch.setattr(SavedProgress, "load", careless)
     monkeypatch.setattr(SavedProgress, "_forget", lambda _: None)

@@ -13,6 +13,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
+from hetertrain.core.pacing.period import TIMINGS
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.control.training.job_specification import JobSpecification
@@ -114,7 +115,8 @@ class Form:
         if name not in values:
             return ""
         value = values[name]
-        return "never" if value is None else f"{value:.6g}"
+        text = "never" if value is None else f"{value:.6g}"
+        return f"{text} at first" if scheme == "sap" and name in TIMINGS else text
 
 
 async def form_of(api: ApiClient, job: str | None = None) -> Form:

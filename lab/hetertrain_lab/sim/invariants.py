@@ -88,12 +88,19 @@ class Ledger:
         self.optimizer = ServerOptimizer(self.strategy, self.buffers, blocks=self.blocks)
 
     def update_stored(self, update: Update) -> None:
-        """Note an update that entered its outbox; it may only have steps that no other has."""
+        """Note an update that entered its outbox."""
         self.stored[update.node, update.seq] = update
-        self.steps[update.node, update.seq] = update.steps
-        self.steps_unsent[update.node] -= update.steps
-        if self.steps_unsent[update.node] < 0:
-            raise ViolationError(f"update {update.seq} of {update.node} has steps that were sent")
+
+    def update_offered(self, node: str, seq: int) -> None:
+        """Note an update that may leave its node; it may only have steps that no other has. Until
+        then a power cut can take it, and its steps may return from the node's saved progress.
+        """
+        if (node, seq) in self.steps or (node, seq) not in self.stored:
+            return
+        self.steps[node, seq] = self.stored[node, seq].steps
+        self.steps_unsent[node] -= self.steps[node, seq]
+        if self.steps_unsent[node] < 0:
+            raise ViolationError(f"update {seq} of {node} has steps that were sent")
 
     def version_made(self, version: int, digest: str, keys: Iterable[Key]) -> None:
         """Count a version's updates, and compare it with its serial repetition."""

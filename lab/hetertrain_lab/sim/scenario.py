@@ -310,7 +310,8 @@ class Scenario(_Part):
         if self.policy not in SYNC_PRESETS:
             known = ", ".join(SYNC_PRESETS)
             raise SettingsError(f"policy {self.policy!r} is unknown: use one of {known}")
-        sync = _changed(self.options().sync_policy(), self.sync)
+        fixed = {"budget_seconds": pace} if (pace := self.sync.get("pace_seconds")) else {}
+        sync = _changed(self.options().sync_policy(), fixed | self.sync)
         return sync, _changed(self.options().weight_policy(), self.weights)
 
     def adaptive_timings(self) -> frozenset[str]:

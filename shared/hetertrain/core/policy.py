@@ -120,8 +120,8 @@ class SyncPolicy:
     """What the job sets of its task's ``Parameters``, as JSON. Nodes take it up with the next
     version; older agents only with one that ends a synchronisation."""
     budget_seconds: _Seconds = 1.0
-    """The time whose share of the link an update may fill, in schemes that pace by steps. Where
-    ``pace_seconds`` is longer, a node saves a draft of its next update so often."""
+    """The time whose share of the link an update may fill, in schemes that pace by steps. With
+    ``sap``, it is the period before slow steps have stretched ``pace_seconds``."""
 
     def __post_init__(self) -> None:
         if self.pace_seconds is None and self.pace_steps is None:
@@ -174,18 +174,21 @@ class SyncPolicy:
         enough = max(ceil(ENOUGH_BYTES * size), ENOUGH_BYTES_MIN)
         return codec.MINIMUM_BUDGET_BYTES + min(budget, enough)
 
-    def for_drafts(self) -> SyncPolicy | None:
-        """Return the policy whose period applies to the drafts that a node saves between
-        two updates, against a power cut. None: the updates themselves are frequent enough.
-        """
-        if not self.awaits_merge or (self.pace_seconds or 0.0) <= self.budget_seconds:
-            return None
-        return replace(self, pace_seconds=self.budget_seconds)
+    @property
+    def stretch(self) -> float:
+        """The factor by which the aggregator has lengthened the period; 1 if it has not."""
+        if not self.awaits_merge or self.pace_seconds is None:
+            return 1.0
+        return max(1.0, self.pace_seconds / self.budget_seconds)
 
     def tolerance(self, seconds: float, *, is_version: bool = False) -> float:
         """Return the share of its squared norm that an update or a version may leave out,
         ``seconds`` after the last one: what it leaves out waits about as long for the next.
+
+        Where slow steps have stretched the period, that wait is as few steps as at the usual pace,
+        and counts as little.
         """
+        seconds /= self.stretch
         haste = sqrt(TOLERANCE_SECONDS / max(seconds, TOLERANCE_SECONDS))
         most = TOLERANCE_MAX
         if is_version:  # With a period of under a second, the error is corrected sooner.

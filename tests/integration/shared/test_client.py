@@ -71,6 +71,34 @@ def test_a_loop_gets_the_global_model_for_fedprox_without_its_own_progress(tmp_p
 
 
 @pytest.mark.slow
+def test_loops_with_slow_steps_and_their_own_momentum_fit_a_line(tmp_path: Path) -> None:
+    """The weights start near their optimum and far from zero, as a pretrained model's do."""
+    initial, truth = {"w": np.full(40, 10.0)}, np.linspace(9, 11, 40)
+
+    def late_error(index: int) -> float:
+        rng, velocity, errors = np.random.default_rng(index), np.zeros(40), []
+        where = {"broker_port": job.broker.port, "state_directory": tmp_path / "state"}
+        with hetertrain.join(
+            "fleet", initial, timeout_seconds=WAIT_SECONDS, node=f"car-{index}", **where
+        ) as session:
+            for checkpoint in session:
+                weights, inputs = checkpoint.arrays["w"], rng.normal(size=(64, 40))
+                errors.append(np.sqrt(np.mean((weights - truth) ** 2)))
+                if len(errors) >= 150 and checkpoint.version >= 10:
+                    break
+                velocity = 0.9 * velocity + 2 * inputs.T @ inputs @ (weights - truth) / 64
+                time.sleep(0.3)
+                session.publish({"w": weights - 0.03 * velocity}, examples=1000, steps=1)
+        return np.max(errors[-30:])
+
+    with (
+        job_of(tmp_path, lambda path: hetertrain.save_initial(initial, path)) as job,
+        ThreadPoolExecutor() as pool,
+    ):
+        assert np.max(list(pool.map(late_error, range(3)))) < 0.05  # It starts at 0.59.
+
+
+@pytest.mark.slow
 def test_loops_converge_behind_a_round_trip_that_is_longer_than_their_pace(tmp_path: Path) -> None:
     """Each solves the problem within one update, so work that counts twice would overshoot."""
     initial, errors = {"w": np.zeros(4)}, {}

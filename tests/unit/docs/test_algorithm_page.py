@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field, replace
+from statistics import median_low
 from typing import NamedTuple
 
 import numpy as np
 import pytest
 
 from hetertrain import codec
+from hetertrain.core.aggregation.momentum import Block, Together, push
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.events import Tick
 from hetertrain.core.node.local_model import LocalModel
@@ -37,6 +39,37 @@ class Sent(NamedTuple):
 
 
 @dataclass
+class Momentum:
+    """One block, with the page's symbols."""
+
+    k: int = 10
+    u: np.ndarray | None = None
+    t: float = 1.0
+    p: float = 0.0
+
+    def pushed(self, x, g, rho, n):
+        before, norm = self.u, np.linalg.norm
+        u = self.u = g if before is None else (1 - 0.4 * rho) * before + g
+        if before is None:
+            return x
+        self.p += rho
+        cosine = np.vdot(g, before) / norm(g) / norm(before)
+        self.t = np.clip(self.t * max(0.1, 1 + rho * min(1 + 4 * cosine, 0.4)), 0.01, 1)
+        drift, support = (
+            np.clip(np.vdot(g, e) / (0.4 * rho * norm(e) ** 2), 0, 1) for e in (before, u)
+        )
+        rate = rho * self.t * min(1, (self.k - 1) / 4)
+        if len(u) == 1:
+            return x + 0.6 * rate * support * u
+        left, values, right = np.linalg.svd(u, full_matrices=False)
+        flat = values[0] * left @ right
+        youth = min(1, max(20 / self.p, n / (8 * self.k * self.p))) ** 2
+        gain = 2 * rate * support * youth * np.clip(2 - (norm(u) / values[0]) ** 2 / 4, 0, 1)
+        gain = min(gain, rho * norm(x) / (6 * norm(flat)))
+        return x + 0.6 * rate * drift * u + gain * (flat - u)
+
+
+@dataclass
 class Formulas:
     """The server, with the page's symbols."""
 
@@ -49,9 +82,8 @@ class Formulas:
     D: float = 1.0
     N: int = 0
     """The active nodes of a fleet that is together under ``sap``; 0: any other."""
-    u: np.ndarray | None = None
-    """The velocity; None: the strategy has none."""
-    R: float = 0.0
+    momentum: Momentum | None = None
+    is_sap: bool = False
     samples: dict[str, tuple[int, Sent]] = field(default_factory=dict)
 
     def s(self, tau: int) -> float:
@@ -89,13 +121,10 @@ class Formulas:
         terms = (min(2, self.s(v - b) / self.D) * 2**-32 * self.C[b] * sums[b] for b in sums)
         delta = self.eta / z * sum(terms)
         self.x = self.x + delta
-        if self.u is not None and is_first:
-            self.R = np.linalg.norm(self.x)
-        elif self.u is not None:
-            self.u = (1 - 0.2 * own / w) * self.u + z / w * delta
-            self.x = (
-                self.x + 0.8 * own / w * min(1, 0.2 * self.R / np.linalg.norm(self.u)) ** 2 * self.u
-            )
+        if self.momentum is not None and not is_first:
+            self.x = self.momentum.pushed(
+                self.x[None], z / w * delta[None], own / w, self.C[v] / 4
+            )[0]
 
         newest = {update.node: (v, update) for update in updates}
         self.D = 0.8 * self.D + 0.2 * np.mean([self.s(v - u.b) for _, u in newest.values()])
@@ -103,6 +132,9 @@ class Formulas:
         norm = np.median([np.linalg.norm(sample.d) for _, sample in self.samples.values()])
         self.C.append(4 * np.median([sample.n for _, sample in self.samples.values()]))
         self.M.append(0.8 * self.M[v] + 0.2 * norm if self.M[v] else norm)
+        if self.is_sap:
+            lower = median_low(np.linalg.norm(sample.d) for _, sample in self.samples.values())
+            self.M[-1] = max(self.M[-1], lower)
 
 
 def test_the_table_of_presets_is_the_codes() -> None:
@@ -131,7 +163,8 @@ def test_versions_follow_the_formulas(preset: str, fleet: str) -> None:
     formulas, seq = Formulas(*PRESETS[preset][:3], N=0 if fleet in ("", "older") else 10), 0
     if fleet in ("with momentum", "older"):
         machine.optimizer.adopt(StrategyConfig(AUTO))
-        formulas.u = np.zeros(SIZE) if formulas.N else None
+        formulas.momentum = Momentum() if formulas.N else None
+    formulas.is_sap = preset == "sap"
     for v in range(90):
         updates = []
         for k in rng.integers(12 if v < 10 else 8, size=rng.integers(2, 6)):
@@ -150,6 +183,20 @@ def test_versions_follow_the_formulas(preset: str, fleet: str) -> None:
 
         assert made.version == v + 1
         np.testing.assert_allclose(made.checkpoint.vector, formulas.x, rtol=1e-5, atol=1e-4)
+
+
+@pytest.mark.parametrize(("size", "steps"), [(1, 10), (100, 3)])
+def test_a_matrix_follows_the_formulas(size: float, steps: int) -> None:
+    rng, formulas, state = np.random.default_rng(0), Momentum(steps), {}
+    block, steady = Block(slice(None), 8, slice(None), slice(None)), rng.normal(size=50)
+    for v in range(90):
+        x, rho = size * rng.normal(size=(8, 50)), rng.uniform(0.5, 1)
+        g = rng.normal(size=(8, 50)) + steady * (-0.5 if v % 30 == 9 else 0.6)
+        weights, delta = x.astype(np.float32).ravel(), g.astype(np.float32).ravel()
+        state |= push(weights, delta, state, Together(rho, 1.0, False, steps, 1000), [block])
+        expected = formulas.pushed(x, g, rho, 1000) - x
+        error = np.linalg.norm(weights.reshape(8, 50) - x - expected)
+        assert error < 0.05 * np.linalg.norm(expected) + 0.02 * np.linalg.norm(g)
 
 
 @pytest.mark.parametrize(("nodes", "floor"), [(6, 1), (20, 0.5), (50, 0.25)])

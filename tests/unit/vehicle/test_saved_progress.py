@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 from hetertrain import codec
+from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import Outcome, Update, Verdict
 from hetertrain.logging import silent_logger
@@ -18,10 +20,11 @@ from hetertrain.storage.store import Store
 from hetertrain.storage.vector_file import SAVE_BYTES_PER_SECOND, SAVE_SECONDS
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
+from hetertrain_cloud.options import JobOptions
 from hetertrain_vehicle.driver import Circumstances
 from hetertrain_vehicle.saved_progress import FILE, SavedProgress
 from tests.support.builders import LAYOUT, report
-from tests.support.nodes.vehicle import SIZE, Wire, at_work
+from tests.support.nodes.vehicle import CONFIG, NONE, SIZE, Wire, at_work
 
 OFFLINE_SECONDS = 600.0
 REPORT_SECONDS = 0.5
@@ -182,3 +185,42 @@ def test_damaged_progress_and_that_of_another_model_is_not_used(tmp_path: Path) 
     ):
         found = SavedProgress(outbox, job, silent_logger()).load(layout)
         assert (found is not None) is is_usable
+
+
+def with_long_period(directory, policy=None, run_id="first"):
+    vehicle = Vehicle(directory, has_model=False)
+    policy = policy or replace(CONFIG.policy, pace_seconds=100.0)
+    zeros = Checkpoint(0, np.zeros(SIZE, np.float32), NONE)
+    vehicle.driver.hold(Model(zeros, replace(CONFIG, policy=policy, run_id=run_id)), 0.0)
+    return vehicle
+
+
+def test_a_crash_in_a_long_period_costs_a_second_and_no_whole_vector_is_written(tmp_path):
+    first = with_long_period(tmp_path)
+    first.train(60.5)
+    first.kill()
+    assert (tmp_path / FILE).stat().st_size < SIZE
+
+    found = with_long_period(tmp_path).driver.worker.unsent()
+    assert found.steps == first.num_steps - STEPS
+    np.testing.assert_allclose(found.delta, LEARNT * found.steps / STEPS, rtol=0.02)
+
+
+def test_a_stop_replaces_the_draft_by_the_exact_progress(tmp_path):
+    first = with_long_period(tmp_path)
+    first.train(5)
+    first.stop()
+    with_long_period(tmp_path).train(5)
+    assert (tmp_path / FILE).stat().st_size > 4 * SIZE
+
+
+def test_a_job_that_sets_its_pace_writes_no_drafts(tmp_path):
+    with_long_period(tmp_path, JobOptions(pace_seconds=100).sync_policy()).train(20)
+    assert not (tmp_path / FILE).exists()
+
+
+def test_progress_from_before_a_rollback_is_dropped(tmp_path):
+    first = with_long_period(tmp_path)
+    first.train(5)
+    first.stop()
+    assert with_long_period(tmp_path, run_id="second").driver.worker.unsent() is None

@@ -128,7 +128,9 @@ def _progress(
         if code in ("turns", "reports"):
             limit = FLEET_SECONDS
         elif len(times) > 1 and code != "key_holder":
-            usual = median(later - earlier for earlier, later in pairwise(times))
+            intervals = [later - earlier for earlier, later in pairwise(times)]
+            # The period grows over many versions towards ten steps, and the median lags behind.
+            usual = max(median(intervals), min(intervals[-3:]))
             limit = max(STALL_FACTOR * usual, STALL_SECONDS_MIN)
             rate = f" (usually one every {usual:.3g} s)"
         since = max(newest or job.state_at, job.state_at)

@@ -12,6 +12,7 @@ from hetertrain.core.node.worker import Worker
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.store import FILE, Store
 from hetertrain.transport import mqtt
+from hetertrain_lab.sim.invariants import Ledger
 from hetertrain_lab.sim.processes.base import (
     Process,
     first_tier,
@@ -38,6 +39,16 @@ class WatchedOutbox(Outbox):
         """Make a content durable, and note it."""
         super().put(seq, content, cell)
         self._fleet.update_stored(content)
+
+
+class WatchedVehicleDriver(VehicleDriver):
+    """Tells the ledger when an update may leave the vehicle."""
+
+    ledger: Ledger
+
+    def _offer(self, seq: int, content: bytes, now: float) -> None:
+        self.ledger.update_offered(self.worker.node, seq)
+        super()._offer(seq, content, now)
 
 
 @dataclass(slots=True)
@@ -203,7 +214,8 @@ class VehicleProcess(Vehicle):
             lambda: worker.local.model,
             lambda: uplink.evaluation.description,
         )
-        self.driver = VehicleDriver(worker, uplink, outbox, link, self.trainer, fleet.log)
+        driver = WatchedVehicleDriver(worker, uplink, outbox, link, self.trainer, fleet.log)
+        driver.ledger, self.driver = fleet.ledger, driver
         self.driver.recover(fleet.clock.now, self.writer)
         if self.num_starts == 1 and fleet.scenario.installed:
             self.driver.hold(fleet.installed, fleet.clock.now)

@@ -128,7 +128,7 @@ class Draft:
     seconds: float
     """The time between two drafts."""
     tolerance: float
-    """The share of the squared norm that a draft may leave out, as an update would now."""
+    """The share of the squared norm that a draft may leave out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,10 +287,10 @@ class Worker:
 
     def draft(self, now: float) -> Draft | None:
         """Return how to save the unsent progress; None unless a long period holds it back."""
-        policy = self.policy.for_drafts()
         is_paced = self.in_flight is None and self._invited.steps is None and not self.is_dismissed
-        if policy is None or not is_paced or not self._steps_unsent:
+        if self.policy.stretch == 1 or not is_paced or not self._steps_unsent:
             return None
+        policy = replace(self.policy, pace_seconds=self.policy.budget_seconds)
         seconds = policy.period_seconds(self.tier.rate_bits_per_second, self.local.size)
         waited = now - self._published_at
         if waited < seconds or seconds >= self._period_seconds():

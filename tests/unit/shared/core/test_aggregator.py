@@ -20,7 +20,7 @@ from hetertrain.core.messages import Flushed, Outcome
 from hetertrain.core.policy import NORM_LIMIT_MEDIANS, SYNC_PRESETS, Statistics, WeightPolicy
 from tests.support.builders import SIZE, make_aggregator, make_update, seen
 
-SAP = replace(SYNC_PRESETS["sap"], sync_quorum=1.0, sync_deadline_seconds=3.0)
+SAP = replace(SYNC_PRESETS["sap"], cut_fraction=0.25, sync_quorum=1.0, sync_deadline_seconds=3.0)
 
 
 def with_members(count: int, policy=SAP, weights: WeightPolicy | None = None):

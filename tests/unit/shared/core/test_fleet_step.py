@@ -8,7 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.fleet_step import EARLY_TURNS, TURNS, VELOCITY, Apart, Together
+from hetertrain.core.aggregation.fleet_step import EARLY_TURNS, TURNS, Apart
+from hetertrain.core.aggregation.momentum import MOMENTUM, Together
 from hetertrain.core.aggregation.server_step import ServerOptimizer, server_step
 from hetertrain.core.events import Attendance, CutRecord
 from hetertrain.core.layout import VARIANCE
@@ -53,7 +54,7 @@ def test_crashes_and_a_replay_give_the_same_bits(is_apart: bool, tmp_path: Path)
     found = replay(tmp_path / "killed", LAYOUT)
 
     assert bits(killed) == bits(whole)
-    assert (TURNS if is_apart else VELOCITY) in bits(whole)[1]
+    assert (TURNS if is_apart else MOMENTUM) in bits(whole)[1]
     assert (found.is_clean, found.last_version) == (True, 55)
 
 
@@ -91,13 +92,13 @@ def test_a_private_job_that_was_stored_with_the_former_default_loads() -> None:
 
 
 @pytest.mark.parametrize("sync", [None, 3])
-@pytest.mark.parametrize("attendance", [None, Attendance(7, is_apart=True)])
+@pytest.mark.parametrize("attendance", [None, Attendance(7, is_apart=True), Attendance(7, steps=9)])
 def test_a_cut_is_journalled_with_its_attendance(sync: int | None, attendance: Attendance) -> None:
     record = CutRecord(5, sync, attendance)
     assert read_record(bytes(write_record(record)), 4) == record
 
 
-@pytest.mark.parametrize("phase", [Together(1.0, 1.0, is_first_pass=False), Apart(50)])
+@pytest.mark.parametrize("phase", [Together(1.0, 1.0, is_first_pass=False, steps=10), Apart(50)])
 def test_buffers_move_by_the_mean_and_count_in_no_norm(phase: Together | Apart) -> None:
     def stepped(buffer: float) -> np.ndarray:
         optimizer = ServerOptimizer(AUTO, np.array([0, 1, VARIANCE], np.uint8))
@@ -117,12 +118,12 @@ def test_buffers_move_by_the_mean_and_count_in_no_norm(phase: Together | Apart) 
 @pytest.mark.parametrize("phase", [None, Apart(50)])
 def test_the_velocity_ends_when_the_fleet_parts_or_older_nodes_join(phase: Apart | None) -> None:
     optimizer, vector = ServerOptimizer(AUTO), np.ones(3, np.float32)
-    together, mean = Together(1.0, 1.0, is_first_pass=False), [(slice(0, 3), np.ones(3))]
+    together, mean = Together(1.0, 1.0, is_first_pass=False, steps=10), [(slice(0, 3), np.ones(3))]
     for _ in range(3):
         vector = server_step(vector, mean, 1.0, optimizer=optimizer, phase=together)
-    assert VELOCITY in optimizer.state
+    assert MOMENTUM in optimizer.state
 
     after = server_step(vector, mean, 1.0, optimizer=optimizer, phase=phase)
 
-    assert VELOCITY not in optimizer.state
+    assert MOMENTUM not in optimizer.state
     assert after.tolist() == (vector + 1).tolist()

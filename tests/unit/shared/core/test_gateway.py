@@ -26,7 +26,7 @@ from tests.support.builders import (
     seen,
 )
 
-SAP = replace(SYNC_PRESETS["sap"], sync_quorum=1.0, sync_deadline_seconds=3.0)
+SAP = replace(SYNC_PRESETS["sap"], cut_fraction=0.25, sync_quorum=1.0, sync_deadline_seconds=3.0)
 
 
 def make_gateway(members: int = 4) -> Gateway:

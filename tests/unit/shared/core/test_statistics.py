@@ -19,7 +19,7 @@ from hetertrain.core.messages import Outcome
 from hetertrain.core.policy import SYNC_PRESETS, Statistics, WeightPolicy
 from tests.support.builders import LAYOUT, SIZE, make_aggregator, make_model, make_update, seen
 
-SAP = replace(SYNC_PRESETS["sap"], sync_seconds=None)
+SAP = replace(SYNC_PRESETS["sap"], cut_fraction=0.25, sync_seconds=None)
 
 
 class Fleet:

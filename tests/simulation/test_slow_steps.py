@@ -1,0 +1,45 @@
+"""A fleet whose steps take a second."""
+
+import pytest
+
+from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simulate
+
+
+def scenario(cars=None, **more):
+    vehicles = [{"count": 3, "step_seconds": (1, 1)} | (cars or {})]
+    return parse_scenario(
+        {
+            "name": "slow",
+            "installed": True,
+            "learning": {"parameters": 30_000},
+            "seconds": 400,
+            "vehicles": vehicles,
+        }
+        | more
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("gateways", [0, 1])
+def test_it_sends_a_quarter_of_the_bytes_of_an_update_each_second(gateways):
+    ours, fixed = (
+        simulate(scenario(gateways={"count": gateways}, pace_seconds=pace), 0, is_checked=not pace)
+        for pace in (None, 1)
+    )
+    assert ours.steps >= fixed.steps
+    assert ours.bytes_up + ours.bytes_down < (fixed.bytes_up + fixed.bytes_down) / 4
+
+
+@pytest.mark.slow
+def test_a_crash_costs_about_one_step_however_long_the_period():
+    with memory_directory() as directory:
+        plan = scenario({"crash_seconds": 30, "restart_seconds": (1, 2)}, learning={})
+        fleet = SimulatedFleet(plan, 0, directory)
+        result = fleet.run()
+    workers = [vehicle.driver.worker for vehicle in fleet.vehicles]
+    lost = fleet.ledger.steps_unsent.total() - sum(each._steps_unsent for each in workers)
+
+    assert workers[0].policy.pace_seconds > 8
+    assert result.crashes > 20
+    assert lost <= result.crashes
