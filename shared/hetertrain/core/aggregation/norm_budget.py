@@ -20,7 +20,7 @@ from hetertrain.core.policy import Statistics
 
 SHARE_UPDATES = 4
 """Between two cuts a node may add this many times what one update may. An honest node needs no
-more: it sends about once a second, and cuts are at most two seconds apart, a sync's three.
+more: it sends about once a period, and cuts are at most two periods apart, a sync's three.
 """
 
 

@@ -3,7 +3,7 @@
 An aggregator refuses a value beyond ``Statistics.value_limit``, which follows the fleet's median
 norm. A model of prices, or the variance of a load in kg, needs more than the first limit. So a node
 whose loss has not exploded clamps such values to what is admitted, and learns the rest again. The
-median grows with these updates, and the limit with it, about fourfold for each version. Any other
+median grows with these updates, and the limit with it, 4- to 16-fold for each version. Any other
 node sends what it has, and is refused.
 """
 
