@@ -11,7 +11,7 @@ from statistics import median
 
 import numpy as np
 
-from hetertrain.core.aggregator import UPDATES_PER_SECOND
+from hetertrain.core.pacing.period import UPDATES_PER_SECOND
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.scale.load import Nodes, bear
 from hetertrain_lab.bench.scale.small_updates import measure_small
