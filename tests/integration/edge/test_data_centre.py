@@ -56,6 +56,8 @@ def test_each_update_counts_once_though_a_cell_is_killed_and_the_other_drained(
     centre.create_job(policy="fedbuff", pace_steps=10)
     for cell, car in CARS.items():
         centre.works_in(car, f"{cell}_fleet")
+    # The gateway's report, by which the cloud knows the vehicle, can come after its first update.
+    wait_until(lambda: centre.json("node", "show", first)["live"]["is_online"], "its report")
     assert any("agent_started" in line or "update_" in line for line in centre.node_log(first))
 
     # A cell is killed with updates that only it has.
