@@ -152,7 +152,8 @@ class Shell:
             pairs = (word.partition("=") for word in line.removeprefix("export ").split())
             self.environment |= {name: value for name, _, value in pairs}
         elif line.startswith(NEVER_ENDING):
-            self.prepare()
+            if line.startswith("mosquitto"):  # A later rewrite would race the broker's reading.
+                self.prepare()
             self.background.append(
                 subprocess.Popen(
                     ["bash", "-c", f"exec {line}"], cwd=self.directory, env=self.environment
