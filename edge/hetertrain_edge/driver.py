@@ -116,6 +116,7 @@ class GatewayDriver:
         self.cell = Cell(downlink, south, self._take_cell, log)
         # Nodes may hold a version before their gateway does: until then they keep their work.
         self.cell.limit(0)
+        downlink.codec = uplink.codec
         self._batch_policy = batch_policy
         self.private = PrivateCell(self.cell, self._north, first_seq, batch_policy, log)
         self.machine: Gateway | None = None
@@ -379,7 +380,8 @@ class GatewayDriver:
             self._settle(answer, now)
 
     def _relay_plan(self, now: float) -> None:
-        fetched = self.uplink.evaluation
+        fetched, downlink = self.uplink.evaluation, self.cell.downlink
+        downlink.codec, downlink.broadcaster.tensors = self.uplink.codec, fetched.tensors
         if fetched.plan is not None and fetched.lacks is None:
             self.cell.downlink.evaluation.offer(fetched.plan, fetched.blobs)
             self.cell.tick(now)
@@ -500,7 +502,7 @@ class GatewayDriver:
         self.num_partials += 1
         store, outbox = self._stores.store, self._stores.backlog.outbox
         seq, forwarding = outbox.next_seq, self._stores.forwarding
-        content = forwarding.write(passage, seq, machine.statistics, budget)
+        content = forwarding.write(passage, seq, machine.statistics, budget, self.uplink.tensors)
         outbox.put(seq, content)
         # After a power cut an exact partial is put together again, without what the cloud has by
         # then. What an encoded one has left out would be lost.

@@ -46,6 +46,7 @@ from hetertrain.transport.pipe import TrainerReady
 from hetertrain.wire import topics
 from hetertrain.wire.node.evaluation_client import Fetched
 from hetertrain.wire.node.uplink import Heard, Uplink
+from hetertrain.wire.planes import Fetch
 from hetertrain_vehicle.evaluation import Evaluations
 from hetertrain_vehicle.interface import NO_JOB, Driver, TrainerPort
 from hetertrain_vehicle.participation import Participation
@@ -86,6 +87,8 @@ class VehicleDriver(Driver):
         self.participation = Participation(worker, uplink, self.store, self._step, log)
         self._is_training = self._has_evaluated = False
         """The trainer has an order to train; it holds a candidate instead of the local model."""
+        self._building: Fetch | None = None
+        """The fetch for which the trainer is writing the task's initial weights."""
         self._ready: TrainerReady | None = None
         self._matched: ModelDescription | None = None
         self._described: ModelDescription | None = None
@@ -247,6 +250,11 @@ class VehicleDriver(Driver):
 
     def trained(self, report: Trained, now: float) -> None:
         """Take the trainer's report."""
+        if self._building is not None:
+            self._building.awaits_base, self._building = False, None
+            self.upstream.apply(self.uplink.tick(now), now)
+            self._order()
+            return
         if report.differing and report.differing != self._differing:
             self._log.error("frozen_tensors_differ", tensors=report.differing)
         self._differing = report.differing
@@ -277,6 +285,7 @@ class VehicleDriver(Driver):
     def await_trainer(self) -> None:
         """There is no trainer yet: what comes before it is ready waits for it."""
         self._without = ("loading", "the trainer, which loads the task")
+        self.uplink.evaluation.has_trainer = True
 
     def introduce(self, trainer: TrainerReady) -> None:
         """Learn from the first trainer what its task is.
@@ -288,6 +297,9 @@ class VehicleDriver(Driver):
         self.worker.examples = trainer.examples or self.worker.examples
         self.worker.layout = trainer.layout
         self._label, self._ready = trainer.label, trainer
+        if trainer.description and not self.uplink.evaluation.tensors:
+            own = ModelDescription.from_bytes(trainer.description)
+            self.uplink.evaluation.tensors = own.layout.tensors()
         self._match_layout()
         self.uplink.require_layout(self.worker.layout)
 
@@ -316,6 +328,10 @@ class VehicleDriver(Driver):
         if self._evaluations.running is not None:  # Else it would end the next trainer too.
             self._evaluations.end(Trained(steps=0, seconds=0.0, failure=self._failure))
         self._without = ("train_failed", f"another trainer: {self._failure}")
+        # A version may be what repairs the trainer, so none waits for it.
+        self.uplink.evaluation.has_trainer, self._building = False, None
+        while (fetch := self.uplink.baseless) is not None:
+            fetch.awaits_base = False
         self._train_failures += 1
         self._log.error("train_failed", reason=reason)
         self.beat(None, now)
@@ -327,7 +343,8 @@ class VehicleDriver(Driver):
     def trainer_replaced(self, now: float) -> None:
         """There is a trainer again: it goes on from what the last one reported."""
         self._without, self._held, self._described = None, None, None
-        self._is_training = False
+        self._is_training, self._building = False, None
+        self.uplink.evaluation.has_trainer = True
         self._step(TrainerReplaced(), now)
         self._order()
         self.beat(None, now)
@@ -544,6 +561,7 @@ class VehicleDriver(Driver):
             self.upstream.apply(self.uplink.follow(self._follows, now), now)
 
     def _step(self, event: Event, now: float) -> None:
+        self.worker.tensors = self.uplink.tensors
         self._apply_worker(self.worker.handle(event, now), now)
 
     def _apply_worker(self, ready: Ready, now: float) -> None:
@@ -567,7 +585,7 @@ class VehicleDriver(Driver):
         """Give a trainer that is free its next order: evaluating goes before training."""
         if self.rests or self._without is not None or self._evaluations.running is not None:
             return
-        if self._has_other_code:
+        if self._order_base() or self._has_other_code:
             return
         has_joined = self.worker.version != -1 or self.participation.is_standby
         if has_joined and not self._is_training and (order := self._evaluations.begin()):
@@ -582,6 +600,17 @@ class VehicleDriver(Driver):
             self._described = self._matched
             command = replace(command, description=self._matched.to_bytes())
         self._trainer.order(command if command.measures else self._with_anchor(command), vector)
+
+    def _order_base(self) -> bool:
+        """Have a free trainer supply the base that a fetch awaits; return whether it is at that."""
+        while not (self._building or self._is_training) and (fetch := self.uplink.baseless):
+            ready, vector = self._ready, fetch.replica.vector
+            if ready is None or (ready.builds and ready.size == vector.size):
+                self._building, self._has_evaluated = fetch, True
+                self._trainer.order(TrainCommand(steps=0, is_fresh=False, builds=True), vector)
+            else:
+                fetch.awaits_base, self.upstream.wakes_at = False, 0.0
+        return self._building is not None
 
     def _with_anchor(self, command: TrainCommand) -> TrainCommand:
         """Add what FedProx needs: the version itself, without this node's progress."""

@@ -112,6 +112,7 @@ class JobDriver:
         try_strategy(strategy)
         self._strategy, self._weights = strategy, weights
         self._layout = layout
+        downlink.broadcaster.tensors, downlink.broadcaster.origin = layout.tensors(), initial.vector
         self._directory = directory
         self._keep_journal = keep_journal
         self._compared: set[str] = set()

@@ -130,6 +130,9 @@ class JobEvaluation:
             self._average, self._parameters = Average(), parameters
         average = self._average.add(model, (each.node for each in new.contributions))
         is_raw = ends_sync and on_nodes is not None and on_nodes.has_older_agents(now)
+        if on_nodes is not None and not is_raw:
+            # The rounded model is the one that is evaluated, stored and released.
+            average = self._cell.downlink.broadcaster.on_grid(average)
         subject = Subject(model if is_raw else average, parameters)
         # The cloud's task is built with the job's newest parameters.
         if self._in_cloud is not None and parameters == self._wanted:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -139,9 +139,10 @@ class Forwarding:
         seq: int,
         statistics: Mapping[int, Statistics],
         budget_bytes: int | None,
+        tensors: Sequence[codec.Tensor] | None = None,
     ) -> bytes:
         """Return the content. ``statistics``: of the base versions; ``budget_bytes``: of an encoded
-        one, None: as many as it takes.
+        one, None: as many as it takes; ``tensors``: as for ``codec.encode``.
         """
         batch = passage.batch
         if passage.form is Form.BUNDLE:
@@ -150,7 +151,7 @@ class Forwarding:
             return pack(bundle)
         payloads: list[bytes] = []
         if passage.form is Form.ENCODED:
-            payloads = self._encode(passage, statistics, budget_bytes)
+            payloads = self._encode(passage, statistics, budget_bytes, tensors)
         return pack(sums_of(self._node, seq, batch.sync, passage.partial, batch.run_id, payloads))
 
     def leaves_out(self, content: bytes) -> bool:
@@ -190,7 +191,11 @@ class Forwarding:
         self._do_later(lambda _database: self._file.save(head, left_out))
 
     def _encode(
-        self, passage: Passage, statistics: Mapping[int, Statistics], budget_bytes: int | None
+        self,
+        passage: Passage,
+        statistics: Mapping[int, Statistics],
+        budget_bytes: int | None,
+        tensors: Sequence[codec.Tensor] | None,
     ) -> list[bytes]:
         partial = passage.partial
         by_base: defaultdict[int, list[Contribution]] = defaultdict(list)
@@ -211,7 +216,9 @@ class Forwarding:
             if budget_bytes is None:
                 return codec.encode(sums, None).payload
             share = budget_bytes * mass[base] // mass.total()
-            return codec.encode(sums, max(share, codec.MINIMUM_BUDGET_BYTES)).payload
+            return codec.encode(
+                sums, max(share, codec.MINIMUM_BUDGET_BYTES), tensors=tensors
+            ).payload
 
         return self._leave_out(partial, passage.batch.run_id, code)
 

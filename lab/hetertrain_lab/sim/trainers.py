@@ -287,6 +287,8 @@ class SimulatedTrainer:
     """Returns the fleet's version that the vehicle holds."""
     description: Callable[[], ModelDescription | None] = lambda: None
     """Returns the job's, once the vehicle has it."""
+    initial: Vector | None = None
+    """The task's initial weights; None: there is no task."""
     _version: Vector | None = None
     _command: TrainCommand | None = None
     _vector: Memory | None = None
@@ -330,6 +332,11 @@ class SimulatedTrainer:
         if generation != self._generation or command is None or local is None:
             return
         self._command = None
+        if command.builds:
+            if self.initial is not None:
+                local[:] = self.initial
+            self.on_trained(Trained(steps=0, seconds=0.0))
+            return
         if callable(self.learner):
             self.learner = self.learner()
         honest = self.learner.honest if isinstance(self.learner, Attacker) else self.learner

@@ -7,6 +7,7 @@ to its next delta, so what a small budget leaves out arrives later (error feedba
 Everything here is a pure function of its arguments: the same delta gives the same bytes.
 """
 
+from hetertrain.codec.balance import Tensor
 from hetertrain.codec.encoder import encode
 from hetertrain.codec.merge import FRACTION_BITS, VALUE_MAX, add_into, decode_into
 from hetertrain.codec.payload import (
@@ -29,6 +30,7 @@ __all__ = [
     "Decoded",
     "Encoded",
     "Floats",
+    "Tensor",
     "add_into",
     "announced_size",
     "decode",

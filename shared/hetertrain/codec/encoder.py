@@ -4,21 +4,24 @@ All values are divided by one *step* and rounded to levels; what is under 0.6 of
 zero, and costs next to nothing. So the step alone decides size and error. How many bytes a step
 leads to is estimated from a sample of the delta, by the entropy of the levels; where the estimate
 was wrong, it is corrected by what came out. A *tolerance* sets a lower bound on the step, so that
-a budget is filled only if the delta needs it.
+a budget is filled only if the delta needs it. Tensors of different scales are balanced first.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import ceil
 
 import numpy as np
 from numpy.typing import NDArray
 
+from hetertrain.codec.balance import Balanced, Tensor, balance
 from hetertrain.codec.indices import SIZE_MAX
 from hetertrain.codec.levels import LEVEL_MAX, Block, kind_for, write_block
 from hetertrain.codec.payload import (
     FLOAT_BYTES,
     LARGEST,
+    LEAST,
     MAGNITUDE_BITS,
     MINIMUM_BUDGET_BYTES,
     NOT_FINITE,
@@ -31,6 +34,7 @@ from hetertrain.codec.payload import (
     runs,
     whole,
 )
+from hetertrain.codec.scales import Scales
 from hetertrain.errors import PayloadError
 
 ROUNDING = np.float32(0.4)
@@ -40,8 +44,6 @@ SPARSE_SHARE = 0.25
 SAMPLE_RUNS, SAMPLE_RUN_VALUES = 1024, 256
 AIM, ENOUGH = 0.975, 0.93
 """Shares of the budget: what a first try aims at, and what is not tried again."""
-LEAST = 1e-30
-"""Smaller magnitudes than this are zero: a step of them could not be told from nothing."""
 STEP_MIN = 0.02
 """Of the values' root mean square: a smaller step would tell a last half per cent."""
 OUTLIER_MIN, OUTLIER_FACTOR, BULK_SHARE = 32.0, 8.0, 0.99
@@ -54,14 +56,27 @@ TRIES_MAX = 4
 """To come nearer to the budget; to come below it there are as many as it takes."""
 FLOOR_BITS, FLOOR_BYTES = 0.3, 4096
 """No tolerance makes a payload shorter than about so many bits a value, and so many bytes. A few
-large values, such as BatchNorm's variances, can hold most of the norm and would starve the rest."""
+large values can hold most of a tensor's norm, and would starve the rest."""
+BALANCED_BYTES_MIN = 256
+"""A smaller budget has no room for scales."""
 
 
-def encode(delta: Floats, budget_bytes: int | None, tolerance: float = 0.0) -> Encoded:
+def encode(
+    delta: Floats,
+    budget_bytes: int | None,
+    tolerance: float = 0.0,
+    *,
+    tensors: Sequence[Tensor] | None = (),
+    with_grids: bool = False,
+) -> Encoded:
     """Code ``delta``, shape ``(size,)``, in at most ``budget_bytes``; None means exactly.
 
     ``tolerance``, in [0, 1), is the share of the squared norm that may be left out to save bytes.
     A budget too small for any value gives a payload that decodes to zeros.
+
+    ``tensors`` divide the vector, and each may get a step of its own. Unless their sizes add up to
+    the vector's, it counts as one tensor. None writes version 1, which older nodes can read.
+    ``with_grids`` makes ``Decoded.applied_to`` round the model, as ``planes`` needs it.
 
     Raises:
         ValueError: ``delta`` is not a float32 vector, the budget is under
@@ -87,18 +102,36 @@ def encode(delta: Floats, budget_bytes: int | None, tolerance: float = 0.0) -> E
         payload = b"".join((start, values))
         floats = np.frombuffer(payload, "<f4", offset=len(start)).astype(np.float32, copy=False)
         return Encoded(payload, Decoded(delta.size, floats))
-    return _fit(delta, budget_bytes, tolerance)
+    if tensors is not None and budget_bytes >= BALANCED_BYTES_MIN:
+        tensors = tensors if sum(each.size for each in tensors) == delta.size else ()
+        if balanced := balance(delta, tensors, budget_bytes, is_forced=with_grids):
+            literals = _without_levels(delta.size, balanced.scales)
+            if len(literals.payload) < budget_bytes:
+                return _fit(balanced, literals, budget_bytes, tolerance, with_grids=with_grids)
+    return _fit(delta, _without_levels(delta.size, None), budget_bytes, tolerance)
 
 
-def _fit(delta: Floats, budget_bytes: int, tolerance: float) -> Encoded:
+def _without_levels(size: int, scales: Scales | None) -> Encoded:
+    none = np.empty(0, np.int32), np.empty(0, np.int8)
+    blocks = tuple(Block(run.stop - run.start, *none) for run in runs(size)) if scales else ()
+    return _written(Decoded(size, None, blocks, scales=scales))
+
+
+def _written(decoded: Decoded) -> Encoded:
+    return Encoded(b"".join((head(decoded), *map(write_block, decoded.blocks))), decoded)
+
+
+def _fit(
+    delta: Floats, empty: Encoded, budget_bytes: int, tolerance: float, *, with_grids: bool = False
+) -> Encoded:
     """Find the step whose payload fits, and is not much shorter than it may or need be."""
-    empty = Encoded(head(Decoded(delta.size)), Decoded(delta.size))
-    peak = peak_of(delta)
+    peak = float(delta.peaks.max()) if isinstance(delta, Balanced) else peak_of(delta)
     if not peak < float(LARGEST):
         raise PayloadError(NOT_FINITE)
     if peak < LEAST:
         return empty
-    body_bytes, sizes = budget_bytes - MINIMUM_BUDGET_BYTES, _SizeEstimate(delta, peak)
+    head_bytes = len(head(empty.decoded))
+    body_bytes, sizes = budget_bytes - head_bytes, _SizeEstimate(delta, peak)
     floor_bytes = max(FLOOR_BYTES, FLOOR_BITS * delta.size / 8)
     if tolerance and body_bytes > floor_bytes:
         sizes.least = sizes.step_within(tolerance, sizes.step_for(floor_bytes))
@@ -106,8 +139,8 @@ def _fit(delta: Floats, budget_bytes: int, tolerance: float) -> Encoded:
     too_small, fits = 0.0, 2 * peak  # With a step so large, nothing is left.
     step = sizes.step_for(AIM * body_bytes)
     while too_small < step < fits:
-        encoded, tries = _encode_with(delta, np.float32(step), sizes.shift(step)), tries + 1
-        num_bytes = len(encoded.payload) - MINIMUM_BUDGET_BYTES
+        encoded = _encode_with(delta, np.float32(step), sizes.shift(step), with_grids=with_grids)
+        num_bytes, tries = len(encoded.payload) - head_bytes, tries + 1
         if num_bytes > body_bytes:
             too_small = step
         else:
@@ -128,17 +161,25 @@ def _root_mean_square(values: NDArray[np.float32]) -> float:
     return float(np.square(values, dtype=np.float64).mean() ** 0.5) if values.size else 0.0
 
 
+def _sample(delta: Floats) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
+    """Return the indices and the values of evenly spaced runs."""
+    if delta.size <= SAMPLE_RUNS * SAMPLE_RUN_VALUES:
+        return np.arange(delta.size), delta[:]
+    starts = np.arange(SAMPLE_RUNS) * ((delta.size - SAMPLE_RUN_VALUES) // (SAMPLE_RUNS - 1))
+    values = [delta[start : start + SAMPLE_RUN_VALUES] for start in starts.tolist()]
+    return np.add.outer(starts, np.arange(SAMPLE_RUN_VALUES)).ravel(), np.concatenate(values)
+
+
 class _SizeEstimate:
     """How many bytes a step leads to, by the entropy of a sample's levels."""
 
     def __init__(self, delta: Floats, peak: float) -> None:
-        if delta.size <= SAMPLE_RUNS * SAMPLE_RUN_VALUES:
-            sampled = delta[:]
+        if isinstance(delta, Balanced):
+            # The extra precision of small tensors must not use up the tolerance of large ones.
+            samples = delta.sample(*_sample(delta.delta))
+            self._ascending, self._judged = (np.sort(np.abs(each)) for each in samples)
         else:
-            apart = (delta.size - SAMPLE_RUN_VALUES) // (SAMPLE_RUNS - 1)
-            starts = range(0, SAMPLE_RUNS * apart, apart)
-            sampled = np.concatenate([delta[start : start + SAMPLE_RUN_VALUES] for start in starts])
-        self._ascending = np.sort(np.abs(sampled))
+            self._ascending = self._judged = np.sort(np.abs(_sample(delta)[1]))
         self._size, self._peak = delta.size, peak
         kept = self._ascending[np.searchsorted(self._ascending, LEAST) :]
         usual = _root_mean_square(kept)
@@ -178,12 +219,12 @@ class _SizeEstimate:
 
     def step_within(self, tolerance: float, largest: float) -> float:
         """Return the largest step, up to ``largest``, whose error is within the tolerance."""
-        squares = np.square(self._ascending, dtype=np.float64)
+        squares = np.square(self._judged, dtype=np.float64)
         allowed = tolerance * float(squares.sum())
         low, high, step = self.least, largest, largest
         while high > 1.01 * low:
-            first = np.searchsorted(self._ascending, np.float32((1 - ROUNDING) * step))
-            steps = self._ascending[first:] / np.float32(step)
+            first = np.searchsorted(self._judged, np.float32((1 - ROUNDING) * step))
+            steps = self._judged[first:] / np.float32(step)
             # The shift takes away the mean of the rounding errors, and leaves their variance.
             rounding = float((steps - np.floor(steps + ROUNDING)).var()) if steps.size else 0.0
             error = float(squares[:first].sum()) + rounding * steps.size * step**2
@@ -201,10 +242,11 @@ class _SizeEstimate:
         return high
 
 
-def _encode_with(delta: Floats, step: np.float32, shift: float) -> Encoded:
-    blocks = tuple(_quantise(delta[run], step) for run in runs(delta.size))
-    decoded = Decoded(delta.size, None, blocks, float(step), shift)
-    return Encoded(b"".join((head(decoded), *map(write_block, blocks))), decoded)
+def _encode_with(delta: Floats, step: np.float32, shift: float, *, with_grids: bool) -> Encoded:
+    blocks, scales = tuple(_quantise(delta[run], step) for run in runs(delta.size)), None
+    if isinstance(delta, Balanced):
+        scales = delta.with_grids(float(step)) if with_grids else delta.scales
+    return _written(Decoded(delta.size, None, blocks, float(step), shift, scales=scales))
 
 
 def _quantise(values: NDArray[np.float32], step: np.float32) -> Block:

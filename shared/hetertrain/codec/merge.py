@@ -40,7 +40,9 @@ def add_into(sums: NDArray[np.int64], decoded: Decoded, weight: float) -> None:
         for run in runs(decoded.size, RUN_VALUES):
             sums[run] += _terms(decoded.floats[run], factor)
         return
-    for run, places, terms in decoded.parts(_terms(decoded.table(), factor)):
+    table = _terms(decoded.table(), factor) if decoded.scales is None else None
+    for run, places, found in decoded.parts(table):
+        terms = _terms(found, factor) if table is None else found
         if places is None:
             sums[run] += terms
         else:

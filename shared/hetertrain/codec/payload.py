@@ -2,19 +2,19 @@
 
 A payload is a header and a body, all little-endian, and says all that a reader needs::
 
-    header  version u8 = 1 · form u8 · reserved u16 · size u32 · step f32 · shift f32
+    header  version u8 · form u8 · reserved u16 · size u32 · step f32 · shift f32
     FLOATS  the values, size x float32
     LEVELS  blocks of 2**20 values (``levels``), the last one shorter; nothing: all are zero
 
-Level k stands for ``k · step + shift``, level -k for the same below zero, and level 0 for zero. One
-step serves the whole vector, so a value costs bits by its size and not by its layer's.
+Level k stands for ``k · step + shift``, level -k for the same below zero, and level 0 for zero. In
+version 1, one step serves the whole vector. Version 3 has ``scales`` before its blocks.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from math import isfinite
 from typing import Any, Protocol
@@ -24,9 +24,11 @@ from numpy.typing import NDArray
 
 from hetertrain.codec.indices import SIZE_MAX
 from hetertrain.codec.levels import Block, Levels, Reader
+from hetertrain.codec.scales import NO_GRID, Scales, read_scales
 from hetertrain.errors import NonFiniteError, PayloadError
 
-CODEC_VERSION = 1
+CODEC_VERSION, SCALED_VERSION = 1, 3
+"""Every release reads the first; releases from 0.5.0 on read both."""
 BLOCK_VALUES = 1 << 20
 RUN_VALUES = 1 << 16
 """So many are worked on at a time, to stay in the cache."""
@@ -36,6 +38,8 @@ MAGNITUDE_BITS = np.uint32(0x7FFF_FFFF)
 """Magnitudes order as the integers that their bits spell; infinity and NaN are the largest."""
 LARGEST = np.float32(1e38)
 """Magnitudes below this have levels that stay finite."""
+LEAST = 1e-30
+"""Smaller magnitudes than this count as zero: a step that small could underflow."""
 NOT_FINITE = "the delta holds NaN or infinity; lower the learning rate or skip the step"
 _MOVED_BYTES = 1 << 20
 _HEADER = struct.Struct("<BBHIff")
@@ -60,6 +64,13 @@ class Floats(Protocol):
 
     def __getitem__(self, run: slice, /) -> NDArray[np.float32]:
         """Return a part, which the caller does not write to."""
+
+
+class Memory(Floats, Protocol):
+    """Room for a vector; a numpy array is one."""
+
+    def __setitem__(self, run: slice, values: NDArray[np.float32], /) -> None:
+        """Replace a part."""
 
 
 def runs(size: int, length: int = BLOCK_VALUES) -> Iterator[slice]:
@@ -95,6 +106,8 @@ class Decoded:
     step: float = 0.0
     shift: float = 0.0
     _norm: float | None = field(default=None, compare=False)
+    scales: Scales | None = None
+    """A factor for each tensor's levels, and the literals; None in version 1."""
     _peak: float | None = field(default=None, init=False, compare=False, repr=False)
     _table: NDArray[np.float32] | None = field(default=None, init=False, compare=False, repr=False)
 
@@ -103,7 +116,13 @@ class Decoded:
         """How many values the payload keeps."""
         if self.floats is not None:
             return self.size
-        return sum(int(np.count_nonzero(block.levels)) for block in self.blocks)
+        num_literals = 0 if self.scales is None else self.scales.places.size
+        return num_literals + sum(int(np.count_nonzero(block.levels)) for block in self.blocks)
+
+    @property
+    def has_grids(self) -> bool:
+        """Whether ``applied_to`` rounds, so that its result is not exactly the sum."""
+        return self.scales is not None and bool((self.scales.grids != NO_GRID).any())
 
     @property
     def num_bytes(self) -> int:
@@ -116,7 +135,10 @@ class Decoded:
     def scaled(self, factor: float) -> Decoded:
         """Return all values times ``factor``."""
         floats = None if self.floats is None else self.floats * np.float32(factor)
-        return Decoded(self.size, floats, self.blocks, self.step * factor, self.shift * factor)
+        step, shift, scales = self.step * factor, self.shift * factor, self.scales
+        if scales is not None:
+            scales = replace(scales, literals=scales.literals * np.float32(factor))
+        return Decoded(self.size, floats, self.blocks, step, shift, scales=scales)
 
     def values_of(self, levels: NDArray[np.int64]) -> NDArray[np.float32]:
         """Return what levels from 0 up stand for, the same bits on every machine."""
@@ -141,9 +163,9 @@ class Decoded:
         """
         if self._norm is None:
             energy = 0.0
-            if self.floats is not None:
-                for run in runs(self.size):
-                    energy += float(np.square(self.floats[run], dtype=np.float64).sum())
+            if self.floats is not None or self.scales is not None:
+                for _, _, values in self.parts():
+                    energy += float(np.square(values, dtype=np.float64).sum())
             else:
                 table = self.table()
                 counts = np.zeros(table.size, np.int64)
@@ -156,7 +178,9 @@ class Decoded:
 
     def peak(self) -> float:
         """Return the largest magnitude that is kept; 0: none is."""
-        if self._peak is None:
+        if self._peak is None and self.scales is not None:
+            self._peak = float(np.max([peak_of(values) for _, _, values in self.parts()]))
+        elif self._peak is None:
             self._peak = float(self.table()[-1]) if self.floats is None else peak_of(self.floats)
         return self._peak
 
@@ -172,7 +196,7 @@ class Decoded:
         self, table: NDArray[Any] | None = None
     ) -> Iterator[tuple[slice, NDArray[np.int32] | None, NDArray[Any]]]:
         """Return for each block its place, the places in it (None: all), and what is there; by
-        ``table`` another thing stands for each level than its value.
+        ``table`` another thing stands for each level than its value, if there are no ``scales``.
         """
         if self.floats is not None:
             for run in runs(self.size):
@@ -180,7 +204,10 @@ class Decoded:
             return
         known = self.table() if table is None else table
         for run, block in zip(runs(self.size), self.blocks, strict=False):
-            yield run, block.places, known.take(block.levels + np.intp(known.size // 2))
+            places, values = block.places, known.take(block.levels + np.intp(known.size // 2))
+            if self.scales is not None:
+                places, values = self.scales.apply(run, places, values)
+            yield run, places, values
 
     def reaches_beyond(self, start: int, end: int) -> bool:
         """Tell whether there is something before ``start``, or from ``end`` on."""
@@ -198,6 +225,14 @@ class Decoded:
         """Add to a vector of shape (size,), in place, touching what is kept only."""
         for run, places, values in self.parts():
             vector[run][... if places is None else places] += values
+
+    def applied_to(self, model: NDArray[np.float32]) -> NDArray[np.float32]:
+        """Return the model that this difference leads to from ``model``, shape (size,)."""
+        vector = model.copy()
+        self.add_to(vector)
+        if self.scales is not None:
+            self.scales.round_to_grids(vector)
+        return vector
 
     def subtract_from(self, vector: NDArray[np.float32]) -> None:
         """Subtract from a vector of shape (size,), in place: what is left is the residual."""
@@ -219,9 +254,12 @@ class Encoded:
 
 
 def head(decoded: Decoded) -> bytes:
-    """Return the header of a payload."""
+    """Return what precedes a payload's values: its header, and its scales."""
     form = Form.LEVELS if decoded.floats is None else Form.FLOATS
-    return _HEADER.pack(CODEC_VERSION, form, 0, decoded.size, decoded.step, decoded.shift)
+    fields = (form, 0, decoded.size, decoded.step, decoded.shift)
+    if decoded.scales is None:
+        return _HEADER.pack(CODEC_VERSION, *fields)
+    return _HEADER.pack(SCALED_VERSION, *fields) + decoded.scales.to_bytes()
 
 
 def whole(vector: NDArray[np.float32]) -> tuple[bytes, memoryview]:
@@ -285,11 +323,14 @@ def parse(payload: bytes | memoryview, size: int) -> Decoded:
     if form is Form.FLOATS:
         decoded = Decoded(size, body.view(LITTLE_FLOAT).astype(np.float32, copy=False))
     else:
-        reader, places = Reader(body), runs(size) if body.size else ()
+        places, scales = runs(size) if body.size else (), None
+        if code[0] == SCALED_VERSION:
+            scales, body = read_scales(body, size)
+        reader = Reader(body)
         blocks = tuple(reader.block(run.stop - run.start) for run in places)
         if not reader.is_done:
             raise PayloadError("there are bytes behind the last value")
-        decoded = Decoded(size, None, blocks, step, shift)
+        decoded = Decoded(size, None, blocks, step, shift, scales=scales)
     with np.errstate(over="ignore"):
         peak = decoded.peak()
     if not np.isfinite(peak):
@@ -319,10 +360,11 @@ def _read_header(code: memoryview, size: int) -> tuple[Form, float, float]:
     if code.nbytes < _HEADER.size:
         raise PayloadError(f"expected a header of {_HEADER.size} bytes, found {code.nbytes}")
     version, form, reserved, found_size, step, shift = _HEADER.unpack_from(code)
-    if version != CODEC_VERSION or reserved or form > Form.LEVELS:
+    versions = (CODEC_VERSION, SCALED_VERSION) if form == Form.LEVELS else (CODEC_VERSION,)
+    if version not in versions or reserved or form > Form.LEVELS:
         raise PayloadError(
-            f"codec version {version}, form {form}: this node reads version {CODEC_VERSION}; run "
-            "the same software version on all nodes"
+            f"codec version {version}, form {form}: this node reads versions {CODEC_VERSION} and "
+            f"{SCALED_VERSION}; run the same software version on all nodes"
         )
     if found_size != size:
         raise PayloadError(f"expected a vector of {size} values, found one of {found_size}")

@@ -24,6 +24,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from hetertrain.codec import Tensor
 from hetertrain.errors import LayoutError
 
 Vector = NDArray[np.float32]
@@ -88,6 +89,11 @@ class TensorPlace:
     def is_variance(self) -> bool:
         """Whether this is a normalisation layer's running variance."""
         return self.role is Role.BUFFER and self.name.endswith("running_var")
+
+    @property
+    def is_statistic(self) -> bool:
+        """Whether this is a normalisation layer's running mean or variance."""
+        return self.role is Role.BUFFER and self.name.endswith(("running_mean", "running_var"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +201,11 @@ class ParameterLayout:
         except (KeyError, TypeError, ValueError) as error:
             raise LayoutError(f"this is no model's layout: {error!r}") from error
         return cls._made_of(places, constants)
+
+    def tensors(self) -> tuple[Tensor, ...]:
+        """Return the tensors of the float vector in order, for the codec."""
+        own = (p for p in self.places if p.role in FLOATS and p.size and not p.tied_to)
+        return tuple(Tensor(place.size, place.is_statistic) for place in own)
 
     def name_at(self, index: int) -> str:
         """Return the name of the tensor that has this place in the vector."""

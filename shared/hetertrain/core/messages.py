@@ -198,6 +198,8 @@ class NodeState(Message):
     """A ``core.recording.Status`` by job; None: it is too old to record, or does not say."""
     reasons: Reasons | None = None
     """Each ``core.reasons.Code`` that applies, with its arguments; None: it is too old for them."""
+    codec: Count | None = None
+    """The codec version that it writes. None: it reads only version 1, and knows no planes."""
 
     @property
     def num_older(self) -> int:
@@ -381,6 +383,13 @@ class TierConfirmed(Message):
     tier: Name
 
 
+@message(93)
+class CodecAccepted(Message):
+    """The newest codec version that an aggregator accepts, for a node that writes another."""
+
+    codec: Count
+
+
 @message(10)
 class JobOrder(Message):
     """What an operator wants of a job (retained)."""
@@ -501,7 +510,8 @@ class ModelContent(Message):
     sync: Count | None
     """The synchronisation that it ends."""
     base: Digest
-    """Digest of the model that the difference applies to; empty: the payload is the whole model."""
+    """Digest of the model that the difference applies to; empty: the payload is the whole model;
+    ``wire.planes.ANY_BASE``: there is no payload."""
     model: Digest
     """Digest of the model that results."""
     size: Annotated[int, Field(ge=1, lt=1 << 31)]
@@ -546,6 +556,8 @@ class TrainCommand(Message):
     payload: Payload = b""
     steps_max: Count = 0
     """The limit for a trainer that prefers longer slices than ``steps``; 0: there is none."""
+    builds: bool = False
+    """Report the task's initial weights instead of training, as a base to rebuild a model from."""
 
 
 @message(51)

@@ -69,6 +69,8 @@ class TrainerReady(Message):
     """It can take the job's layout, and so a vector of another size."""
     stamp: Digest = ""
     """Changes with its data."""
+    builds: bool = False
+    """It obeys ``TrainCommand.builds``."""
 
 
 @message(56)

@@ -58,7 +58,7 @@ def recode(vector: Vector, old_bytes: int) -> bytes:
     """Encode a delta that took ``old_bytes``: exactly where that costs little. A sparse one would
     grow a hundredfold, on a small disk and a paid link, so it is rounded once more instead.
     """
-    return codec.encode(vector, max(_GROWTH_MAX * old_bytes, _EXACT_BYTES)).payload
+    return codec.encode(vector, max(_GROWTH_MAX * old_bytes, _EXACT_BYTES), tensors=None).payload
 
 
 def update_of(frame: Frame, delta: Vector) -> Update:

@@ -11,6 +11,7 @@ altogether. So nodes evaluate *candidates*: exact models that stay on offer, nam
       | EvaluationReport, until it is acknowledged ------> |
       | <------------------------------------- ReportTaken |
 
+A large candidate is rebuilt from the version that the node holds (``planes``).
 A gateway is both. An older node names no plan in its heartbeat, and is sent none of this.
 
 Before a node sends statistics, it asks with an empty ``EvaluationReport``. ``StatisticsWanted``
@@ -158,6 +159,11 @@ class Blob:
     def of(cls, checkpoint: Checkpoint) -> Blob:
         """Wrap a model, without copying its vector."""
         return cls(checkpoint.vector, checkpoint.integers.astype("<i8").tobytes())
+
+    @classmethod
+    def filled(cls, vector: Memory) -> Blob:
+        """Wrap a vector that has arrived; ``append`` then adds to the tail."""
+        return cls(vector, b"", vector.size)
 
     @property
     def size_bytes(self) -> int:

@@ -60,9 +60,7 @@ def read_model(
     if head.size != held.checkpoint.vector.size:
         raise FrameError("size", "a difference has as many values as the model that it applies to")
     difference = codec.parse(encoded, head.size)
-    vector = held.checkpoint.vector.copy()
-    difference.add_to(vector)
-    return vector, integers, difference
+    return difference.applied_to(held.checkpoint.vector), integers, difference
 
 
 @dataclass(frozen=True, slots=True)

@@ -213,7 +213,9 @@ class VehicleProcess(Vehicle):
             fleet.scenario.learning.names.get(self.name, self.name),
             lambda: worker.local.model,
             lambda: uplink.evaluation.description,
+            fleet.lesson.initial.vector if fleet.lesson.task else None,
         )
+        uplink.evaluation.has_trainer, uplink.evaluation.tensors = True, fleet.layout.tensors()
         driver = WatchedVehicleDriver(worker, uplink, outbox, link, self.trainer, fleet.log)
         driver.ledger, self.driver = fleet.ledger, driver
         self.driver.recover(fleet.clock.now, self.writer)

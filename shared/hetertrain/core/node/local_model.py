@@ -17,20 +17,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from math import inf
-from typing import Protocol
 
 import numpy as np
 
 from hetertrain import codec
+from hetertrain.codec.payload import Memory as Memory  # released here
 from hetertrain.core.layout import WHOLE, Range, Vector
 from hetertrain.core.node.large_values import Clamp
-
-
-class Memory(codec.Floats, Protocol):
-    """Room for a vector; a numpy array is one."""
-
-    def __setitem__(self, run: slice, values: Vector, /) -> None:
-        """Replace a part."""
 
 
 def array(size: int) -> Memory:
@@ -98,17 +91,18 @@ class LocalModel:
         covers: Range = WHOLE,
         tolerance: float = 0.0,
         clamp: Clamp | None = None,
+        tensors: Sequence[codec.Tensor] | None = None,
     ) -> codec.Encoded:
         """Encode what is unsent; what does not fit stays. Then ``vector`` ``returns`` to the
         reference, and the trainer has to begin from there. It does so too if the update
-        ``was_clamped``, since what is cut off is dropped.
+        ``was_clamped``, since what is cut off is dropped. ``tensors`` is as for ``codec.encode``.
         """
         peak = self._gather(covers)
         self.was_clamped = clamp is not None and clamp.over < peak < inf
         if clamp is not None and self.was_clamped:
             for run in codec.runs(self.size):
                 self._residual[run] = np.clip(self._residual[run], -clamp.to, clamp.to)
-        encoded = codec.encode(self._residual, budget_bytes, tolerance)
+        encoded = codec.encode(self._residual, budget_bytes, tolerance, tensors=tensors)
         for run, places, values in encoded.decoded.parts():
             left = self._residual[run].copy()
             left[... if places is None else places] -= values

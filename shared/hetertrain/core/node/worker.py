@@ -59,6 +59,8 @@ from hetertrain.core.tiers import Tier
 
 SLICE_SECONDS = 0.25
 """How much training is ordered at a time; a step boundary is at most one step away in any case."""
+SLICE_VALUES_PER_SECOND, SLICE_SECONDS_MAX = 1e6, 10.0
+"""Each slice ends with a copy of the model, so a large model has longer ones."""
 TURN_SECONDS_MAX = 120.0
 """A turn ends after so much training, however few its steps: the trip may be short."""
 UNSENT_SECONDS_MAX = 300.0
@@ -167,6 +169,8 @@ class Worker:
     local: LocalModel = field(default_factory=LocalModel)
     unmerged: Unmerged = field(default_factory=Unmerged)
     is_dismissed: bool = False
+    tensors: tuple[codec.Tensor, ...] | None = None
+    """As for ``codec.encode``: None until the aggregator is known to read scales."""
     _fills_link: bool = False
     """The last update was cut to the link's budget. What follows is mostly the rest of the same
     work, so it does not wait for a version."""
@@ -259,8 +263,9 @@ class Worker:
         """Keep a new version until the next step boundary."""
         before = self._pending
         leads_on = before is None or before.checkpoint.vector is self.local.model
-        if model.difference is not None and leads_on and self.version != -1:
-            self.local.follow(model.checkpoint.vector, model.difference)
+        difference = model.difference
+        if difference is not None and not difference.has_grids and leads_on and self.version != -1:
+            self.local.follow(model.checkpoint.vector, difference)
         self._pending, self.policy = model, model.config.policy
 
     def _begin_flush(self, notice: Sync, now: float) -> None:
@@ -542,6 +547,7 @@ class Worker:
             covers=self._covers,
             tolerance=self.policy.tolerance(waited),
             clamp=self._large.clamp(),
+            tensors=self.tensors,
         )
         self._must_restart = self._must_restart or restarts or self.local.was_clamped
         update = Update(
@@ -572,6 +578,9 @@ class Worker:
 
     def _train(self, now: float) -> TrainCommand:
         seconds, left = SLICE_SECONDS, max(self._ready_at(), self._paced_at()) - now
+        if self.num_updates:  # The step time is known by now.
+            longer = min(self.local.size / SLICE_VALUES_PER_SECOND, SLICE_SECONDS_MAX)
+            seconds = max(seconds, longer)
         if 0 < left < seconds:  # Nodes that are alike then stay in step.
             seconds = left + self._step_seconds / 2
         steps = max(1, round(seconds / max(self._step_seconds, 1e-6)))

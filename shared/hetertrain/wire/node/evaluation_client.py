@@ -11,6 +11,9 @@ from dataclasses import dataclass, field
 from itertools import accumulate, islice
 from math import inf
 
+from hetertrain.codec import Tensor
+from hetertrain.codec.planes import MODEL_VALUES_MIN
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.description import TEXT_BYTES_MAX, ModelDescription
 from hetertrain.core.frames import Message
 from hetertrain.core.messages import NodeState
@@ -33,18 +36,30 @@ from hetertrain.wire.evaluation import (
     key_of,
 )
 from hetertrain.wire.files import Download
+from hetertrain.wire.planes import CandidatePlanes, Fetch, replica_of
 from hetertrain.wire.reports import CELL_NODES_MAX
 from hetertrain.wire.transfer import RETRY_SECONDS_MIN
 
 UNSENT_MAX = 4 * CELL_NODES_MAX
 RETRY_SECONDS_MAX = 300.0
 REPORT_STATISTICS_BYTES_MAX = 32 << 10
-Notice = EvaluationPlan | BlobChunk | ReportTaken | StatisticsWanted
+Notice = EvaluationPlan | BlobChunk | CandidatePlanes | ReportTaken | StatisticsWanted
 
 
 @dataclass(frozen=True, slots=True)
 class Fetched:
-    """There is another plan, or another blob of it."""
+    """The plan, its blobs or the accepted codec have changed, or a fetch waits for its base."""
+
+
+@dataclass(frozen=True, slots=True)
+class Base:
+    """What a node can rebuild a large candidate from."""
+
+    held: Checkpoint | None = None
+    has_planes: bool = False
+    """Whether the aggregator serves planes."""
+    is_behind: bool = False
+    """Whether a much newer version is on its way."""
 
 
 @dataclass(slots=True)
@@ -57,6 +72,12 @@ class EvaluationClient:
     blobs: dict[str, Blob] = field(default_factory=dict)
     """Those that are complete and verified."""
     unsent: dict[ResultKey, Result] = field(default_factory=dict)
+    has_trainer: bool = False
+    """Whether the driver supplies the task's initial weights to a fetch that awaits its base."""
+    tensors: tuple[Tensor, ...] = ()
+    """Those of the newest description; empty: there was none."""
+    fetch: Fetch | None = None
+    """The vector of a large candidate. Its integers follow as the end of the blob."""
     _answered: dict[Candidate, Result] = field(default_factory=dict)
     """The node's own newest results: another cell's aggregator may ask for them again."""
     _download: tuple[Download, Blob] | None = None
@@ -96,6 +117,8 @@ class EvaluationClient:
         self._report_at, self._retry_seconds = 0.0, RETRY_SECONDS_MIN
         if self._download is not None:
             self._download[0].ask_at = 0.0
+        if self.fetch is not None:
+            self.fetch.resume(0.0)
 
     def handle(self, message: Notice, now: float) -> bool:
         """Take what the aggregator says; return whether that is a ``Fetched``.
@@ -109,6 +132,8 @@ class EvaluationClient:
                 return True
             case BlobChunk():
                 return self._handle_chunk(message, now)
+            case CandidatePlanes():
+                return self._handle_planes(message, now)
             case StatisticsWanted() | ReportTaken(keys=()):
                 if self._is_wanted is None:
                     self._is_wanted = isinstance(message, StatisticsWanted)
@@ -131,9 +156,19 @@ class EvaluationClient:
             self.description = None
         if self._download is not None and self._download[0].file not in self._wanted():
             self._download = None
+        if self.fetch and (self.fetch.model not in self._wanted() or self.description is None):
+            self.fetch = None
         for candidate in plan.candidates:
             if candidate in self._answered:
                 self.deliver(self._answered[candidate])
+
+    def _handle_planes(self, planes: CandidatePlanes, now: float) -> bool:
+        fetch, job = self.fetch, self.description
+        if fetch is None or job is None or self.plan is None or not fetch.on_planes(planes, now):
+            return False
+        blob = Blob.filled(fetch.replica.vector)
+        self.fetch, self._download = None, (Download(fetch.model, blob.size_bytes), blob)
+        return not job.layout.integer_size and self._complete(*self._download, self.plan, now)
 
     def _handle_chunk(self, chunk: BlobChunk, now: float) -> bool:
         if self._download is None or self.plan is None:
@@ -143,22 +178,30 @@ class EvaluationClient:
         is_over = download.size_bytes is not None and download.num_bytes >= download.size_bytes
         if not is_over and len(blob.tail) <= TEXT_BYTES_MAX:
             return False
+        return self._complete(download, blob, self.plan, now)
+
+    def _complete(self, download: Download, blob: Blob, plan: EvaluationPlan, now: float) -> bool:
         # Unless all is well, it begins again after a pause: a node pays for each attempt.
         self._download = Download(download.file, ask_at=now + RETRY_SECONDS_MAX), Blob(blob.vector)
         if blob.name() != download.file:
             raise FrameError("digest", f"blob {download.file} was damaged on its way")
-        if download.file == self.plan.description:
+        if download.file == plan.description:
             described = ModelDescription.from_bytes(blob.tail)
             try:
                 self.new_memory(described.layout.size)  # It costs nothing until it is written to.
             except MemoryError:
                 raise FrameError("size", "there is no memory for the described model") from None
-            self.description = described
+            self.description, self.tensors = described, described.layout.tensors()
         self.blobs[download.file], self._download = blob, None
         return True
 
     def due(
-        self, state: NodeState, tier: Tier, packet_bytes_max: int | None, now: float
+        self,
+        state: NodeState,
+        tier: Tier,
+        packet_bytes_max: int | None,
+        now: float,
+        base: Base | None = None,
     ) -> Iterator[Message]:
         """Yield what to send now; a node that may not train fetches nothing."""
         if self.unsent and now >= self._report_at:
@@ -169,12 +212,26 @@ class EvaluationClient:
             yield self._report(state.node, packet_bytes_max)
         if not state.evaluates:
             return
-        if self._download is None and (name := self.lacks) is not None:
-            known = self.description
-            blob = Blob() if known is None else Blob(self.new_memory(known.layout.size))
-            self._download = Download(name), blob
+        base = base or Base()
+        if not base.has_planes:
+            self.fetch = None
+        if self._download is None and self.fetch is None and (name := self.lacks) is not None:
+            self._begin(name, base)
+        if self.fetch is not None and now >= self.fetch.ask_at:
+            yield self.fetch.request(state.node, tier, packet_bytes_max, now)
         if self._download is not None and now >= self._download[0].ask_at:
             yield self._download[0].request(state.node, tier, packet_bytes_max, now)
+
+    def _begin(self, name: str, base: Base) -> None:
+        if self.description is None:
+            self._download = Download(name), Blob()
+        elif (size := self.description.layout.size) < MODEL_VALUES_MIN or not base.has_planes:
+            self._download = Download(name), Blob(self.new_memory(size))
+        elif not base.is_behind:
+            held, is_initial = base.held, any(c.blob == name and not c.version for c in self.open)
+            replica = replica_of(held.vector if held else None, self.new_memory(size))
+            awaits_base = self.has_trainer and (held is None or (is_initial and held.version > 0))
+            self.fetch = Fetch(name, replica, is_candidate=True, awaits_base=awaits_base)
 
     def _report(self, node: str, packet_bytes_max: int | None) -> EvaluationReport:
         results = tuple(islice(self.unsent.values(), RESULTS_MAX))
@@ -190,5 +247,6 @@ class EvaluationClient:
 
     def wake_at(self, state: NodeState) -> float:
         """Return when to call ``due``."""
-        asks_at = self._download[0].ask_at if self._download and state.evaluates else inf
+        transfer = self._download[0] if self._download else self.fetch
+        asks_at = transfer.ask_at if transfer and state.evaluates else inf
         return min(asks_at, self._report_at if self.unsent else inf)

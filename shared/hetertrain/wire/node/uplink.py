@@ -9,6 +9,7 @@ It holds the chain of models of its tier: a whole model starts the chain, a diff
 if it applies to the model that is held. Those that are broadcast while a whole model is still on
 its way wait for it. Chunks that do not come are asked for; where that is not
 enough, the heartbeat says which model is held, and the aggregator gives this node what it lacks.
+A large model is never sent whole, but rebuilt from the one that is held (``catch_up``).
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from hetertrain.codec import Decoded, Tensor
+from hetertrain.codec.payload import CODEC_VERSION, SCALED_VERSION
 from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
 from hetertrain.core.frames import Message, pack, unpack
 from hetertrain.core.messages import (
@@ -23,6 +26,7 @@ from hetertrain.core.messages import (
     Assignment,
     Begin,
     Chunk,
+    CodecAccepted,
     Flushed,
     Invitation,
     JobOrder,
@@ -52,11 +56,13 @@ from hetertrain.wire.evaluation import (
 )
 from hetertrain.wire.events import FrameRefused, LinkReady, Outgoing
 from hetertrain.wire.model_content import VersionFloor, read_model
-from hetertrain.wire.node.evaluation_client import EvaluationClient, Fetched
+from hetertrain.wire.node.catch_up import CatchUp
+from hetertrain.wire.node.evaluation_client import Base, EvaluationClient, Fetched
 from hetertrain.wire.node.heartbeat import Heartbeat, paced_seconds
 from hetertrain.wire.node.log_share import LogShare
-from hetertrain.wire.node.reassembly import Reassembly
+from hetertrain.wire.node.reassembly import RESUME_SECONDS, Reassembly
 from hetertrain.wire.outdated import NOTICE
+from hetertrain.wire.planes import ANY_BASE, CandidatePlanes, Fetch, Planes
 from hetertrain.wire.reports import LogRequest
 from hetertrain.wire.signing import Check, Sign, Signable, check_signature, signed
 from hetertrain.wire.transfer import Sender, chunk_bytes_for
@@ -106,6 +112,9 @@ class Uplink:
     """The largest packet that the broker takes; None: it does not say."""
     invitation: Invitation | None = None
     """The newest of the present cell."""
+    codec: int = CODEC_VERSION
+    """The newest codec version that both the node and its aggregator know."""
+    _catch_up: CatchUp | None = None
     _sender: Sender | None = None
     _heartbeat: Heartbeat = field(init=False)
     _is_kept: bool = False
@@ -169,7 +178,19 @@ class Uplink:
     @property
     def awaited_bytes(self) -> int:
         """How much is still to come of the versions that are arriving."""
-        return self._reassembly.awaited_bytes
+        rebuilt_bytes = self._catch_up.fetch.awaited_bytes if self._catch_up else 0
+        return self._reassembly.awaited_bytes + rebuilt_bytes
+
+    @property
+    def tensors(self) -> tuple[Tensor, ...] | None:
+        """The argument of ``codec.encode`` for what goes to the aggregator."""
+        return self.evaluation.tensors if self.codec == SCALED_VERSION else None
+
+    @property
+    def baseless(self) -> Fetch | None:
+        """A fetch that waits for the task's initial weights; a ``Fetched`` announces it."""
+        fetches = (self._catch_up.fetch if self._catch_up else None, self.evaluation.fetch)
+        return next((each for each in fetches if each is not None and each.awaits_base), None)
 
     @property
     def will(self) -> Outgoing:
@@ -236,6 +257,8 @@ class Uplink:
                 # Another broker, with a lower limit: the transfer starts again.
                 self._sender = self._make_sender(sender.seq, sender.content)
         self._reassembly.resume(now)
+        if self._catch_up is not None:
+            self._catch_up.fetch.resume(now + RESUME_SECONDS)
         self.evaluation.resume()
         return self.beat(now)
 
@@ -253,6 +276,7 @@ class Uplink:
         """Take versions from now on, or none, and say so; what is offered is sent anyway."""
         if follows != self.state.follows:
             self.state = replace(self.state, follows=follows)
+            self._catch_up = None
             self._reassembly.clear()
             self._resubscribes = True
         return self.beat(now)
@@ -261,7 +285,7 @@ class Uplink:
         """Go over to another cell's aggregator; what is under way starts again there."""
         self._send.append(self.farewell("offline", f"the node, which went over to {cell}"))
         self.state = replace(self.state, cell=cell, proposed_tier="", mode="")
-        self.invitation = None
+        self.invitation, self.codec, self._catch_up = None, CODEC_VERSION, None
         self.evaluation.plan = None  # The next aggregator may lack what this one was given.
         self._reassembly.clear()
         self._resubscribes = True
@@ -302,6 +326,7 @@ class Uplink:
             state,
             version=self.model.version if self.model else -1,
             model=self._digest,
+            codec=self.codec,
             plan="" if self.evaluation.plan is None else self.evaluation.plan.digest,
             run_id=self.version_floor.run_id if self.version_floor else "",
             invitation=0 if self.invitation is None else self.invitation.number,
@@ -365,9 +390,7 @@ class Uplink:
             for missing in self._reassembly.due(now):
                 self._publish(self._up, missing)
             wake_at = min(wake_at, max(self._reassembly.wake_at, now + 0.05))
-            for due in self.evaluation.due(self.state, self.tier, self.packet_bytes_max, now):
-                self._publish(self._up, due)
-            wake_at = min(wake_at, self.evaluation.wake_at(self.state))
+            wake_at = min(wake_at, self._fetch(now))
         else:
             is_gateway = self.state.role == GATEWAY_ROLE
             wake_at = now + (self.heartbeat_seconds if is_gateway else QUIET_SECONDS)
@@ -376,6 +399,23 @@ class Uplink:
         self._events.clear()
         self._resubscribes = False
         return ready
+
+    def _fetch(self, now: float) -> float:
+        """Send the requests of a catch-up and of evaluations; return when to go on."""
+        state, evaluation, link = self.state, self.evaluation, (self.tier, self.packet_bytes_max)
+        before, has_planes = evaluation.fetch, self.codec == SCALED_VERSION
+        # A candidate costs least once the node holds a recent version.
+        is_behind = state.follows and (self.model is None or self._catch_up is not None)
+        held = None if self._model is None else self._model.checkpoint
+        for due in evaluation.due(state, *link, now, Base(held, has_planes, is_behind)):
+            self._publish(self._up, due)
+        if evaluation.fetch is not before and self.baseless is not None:
+            self._events.append(Fetched())
+        if self._catch_up is None:
+            return evaluation.wake_at(state)
+        if now >= (fetch := self._catch_up.fetch).ask_at:
+            self._publish(self._up, fetch.request(state.node, *link, now))
+        return min(fetch.ask_at, evaluation.wake_at(state))
 
     def _send_heartbeat(self, now: float) -> None:
         self.report(self.state)
@@ -433,17 +473,24 @@ class Uplink:
 
     def _handle_notice(self, message: Message, now: float) -> None:
         match message:
-            case EvaluationPlan() | BlobChunk() | ReportTaken() | StatisticsWanted():
+            case (
+                EvaluationPlan()
+                | BlobChunk()
+                | CandidatePlanes()
+                | ReportTaken()
+                | StatisticsWanted()
+            ):
                 if isinstance(message, EvaluationPlan):
                     self._check(message)
                 if self.evaluation.handle(message, now):
                     self._events.append(Fetched())
+            case Planes():
+                self._handle_planes(message, now)
+            case CodecAccepted():
+                self.codec = SCALED_VERSION if message.codec >= SCALED_VERSION else CODEC_VERSION
+                self._events.append(Fetched())
             case Invitation():
-                if self.invitation is None or message.number > self.invitation.number:
-                    self.invitation, self.state = message, replace(self.state, mode=message.mode)
-                    self._heartbeat.answered()
-                    self._note_return()
-                    self._events.append(message)
+                self._handle_invitation(message)
             case Receipt() if message.node != self.state.node:
                 raise FrameError("identity", f"it is for {message.node}")
             case Sync() | Assignment() | Pull() | Call() | Receipt():
@@ -452,6 +499,13 @@ class Uplink:
                 self._events.append(message)
             case _:
                 raise FrameError("direction", f"{type(message).__name__} is not for a node")
+
+    def _handle_invitation(self, invitation: Invitation) -> None:
+        if self.invitation is None or invitation.number > self.invitation.number:
+            self.invitation, self.state = invitation, replace(self.state, mode=invitation.mode)
+            self._heartbeat.answered()
+            self._note_return()
+            self._events.append(invitation)
 
     def _note_return(self) -> None:
         """A version counts only the nodes that train. The many that rest come back after them."""
@@ -558,7 +612,7 @@ class Uplink:
         self._check(head)
         self._check_age(head)
         self._check_size(head)
-        if head.base and head.base != self._digest:
+        if head.base not in ("", ANY_BASE, self._digest):
             if len(self._early) < EARLY_MAX:
                 self._early[head.base] = content
             return
@@ -566,12 +620,50 @@ class Uplink:
         is_newer = held is None or (head.version, head.local) > (held.version, held.local)
         if head.model == self._digest and head.sync is None and not is_newer:
             return  # Sent again for somebody else of this tier.
+        if head.base == ANY_BASE:
+            self._begin_catch_up(head)
+            return
         vector, integers, difference = read_model(head, self._model)
         if model_digest(vector, integers, head.config.run_id) != head.model:
             self._digest = ""
             raise FrameError("model", f"version {head.version} is not what its aggregator holds")
-        self._digest, self._is_kept = head.model, False
-        checkpoint = Checkpoint(head.version, vector, integers)
+        self._adopt(head, Checkpoint(head.version, vector, integers), difference)
+
+    def _begin_catch_up(self, head: ModelContent) -> None:
+        if self._model is not None and head.model == self._digest:
+            self._adopt(head, replace(self._model.checkpoint, version=head.version))
+        elif self._catch_up is not None and self._catch_up.head.size == head.size:
+            self._catch_up.redirect(head)
+        elif self.state.follows:
+            client = self.evaluation
+            self._catch_up = CatchUp.begin(
+                head, self._model, client.new_memory, has_trainer=client.has_trainer
+            )
+            if self._catch_up.fetch.awaits_base:
+                self._events.append(Fetched())
+
+    def _handle_planes(self, planes: Planes, now: float) -> None:
+        if (catch_up := self._catch_up) is None:
+            return
+        try:
+            if (checkpoint := catch_up.on_planes(planes, now)) is None:
+                return
+            self._check_layout(catch_up.head.config.layout)  # It may be known only now.
+        except (FrameError, LayoutError):
+            self._catch_up = None
+            raise
+        self._adopt(catch_up.head, checkpoint)
+        self._heartbeat.due_at = now
+        self._handle_arrived(self._early.pop(self._digest, None))
+
+    def _adopt(
+        self, head: ModelContent, checkpoint: Checkpoint, difference: Decoded | None = None
+    ) -> None:
+        """Hold a verified model, and tell the driver."""
+        last = self._events[-1] if self._events else None
+        if difference and difference.has_grids and isinstance(last, Model) and last.sync is None:
+            self._events.pop()  # Nobody would train on it, and it takes a model's memory.
+        self._digest, self._is_kept, self._catch_up = head.model, False, None
         self._model = Model(checkpoint, head.config, head.sync, head.local)
         self._heartbeat.answered()
         self._note_return()

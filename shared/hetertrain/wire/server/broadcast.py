@@ -16,6 +16,7 @@ from math import inf
 
 from hetertrain import codec
 from hetertrain.codec.payload import head as payload_head
+from hetertrain.codec.planes import MODEL_VALUES_MIN, near
 from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
 from hetertrain.core.frames import Message, pack_head
 from hetertrain.core.layout import Vector
@@ -29,11 +30,14 @@ from hetertrain.core.messages import (
     TierConfirmed,
 )
 from hetertrain.core.policy import BUDGET_SHARE
+from hetertrain.core.private import PRIVATE
 from hetertrain.core.tiers import SMALL_BYTES, Tier
 from hetertrain.errors import FrameError
 from hetertrain.wire import topics
 from hetertrain.wire.bursts import BURST_BYTES, Bursts, Offer
 from hetertrain.wire.model_content import head_of, whole_content
+from hetertrain.wire.planes import ANY_BASE, PlaneRequest, check_request, serve
+from hetertrain.wire.server.readers import Readers
 from hetertrain.wire.server.tier_feed import TierFeed, VersionKey
 from hetertrain.wire.signing import Sign, signed
 from hetertrain.wire.traffic import Traffic
@@ -56,6 +60,11 @@ SERVE_SECONDS = 0.1
 """A crowd that needs whole models is served a burst at a time, so often."""
 SERVED_MAX = 32
 """Nodes in one burst, however small the model: each answers with a heartbeat."""
+ORIGIN_POINTS = 32
+"""A feed that starts from nothing rounds the model to this fraction of what it has learnt."""
+SPACING_PERIODS = 0.0
+"""Versions of a large model are broadcast at least this share of a period apart. Each costs a node
+several passes over the model, and it needs only the one with its last update."""
 
 
 @dataclass(slots=True)
@@ -79,6 +88,13 @@ class Broadcaster:
     feeds: dict[str, TierFeed] = field(default_factory=dict)
     packet_bytes_max: int | None = None
     """The largest packet that the broker takes; None: it does not say."""
+    tensors: Sequence[codec.Tensor] = ()
+    """Those of the model; empty: they are not known."""
+    origin: Vector | None = None
+    """The job's initial model; None in a gateway, whose models come on a grid."""
+    _readers: Readers = field(default_factory=Readers)
+    _rebuilding: dict[str, str] = field(default_factory=dict)
+    """The model whose planes each node asked for last."""
     _seq: int = 0
     """Numbers everything that goes out in chunks."""
     _served_until: dict[str, float] = field(default_factory=dict)
@@ -142,6 +158,8 @@ class Broadcaster:
             self._leave(before.tier)
         if before is not None and before.model != state.model:
             self._served_until.pop(state.node, None)  # It has what it was given.
+            self._rebuilding.pop(state.node, None)
+        self._note_reader(state, now)
         if state.role == GATEWAY_ROLE and not self._has_gateways:
             self._has_gateways = True
             self.forget_offers()  # They lack the statistics.
@@ -164,6 +182,38 @@ class Broadcaster:
             self._catch_up(feed, state, now)
 
     hear = on_heartbeat  # Its name up to 0.3.0.
+
+    def _note_reader(self, state: NodeState, now: float) -> None:
+        self._readers.on_heartbeat(state, now)
+        for feed in self.feeds.values() if state.codec is None else ():
+            if feed.is_scaled:
+                feed.restart()
+
+    @property
+    def _has_planes(self) -> bool:
+        """Whether the model is one that nodes rebuild, if they can."""
+        if self.model is None or self.model.checkpoint.vector.size < MODEL_VALUES_MIN:
+            return False
+        return not self.model.config.policy.is_dense and self.model.config.policy.name != PRIVATE
+
+    def _rebuilds(self, state: NodeState) -> bool:
+        return self._has_planes and state.codec is not None
+
+    def on_grid(self, checkpoint: Checkpoint) -> Checkpoint:
+        """Return a large model rounded so that nodes can rebuild it cheaply; any other as it is."""
+        if self.model is None or not self._has_planes or not checkpoint.version:
+            return checkpoint
+        vector, run_id = checkpoint.vector, self.model.config.run_id
+        if sum(each.size for each in self.tensors) != vector.size:
+            return checkpoint
+        # The fastest tier's model is nearest to the truth, and so gives the finest grid.
+        for feed in sorted(self.feeds.values(), key=lambda each: -each.tier.rate_bits_per_second):
+            is_current = feed.newest is not None and feed.newest[0] == run_id
+            if is_current and feed.held is not None and feed.held.vector is not vector:
+                return replace(checkpoint, vector=near(vector, feed.held.vector, self.tensors))
+        if self.origin is None or self.origin.size != vector.size:
+            return checkpoint
+        return replace(checkpoint, vector=near(vector, self.origin, self.tensors, ORIGIN_POINTS))
 
     def _queue(self, state: NodeState, now: float) -> None:
         is_small = self.model is not None and self.model.checkpoint.vector.nbytes <= SMALL_BYTES
@@ -191,6 +241,7 @@ class Broadcaster:
         """A node is gone."""
         self._served_until.pop(node, None)
         self._fetching.pop(node, None)
+        self._rebuilding.pop(node, None)
         self._queued.pop(node, None)
         for feed in self.feeds.values():
             if feed.sending is not None:
@@ -215,6 +266,8 @@ class Broadcaster:
             feed.snapshot = None
         if now > feed.snapshot_until + SNAPSHOT_IDLE_SECONDS:
             feed.sent_snapshot = None
+        for model in [m for m, p in feed.pinned.items() if now > p.used_at + SNAPSHOT_IDLE_SECONDS]:
+            del feed.pinned[model]
         return wake_at
 
     def _has_news(self, feed: TierFeed) -> bool:
@@ -227,8 +280,11 @@ class Broadcaster:
         """Give a node the difference that it misses, or see that it gets a whole model."""
         difference = feed.after(state.model)
         if difference is not None:
-            if now >= difference.due_at:
-                self._give(feed, state.node, difference, now)
+            if now < difference.due_at:
+                return
+            is_far = self._rebuilds(state) and feed.is_scaled and feed.is_far(state.model)
+            offer = self._head_for(feed, state.node, now) if is_far else difference
+            self._give(feed, state.node, offer, now)
         elif now >= feed.snapshot_until and not feed.needs_snapshot:
             if not feed.behind:
                 feed.serve_at = now + GATHER_SECONDS
@@ -241,6 +297,13 @@ class Broadcaster:
         num_nodes = len(self._nodes_of(feed))
         assert self.model is not None, "there is a version to give"
         is_current = feed.newest is not None and feed.newest[0] == self.model.config.run_id
+        if is_current and (rebuilding := [n for n in behind if self._rebuilds(self.nodes[n])]):
+            at_once = max(1, BURST_BYTES // (feed.tier.window_chunks * feed.tier.chunk_bytes))
+            feed.behind, feed.serve_at = dict.fromkeys(behind), now + SERVE_SECONDS
+            for node in rebuilding[:at_once]:
+                del feed.behind[node]
+                self._give(feed, node, self._head_for(feed, node, now), now)
+            return
         # Those whom a broadcast has just not reached are not sent another one.
         may_broadcast = now > feed.snapshot_until + SNAPSHOT_IDLE_SECONDS
         # A broadcast ends the chain of differences on which parked nodes depend.
@@ -259,6 +322,32 @@ class Broadcaster:
             self._give(feed, node, whole, now)
         feed.behind.update(dict.fromkeys(behind[at_once:]))
         feed.serve_at = now + SERVE_SECONDS
+
+    def _head_for(self, feed: TierFeed, node: str, now: float) -> Offer:
+        """Return the head of a model for a node to rebuild: the one it has begun, if possible."""
+        assert feed.held is not None, "the tier holds a model"
+        pinned = feed.pinned.get(self._rebuilding.get(node, "")) or feed.pinned.get(feed.to_rebuild)
+        if pinned is None:
+            head = pack_head(self._head(feed.held, feed.digest, None, ANY_BASE))
+            pinned = feed.pin(self._offer(feed, SplitBytes(head, memoryview(b"")), "", now), now)
+        pinned.used_at = now
+        return pinned.head
+
+    def send_planes(self, request: PlaneRequest, now: float) -> None:
+        """Answer a node that rebuilds a model. If that is gone, its heartbeat gets it another.
+
+        Raises:
+            FrameError: it asks for planes that the model does not have, or for too many.
+        """
+        node, state = request.node, self.nodes.get(request.node)
+        feed = None if state is None else self.feeds.get(state.tier)
+        if feed is None or (pinned := feed.pinned.get(request.model)) is None:
+            return
+        check_request(request, pinned.source)
+        num_bytes = serve(request, pinned.source, self.publish, self.traffic)
+        pinned.used_at, self._rebuilding[node] = now, request.model
+        self._served_until[node] = now + RETRY_SECONDS_MIN + 2 * feed.tier.seconds_for(num_bytes)
+        feed.behind.pop(node, None)
 
     def _snapshot(self, feed: TierFeed, now: float) -> Offer:
         """Return a whole model from which differences go on, made now if there is none."""
@@ -296,7 +385,7 @@ class Broadcaster:
         if offer is None:
             # A broadcast that has not reached it, or what it was given is long past.
             feed.behind[node] = None
-            feed.is_overtaken |= state.model != feed.digest and feed.after(state.model) is None
+            feed.is_overtaken |= not feed.leads_on(state.model) and not self._rebuilds(state)
             return
         self._fetching[node] = asked.seq
         missing = missing_chunks(asked, offer.num_chunks)
@@ -363,46 +452,64 @@ class Broadcaster:
         budget = policy.budget_bytes(
             feed.tier, checkpoint.vector.size, now - feed.sent_at, is_flush=sync is not None
         )
+        is_exact = budget is None or (
+            sync is not None and _syncs_whole(self.model, feed.tier, nodes)
+        )
         is_whole = (
-            feed.held is None
+            is_exact
+            or feed.held is None
             or feed.needs_snapshot
             or (feed.newest is not None and feed.newest[0] != config.run_id)
-            or (sync is not None and _syncs_whole(self.model, feed.tier, nodes))
-            or budget is None
         )
-        if is_whole:
-            base, vector, payload = "", checkpoint.vector, b""
+        if not is_whole:
+            base, (vector, payload) = feed.digest, self._difference(feed, nodes, budget, now)
+        elif not is_exact and self._has_planes and all(map(self._rebuilds, nodes)):
+            base, vector, payload = ANY_BASE, self.on_grid(checkpoint).vector, b""
         else:
-            assert feed.held is not None, "a difference has a base"
-            base = feed.digest
-            # A gateway compresses once more for its cell, and the errors would add up.
-            is_relayed = any(state.role == GATEWAY_ROLE for state in nodes)
-            tolerance = 0.0 if is_relayed else policy.tolerance(now - feed.sent_at, is_version=True)
-            difference = _Difference(checkpoint.vector, feed.held.vector)
-            encoded = codec.encode(difference, budget, tolerance)
-            vector, payload = feed.held.vector.copy(), encoded.payload
-            encoded.decoded.add_to(vector)
+            base, vector, payload = "", checkpoint.vector, b""
         held = Checkpoint(checkpoint.version, vector, checkpoint.integers)
         digest = model_digest(vector, checkpoint.integers, config.run_id)
         feed.hold(held, digest, _key(self.model))
         head = self._head(held, digest, sync, base)
         content = (
-            whole_content(head, vector)
-            if is_whole
-            else SplitBytes(pack_head(head, payload), memoryview(payload))
+            SplitBytes(pack_head(head, payload), memoryview(payload))
+            if base
+            else whole_content(head, vector)
         )
         feed.sent_at = now
         feed.free_at = max(now, feed.free_at) + feed.tier.seconds_for(len(content))
-        offer = self._offer(feed, content, base, inf)
+        offer = self._offer(feed, content, "" if is_whole else base, inf)
         if is_whole:
             feed.restart()
             feed.sent_snapshot, feed.snapshot_until = offer, inf
             feed.needs_snapshot = False
+            if base:
+                feed.pin(offer, now)
         else:
             feed.remember(offer)
         self.publish(topics.down(self.job, self.cell, feed.tier.name), offer.begin)
         feed.sending = Bursts(offer, feed.tier, [state.node for state in nodes], now)
         self._go_on(feed, now)
+
+    def _difference(
+        self, feed: TierFeed, nodes: Sequence[NodeState], budget: int | None, now: float
+    ) -> tuple[Vector, bytes]:
+        """Encode the step from the tier's model towards the newest; return the result with it."""
+        assert self.model is not None, "there is a version to send"
+        assert feed.held is not None, "a difference has a base"
+        policy = self.model.config.policy
+        # A gateway compresses once more for its cell, and the errors would add up.
+        is_relayed = any(state.role == GATEWAY_ROLE for state in nodes)
+        is_scaled = self._readers.are_current and policy.name != PRIVATE
+        encoded = codec.encode(
+            _Difference(self.model.checkpoint.vector, feed.held.vector),
+            budget,
+            0.0 if is_relayed else policy.tolerance(now - feed.sent_at, is_version=True),
+            tensors=self.tensors if is_scaled else None,
+            with_grids=self._has_planes,
+        )
+        feed.is_scaled |= encoded.decoded.scales is not None
+        return encoded.decoded.applied_to(feed.held.vector), encoded.payload
 
     def _offer(self, feed: TierFeed, content: SplitBytes, base: str, due_at: float) -> Offer:
         """Wrap up a content that leads to what the tier holds."""
@@ -435,6 +542,13 @@ class Broadcaster:
         airtime = feed.tier.seconds_for(len(sent.offer.content))
         if sent.offer.base:
             feed.free_at = max(feed.free_at, feed.sent_at + airtime / BUDGET_SHARE)
+            if (
+                self.model is not None
+                and self._has_planes
+                and self.model.config.policy.awaits_merge
+            ):
+                period = self.model.config.policy.pace_seconds or 0.0
+                feed.free_at = max(feed.free_at, feed.sent_at + SPACING_PERIODS * period)
         else:
             feed.snapshot_until = feed.free_at + self.heartbeat_seconds
             feed.snapshot_airtime = airtime
@@ -476,12 +590,15 @@ class _Difference:
 
 def _syncs_whole(model: Model, tier: Tier, nodes: Sequence[NodeState]) -> bool:
     """Tell whether a synchronisation ends with the exact model: it is small, or older agents
-    evaluate on it. There may be some behind any gateway.
+    evaluate on it. There may be some behind any gateway that does not say otherwise.
     """
     policy, num_bytes = model.config.policy, model.checkpoint.vector.nbytes
     if tier.seconds_for(num_bytes + codec.MINIMUM_BUDGET_BYTES) > policy.sync_deadline_seconds:
         return False
-    has_older = any(state.plan is None or state.role == GATEWAY_ROLE for state in nodes)
+    has_older = any(
+        s.plan is None or (s.role == GATEWAY_ROLE and (s.codec is None or s.older > 0))
+        for s in nodes
+    )
     return num_bytes <= SMALL_BYTES or (policy.evaluate_on_nodes and has_older)
 
 

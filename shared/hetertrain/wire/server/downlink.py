@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from math import inf
 
+from hetertrain.codec.payload import SCALED_VERSION
 from hetertrain.core.aggregation.gate import quarantine
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.events import NodeGone
@@ -20,6 +21,7 @@ from hetertrain.core.messages import (
     Begin,
     Bundle,
     Chunk,
+    CodecAccepted,
     Content,
     Flushed,
     Missing,
@@ -46,6 +48,7 @@ from hetertrain.wire.events import FrameRefused, LinkReady, Outgoing, TransferDe
 from hetertrain.wire.files import FileRequest
 from hetertrain.wire.node.uplink import HEARTBEAT_SECONDS
 from hetertrain.wire.outdated import NOTICE, OUTDATED, REPEAT_SECONDS, OutdatedNodes
+from hetertrain.wire.planes import PlaneRequest
 from hetertrain.wire.private import NOTICE_SECONDS, TOO_OLD, UPGRADE_NOTICE, is_too_old
 from hetertrain.wire.reports import CELL_NODES_MAX
 from hetertrain.wire.server.broadcast import IDLE_SECONDS, Broadcaster
@@ -117,6 +120,8 @@ class Downlink:
     turns: Turns = field(default_factory=Turns)
     selection: Selection | None = None
     """Takes the place of ``turns`` in a private job; None: the job is plain."""
+    codec: int = SCALED_VERSION
+    """The newest codec version that updates may have. A gateway passes them on to its cloud."""
     _misplaced: dict[str, float] = field(default_factory=dict)
     """When nodes were told that the job is not of their kind."""
     _clocks: Clocks = field(default_factory=Clocks)
@@ -383,7 +388,9 @@ class Downlink:
                 self._begin(message, now)
             case Missing():
                 self.broadcaster.resend(sender, message, now)
-            case FileRequest():
+            case PlaneRequest(is_candidate=False):
+                self.broadcaster.send_planes(message, now)
+            case FileRequest() | PlaneRequest():
                 self.evaluation.ask(message)
             case EvaluationReport():
                 check_signature(message, self.job, self.cell, self.check)
@@ -460,6 +467,8 @@ class Downlink:
         self._clocks.on_heartbeat(state)
         self._heard_at[state.node] = now
         self._events.append(state)
+        if state.codec not in (None, self.codec) and state.evaluates and self.selection is None:
+            self._publish(topics.inbox(state.node), CodecAccepted(codec=self.codec))
         if (report := self.evaluation.on_heartbeat(state, before, now)) is not None:
             self._events.append(report)
         self.broadcaster.on_heartbeat(state, before, now)

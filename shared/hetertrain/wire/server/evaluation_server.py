@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from math import inf
 
+from hetertrain.codec.planes import Source
 from hetertrain.core.frames import Message
 from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, NodeState
 from hetertrain.core.pacing.turns import Votes
@@ -24,6 +25,7 @@ from hetertrain.wire.evaluation import (
     key_of,
 )
 from hetertrain.wire.files import FileRequest
+from hetertrain.wire.planes import PlaneRequest, check_request, serve
 from hetertrain.wire.server.broadcast import SERVE_SECONDS
 from hetertrain.wire.traffic import Traffic
 from hetertrain.wire.transfer import RETRY_SECONDS_MIN
@@ -44,7 +46,8 @@ class EvaluationServer:
     _variants: dict[tuple[Candidate, ...], tuple[str, EvaluationPlan]] = field(default_factory=dict)
     """Signed plans and their digests, by what a node owes."""
     _told: dict[str, tuple[str, float]] = field(default_factory=dict)
-    _asking: dict[str, FileRequest] = field(default_factory=dict)
+    _sources: dict[str, Source] = field(default_factory=dict)
+    _asking: dict[str, FileRequest | PlaneRequest] = field(default_factory=dict)
     _serve_at: float = 0.0
     _is_new: bool = False
 
@@ -54,6 +57,7 @@ class EvaluationServer:
         """
         self._is_new = True
         self.plan, self._blobs, self._variants = plan, dict(blobs), {}
+        self._sources = {n: self._sources.get(n) or Source(b.vector) for n, b in blobs.items()}
         self._answered = {c: self._answered.get(c, set()) for c in plan.candidates}
 
     def note(self, results: Iterable[Result]) -> None:
@@ -126,8 +130,16 @@ class EvaluationServer:
             self._told[state.node] = digest, now + RETRY_SECONDS_MIN
             self.publish(topics.inbox(state.node), plan)
 
-    def ask(self, request: FileRequest) -> None:
-        """Queue a node's request for a piece of a blob."""
+    def ask(self, request: FileRequest | PlaneRequest) -> None:
+        """Queue a node's request for a piece of a blob.
+
+        Raises:
+            FrameError: it asks for planes that the blob does not have, or for too many.
+        """
+        if isinstance(request, PlaneRequest):
+            if request.model not in self._sources:
+                return
+            check_request(request, self._sources[request.model])
         if request.node in self.nodes:
             self._asking[request.node] = request
 
@@ -152,7 +164,14 @@ class EvaluationServer:
             self._serve_at = max(self._serve_at, now) + SERVE_SECONDS * num_bytes / BURST_BYTES
         return self._serve_at if self._asking else inf
 
-    def _serve(self, asked: FileRequest) -> int:
+    def _serve_planes(self, asked: PlaneRequest) -> int:
+        if (source := self._sources.get(asked.model)) is None:
+            return 0
+        return serve(asked, source, self.publish, self.traffic)
+
+    def _serve(self, asked: FileRequest | PlaneRequest) -> int:
+        if isinstance(asked, PlaneRequest):
+            return self._serve_planes(asked)
         blob = self._blobs.get(asked.file)
         if blob is None:
             return 0  # Its next heartbeat brings it the present plan.

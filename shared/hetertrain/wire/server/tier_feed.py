@@ -5,19 +5,36 @@ that is less, by a whole model. Differences are remembered, up to the bytes of o
 that missed some is given just those; one that is further behind, or new, is given the model that
 the tier holds, and from there the differences since. Both go to that node alone, a window of chunks
 at a time as it asks for them, so they crowd out nobody's link and pass any queue.
+
+Of a large model, only the head is given, and the node rebuilds the values from those that it holds
+(``wire.planes``). The model stays *pinned* meanwhile.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from math import inf
 
+from hetertrain.codec.planes import Source
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.tiers import Tier
 from hetertrain.wire.bursts import Bursts, Offer
 
 FLOAT_BYTES = 4
+REBUILD_SHARE = 0.15
+"""Rebuilding a model from a recent one costs about this share of its size."""
+PINNED_MAX = 3
 VersionKey = tuple[str, int, int]
 """Run, version, and number of a gateway's own model on it; 0: the cloud's."""
+
+
+@dataclass(slots=True)
+class Pinned:
+    """A model of the tier that nodes are rebuilding."""
+
+    head: Offer
+    source: Source
+    used_at: float
 
 
 @dataclass(slots=True)
@@ -54,6 +71,10 @@ class TierFeed:
     snapshot: Offer | None = None
     """What they are given, while somebody takes it."""
     snapshot_used_at: float = 0.0
+    pinned: dict[str, Pinned] = field(default_factory=dict)
+    """By digest, the oldest first."""
+    is_scaled: bool = False
+    """Some of the differences may be unreadable for older nodes."""
     _differences: dict[str, Offer] = field(default_factory=dict)
     """By the model that each leads on from, the oldest first."""
     _bytes: int = 0
@@ -82,7 +103,8 @@ class TierFeed:
     def restart(self) -> None:
         """Forget the differences: the tier starts again from a whole model."""
         self._differences.clear()
-        self._bytes = 0
+        self._bytes, self.is_scaled = 0, False
+        self.pinned.clear()
         if self.snapshot is not None and self.snapshot.model != self.digest:
             self.snapshot = None
 
@@ -94,9 +116,38 @@ class TierFeed:
         """Whether differences lead from this model to what the tier holds, if it is not that."""
         return model == self.digest or model in self._differences
 
+    def share_from(self, model: str) -> float:
+        """Return the size of the differences since ``model``, in model sizes; infinite: none."""
+        assert self.held is not None, "the tier holds a model"
+        num_bytes = 0
+        for _ in self._differences:
+            if model == self.digest or (difference := self.after(model)) is None:
+                break
+            num_bytes, model = num_bytes + len(difference.content), difference.model
+        return num_bytes / self.held.vector.nbytes if model == self.digest else inf
+
+    def pin(self, head: Offer, now: float) -> Pinned:
+        """Keep the model that the tier holds for those who are given its ``head``."""
+        assert self.held is not None, "the tier holds a model"
+        if len(self.pinned) >= PINNED_MAX:
+            del self.pinned[min(self.pinned, key=lambda model: self.pinned[model].used_at)]
+        self.pinned[self.digest] = Pinned(head, Source(self.held.vector), now)
+        return self.pinned[self.digest]
+
+    @property
+    def to_rebuild(self) -> str:
+        """The model for the next node that is behind: the tier's, unless too many are pinned."""
+        newest = next(reversed(self.pinned), "")
+        return newest if len(self.pinned) >= PINNED_MAX and self.leads_on(newest) else self.digest
+
+    def is_far(self, model: str) -> bool:
+        """Tell whether rebuilding is cheaper than the differences since ``model``."""
+        return self.share_from(model) > REBUILD_SHARE + self.share_from(self.to_rebuild)
+
     def find(self, seq: int) -> Offer | None:
         """Return what is on offer under this number."""
-        offers = (self.snapshot, self.sent_snapshot, *self._differences.values())
+        heads = (each.head for each in self.pinned.values())
+        offers = (self.snapshot, self.sent_snapshot, *heads, *self._differences.values())
         found = (each for each in offers if each is not None and each.begin.seq == seq)
         return next(found, None)
 
