@@ -1,0 +1,1 @@
+"""The parts of ``bench models``: its tasks, its sides in virtual time, and its real processes."""

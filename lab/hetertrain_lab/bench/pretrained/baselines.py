@@ -1,0 +1,149 @@
+"""The other sides of ``bench models``: pooled training, and synchronous rounds with a deadline.
+
+Rounds are a plain loop with computed transfer times. Every doubt favours them: links have no
+overhead, the server takes no time, a vehicle that would be late transfers nothing, and vehicles
+keep their optimiser's state. They begin with version 0 installed, as ours do.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from itertools import count
+
+import numpy as np
+
+from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.layout import ParameterLayout, Vector
+from hetertrain.task import Node
+from hetertrain.wire.topics import CLOUD_CELL
+from hetertrain_cloud.evaluation.evaluator import Average
+from hetertrain_lab.bench.pretrained.workload import Point, Run, Workload, accuracy_of
+from hetertrain_lab.sim.fleet_task import FleetTask
+from hetertrain_lab.sim.scenario import NodePlan, plan_vehicles
+
+AVERAGED_EVERY_STEPS = 5
+POOLED_EVALUATIONS = 8
+ADAM_BETAS, ADAM_FLOOR = (0.9, 0.99), 1e-3
+"""As Reddi et al. 2020 recommend (arXiv 2003.00295)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rounds:
+    """The settings of FedAvg or FedAdam. Each vehicle trains for as long as lets its update arrive
+    by the deadline, and a round ends once all such updates are in.
+    """
+
+    deadline_seconds: float
+    steps_max: int
+    """Of one vehicle in one round."""
+    learning_rate: float
+    server_rate: float = 1.0
+    is_adam: bool = False
+
+    @property
+    def name(self) -> str:
+        """The method's name."""
+        return "FedAdam" if self.is_adam else "FedAvg"
+
+
+def pooled(
+    workload: Workload,
+    seed: int,
+    learning_rate: float,
+    *,
+    on_point: Callable[[Point], None] = lambda _point: None,
+) -> Run:
+    """Train the workload's steps on all data at the fastest vehicle's speed, with our averaging."""
+    task, average, curve = workload.fleet_task(seed), Average(), []
+    node = Node(id="pooled", labels={"index": "0", "of": "1"}, seed=seed)
+    trainer, model = task.trainer(node, learning_rate), task.initial
+    step_seconds = min(plan.step_seconds for plan in plan_vehicles(workload.scenario(), CLOUD_CELL))
+    for step in range(1, workload.steps + 1):
+        trainer.step()
+        left = workload.steps - step
+        if left % AVERAGED_EVERY_STEPS == 0:
+            model = average.add(Checkpoint(step, *trainer.vector()))
+        if left % math.ceil(workload.steps / POOLED_EVALUATIONS) == 0:
+            seconds, accuracy = step * step_seconds, accuracy_of(model, task)
+            curve.append(Point(seconds=seconds, steps=step, megabytes=0.0, accuracy=accuracy))
+            on_point(curve[-1])
+    return Run(curve=curve, final_accuracy=workload.final_accuracy(model, seed))
+
+
+def in_rounds(
+    workload: Workload,
+    seed: int,
+    rounds: Rounds,
+    *,
+    target: float,
+    seconds_max: float,
+    on_point: Callable[[Point], None] = lambda _point: None,
+) -> list[Point]:
+    """Train until the target or the time is reached. Each round counts with the better of its own
+    model and the average that our side uses.
+    """
+    task, average, curve = workload.fleet_task(seed), Average(), []
+    for model, point in _models(workload, task, rounds, seed=seed, seconds_max=seconds_max):
+        point["accuracy"] = max(accuracy_of(each, task) for each in (model, average.add(model)))
+        curve.append(point)
+        on_point(point)
+        if point["accuracy"] >= target:
+            break
+    return curve
+
+
+def turn(plan: NodePlan, rounds: Rounds, num_bytes: int) -> tuple[int, float]:
+    """Return the steps and the seconds of a vehicle that transfers so much in a round; both are 0
+    if it cannot meet the deadline.
+    """
+    link = plan.shape
+    transfer = 8 * num_bytes / link.rate_bits_per_second + 2 * link.latency_seconds
+    steps = min(int((rounds.deadline_seconds - transfer) / plan.step_seconds), rounds.steps_max)
+    return (steps, transfer + steps * plan.step_seconds) if steps > 0 else (0, 0.0)
+
+
+def _models(
+    workload: Workload, task: FleetTask, rounds: Rounds, *, seed: int, seconds_max: float
+) -> Iterator[tuple[Checkpoint, Point]]:
+    scenario = workload.scenario()
+    plans = plan_vehicles(scenario, CLOUD_CELL)
+    nodes = scenario.learning.nodes(len(plans), seed)
+    trainers = [task.trainer(node, rounds.learning_rate) for node in nodes]
+    server, model = _Server(rounds, task.layout), task.initial
+    spent = Point(seconds=0.0, steps=0, megabytes=0.0, accuracy=math.nan)
+    for number in count(1):
+        num_bytes = model.vector.nbytes * min(number, 2)  # The first round needs no download.
+        turns = [turn(plan, rounds, num_bytes) for plan in plans]
+        present = [(each, steps) for each, (steps, _) in zip(trainers, turns, strict=True) if steps]
+        spent["seconds"] += max(seconds for _, seconds in turns)
+        if not present or spent["seconds"] > seconds_max:
+            return
+        mean, examples = np.zeros_like(model.vector), sum(task.examples(t) for t, _ in present)
+        for trainer, steps in present:
+            trainer.load(model.vector, model.integers)
+            for _ in range(steps):
+                trainer.step()
+            mean += np.float32(task.examples(trainer) / examples) * trainer.vector()[0]
+            spent["steps"] += steps
+            spent["megabytes"] += num_bytes / 1e6
+        model = replace(model, version=number, vector=server.step(model.vector, mean))
+        yield model, spent.copy()
+
+
+class _Server:
+    def __init__(self, rounds: Rounds, layout: ParameterLayout) -> None:
+        self._rounds, self._buffers = rounds, layout.buffers()
+        self._first, self._second = np.zeros((2, layout.size), np.float32)
+
+    def step(self, vector: Vector, mean: Vector) -> Vector:
+        delta = mean - vector
+        if self._rounds.is_adam:
+            self._first += (1 - ADAM_BETAS[0]) * (delta - self._first)
+            self._second += (1 - ADAM_BETAS[1]) * (delta * delta - self._second)
+            delta = self._first / (np.sqrt(self._second) + ADAM_FLOOR)
+        result = vector + np.float32(self._rounds.server_rate) * delta
+        for start, stop in self._buffers:  # A step beyond the mean could make a variance negative.
+            result[start:stop] = mean[start:stop]
+        return result
