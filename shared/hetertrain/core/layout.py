@@ -217,12 +217,13 @@ class ParameterLayout:
         """Return the name of the first tensor that would travel with NaN or infinity, as float32;
         None: there is none.
         """
-        for place in self.places:
-            if place.role in FLOATS and not place.tied_to:
-                with np.errstate(over="ignore"):
-                    is_finite = np.isfinite(tensors[place.name].astype(np.float32, copy=False))
-                if not is_finite.all():
-                    return place.name
+        with np.errstate(over="ignore", invalid="ignore"):
+            for place in self.places:
+                if place.role in FLOATS and not place.tied_to:
+                    values = tensors[place.name].astype(np.float32, copy=False).ravel("K")
+                    # A sum needs no temporary array, but may overflow even with finite terms.
+                    if not np.isfinite(np.einsum("i->", values)) and not np.isfinite(values).all():
+                        return place.name
         return None
 
     def buffers(self) -> Marks:

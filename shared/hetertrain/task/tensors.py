@@ -150,7 +150,9 @@ def write_tensors(model: nn.Module, tensors: Mapping[str, Array]) -> None:
     with torch.no_grad():
         for name, tensor in state_of(model).items():
             if name in tensors:
-                tensor.copy_(torch.tensor(tensors[name]))
+                array = np.asarray(tensors[name])
+                # PyTorch cannot share the memory of a read-only array.
+                tensor.copy_(torch.from_numpy(array if array.flags.carray else array.copy()))
 
 
 def layout_of(task: Task, model: nn.Module) -> ParameterLayout:

@@ -209,11 +209,12 @@ class Trainer:
         if masters.are_hidden:
             self.reset_optimizer()
         self._changes.on_loaded()
-        self._rounding = None
+        spare, self._rounding = self._rounding, None
         own = chain(self._parameters, self.model.buffers())
         if any(t.is_floating_point() and t.element_size() < vector.itemsize for t in own):
             # Else the node would send its own rounding as something that it has learnt.
-            self._rounding = vector - self.vector()[0]
+            rounded, _ = self.vector(spare)
+            self._rounding = np.subtract(vector, rounded, out=rounded)
 
     def pull_towards(self, anchor: Vector, mu: float) -> None:
         """Train with FedProx's term from now on; with a ``mu`` of 0, without."""
