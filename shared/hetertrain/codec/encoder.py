@@ -252,9 +252,12 @@ def _encode_with(delta: Floats, step: np.float32, shift: float, *, with_grids: b
 def _quantise(values: NDArray[np.float32], step: np.float32) -> Block:
     """Return the levels of a block."""
     least = np.float32((1 - ROUNDING) * step).view(np.uint32)
-    bits = values.view(np.uint32) & MAGNITUDE_BITS
-    is_kept = bits >= least
-    largest = float(bits.max().view(np.float32)) / float(step) + float(ROUNDING)
+    is_kept, most = np.empty(values.size, np.bool_), np.uint32(0)
+    for run in runs(values.size, RUN_VALUES):
+        bits = values[run].view(np.uint32) & MAGNITUDE_BITS
+        np.greater_equal(bits, least, out=is_kept[run])
+        most = max(most, bits.max())
+    largest = float(most.view(np.float32)) / float(step) + float(ROUNDING)
     kind = kind_for(ceil(largest))
     if np.count_nonzero(is_kept) < SPARSE_SHARE * values.size:
         places = np.flatnonzero(is_kept)

@@ -204,7 +204,7 @@ class Decoded:
             return
         known = self.table() if table is None else table
         for run, block in zip(runs(self.size), self.blocks, strict=False):
-            places, values = block.places, known.take(block.levels + np.intp(known.size // 2))
+            places, values = block.places, _look_up(known, block.levels)
             if self.scales is not None:
                 places, values = self.scales.apply(run, places, values)
             yield run, places, values
@@ -228,16 +228,31 @@ class Decoded:
 
     def applied_to(self, model: NDArray[np.float32]) -> NDArray[np.float32]:
         """Return the model that this difference leads to from ``model``, shape (size,)."""
-        vector = model.copy()
-        self.add_to(vector)
-        if self.scales is not None:
-            self.scales.round_to_grids(vector)
+        if self.floats is None and not self.blocks:
+            return model.copy()
+        vector = np.empty_like(model)
+        for run, places, values in self.parts():
+            if places is None:
+                np.add(model[run], values, out=vector[run])
+            else:
+                vector[run] = model[run]
+                vector[run][places] += values
+            if self.scales is not None:
+                self.scales.round_to_grids(vector, run)
         return vector
 
     def subtract_from(self, vector: NDArray[np.float32]) -> None:
         """Subtract from a vector of shape (size,), in place: what is left is the residual."""
         for run, places, values in self.parts():
             vector[run][... if places is None else places] -= values
+
+
+def _look_up(table: NDArray[Any], levels: Levels) -> NDArray[Any]:
+    """Return the entries of a table that is centred on level 0."""
+    found = np.empty(levels.size, table.dtype)
+    for run in runs(levels.size, RUN_VALUES):
+        table.take(levels[run] + np.intp(table.size // 2), out=found[run], mode="clip")
+    return found
 
 
 def _peak(levels: Levels) -> int:

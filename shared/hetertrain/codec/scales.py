@@ -67,11 +67,11 @@ class Scales:
             values = np.insert(values, at[is_new], literals[is_new])
         return places, values
 
-    def round_to_grids(self, vector: Values) -> None:
-        """Round each tensor of a model that has a grid, in place."""
-        starts = np.concatenate(([0], self.ends))
-        for index in np.flatnonzero(self.grids != NO_GRID):
-            tensor, offset = vector[starts[index] : self.ends[index]], rounder(self.grids[index])
+    def round_to_grids(self, vector: Values, run: slice) -> None:
+        """Round the tensors that have a grid in place, within one ``run`` of a model."""
+        bounds = np.clip(np.concatenate(([0], self.ends)), run.start, run.stop)
+        for index in np.flatnonzero((self.grids != NO_GRID) & (np.diff(bounds) > 0)):
+            tensor, offset = vector[bounds[index] : bounds[index + 1]], rounder(self.grids[index])
             for start in range(0, tensor.size, _RUN_VALUES):
                 part = tensor[start : start + _RUN_VALUES]
                 part += offset

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
+from hetertrain.codec.payload import SCALED_VERSION
 from hetertrain.core.messages import Trained
 from hetertrain.core.node.worker import Worker
 from hetertrain.storage.outbox import Outbox
@@ -220,4 +221,5 @@ class VehicleProcess(Vehicle):
         driver.ledger, self.driver = fleet.ledger, driver
         self.driver.recover(fleet.clock.now, self.writer)
         if self.num_starts == 1 and fleet.scenario.installed:
+            uplink.codec = SCALED_VERSION  # A vehicle learns that before its first model.
             self.driver.hold(fleet.installed, fleet.clock.now)

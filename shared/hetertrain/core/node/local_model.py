@@ -22,6 +22,7 @@ import numpy as np
 
 from hetertrain import codec
 from hetertrain.codec.payload import Memory as Memory  # released here
+from hetertrain.codec.payload import RUN_VALUES
 from hetertrain.core.layout import WHOLE, Range, Vector
 from hetertrain.core.node.large_values import Clamp
 
@@ -78,7 +79,11 @@ class LocalModel:
         self._make_room(model.size)
         after = _sums(model, unmerged)
         for (run, reference), (_, start) in zip(self._references(), after, strict=True):
-            self.vector[run] = start + np.float32(share * carried) * (self.vector[run] - reference)
+            progress = self.vector[run] - reference
+            if share * carried != 1:
+                progress *= np.float32(share * carried)
+            progress += start
+            self.vector[run] = progress
             if share < 1:
                 self._residual[run] = np.float32(share) * self._residual[run]
         self.model, self._sent = model, list(unmerged)
@@ -104,7 +109,7 @@ class LocalModel:
                 self._residual[run] = np.clip(self._residual[run], -clamp.to, clamp.to)
         encoded = codec.encode(self._residual, budget_bytes, tolerance, tensors=tensors)
         for run, places, values in encoded.decoded.parts():
-            left = self._residual[run].copy()
+            left = self._residual[run]  # A view or a copy of our own memory.
             left[... if places is None else places] -= values
             self._residual[run] = left
         self._send(encoded.decoded)
@@ -121,7 +126,8 @@ class LocalModel:
         """
         (start, end), peak = covers, 0.0
         for run, reference in self._references():
-            unsent = self._residual[run] + (self.vector[run] - reference)
+            unsent = self.vector[run] - reference
+            unsent += self._residual[run]
             unsent[: max(0, start - run.start)] = 0
             unsent[max(0, end - run.start) :] = 0
             self._residual[run] = unsent
@@ -151,16 +157,17 @@ class LocalModel:
             self._sent = [codec.Decoded(self.size, total)]
 
     def _references(self) -> Iterator[tuple[slice, Vector]]:
-        """Return the reference a block at a time; a block is the caller's own."""
+        """Return the reference a part at a time, to read only."""
         return _sums(self.model, self._sent)
 
 
 def _sums(model: Vector, deltas: Sequence[codec.Decoded]) -> Iterator[tuple[slice, Vector]]:
-    """Yield ``model + Σ deltas`` a block at a time."""
+    """Yield ``model + Σ deltas`` in parts that fit into the cache, to read only."""
     sent = [each.parts() for each in deltas]
     for run in codec.runs(model.size):
-        block = model[run].copy()
+        block = model[run].copy() if sent else model[run]
         for parts in sent:
             for _, places, values in islice(parts, 1):
                 block[... if places is None else places] += values
-        yield run, block
+        for part in codec.runs(block.size, RUN_VALUES):
+            yield slice(run.start + part.start, run.start + part.stop), block[part]

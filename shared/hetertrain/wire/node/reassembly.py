@@ -66,10 +66,11 @@ class Reassembly:
             raise FrameError("size", f"a model of {begin.size_bytes} bytes")
         arrival = self._by_topic.get(topic)
         if arrival is None or arrival.receiver.begin != begin:
-            arrival = self._by_topic[topic] = _Arrival(Receiver(begin))
+            arrival = self._by_topic[topic] = _Arrival(Receiver(begin), ask_at=float("inf"))
         num_chunks = arrival.receiver.num_chunks
         arrival.num_expected = min(self.tier.window_chunks, num_chunks) if is_given else num_chunks
-        arrival.ask_at = now + self._patience_seconds(arrival)
+        # A repeated announcement brings no chunks, so it must not postpone the request for them.
+        arrival.ask_at = min(arrival.ask_at, now + self._patience_seconds(arrival))
         arrival.report_at = None if is_given else chunks_in(BURST_BYTES, begin.chunk_bytes)
 
     def on_chunk(self, chunk: Chunk, now: float) -> tuple[str, memoryview] | None:

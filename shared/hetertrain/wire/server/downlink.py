@@ -467,11 +467,14 @@ class Downlink:
         self._clocks.on_heartbeat(state)
         self._heard_at[state.node] = now
         self._events.append(state)
-        if state.codec not in (None, self.codec) and state.evaluates and self.selection is None:
-            self._publish(topics.inbox(state.node), CodecAccepted(codec=self.codec))
+        self._agree_on_codec(state)
         if (report := self.evaluation.on_heartbeat(state, before, now)) is not None:
             self._events.append(report)
         self.broadcaster.on_heartbeat(state, before, now)
+
+    def _agree_on_codec(self, state: NodeState) -> None:
+        if state.codec not in (None, self.codec) and state.evaluates and self.selection is None:
+            self._publish(topics.inbox(state.node), CodecAccepted(codec=self.codec))
 
     def _may_train(self, state: NodeState, now: float) -> bool:
         """Schedule a node, or tell it that the job is not of its kind."""
