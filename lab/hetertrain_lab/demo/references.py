@@ -223,10 +223,13 @@ class PooledTrainer(Trainer):
     def step(self) -> float:
         """Make one step on one vehicle's data."""
         (vehicle,) = self._rng.choices(self._vehicles, self._weights)
-        # A schedule over Step.number advances as on a vehicle of average speed.
+        # A schedule advances as on a vehicle of average speed.
         self.num_steps = self._done // len(self._vehicles)
         self._done += 1
-        return self._step_on(vehicle)
+        before, loss = self.progress, self._step_on(vehicle)
+        if self._done % len(self._vehicles):
+            self.progress = before
+        return loss
 
     def _step_on(self, vehicle: Trainer) -> float:
         self._batches = vehicle._batches
@@ -249,8 +252,9 @@ class RelayedTrainer(PooledTrainer):
         for (name, ours), theirs in named:
             if not matches(name.replace(COMPILED, ""), self.task.local):
                 vehicle._optimizer.state[theirs] = self._optimizer.state[ours]
-        vehicle.num_steps, vehicle.version = self.num_steps, self.version
+        vehicle.num_steps, vehicle.progress = self.num_steps, self.progress
         vehicle.load(*self.vector())
         loss = vehicle.step()
         self.load(*vehicle.vector())
+        self.progress = vehicle.progress
         return loss

@@ -364,7 +364,7 @@ class SimulatedTrainer:
         assert not callable(learner), "it was built for this order"
         honest = learner.honest if isinstance(learner, Attacker) else learner
         if isinstance(honest, Trainer):
-            honest.version = max(command.version, 0)
+            honest.follow(command)
         if command.is_fresh:
             learner.reset_optimizer()
         loss = sum(learner.step() for _ in range(steps))

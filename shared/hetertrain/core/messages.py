@@ -546,6 +546,8 @@ class TrainCommand(Message):
     payload: Payload = b""
     steps_max: Count = 0
     """The limit for a trainer that prefers longer slices than ``steps``; 0: there is none."""
+    run_id: Digest = ""
+    """The run that ``version`` belongs to, or empty if that is not known."""
 
 
 @message(51)

@@ -62,6 +62,8 @@ class Step:
     """Local steps since the trainer started; synchronisations do not reset it."""
     version: int
     """The fleet's version that the node trains on; it outlives restarts."""
+    total: int = 0
+    """The node's local steps in this job, over all restarts. New code counts from 0."""
 
 
 class Task(ABC):
@@ -174,6 +176,9 @@ class Task(ABC):
     @abstractmethod
     def optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
         """Build the node's local optimiser.
+
+        It is built again at each synchronisation. A learning rate scheduler that is built here and
+        kept as an attribute of the task continues where the previous one stopped.
 
         Args:
             model: the model whose parameters it trains.

@@ -216,7 +216,8 @@ def _train(task: Task, model: nn.Module, layout: ParameterLayout, sample: Node) 
         raise TaskError("there are no training batches in the sample")
     for number in range(STEPS):
         optimizer.zero_grad()
-        task.local_step(model, optimizer, cycle(batches), Step(number=number, version=0))
+        step = Step(number=number, version=0, total=number)
+        task.local_step(model, optimizer, cycle(batches), step)
 
 
 def _obstacles(layout: ParameterLayout, changed: Collection[str]) -> tuple[str, ...]:

@@ -140,5 +140,6 @@ class Turns:
             integers=plain_integers(model.checkpoint.integers),
             has_start=True,
             version=model.checkpoint.version,
+            run_id=model.config.run_id,
         )
         self._trainer.order(command, self._memory)

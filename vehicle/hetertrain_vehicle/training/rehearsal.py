@@ -143,6 +143,8 @@ class _Rehearsal:
         self._begin(Stage.RESTART)
         state.save_personal(trainer.personal, is_last=True)
         state.save_position(trainer.position, "", is_last=True)
+        state.save_progress(trainer.progress, is_last=True)
+        self._check_schedulers(trainer)
         del trainer
         trainer = self._start(node, TrainerState(self._scratch / "trainer"))
         version = self._train(trainer, 1, version)
@@ -150,6 +152,21 @@ class _Rehearsal:
         trainer.load(*version)
         self._evaluate(trainer)
         return trainer
+
+    def _check_schedulers(self, trainer: Trainer) -> None:
+        if trainer.has_hidden_scheduler:
+            self._warn(
+                "the optimiser's scheduler restarts at each synchronisation: build it in "
+                "optimizer, and keep it as an attribute of the task",
+                self._class.optimizer,
+            )
+        states = trainer.progress.schedulers.values()
+        if self._class.local_step is Task.local_step and any(not each.steps for each in states):
+            self._warn(
+                "nothing steps the scheduler, so the learning rate stays at its first value: call "
+                "its step() in local_step",
+                self._class.optimizer,
+            )
 
     def _start(self, node: Node, state: TrainerState) -> Trainer:
         """Start as a vehicle does: with default parameters, until it hears the job's."""

@@ -65,6 +65,7 @@ from hetertrain_vehicle.training.device import called_from_processor, device_of,
 from hetertrain_vehicle.training.master_weights import MasterWeights, optimizers_of
 from hetertrain_vehicle.training.modes import Modes
 from hetertrain_vehicle.training.own_buffers import OwnBuffers
+from hetertrain_vehicle.training.schedules import Progress, Schedules
 from hetertrain_vehicle.training.trainer_state import TrainerState
 
 
@@ -111,6 +112,9 @@ class Trainer:
     _optimizer: torch.optim.Optimizer = field(init=False)
     _batches: Iterator[Batch] = field(init=False)
     _proximal: ProximalTerm | None = field(init=False, default=None)
+    _schedules: Schedules = field(init=False, default_factory=Schedules)
+    _total_steps: int = field(init=False, default=0)
+    _run_id: str = field(init=False, default="")
     _rounding: Vector | None = None
     """What the model's own precision left out of what was last loaded; None: nothing."""
 
@@ -169,6 +173,29 @@ class Trainer:
     @position.setter
     def position(self, position: Position) -> None:
         self._data.position = position
+
+    @property
+    def progress(self) -> Progress:
+        """How far the node has trained in this job, including its schedulers' positions."""
+        return Progress(self._total_steps, self._run_id, self.version, self._schedules.state)
+
+    @progress.setter
+    def progress(self, progress: Progress) -> None:
+        self._total_steps, self._schedules.state = progress.steps, progress.schedulers
+        self._run_id, self.version = progress.run_id, progress.version
+
+    @property
+    def has_hidden_scheduler(self) -> bool:
+        """Whether the optimiser has a scheduler that cannot be found, and therefore restarts."""
+        groups = getattr(self._optimizer, "param_groups", ())
+        return any("initial_lr" in group for group in groups) and not self._schedules
+
+    def follow(self, command: TrainCommand) -> None:
+        """Note the version that an order trains on. Schedules begin again if training does."""
+        version, is_other_run = max(command.version, 0), command.run_id != self._run_id
+        if is_other_run and not self.progress.applies_to(command.run_id, version):
+            self.progress = Progress()
+        self._run_id, self.version = command.run_id, version
 
     def personal(self) -> dict[str, Array]:
         """Return the ``local`` tensors that are trained, to read only. The others are as the task
@@ -237,11 +264,11 @@ class Trainer:
 
     def continue_from(self, earlier: Trainer) -> None:
         """Take what is the node's own from the trainer before: personal tensors, the names of
-        those that training changes, and the position in the data.
+        those that training changes, the position in the data, and the progress of schedules.
         """
         self.restore(earlier.personal())
         self._changes.add(earlier._changed())
-        self.position = earlier.position
+        self.position, self.progress = earlier.position, earlier.progress
 
     def with_new_data(self) -> Trainer:
         """Return a trainer that goes on from this model with a new task object, which has cached
@@ -256,11 +283,13 @@ class Trainer:
         return other
 
     def reset_optimizer(self) -> None:
-        """Forget the optimiser's momentum."""
+        """Forget the optimiser's momentum. Its schedulers keep their positions."""
         self._optimizer = self.task.optimizer(self.model)
         if self.learning_rate is not None:
             for group in self._optimizer.param_groups:
                 group["lr"] = self.learning_rate
+        owners = {"task": self.task, "optimizer": self._optimizer, "model": self.model}
+        self._schedules.adopt(owners, self.parameters)
 
     def use_sgd(self, learning_rate: float) -> None:
         """Train the task's optimiser's parameters with plain SGD, until the optimiser is reset."""
@@ -403,10 +432,12 @@ class Trainer:
         self._optimizer.zero_grad(set_to_none=True)
         for parameter in self._parameters:  # A second optimiser may train the others.
             parameter.grad = None
-        step = Step(number=self.num_steps, version=self.version)
+        self._schedules.resume()
+        step = Step(number=self.num_steps, version=self.version, total=self._total_steps)
         with nullcontext() if self._proximal is None else self._proximal.applied():
             loss = self.task.local_step(self.model, self._optimizer, self._batches, step)
         self.num_steps += 1
+        self._total_steps += 1
         if loss is None:
             raise TaskError("local_step returned nothing: return the step's loss")
         value = float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
@@ -440,6 +471,7 @@ def start_trainer(
         check_node_model(trainer.layout, job_layout)
     trainer.restore(state.load_personal(trainer.task, trainer.model))
     trainer.position = state.load_position(stamp)
+    trainer.progress = state.load_progress()
     return trainer
 
 

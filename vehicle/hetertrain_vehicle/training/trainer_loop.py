@@ -99,11 +99,13 @@ def serve(
                     trainer = _prepared(trainer, command)
                     pipe.report(_carry_out(trainer, command, pipe, cpu_limit))
                 state.save_position(trainer.position, watch.stamp)
+                state.save_progress(trainer.progress)
                 if trainer.num_steps != saved_steps and state.save_personal(trainer.personal):
                     saved_steps = trainer.num_steps
         finally:
             # Also after a failure: the next start then passes over the batch that caused it.
             state.save_position(trainer.position, watch.stamp, is_last=True)
+            state.save_progress(trainer.progress, is_last=True)
     except Exception as error:  # the user's code may raise anything; the agent reports it
         is_final = task_class is None and isinstance(error, TaskError)
         layout = None
@@ -153,7 +155,7 @@ def _train(
     if command.is_fresh:
         trainer.reset_optimizer()
     trainer.pull_towards(pipe.anchor, command.proximal_mu)
-    trainer.version = max(command.version, 0)
+    trainer.follow(command)
     started, cpu_started = time.monotonic(), time.process_time()
     loss, done = 0.0, 0
     while done < command.steps and not pipe.poll(
@@ -191,7 +193,7 @@ def train_privately(
         if poll(cpu_limit.rest_seconds(time.monotonic(), time.process_time())):
             raise stop
 
-    trainer.version = max(command.version, 0)
+    trainer.follow(command)
     started, cpu_started = time.monotonic(), time.process_time()
     vector[:], failure = private_delta(
         trainer,

@@ -1,5 +1,5 @@
-"""What of a trainer outlives ignition: its personal tensors, its position in the data, and the
-number of its starts.
+"""What of a trainer outlives ignition: its personal tensors, its position in the data, the progress
+of its schedules, and the number of its starts.
 
 None is worth a failure of training, so a disk that fails is only logged.
 """
@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 
 import numpy as np
@@ -21,14 +22,17 @@ from hetertrain.core.layout import Array, matches
 from hetertrain.errors import StoreError
 from hetertrain.logging import get_logger
 from hetertrain.storage.files import write_whole
+from hetertrain.storage.notes import seal, unseal
 from hetertrain.storage.vector_file import SAVE_SECONDS
 from hetertrain.task import Task, read_tensors
 from hetertrain_vehicle.training.batches import Position
 from hetertrain_vehicle.training.own_buffers import loss_weights
+from hetertrain_vehicle.training.schedules import Progress, SchedulerState
 
 STARTS, PERSONAL, POSITION = "starts", "personal.npz", "position.json"
+SCHEDULE = "schedule.json"
 POSITION_SECONDS_MIN, POSITION_SECONDS_MAX = 1.0, 60.0
-"""Between two writes of the position; a power cut repeats the batches since the last."""
+"""Between two writes of position or progress; a power cut repeats the steps since the last."""
 _TRAINED_ONLY = "trained_only"
 SAVE_BYTES_PER_SECOND = 1 << 14
 """Large personal layers are saved less often, to spare the flash."""
@@ -39,8 +43,9 @@ class TrainerState:
 
     def __init__(self, folder: Path | None) -> None:
         self._folder = folder
-        self._position, self._position_at = Position(), 0.0
-        self._position_pause = POSITION_SECONDS_MIN
+        self._position, self._steps = Position(), 0
+        self._due: dict[str, tuple[float, float]] = {}
+        """For each file, the time of its next write and the pause after that."""
         self._save_at = time.monotonic() + SAVE_SECONDS
 
     def count_start(self) -> int:
@@ -109,17 +114,45 @@ class TrainerState:
         return self._position
 
     def save_position(self, position: Position, stamp: str, *, is_last: bool = False) -> None:
-        """Write the position if it has moved, and that is due: often after a start, since a trip
-        may be short, and then rarely.
-        """
-        now = time.monotonic()
-        is_due = is_last or now >= self._position_at
-        if self._folder is None or position == self._position or not is_due:
-            return
-        self._position, self._position_at = position, now + self._position_pause
-        self._position_pause = min(2 * self._position_pause, POSITION_SECONDS_MAX)
-        content = json.dumps([position.batches, position.marks, stamp]).encode()
+        """Write the position if it has moved, and that is due."""
+        if position != self._position and self._is_due(POSITION, is_last=is_last):
+            self._position = position
+            self._write(POSITION, [position.batches, position.marks, stamp], "position_not_kept")
+
+    def load_progress(self) -> Progress:
+        """Return how far earlier trainers have come in this job."""
+        if self._folder is None:
+            return Progress()
         try:
-            write_whole(self._folder / POSITION, (content,))
-        except StoreError as error:
-            get_logger().warning("position_not_kept", error=str(error))
+            text = unseal(json.loads((self._folder / SCHEDULE).read_bytes()))
+            plain = json.loads(text or "")
+            states = {name: SchedulerState(**each) for name, each in plain["schedulers"].items()}
+            progress = Progress(**plain | {"schedulers": states})
+        except FileNotFoundError:
+            return Progress()
+        except (OSError, ValueError, TypeError, LookupError, AttributeError) as error:
+            get_logger().warning("schedule_unusable", error=repr(error))
+            return Progress()
+        self._steps = progress.steps
+        return progress
+
+    def save_progress(self, progress: Progress, *, is_last: bool = False) -> None:
+        """Write the progress if there were steps, and that is due."""
+        if progress.steps != self._steps and self._is_due(SCHEDULE, is_last=is_last):
+            self._steps = progress.steps
+            self._write(SCHEDULE, seal(json.dumps(asdict(progress))), "schedule_not_kept")
+
+    def _is_due(self, name: str, *, is_last: bool) -> bool:
+        """Allow a write of a file often after a start, as a trip may be short, and then rarely."""
+        now = time.monotonic()
+        due_at, pause = self._due.get(name, (0.0, POSITION_SECONDS_MIN))
+        if is_due := is_last or now >= due_at:
+            self._due[name] = now + pause, min(2 * pause, POSITION_SECONDS_MAX)
+        return is_due
+
+    def _write(self, name: str, content: object, failure_event: str) -> None:
+        if self._folder is not None:
+            try:
+                write_whole(self._folder / name, (json.dumps(content).encode(),))
+            except StoreError as error:
+                get_logger().warning(failure_event, error=str(error))

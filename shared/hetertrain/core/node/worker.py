@@ -595,6 +595,7 @@ class Worker:
             integers=plain_integers(self._integers) if self._must_restart else (),
             has_start=self._must_restart,
             version=self.version,
+            run_id=self.run_id,
         )
         self._must_restart = self._is_fresh = False
         self._is_training = True

@@ -1,0 +1,215 @@
+"""A task's schedulers give the rates of a plain loop, whatever happens to its trainer."""
+
+import multiprocessing
+import threading
+
+import pytest
+import torch
+from pydantic import BaseModel
+from torch import nn
+from torch.optim import lr_scheduler as lr
+
+from hetertrain import Node, Task
+from hetertrain.core.messages import TrainCommand
+from hetertrain.core.node.local_model import array
+from hetertrain.transport.pipe import AgentEnd
+from hetertrain_lab.demo.references import PooledTrainer, RelayedTrainer
+from hetertrain_lab.sim.fleet_task import FleetTask
+from hetertrain_vehicle.training import schedules
+from hetertrain_vehicle.training.trainer import start_trainer
+from hetertrain_vehicle.training.trainer_loop import serve
+from hetertrain_vehicle.training.trainer_state import SCHEDULE, TrainerState
+
+NODE = Node(id="car")
+KINDS = {
+    "warm-up": lambda o: lr.LambdaLR(o, lambda n: min(1, (n + 1) / 20)),
+    "one cycle": lambda o: lr.OneCycleLR(o, float(o.defaults["lr"]), total_steps=12),
+    "cosine": lambda o: lr.CosineAnnealingLR(o, 12),
+    "restarts": lambda o: lr.CosineAnnealingWarmRestarts(o, 2, 2),
+    "sequential": lambda o: lr.SequentialLR(o, [lr.LinearLR(o), lr.CosineAnnealingLR(o, 9)], [4]),
+    "chained": lambda o: lr.ChainedScheduler([lr.ConstantLR(o), lr.ExponentialLR(o, 0.9)]),
+    "plateau": lambda o: lr.ReduceLROnPlateau(o, factor=0.5, patience=3),
+}
+
+
+class Scheduled(Task):
+    """Has two optimisers with a scheduler each, and returns the first one's rate as its loss."""
+
+    class Parameters(BaseModel):
+        rate: float = 0.1
+
+    build = staticmethod(KINDS["warm-up"])
+
+    def model(self):
+        return nn.Linear(1, 1)
+
+    def train_batches(self, _node):
+        return [torch.ones(1)]
+
+    def examples(self, _node):
+        return 1
+
+    def loss(self, model, batch):
+        return model(batch).sum()
+
+    def evaluate(self, _model, _node):
+        return {}
+
+    def optimizer(self, model):
+        rate = self.parameters.rate
+        first = torch.optim.Adam([model.weight], rate)
+        second = torch.optim.SGD([model.bias], torch.tensor(rate, dtype=torch.float64))
+        self.schedulers = [self.build(first), self.build(second)]
+        return first
+
+    def local_step(self, model, _optimizer, batches, step):
+        first, second = (each.optimizer.param_groups[0] for each in self.schedulers)
+        self.seen = [first["lr"], first["betas"][0], float(second["lr"]), second["momentum"]]
+        self.step = step
+        self.loss(model, next(batches)).backward()
+        for each in self.schedulers:
+            each.optimizer.step()
+            each.step(*[1.0] * isinstance(each, lr.ReduceLROnPlateau))
+        return self.seen[0]
+
+
+def task_with(build):
+    return type("Own", (Scheduled,), {"build": staticmethod(build)})
+
+
+def start(task=Scheduled, folder=None, steps=0):
+    trainer = start_trainer(task, NODE, TrainerState(folder), "")
+    for _ in range(steps):
+        trainer.step()
+    return trainer
+
+
+def plain_loop(task_class, steps, rate=0.1):
+    task = task_class()
+    task.parameters, model = task.Parameters(rate=rate), task.model()
+    optimizer = task.optimizer(model)
+    for _ in range(steps):
+        task.local_step(model, optimizer, iter(task.train_batches(NODE)), None)
+    return task.seen
+
+
+def synchronise(trainer, _folder):
+    trainer.reset_optimizer()
+    trainer.reset_optimizer()
+    assert not trainer.task.schedulers[0].optimizer.state
+    return trainer
+
+
+def reload(trainer, _folder):
+    return trainer.with_new_data()
+
+
+def evaluate(trainer, _folder):
+    command = TrainCommand(steps=0, is_fresh=False, parameters='{"rate": 1}')
+    assert not trainer.evaluate(command, trainer.vector()[0]).failure
+    return trainer
+
+
+def restart(trainer, folder):
+    TrainerState(folder).save_progress(trainer.progress)
+    return start(type(trainer.task), folder)
+
+
+@pytest.mark.parametrize("event", [synchronise, reload, evaluate, restart])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_schedule_continues_exactly(kind, event, tmp_path):
+    trainer = start(task := task_with(KINDS[kind]))
+    for done in range(1, 11):
+        trainer.step()
+        assert trainer.task.seen == plain_loop(task, done)
+        assert trainer.task.step.total == done - 1
+        trainer = trainer if done % 3 else event(trainer, tmp_path)
+
+
+@pytest.mark.parametrize("replayed", [0, 100])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_changed_rate_applies_at_the_same_position(kind, replayed, monkeypatch):
+    monkeypatch.setattr(schedules, "REPLAY_STEPS_MAX", replayed)
+    trainer = start(task := task_with(KINDS[kind]), steps=6).with_parameters('{"rate": 0.5}')
+    for done in (7, 8):
+        trainer.step()
+        assert trainer.task.seen == pytest.approx(plain_loop(task, done, 0.5))
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        KINDS["one cycle"],
+        lambda o: lr.OneCycleLR(o, 0.1, total_steps=12, anneal_strategy="linear"),
+        lambda o: lr.LambdaLR(o, lambda n: [1, 0.5, 0.2][n]),
+        lambda o: lr.LambdaLR(o, lambda n: 1 - n / 5.5),
+    ],
+)
+def test_a_schedule_keeps_its_last_rate_past_its_end(build, tmp_path):
+    trainer = start(task_with(build), steps=15)
+    assert 0 < trainer.step() == restart(trainer, tmp_path).step() < 0.03
+
+
+def test_a_scheduler_that_fails_at_once_is_reported():
+    with pytest.raises(IndexError):
+        start(task_with(lambda o: lr.LambdaLR(o, lambda n: [1][n])), steps=1)
+
+
+@pytest.mark.filterwarnings("ignore:Detected call")
+def test_a_task_that_advances_its_new_scheduler_is_not_advanced_twice():
+    trainer = start(steps=3)
+
+    def advanced(optimizer):
+        scheduler = KINDS["warm-up"](optimizer)
+        for _ in range(3):
+            scheduler.step()
+        return scheduler
+
+    trainer.task.build = advanced
+    trainer.reset_optimizer()
+    assert trainer.step() == plain_loop(Scheduled, 4)[0]
+
+
+def trip(folder, run_id, version):
+    """Return the rate of the only step of a trainer's life."""
+    ours, theirs = multiprocessing.Pipe()
+    arguments = (theirs, f"{__name__}:Scheduled", NODE)
+    thread = threading.Thread(target=serve, args=arguments, kwargs={"folder": folder}, daemon=True)
+    thread.start()
+    agent = AgentEnd(ours)
+    agent.accept(agent.receive())
+    agent.order(TrainCommand(steps=1, is_fresh=True, run_id=run_id, version=version), array(2))
+    rate = agent.receive().loss
+    agent.close()
+    thread.join(60)
+    return rate
+
+
+@pytest.mark.parametrize(
+    ("run_id", "version", "step"),
+    [("a", 3, 2), ("b", 101, 2), ("b", 90, 2), ("b", 0, 1), ("b-0123abcd", 101, 1)],
+    ids=["cached model", "rollback", "restore", "job created again", "new code"],
+)
+def test_a_schedule_begins_again_only_when_training_does(run_id, version, step, tmp_path):
+    trip(tmp_path, "a", 100)
+    assert trip(tmp_path, run_id, version) == plain_loop(Scheduled, step)[0]
+
+
+@pytest.mark.parametrize("damage", [lambda _: "", lambda _: "[]", lambda t: t.replace("3", "4")])
+def test_a_damaged_file_ends_no_training(damage, tmp_path):
+    restart(start(steps=3), tmp_path)
+    (tmp_path / SCHEDULE).write_text(damage((tmp_path / SCHEDULE).read_text()))
+    assert start(folder=tmp_path).step() == plain_loop(Scheduled, 1)[0]
+
+
+def test_a_scheduler_out_of_reach_is_noticed():
+    assert start(task_with(lambda o: lr.StepLR(o, 1).step)).has_hidden_scheduler
+    assert not start(steps=1).has_hidden_scheduler
+
+
+@pytest.mark.parametrize("kind", [PooledTrainer, RelayedTrainer])
+def test_the_pooled_baseline_follows_the_schedule_of_an_average_vehicle(kind):
+    fleet = FleetTask(f"{__name__}:Scheduled", {}, 0, {})
+    pooled = kind(fleet, [fleet.trainer(Node(id=name)) for name in "ab"], 0)
+    rates = [plain_loop(Scheduled, step)[0] for step in (1, 1, 2, 2, 3, 3)]
+    assert [pooled.step() for _ in rates] == rates
