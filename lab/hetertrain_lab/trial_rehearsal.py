@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.errors import TaskError
-from hetertrain.ota.packages import archive, locate, unpack_archive
-from hetertrain.ota.rehearsal import Rehearsal, Rehearsed, rehearse
+from hetertrain.ota.hub_files import FLAG
+from hetertrain.ota.packages import files_of, import_root, locate, unpack_archive, write_archive
+from hetertrain.ota.rehearsal import Rehearsal, Rehearsed, fetch_hub_files, rehearse
 from hetertrain.ota.sandbox import weaknesses
 from hetertrain.task import Node
 
@@ -60,9 +61,23 @@ def _in_sandbox(plan: Rehearsal, folder: Path, original: Path | None) -> Rehears
     if original is not None and plan.node is not None:
         plan = replace(plan, node=replace(plan.node, data_directory=original))
     try:
+        found = _packaged(plan, folder, {})
         source, module, class_name = locate(plan.task)
-        unpack_archive(archive(source), folder / "code")
-    except TaskError as error:
+        outside = replace(plan, task=f"{module}:{class_name}", code=import_root(source))
+        if FLAG in found.failure and (fetched := fetch_hub_files(outside)):
+            found = _packaged(plan, folder / "with-hub-files", fetched)
+            advice = f"the task loads files from a hub: give {FLAG} and --sample to job create"
+            found = replace(found, warnings=(advice, *found.warnings))
+    except (OSError, TaskError) as error:
         return Rehearsed(failure=str(error))
+    return found
+
+
+def _packaged(plan: Rehearsal, folder: Path, hub_files: dict[str, Path]) -> Rehearsed:
+    source, module, class_name = locate(plan.task)
+    with tempfile.NamedTemporaryFile() as file:
+        write_archive(file, files_of(source) | hub_files)
+        file.flush()
+        unpack_archive(Path(file.name), folder / "code")
     task = f"{module}:{class_name}"
     return rehearse(replace(plan, task=task, code=folder / "code", scratch=folder / "scratch"))

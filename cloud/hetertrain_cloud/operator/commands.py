@@ -164,6 +164,12 @@ CODE = (
     argument("--task", help="send this code to the vehicles: FILE.py, FOLDER or MODULE:CLASS"),
     argument("--sample", type=Path, help="a folder of sample vehicle data, to test the task on"),
     argument(
+        "--hub-files",
+        action="store_true",
+        help="run the task once with network access, and sign the files that it loads from "
+        "Hugging Face or torch.hub into the package",
+    ),
+    argument(
         "--skip-export", action="store_true", help="send the task without checking its export"
     ),
     PUBLISHER,

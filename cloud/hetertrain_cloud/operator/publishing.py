@@ -16,13 +16,14 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain.config import read_text, read_toml
+from hetertrain.core.rules.eligibility import RULES_MAX
 from hetertrain.errors import (
     ControlError,
     CredentialError,
@@ -31,21 +32,25 @@ from hetertrain.errors import (
     install_advice,
 )
 from hetertrain.identity.security import load_or_make_key, read_key
+from hetertrain.ota.hub_files import check_no_token
+from hetertrain.ota.package_outline import FORMAT_NEED, OLDER_BYTES_MAX
 from hetertrain.ota.packages import (
-    archive,
     check_publishers,
     digest_of,
+    files_of,
+    import_root,
     locate,
     name_publishers,
     public_bytes,
-    publish,
     unpack_archive,
+    write_package,
 )
 from hetertrain.ota.packages import sign_release as signed_release
-from hetertrain.ota.rehearsal import Rehearsal, rehearse
+from hetertrain.ota.rehearsal import Rehearsal, fetch_hub_files, rehearse
 from hetertrain.ota.release import Manifest, portable_watch
+from hetertrain.ota.task_imports import needed_libraries
 from hetertrain.ota.task_process import INITIAL_MODEL
-from hetertrain.storage.files import write_whole
+from hetertrain.storage.files import sha256_of, write_whole
 from hetertrain.task import Node
 from hetertrain.task.private import origin_of
 from hetertrain.text import printable, suggestion
@@ -139,10 +144,16 @@ class Prepared:
     """A task that is ready for a job."""
 
     task: str
-    package: bytes
+    package_file: Path
     initial_model: Path
     metrics: tuple[str, ...] | None = None
     """As in ``Rehearsed``."""
+    suits_older_agents: bool = True
+
+    @property
+    def package(self) -> bytes:
+        """The whole package, read into memory."""
+        return self.package_file.read_bytes()
 
 
 @contextmanager
@@ -155,10 +166,12 @@ def prepare(
     *,
     is_private: bool = False,
     exports: bool = True,
+    hub_files: bool = False,
 ) -> Iterator[Prepared]:
     """Make a package of a task, after a rehearsal in a sandbox like a vehicle's. ``sample``: data
     as a vehicle has it. ``warm_start``: the weights to begin with. ``exports``: rehearse the export
-    too. The initial model of a private job records how suitable the model is.
+    too. ``hub_files``: add what the task loads from hubs. The initial model of a private job
+    records how suitable the model is.
 
     Raises:
         CredentialError: nobody can sign it.
@@ -170,11 +183,13 @@ def prepare(
             f"--task builds the model here, which needs torch: {install_advice('vehicle')}"
         )
     source, module, class_name = locate(reference)
-    content = archive(source)
-    package = publish(content, *Keys.here().signer(publisher))
+    files, signer = files_of(source), Keys.here().signer(publisher)
+    libraries = needed_libraries(files, module, class_name)
+    if sample is not None and any(p.is_relative_to(sample.resolve()) for p in files.values()):
+        sys.stderr.write(f"warning: every vehicle gets the task's files in the sample {sample}\n")
     with tempfile.TemporaryDirectory(prefix="hetertrain-package-") as folder:
         code, scratch = Path(folder) / "code", Path(folder) / "scratch"
-        unpack_archive(content, code)
+        package = Path(folder) / "package"
         plan = Rehearsal(
             task=f"{module}:{class_name}",
             code=code,
@@ -182,9 +197,13 @@ def prepare(
             parameters=parameters,
             node=None if sample is None else Node(id="sample", data_directory=sample),
             warm_start=warm_start,
-            private_origin=origin_of(digest_of(package), parameters) if is_private else None,
             exports=exports,
         )
+        fetched = _hub_files(plan, source, files) if hub_files else {}
+        write_package(package, files | fetched, libraries, signer)
+        unpack_archive(package, code)
+        if is_private:
+            plan = replace(plan, private_origin=origin_of(sha256_of(package), parameters))
         found = rehearse(plan)
         sys.stderr.writelines(f"warning: {printable(text)}\n" for text in found.warnings)
         if found.failure and found.trains and sample is None:  # Released scripts send such tasks.
@@ -194,7 +213,26 @@ def prepare(
             raise TaskError(found.failure + way_out * found.trains)
         if not exports:
             sys.stderr.write("warning: the export was not checked, so a release may fail\n")
-        yield Prepared(found.task, package, scratch / INITIAL_MODEL, found.metrics)
+        suits_older = not fetched and package.stat().st_size <= OLDER_BYTES_MAX
+        yield Prepared(found.task, package, scratch / INITIAL_MODEL, found.metrics, suits_older)
+
+
+def _hub_files(plan: Rehearsal, source: Path, files: Mapping[str, Path]) -> dict[str, Path]:
+    """Fetch a task's hub files, and list them for the publisher who is about to sign them."""
+    check_no_token(files.values())
+    scratch = plan.scratch.with_name("fetching")
+    fetched = fetch_hub_files(replace(plan, code=import_root(source), scratch=scratch))
+    for name, path in fetched.items():
+        if (size_bytes := path.stat().st_size) and "/refs/" not in name:
+            sys.stderr.write(f"hub file: {printable(name.split('/', 2)[2])}, {size_bytes:,} B\n")
+    if not fetched:
+        sys.stderr.write("warning: --hub-files found no file from a hub's default cache\n")
+    if plan.node is None:
+        sys.stderr.write(
+            "warning: without --sample, hub files that only training or evaluation loads, such as "
+            "a tokenizer, are not packed\n"
+        )
+    return fetched
 
 
 def _read_options(file: Path) -> Any:
@@ -268,9 +306,12 @@ def _add_code(client: Any, a: argparse.Namespace, specification: Any) -> None:
     exports = not getattr(a, "skip_export", False)
     if not exports and a.task is None:
         raise SettingsError("--skip-export has no effect without --task")
+    hub_files = getattr(a, "hub_files", False)
+    if hub_files and a.task is None:
+        raise SettingsError("--hub-files has no effect without --task")
     if a.initial_model is not None and a.task is None:
         _check_initial_model(a.initial_model, has_task=bool(specification.get("task")))
-        specification["initial_model"] = client.upload(a.initial_model.read_bytes())
+        specification["initial_model"] = client.upload(a.initial_model)
     if a.task is not None:
         is_private = specification.get("privacy") is not None
         with prepare(
@@ -281,16 +322,27 @@ def _add_code(client: Any, a: argparse.Namespace, specification: Any) -> None:
             a.initial_model,
             is_private=is_private,
             exports=exports,
+            hub_files=hub_files,
         ) as made:
+            _set_format_need(specification, is_needed=not made.suits_older_agents)
             if is_private:
                 _check_private_metric(specification, made.metrics)
             _check_release_metrics(specification, made.metrics, is_private=is_private)
             specification |= {
                 "task": made.task,
-                "package": client.upload(made.package),
-                "initial_model": client.upload(made.initial_model.read_bytes()),
+                "package": client.upload(made.package_file),
+                "initial_model": client.upload(made.initial_model),
             }
         specification.setdefault("evaluate_on_nodes", specification.get("privacy") is None)
+
+
+def _set_format_need(specification: Any, *, is_needed: bool) -> None:
+    """Have older agents decline a package that they could not use, before they download it."""
+    needs = specification.get("needs", [])
+    if isinstance(needs, list) and is_needed != (FORMAT_NEED in needs):
+        if is_needed and len(needs) >= RULES_MAX:
+            raise SettingsError(f"this package adds {FORMAT_NEED!r} to needs: leave out one rule")
+        specification["needs"] = [n for n in needs if n != FORMAT_NEED] + [FORMAT_NEED] * is_needed
 
 
 def _check_initial_model(file: Path, *, has_task: bool) -> None:
@@ -362,6 +414,8 @@ def change_job(client: Any, a: argparse.Namespace) -> Any:
             raise SettingsError("a private job's plan is bound to its model: create another job")
     if a.task is not None and not before.get("package") and "evaluate_on_nodes" not in given:
         del wanted["evaluate_on_nodes"]  # The cloud runs no packaged task: as for a new job.
+    if FORMAT_NEED in before.get("needs", ()):
+        _set_format_need(wanted, is_needed=True)  # A file's rules replace only the user's own.
     _add_code(client, a, wanted)
     # Checking code takes a while, in which others may have changed other options.
     changed = {name: value for name, value in wanted.items() if before.get(name) != value}

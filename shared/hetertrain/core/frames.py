@@ -16,9 +16,10 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, fields
-from typing import Annotated, Any, ClassVar, TypeVar, dataclass_transform
+from itertools import chain
+from typing import Annotated, Any, BinaryIO, ClassVar, TypeVar, dataclass_transform
 
 import msgpack
 from pydantic import GetPydanticSchema, TypeAdapter, ValidationError
@@ -84,11 +85,17 @@ def pack(message: Message) -> bytes:
 
 def pack_head(message: Message, *payload: bytes | memoryview) -> bytes:
     """Return what goes before the parts of a payload, in a frame that is never put together."""
+    return pack_stream_head(message, sum(len(part) for part in payload), payload)
+
+
+def pack_stream_head(
+    message: Message, num_bytes: int, payload: Iterable[bytes | memoryview]
+) -> bytes:
+    """Return what goes before a payload of ``num_bytes`` that is read once, part by part."""
     header = header_bytes(message)
     assert len(header) <= HEADER_BYTES_MAX, "a header is small"
-    num_bytes = sum(len(part) for part in payload)
     head = (MAGIC, PROTOCOL_VERSION, _NUMBERS[type(message)], len(header), num_bytes)
-    digest = _digest(HEAD.pack(*head, b""), header, *payload)
+    digest = _digest(HEAD.pack(*head, b""), header, more=payload)
     return b"".join((HEAD.pack(*head, digest), header))
 
 
@@ -173,6 +180,24 @@ def unpack_as(
     return found
 
 
+def read_head(message_class: type[M], file: BinaryIO, size_bytes: int) -> M:
+    """Read a file that is one frame up to its payload, and return the message without that. The
+    caller verifies the file's bytes.
+
+    Raises:
+        FrameError: it is malformed, or carries something else.
+    """
+    head = file.read(HEAD.size)
+    if len(head) == HEAD.size and head.startswith(MAGIC):
+        *start, header_bytes, payload_bytes, _ = HEAD.unpack(head)
+        if size_bytes != HEAD.size + header_bytes + payload_bytes:
+            text = f"{size_bytes} bytes, announced {header_bytes} + {payload_bytes}"
+            raise FrameError("length", text)
+        header = file.read(min(header_bytes, HEADER_BYTES_MAX))
+        head = HEAD.pack(*start, header_bytes, 0, b"") + header
+    return unpack_as(message_class, head, is_verified=True)
+
+
 def _parse(message_class: type[Message], header: memoryview, payload: memoryview | None) -> Message:
     name = message_class.__name__
     try:
@@ -195,8 +220,8 @@ def _parse(message_class: type[Message], header: memoryview, payload: memoryview
         raise FrameError("header", f"{name}: {error}") from error
 
 
-def _digest(*parts: bytes | memoryview) -> bytes:
+def _digest(*parts: bytes | memoryview, more: Iterable[bytes | memoryview] = ()) -> bytes:
     hasher = hashlib.blake2b(digest_size=8)
-    for part in parts:
+    for part in chain(parts, more):
         hasher.update(part)
     return hasher.digest()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import io
 import json
 import ssl
 from collections.abc import Mapping
@@ -24,6 +25,8 @@ from hetertrain.errors import ControlError, CredentialError, SettingsError
 from hetertrain.identity.security import fingerprint
 from hetertrain.storage.files import reserved_temporary, write_whole
 
+STORED_BYTES_PER_SECOND = 1 << 20
+"""An upload is answered once it is in the store, which may be as slow as this."""
 TIMEOUT_SECONDS = 20.0
 PREFIX = "/api/v1"
 ANSWER_BYTES_MAX = 4 << 20
@@ -125,11 +128,16 @@ class ControlClient:
             raise _unreachable(self.url, error) from error
         return target.stat().st_size
 
-    def upload(self, content: bytes) -> str:
-        """Have a file at the control plane; return its name there."""
-        name = hashlib.sha256(content).hexdigest()
+    def upload(self, content: bytes | Path) -> str:
+        """Have a file at the control plane; return its name there. A path is streamed."""
         try:
-            response = self._http.put(f"{PREFIX}/files/{name}", content=content)
+            with content.open("rb") if isinstance(content, Path) else io.BytesIO(content) as file:
+                name = hashlib.file_digest(file, "sha256").hexdigest()
+                timeout = httpx2.Timeout(self._http.timeout)
+                seconds = file.seek(0, io.SEEK_END) / STORED_BYTES_PER_SECOND
+                timeout.read = (timeout.read or TIMEOUT_SECONDS) + seconds
+                file.seek(0)
+                response = self._http.put(f"{PREFIX}/files/{name}", content=file, timeout=timeout)
         except httpx2.HTTPError as error:
             raise _unreachable(self.url, error) from error
         if response.is_error:

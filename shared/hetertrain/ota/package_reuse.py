@@ -20,7 +20,7 @@ from hetertrain.wire.files import PIECE_BYTES_MAX
 
 AHEAD_BYTES = 1 << 17
 """So much is asked for beyond the file that is arriving: the next may be one that is at hand."""
-_ENTRY, _SIGNATURE = struct.Struct("<4s10xI4xIHH"), b"PK\x03\x04"
+ENTRY, _SIGNATURE = struct.Struct("<4s10xI4xIHH"), b"PK\x03\x04"
 """A ZIP entry's header: signature, CRC-32, and the lengths of content, name and extra field."""
 _BLOCK_BYTES = 1 << 20
 
@@ -70,10 +70,10 @@ def _entry_at(file: BinaryIO, first: int, place: int) -> tuple[int, int, int]:
     """
     while True:
         file.seek(first)
-        signature, checksum, size, name, extra = _ENTRY.unpack(file.read(_ENTRY.size))
+        signature, checksum, size, name, extra = ENTRY.unpack(file.read(ENTRY.size))
         if signature != _SIGNATURE:
             raise struct.error("no further entry")
-        first += _ENTRY.size + name + extra + size
+        first += ENTRY.size + name + extra + size
         if first > place:
             return first - size, size, checksum
 

@@ -12,28 +12,61 @@ import io
 import re
 import shutil
 import stat
+import tempfile
 import zipfile
-from collections.abc import Iterator
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
 from importlib.machinery import all_suffixes
 from importlib.util import find_spec
+from itertools import chain
 from pathlib import Path, PurePosixPath
+from typing import IO
 
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from hetertrain.core.frames import header_bytes, pack, unpack_as
+from hetertrain.core.frames import header_bytes, pack, pack_stream_head, read_head, unpack_as
 from hetertrain.errors import CredentialError, FrameError, TaskError
 from hetertrain.ota.messages import Publishers, Release, TaskPackage
+from hetertrain.ota.package_outline import OUTLINE, Outline
 from hetertrain.ota.task_imports import imported_files
-from hetertrain.storage.files import sync
+from hetertrain.ota.ways import BASE_BYTES_MIN
+from hetertrain.storage.files import sha256_of, sync, write_whole
+from hetertrain.task.folders import TASK_MODULE, is_script_folder
 
-BYTES_MAX, FILES_MAX = 64 << 20, 4096
+BYTES_MAX, FILES_MAX = 1 << 30, 4096
 """Of what a package unpacks to."""
+_BLOCK_BYTES = 1 << 20
 _EPOCH = (1980, 1, 1, 0, 0, 0)
 _RELEASE = b"hetertrain release\n"
 _CLASS = re.compile(r"[A-Za-z_]\w*")
+
+
+@dataclass(frozen=True, slots=True)
+class PackageFile:
+    """A package that stays on the disk, where ``unpack_archive`` takes it."""
+
+    head: TaskPackage
+    """It has no payload."""
+    archive_digest: str
+
+    @classmethod
+    def read(cls, path: Path) -> PackageFile:
+        """Read what ``check_package`` needs.
+
+        Raises:
+            FrameError, OSError: it is no package, or cannot be read.
+        """
+        with path.open("rb") as file:
+            head = read_head(TaskPackage, file, path.stat().st_size)
+            return cls(head, hashlib.file_digest(file, "sha256").hexdigest())
+
+    @property
+    def publisher(self) -> str:
+        """Who is said to have signed it."""
+        return self.head.publisher
 
 
 def public_bytes(key: ec.EllipticCurvePrivateKey) -> bytes:
@@ -57,7 +90,8 @@ def locate(reference: str) -> tuple[Path, str, str]:
     name, _, class_name = reference.partition(":")
     path = Path(name)
     if path.exists():
-        return path.resolve(), path.resolve().stem, class_name
+        path = path.resolve()
+        return path, TASK_MODULE if is_script_folder(path) else path.stem, class_name
     top = name.partition(".")[0]
     found = find_spec(top) if _CLASS.fullmatch(top) else None
     if found is None or found.origin is None:
@@ -66,24 +100,64 @@ def locate(reference: str) -> tuple[Path, str, str]:
     return (origin.parent if origin.name == "__init__.py" else origin), name, class_name
 
 
-def archive(source: Path) -> bytes:
-    """Archive a folder, or a file with the neighbouring modules that it imports. The same files
-    give the same bytes.
+def import_root(source: Path) -> Path:
+    """Return the folder from which the module of ``locate`` is imported."""
+    return source if is_script_folder(source) else source.parent
+
+
+def files_of(source: Path) -> dict[str, Path]:
+    """Return the files of a folder, or a file with the neighbouring modules that it imports, by
+    their names in a package.
 
     Raises:
         TaskError: it has no code, is too large or unreadable, or has a link in it.
     """
-    buffer = io.BytesIO()
     try:
-        files = sorted(imported_files(source) if source.is_file() else _visible_files(source))
-        _check_files(source, files)
-        with zipfile.ZipFile(buffer, "w", zipfile.ZIP_STORED) as target:
-            for path in files:
-                name = path.relative_to(source.parent).as_posix()
-                target.writestr(zipfile.ZipInfo(name, _EPOCH), path.read_bytes())
+        paths = sorted(imported_files(source) if source.is_file() else _visible_files(source))
+        _check_files(source, paths)
+        root = import_root(source)
     except OSError as error:
         raise TaskError(f"{source} cannot be packed: {error}") from error
+    return {path.relative_to(root).as_posix(): path for path in paths}
+
+
+def archive(source: Path) -> bytes:
+    """Archive the ``files_of`` a small task in memory. The same files give the same bytes.
+
+    Raises:
+        TaskError: see ``files_of``.
+    """
+    buffer = io.BytesIO()
+    write_archive(buffer, files_of(source))
     return buffer.getvalue()
+
+
+def write_archive(
+    target: IO[bytes], files: Mapping[str, Path], libraries: tuple[str, ...] = ()
+) -> None:
+    """Archive files by name, behind an outline if that has anything to say.
+
+    Raises:
+        TaskError: they are too large or unreadable, or the disk is full.
+    """
+    try:
+        sizes = {name: path.stat().st_size for name, path in files.items()}
+        _check_sizes("the package", sizes)
+        large = {sha256_of(files[n]): size for n, size in sizes.items() if size >= BASE_BYTES_MIN}
+        large.pop("", None)  # An unreadable file is reported below.
+        with zipfile.ZipFile(target, "w", zipfile.ZIP_STORED) as made:
+            if libraries or large:
+                outline = Outline(libraries=libraries, large_files=large).model_dump_json().encode()
+                _check_sizes("the package", sizes | {OUTLINE: len(outline)})
+                made.writestr(zipfile.ZipInfo(OUTLINE, _EPOCH), outline)
+            for name, path in files.items():
+                with (
+                    path.open("rb") as file,
+                    made.open(zipfile.ZipInfo(name, _EPOCH), "w") as entry,
+                ):
+                    shutil.copyfileobj(file, entry, _BLOCK_BYTES)
+    except OSError as error:
+        raise TaskError(f"the task cannot be packed: {error}") from error
 
 
 def _visible_files(folder: Path) -> Iterator[Path]:
@@ -101,15 +175,23 @@ def _check_files(source: Path, files: list[Path]) -> None:
             raise TaskError(f"{path} is a link: a package has files only")
     if not any(path.suffix in all_suffixes() for path in files):
         raise TaskError(f"{source} has no Python code: name the task's file, package or module")
-    if len(files) > FILES_MAX:
-        raise TaskError(f"{source} has more than {FILES_MAX} files: leave out its data")
-    if sum(path.stat().st_size for path in files) > BYTES_MAX:
-        raise TaskError(f"{source} has more than {BYTES_MAX >> 20} MiB: leave out its data")
+    _check_sizes(str(source), {str(path): path.stat().st_size for path in files})
 
 
-def unpack_archive(content: bytes | memoryview, folder: Path) -> dict[str, str]:
-    """Write what is in an archive into a new folder. It is whole or not there, also after a power
-    cut. Return each file's SHA-256 by its relative path.
+def _check_sizes(what: str, sizes: Mapping[str, int]) -> None:
+    if len(sizes) > FILES_MAX:
+        raise TaskError(f"{what} has more than {FILES_MAX} files: leave out its data")
+    if sum(sizes.values()) > BYTES_MAX:
+        largest = max(sizes, key=sizes.__getitem__)
+        raise TaskError(
+            f"{what} has more than {BYTES_MAX >> 20} MiB, with {sizes[largest] >> 20} MiB in "
+            f"{largest}: leave out its data, or use smaller weights"
+        )
+
+
+def unpack_archive(content: bytes | memoryview | Path, folder: Path) -> dict[str, str]:
+    """Write what is in an archive, or in a package's file, into a new folder. It is whole or not
+    there, also after a power cut. Return each file's SHA-256 by its relative path.
 
     Raises:
         TaskError: it is no such archive, or would write elsewhere or too much.
@@ -118,7 +200,9 @@ def unpack_archive(content: bytes | memoryview, folder: Path) -> dict[str, str]:
     temporary = folder.with_name(f"{folder.name}.tmp")
     shutil.rmtree(temporary, ignore_errors=True)
     try:
-        with zipfile.ZipFile(io.BytesIO(content)) as source:
+        with zipfile.ZipFile(
+            content if isinstance(content, Path) else io.BytesIO(content)
+        ) as source:
             entries = source.infolist()
             if len(entries) > FILES_MAX or sum(e.file_size for e in entries) > BYTES_MAX:
                 raise TaskError("the package unpacks to too much")
@@ -130,9 +214,12 @@ def unpack_archive(content: bytes | memoryview, folder: Path) -> dict[str, str]:
                     raise TaskError(f"the package has {entry.filename!r}, which is no plain file")
                 target = temporary / path
                 target.parent.mkdir(parents=True, exist_ok=True)
-                data = source.read(entry)
-                target.write_bytes(data)
-                checksums[str(path)] = digest_of(data)
+                digest = hashlib.sha256()
+                with source.open(entry) as packed, target.open("wb") as file:
+                    while block := packed.read(_BLOCK_BYTES):
+                        digest.update(block)
+                        file.write(block)
+                checksums[str(path)] = digest.hexdigest()
         for written in (*temporary.rglob("*"), temporary):
             sync(written)
         shutil.rmtree(folder, ignore_errors=True)
@@ -167,12 +254,39 @@ def publish(
     content: bytes, publisher: str, key: ec.EllipticCurvePrivateKey, publishers: bytes
 ) -> bytes:
     """Sign an archive; return the package."""
-    signature = _sign(key, _marked(content))
-    return pack(
-        TaskPackage(
-            publisher=publisher, publishers=publishers, signature=signature, payload=content
-        )
-    )
+    return _signed_head(io.BytesIO(content), publisher, key, publishers) + content
+
+
+def write_package(
+    path: Path,
+    files: Mapping[str, Path],
+    libraries: tuple[str, ...],
+    signer: tuple[str, ec.EllipticCurvePrivateKey, bytes],
+) -> None:
+    """Archive and sign files without holding them in memory; ``signer`` is as in ``publish``.
+
+    Raises:
+        StoreError, TaskError: they are too large or unreadable, or the disk is full.
+    """
+    with tempfile.TemporaryFile(dir=path.parent) as content:
+        write_archive(content, files, libraries)
+        write_whole(path, chain([_signed_head(content, *signer)], _blocks(content)))
+
+
+def _signed_head(
+    content: IO[bytes], publisher: str, key: ec.EllipticCurvePrivateKey, publishers: bytes
+) -> bytes:
+    digest = hashlib.sha256()
+    for block in _blocks(content):
+        digest.update(block)
+    signature = _sign(key, _marked(digest.hexdigest()))
+    head = TaskPackage(publisher=publisher, publishers=publishers, signature=signature)
+    return pack_stream_head(head, content.tell(), _blocks(content))
+
+
+def _blocks(file: IO[bytes]) -> Iterator[bytes]:
+    file.seek(0)
+    yield from iter(partial(file.read, _BLOCK_BYTES), b"")
 
 
 def check_publishers(frame: bytes, fleet_key: str) -> Publishers:
@@ -191,13 +305,15 @@ def check_publishers(frame: bytes, fleet_key: str) -> Publishers:
     return found
 
 
-def check_package(package: TaskPackage, fleet_key: str) -> Publishers:
+def check_package(package: TaskPackage | PackageFile, fleet_key: str) -> Publishers:
     """Insist that a publisher of the fleet has signed a package; return the list that names it.
 
     Raises:
         CredentialError: none has.
     """
-    return _check(package, _marked(package.payload), "the package", fleet_key)
+    if isinstance(package, TaskPackage):
+        package = PackageFile(package, digest_of(package.payload))
+    return _check(package.head, _marked(package.archive_digest), "the package", fleet_key)
 
 
 def check_release(release: Release, fleet_key: str) -> Publishers:
@@ -222,8 +338,8 @@ def _covered(publishers: Publishers) -> bytes:
     return b"hetertrain publishers\n" + header_bytes(replace(publishers, signature=b""))
 
 
-def _marked(content: bytes | memoryview) -> bytes:
-    return b"hetertrain package\n" + digest_of(content).encode()
+def _marked(archive_digest: str) -> bytes:
+    return b"hetertrain package\n" + archive_digest.encode()
 
 
 def _sign(key: ec.EllipticCurvePrivateKey, data: bytes) -> bytes:

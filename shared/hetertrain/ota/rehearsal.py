@@ -13,13 +13,18 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
-from hetertrain.ota import stages
+from hetertrain.errors import TaskError
+from hetertrain.ota import hub_files, stages
 from hetertrain.ota.sandbox import Sandbox
 from hetertrain.task import Node
+from hetertrain.task.failures import NO_NETWORK
 from hetertrain.text import printable
 
 PROGRAM = "hetertrain_vehicle.training.rehearsal"
 FAILURE_CHARACTERS_MAX = 1500
+FETCH_SECONDS = 3600.0
+"""Of each stage that may download: a full package at 2.5 Mbit/s."""
+_NO_HUB = "Check the model's name, this machine's network and, for a gated model, HF_TOKEN"
 
 
 class Stage(StrEnum):
@@ -88,17 +93,7 @@ def rehearse(plan: Rehearsal, on_stage: Callable[[str], object] = show_stage) ->
     if plan.code is not None:
         reads = tuple(filter(None, (data, plan.warm_start)))
         sandbox = Sandbox(code=plan.code, reads=reads, scratch=plan.scratch)
-    question = {
-        "task": plan.task,
-        "path": sys.path if sandbox is None else [],
-        "scratch": str(plan.scratch.absolute()),
-        "parameters": dict(plan.parameters),
-        "node": node and {"id": node.id, "labels": dict(node.labels), "seed": node.seed},
-        "data": data and str(data.resolve()),
-        "warm_start": plan.warm_start and str(plan.warm_start.resolve()),
-        "private_origin": plan.private_origin,
-        "exports": plan.exports,
-    }
+    question = _question(plan)
     outcome = stages.run(sandbox, PROGRAM, question, on_stage, plan.stage_seconds)
     found, cause = Rehearsed(), printable(outcome.failure[:FAILURE_CHARACTERS_MAX])
     if (answer := outcome.answer) is not None:
@@ -110,3 +105,41 @@ def rehearse(plan: Rehearsal, on_stage: Callable[[str], object] = show_stage) ->
         warning = f"a release may fail: the rehearsal could not {outcome.stage} here: {cause}"
         return replace(found, warnings=(*found.warnings, warning))
     return replace(found, failure=f"the rehearsal failed to {outcome.stage or 'start'}: {cause}")
+
+
+def fetch_hub_files(
+    plan: Rehearsal, on_stage: Callable[[str], object] = show_stage
+) -> dict[str, Path]:
+    """Run a task briefly without a sandbox, with this user's network, caches and credentials.
+    Return the hub files that it has used, by their names in a package.
+
+    Raises:
+        TaskError: it does not work.
+    """
+    on_stage("fetch hub files, outside the sandbox")
+    plan.scratch.mkdir(parents=True, exist_ok=True)
+    log = plan.scratch.absolute() / "hub-files"
+    question = _question(plan) | {"hub_log": str(log)}
+    if plan.code is not None:
+        question["path"] = [str(plan.code.absolute())]
+    outcome = stages.run(None, PROGRAM, question, on_stage, FETCH_SECONDS)
+    if outcome.failure:
+        cause = outcome.failure.replace(NO_NETWORK, _NO_HUB)[:FAILURE_CHARACTERS_MAX]
+        raise TaskError(f"the task failed while its hub files were fetched: {printable(cause)}")
+    return dict(sorted(hub_files.recorded(log).items()))
+
+
+def _question(plan: Rehearsal) -> dict[str, Any]:
+    node = plan.node
+    data = None if node is None else node.data_directory
+    return {
+        "task": plan.task,
+        "path": sys.path if plan.code is None else [],
+        "scratch": str(plan.scratch.absolute()),
+        "parameters": dict(plan.parameters),
+        "node": node and {"id": node.id, "labels": dict(node.labels), "seed": node.seed},
+        "data": data and str(data.resolve()),
+        "warm_start": plan.warm_start and str(plan.warm_start.resolve()),
+        "private_origin": plan.private_origin,
+        "exports": plan.exports,
+    }

@@ -31,7 +31,7 @@ from pathlib import Path
 
 from hetertrain import hardware
 from hetertrain.errors import TaskError
-from hetertrain.ota import seccomp
+from hetertrain.ota import hub_files, seccomp
 
 REFUSED_EXIT_CODE = 77
 """Of a process that could not enter its sandbox; it says why on standard error."""
@@ -119,6 +119,7 @@ class Sandbox:
                 if hidden.resolve().is_relative_to(folder):
                     raise TaskError(f"{hidden} is in {folder}, which tasks may read: move it")
         _move_into(self.scratch.absolute())
+        hub_files.use_packaged(code[0] if code else None)
         resource.setrlimit(resource.RLIMIT_FSIZE, (self.file_bytes_max, self.file_bytes_max))
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         libc = ctypes.CDLL(None, use_errno=True)

@@ -1,12 +1,12 @@
-"""Finds the neighbouring modules that a task file imports, without running any of them."""
+"""Finds the neighbouring modules and the libraries that a task imports, without running any."""
 
 from __future__ import annotations
 
 import ast
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from importlib.util import resolve_name
+from importlib.util import find_spec, resolve_name
 from pathlib import Path
 
 from hetertrain.errors import TaskError
@@ -20,6 +20,8 @@ _NEVER_TRUE = (
 )
 """Conditions under which an imported module runs nothing."""
 _IMPORTERS = ("importlib.import_module", "import_module", "__import__")
+_ON_EVERY_VEHICLE = frozenset(("hetertrain", "numpy", "torch", *sys.stdlib_module_names))
+_TRAINING_METHODS = ("__init__", "model", "train_batches", "optimizer", "local_step")
 
 
 def imported_files(source: Path) -> set[Path]:
@@ -42,6 +44,65 @@ def imported_files(source: Path) -> set[Path]:
     return found
 
 
+def needed_libraries(files: Mapping[str, Path], module: str, class_name: str) -> tuple[str, ...]:
+    """Return the installed libraries without which a task certainly cannot train.
+
+    These are imported unconditionally, by its modules or its training methods. ``files`` are those
+    of its package, by name.
+
+    Raises:
+        TaskError: one of its modules is not valid Python.
+    """
+    names: set[str] = set()
+    classes = _follow(files, [module], names)
+    if not any(_is_task(each, class_name) for each, _ in classes):
+        classes = _follow(files, [f"{module}.task"], names)
+    tasks = [(each, package) for each, package in classes if _is_task(each, class_name)]
+    for task, package in tasks if len(tasks) == 1 else ():
+        for method in task.body:
+            if isinstance(method, ast.FunctionDef) and method.name in _TRAINING_METHODS:
+                _follow(files, list(_certain_imports(method.body, package)), names)
+    own = {part.partition(".")[0] for name in files for part in name.split("/")}
+    foreign = filter(str.isidentifier, names - own - _ON_EVERY_VEHICLE - {"__main__"})
+    return tuple(sorted(filter(find_spec, foreign)))
+
+
+def _follow(
+    files: Mapping[str, Path], waiting: list[str], names: set[str]
+) -> list[tuple[ast.ClassDef, str]]:
+    """Add all that modules certainly import to ``names``; return their classes and packages."""
+    classes = []
+    while waiting:
+        name = waiting.pop()
+        if not name or name in names:
+            continue
+        names.add(name)
+        stem, parent = name.replace(".", "/"), name.rpartition(".")[0]
+        waiting.append(parent)
+        if path := files.get(f"{stem}/__init__.py") or files.get(f"{stem}.py"):
+            body, package = _parse(path).body, name if path.name == "__init__.py" else parent
+            waiting += _certain_imports(body, package)
+            classes += [(each, package) for each in body if isinstance(each, ast.ClassDef)]
+    return classes
+
+
+def _is_task(found: ast.ClassDef, name: str) -> bool:
+    if name:
+        return found.name == name
+    return any(ast.unparse(base).endswith("Task") for base in found.bases)
+
+
+def _certain_imports(body: list[ast.stmt], package: str) -> Iterator[str]:
+    """Yield what a block's own statements import, up to the first one that may return."""
+    for node in body:
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            yield from _imports(node, package)
+        elif not isinstance(node, ast.FunctionDef | ast.ClassDef) and any(
+            isinstance(each, ast.Return) for each in ast.walk(node)
+        ):
+            return
+
+
 def _parse(path: Path) -> ast.Module:
     try:
         return ast.parse(path.read_bytes(), path.name)
@@ -49,7 +110,7 @@ def _parse(path: Path) -> ast.Module:
         raise TaskError(f"{path} cannot be imported: {type(error).__name__}: {error}") from error
 
 
-def _imports(tree: ast.Module, package: str) -> Iterator[str]:
+def _imports(tree: ast.AST, package: str) -> Iterator[str]:
     """Yield the absolute names of all that may be an imported module."""
     waiting: list[ast.AST] = [tree]
     while waiting:

@@ -42,7 +42,7 @@ from hetertrain.task.private import Suitability, examine
 INITIAL_MODEL = "initial.safetensors"
 EXPORTED = "exported"
 """In the scratch folder, afterwards."""
-FAILURE_CHARACTERS_MAX = 500
+FAILURE_CHARACTERS_MAX = 800
 
 
 @dataclass(frozen=True, slots=True)

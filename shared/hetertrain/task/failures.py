@@ -17,8 +17,9 @@ CAUSES_MAX, TEXT_CHARACTERS_MAX = 8, 300
 _NETWORK = {"socket", "ssl", "http", "urllib3", "httpx", "httpx2", "requests", "huggingface_hub"}
 """Modules in which an ``OSError`` means a download; some fail at their certificates already."""
 NO_NETWORK = (
-    "A vehicle's sandbox has no network: put the weights into a package folder, give that as "
-    "--task, and load them from Path(__file__).parent"
+    "A vehicle's sandbox has no network. Give --hub-files with --task and --sample, to pack what "
+    "the task loads from Hugging Face or torch.hub. Put other files beside task.py, give that "
+    "package folder as --task, and load them from Path(__file__).parent"
 )
 _REMEDIES: dict[type[BaseException], str] = {
     ModuleNotFoundError: (

@@ -13,6 +13,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from hetertrain.errors import TaskError
+from hetertrain.task.folders import TASK_FILE, TASK_MODULE, is_script_folder, is_task_folder
 from hetertrain.task.interface import Task
 
 if TYPE_CHECKING:
@@ -77,7 +78,7 @@ def _validated(task_class: type[Task], parameters: Mapping[str, Any]) -> BaseMod
 
 def find_task(reference: str) -> type[Task]:
     """Import a task: ``module:Class``, ``file.py:Class`` or ``folder:Class``; without a class, the
-    only one there.
+    only one there. A package that does not have it is searched in its ``task.py``.
 
     Raises:
         TaskError: the name is malformed, cannot be imported, or is not a complete Task.
@@ -86,10 +87,14 @@ def find_task(reference: str) -> type[Task]:
     is_file = module_name.endswith(".py") or _is_package_folder(module_name, bool(separator))
     if not separator and not is_file:
         raise TaskError(
-            f"task {reference!r} is not of the form module:Class, file.py or a package folder"
+            f"task {reference!r} is not of the form module:Class, file.py or a package folder "
+            f"(one with {TASK_FILE} or __init__.py)"
         )
     try:
         module = import_file(module_name) if is_file else importlib.import_module(module_name)
+        has_task = hasattr(module, class_name) if class_name else _tasks_in(module)
+        if not has_task and any((each / TASK_FILE).is_file() for each in _folders_of(module)):
+            module = importlib.import_module(f"{module.__name__}.{TASK_MODULE}")
         task_class = getattr(module, class_name) if class_name else _only_task(module)
     except ModuleNotFoundError as error:
         raise TaskError(f"task_unsupported: {error.name} is missing") from error
@@ -104,29 +109,38 @@ def find_task(reference: str) -> type[Task]:
 
 def _is_package_folder(name: str, has_class: bool) -> bool:
     """``name:Class`` means an installed module, whatever the working directory holds."""
-    return ("/" in name or not has_class) and Path(name, "__init__.py").is_file()
+    return ("/" in name or not has_class) and is_task_folder(Path(name))
 
 
 def import_file(name: str) -> ModuleType:
     """Import a file or package as Python does a program: what is beside it can be imported too."""
     path = Path(name).resolve()
-    file = path / "__init__.py" if path.is_dir() else path
-    if not file.is_file():
+    if is_script_folder(path):
+        path /= TASK_FILE
+    if not path.is_file() and not is_task_folder(path):
         raise TaskError(f"there is no file {path}")
     if str(path.parent) not in sys.path:
         sys.path.insert(0, str(path.parent))
     module = importlib.import_module(path.stem)
-    if module.__file__ is None or Path(module.__file__).resolve() != file:
+    if path not in (_folders_of(module) or [Path(getattr(module, "__file__", "")).resolve()]):
         raise TaskError(f"there is another module {path.stem}: give {path.name} another name")
     return module
 
 
-def _only_task(module: ModuleType) -> type[Task]:
+def _folders_of(module: ModuleType) -> list[Path]:
+    return [Path(each).resolve() for each in getattr(module, "__path__", ())]
+
+
+def _tasks_in(module: ModuleType) -> list[type[Task]]:
     own = (each for each in vars(module).values() if isinstance(each, type))
     tasks = [each for each in own if issubclass(each, Task) and each is not Task]
     found = [each for each in tasks if each.__module__.startswith(module.__name__)]
     # Abstract classes are bases of the task, unless there is nothing else.
-    found = [each for each in found if not inspect.isabstract(each)] or found
+    return [each for each in found if not inspect.isabstract(each)] or found
+
+
+def _only_task(module: ModuleType) -> type[Task]:
+    found = _tasks_in(module)
     if len(found) != 1:
         names = ", ".join(each.__name__ for each in found) or "none"
         text = f"{module.__name__} must have one task, or name it after a colon; it has {names}"

@@ -26,10 +26,11 @@ from hetertrain.core.rules.eligibility import Value, first_unmet, parse_rules, v
 from hetertrain.errors import FrameError, HetertrainError, StoreError
 from hetertrain.logging import Logger
 from hetertrain.ota.downloads import is_file_name
-from hetertrain.ota.messages import TaskPackage
+from hetertrain.ota.package_outline import FORMAT, FORMAT_FACT
 from hetertrain.ota.sandbox import folder_bytes, kernel_refusal, weaknesses
-from hetertrain.storage.files import write_whole
+from hetertrain.storage.files import sha256_of, write_whole
 from hetertrain.storage.store import FILE as STORE_FILE
+from hetertrain.task.folders import is_task_folder
 from hetertrain_vehicle.ota.installed_package import InstalledPackage
 from hetertrain_vehicle.ota.package_files import PackageFiles
 from hetertrain_vehicle.ota.trust import check_trust
@@ -145,21 +146,20 @@ class Choice:
 
     def install(self, file: Path) -> None:
         """Unpack the package that was lacking, if it comes from somebody whom the owner trusts."""
-        from hetertrain.ota.packages import digest_of  # late, as in check_trust
+        from hetertrain.ota.packages import PackageFile  # late, as in check_trust
 
         assert self.code is not None, "a package was lacking"
         installed, name = InstalledPackage(self.code), self._package
         try:
-            content = file.read_bytes()
-            if digest_of(content) != name:
+            if sha256_of(file) != name:
                 file.unlink()
                 self._note_damage("its download has changed on the disk")
                 return
-            package = unpack_as(TaskPackage, content)
+            package = PackageFile.read(file)
             # A repair brings the same bytes, whose list of publishers may be an old one by now.
             if not installed.was_accepted:
                 check_trust(package, self._settings)
-            installed.install(package.payload)
+            installed.install(file)
         except (HetertrainError, OSError, ValueError) as error:
             self._log.error("package_refused", package=name, reason=str(error))
             self.give_up(f"package refused: {error}")
@@ -285,8 +285,9 @@ def job_refusal(settings: VehicleSettings, wanted: WantedJob) -> str:
         return f"task_unsupported: {reason}"
     if wanted.package and not settings.task:
         return against_packages(settings)
-    module = task.partition(":")[0].partition(".")[0]
-    if not task.partition(":")[0].endswith(".py") and find_spec(module) is None:
+    name = task.partition(":")[0]
+    is_path = name.endswith(".py") or (settings.task and is_task_folder(Path(name)))
+    if not is_path and find_spec(module := name.partition(".")[0]) is None:
         return f"task_unsupported: {module} is missing"
     if settings.assigned(wanted).needs_sandbox and (reason := against_sandbox(settings)):
         return f"its task is not in trusted_tasks, and {reason}"
@@ -341,6 +342,7 @@ def facts_of(settings: VehicleSettings) -> dict[str, Value]:
         "cores": hardware.cores(),
         "gpu": settings.trainer_device != "cpu" and hardware.has_gpu(),
         PRIVATE_FACT: True,
+        FORMAT_FACT: float(FORMAT),
     }
     with suppress(PackageNotFoundError):
         facts["torch"] = version_number(version("torch"))

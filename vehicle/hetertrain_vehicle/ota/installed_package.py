@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -32,8 +33,8 @@ class InstalledPackage:
         """Whether this vehicle has checked the package's signature and installed it before."""
         return self.has_checksums or self.folder.is_dir()
 
-    def install(self, archive: bytes | memoryview) -> None:
-        """Unpack an archive in place of whatever is there.
+    def install(self, archive: bytes | memoryview | Path) -> None:
+        """Unpack an archive, or a package's file, in place of whatever is there.
 
         Raises:
             StoreError: the disk is full or broken.
@@ -41,6 +42,8 @@ class InstalledPackage:
         """
         from hetertrain.ota.packages import unpack_archive  # late, as in check_trust
 
+        if self.has_checksums:  # A repair then needs no room for a third copy.
+            shutil.rmtree(self.folder, ignore_errors=True)
         checksums = unpack_archive(archive, self.folder)
         write_whole(self._checksums, (json.dumps(checksums).encode(),))
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 from contextlib import suppress
 from fnmatch import fnmatch
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from hetertrain.errors import CredentialError, StoreError
 from hetertrain.ota.messages import Release, TaskPackage
@@ -14,10 +15,13 @@ from hetertrain.storage.files import write_whole
 from hetertrain.storage.notes import seal, unseal
 from hetertrain_vehicle.settings import VehicleSettings
 
+if TYPE_CHECKING:
+    from hetertrain.ota.packages import PackageFile
+
 SEALED = ".sealed"
 
 
-def check_trust(signed: TaskPackage | Release, settings: VehicleSettings) -> None:
+def check_trust(signed: TaskPackage | PackageFile | Release, settings: VehicleSettings) -> None:
     """Insist on a signature that counts here, by the newest list of publishers that was seen.
 
     Raises:

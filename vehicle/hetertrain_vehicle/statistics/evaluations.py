@@ -11,10 +11,8 @@ import sys
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
-from hetertrain.core.frames import unpack_as
 from hetertrain.errors import HetertrainError, PrivacyError
 from hetertrain.ota.downloads import Downloads
-from hetertrain.ota.messages import TaskPackage
 from hetertrain.ota.sandbox import python_command
 from hetertrain.wire.questions import EVALUATION_REPEAT_SECONDS, Question
 from hetertrain_vehicle.ota.assignment import job_refusal
@@ -159,12 +157,13 @@ class Evaluations:
         return not (needs_package and self._installed(evaluation).damage())
 
     def _install(self, package: str) -> InstalledPackage:
+        from hetertrain.ota.packages import PackageFile  # late, as in check_trust
+
         self._tidy()
         installed = InstalledPackage(self._folder / package)
         try:
-            signed = unpack_as(TaskPackage, (self._downloads.folder / package).read_bytes())
-            check_trust(signed, self._settings)
-            installed.install(signed.payload)
+            check_trust(PackageFile.read(self._downloads.folder / package), self._settings)
+            installed.install(self._downloads.folder / package)
         except (HetertrainError, OSError, ValueError) as error:
             raise PrivacyError("plan_refused", f"package refused: {error}") from error
         return installed

@@ -6,8 +6,10 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from math import isfinite
 from pathlib import Path
@@ -21,6 +23,7 @@ from hetertrain.core.results.evaluation import Result, choose_headline
 from hetertrain.errors import TaskError
 from hetertrain.export.check import InputsError, difference_between
 from hetertrain.export.inputs import Example
+from hetertrain.ota import hub_files
 from hetertrain.ota.rehearsal import Stage
 from hetertrain.ota.stages import InconclusiveError, Stages, serve
 from hetertrain.ota.task_process import INITIAL_MODEL, Built, export, personal_warning, start_warm
@@ -106,6 +109,21 @@ class _Rehearsal:
             if trainer is not None and not personal_warning(trainer.task, trainer.model):
                 self._compare(trainer, released)
                 self._answer()
+
+    def visit(self) -> None:
+        """Call each of the task's methods that may load a hub's file, with as little work as
+        possible. A faulty export is left for the full rehearsal to report.
+        """
+        if (node := self._node()) is not None:
+            self._begin(Stage.TRAIN)
+            trainer = self._start(node, TrainerState(self._scratch / "trainer"))
+            self._train(trainer, 0, self._initial)
+            self._begin(Stage.EVALUATE, self._class.evaluate)
+            self._evaluate(trainer)
+        with suppress(Exception):
+            self._cloud.task.inputs()
+            if self._asked["exports"] and self._class.export is not Task.export:
+                export(self._stages, self._cloud.task, self._cloud.model.eval())
 
     def _begin(self, stage: Stage, method: object = None) -> None:
         self._stages.begin(stage, method, REMEDIES.get(stage, ""))
@@ -283,6 +301,15 @@ class _Rehearsal:
             )
 
 
+def _serve(stages: Stages) -> None:
+    if log := stages.asked.get("hub_log"):
+        hub_files.record(Path(log))
+        os.chdir(stages.asked["scratch"])
+        _Rehearsal(stages).visit()
+    else:
+        _Rehearsal(stages).run()
+
+
 if __name__ == "__main__":
     defer_compiler()
-    serve(lambda stages: _Rehearsal(stages).run())
+    serve(_serve)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from hetertrain.core.frames import unpack_as
+from hetertrain.core.frames import read_head
 from hetertrain.errors import StoreError, TaskError
 from hetertrain.ota.messages import TaskPackage
 from hetertrain.ota.packages import unpack_archive
@@ -30,7 +30,9 @@ class StoredPackage:
         if refusal := kernel_refusal(allow_older_landlock=self.allow_older_landlock):
             raise TaskError(f"the cloud cannot run the task: {refusal}")
         try:
-            content = StoredFile(self.file).read()
+            size_bytes = StoredFile(self.file).size_bytes
         except StoreError as error:
             raise TaskError(f"{error}; copy it from a backup") from error
-        unpack_archive(unpack_as(TaskPackage, content).payload, folder)
+        with self.file.open("rb") as file:
+            read_head(TaskPackage, file, size_bytes)
+        unpack_archive(self.file, folder)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import io
 import socket
 import textwrap
+import zipfile
 from dataclasses import replace
 
 import pytest
@@ -89,7 +91,7 @@ class Cloud:
         self.sent = []
 
     def upload(self, content):
-        self.sent.append(content)
+        self.sent.append(content.read_bytes())
         return "digest"
 
     def post(self, _path, body):
@@ -107,6 +109,62 @@ def create(tmp_path, monkeypatch):
         return publishing.create_job(cloud, argparse.Namespace(**unset | given | flags))
 
     return create
+
+
+FROM_HUBS = """
+def model(self, node):
+    model = torch.nn.Linear(3, 1)
+    model.load_state_dict(torch.hub.load_state_dict_from_url("file:///nowhere/line.pth"))
+    return model
+
+def examples(self, node):
+    from huggingface_hub import hf_hub_download
+    return int(pathlib.Path(hf_hub_download("our/net", "used.txt")).read_text())
+"""
+
+
+@slow
+def test_hub_files_are_exactly_those_that_the_task_uses(plan, create, tmp_path, monkeypatch):
+    import torch
+
+    pytest.importorskip("huggingface_hub")
+    commit, repository = "c" * 40, tmp_path / "hub" / "models--our--net"
+    for folder in ("refs", "blobs", f"snapshots/{commit}", "../checkpoints"):
+        (repository / folder).mkdir(parents=True)
+    (repository / "refs" / "main").write_text(commit)
+    for name in ("used.txt", "unused.txt"):
+        (repository / "blobs" / name).write_text("32")
+        (repository / "snapshots" / commit / name).symlink_to(f"../../blobs/{name}")
+    torch.save(torch.nn.Linear(3, 1).state_dict(), tmp_path / "hub" / "checkpoints" / "line.pth")
+    (tmp_path / "token").write_text("made-up")
+    homes = {"HF_HOME": tmp_path, "TORCH_HOME": tmp_path, "HF_HUB_CACHE": tmp_path / "hub"}
+    for name, value in (homes | {"HF_HUB_OFFLINE": 1}).items():
+        monkeypatch.setenv(name, str(value))
+    (made, _), cloud = plan(FROM_HUBS), Cloud()
+
+    job = create(cloud, made, sample=made.node.data_directory, hub_files=True)
+
+    assert zipfile.ZipFile(io.BytesIO(cloud.sent[0])).namelist() == [
+        "mine.py",
+        ".hetertrain/huggingface/models--our--net/refs/main",
+        f".hetertrain/huggingface/models--our--net/snapshots/{commit}/used.txt",
+        ".hetertrain/torch/hub/checkpoints/line.pth",
+    ]
+    assert job["specification"]["needs"] == ["package_format >= 2"]
+
+
+def test_a_token_in_the_code_is_not_sent_with_hub_files(plan, create):
+    made, _ = plan(f"token = 'hf_{'x' * 34}'")
+    with pytest.raises(TaskError, match=r"mine\.py contains a Hugging Face token"):
+        create(Cloud(), made, hub_files=True)
+
+
+def test_more_than_a_gibibyte_is_refused_before_any_code_runs(plan, create):
+    made, _ = plan("raise SystemExit")
+    with (made.code / "weights.bin").open("wb") as file:
+        file.truncate(1 << 30)
+    with pytest.raises(TaskError, match=r"more than 1024 MiB.*weights\.bin"):
+        create(Cloud(), made, task=str(made.code), hub_files=True)
 
 
 @pytest.mark.slow
@@ -237,7 +295,9 @@ def test_a_download_at_build_time_is_told_to_go_into_the_package(plan):
         body = f"def model(self, node):\n    torch.hub.load_state_dict_from_url({url!r})  # here"
         made, place = plan(body, node=None)
         failure = rehearse(made).failure
-    assert all(part in failure for part in (place, "no network", "package folder")), failure
+    assert all(
+        part in failure for part in (place, "no network", "package folder", "--hub-files")
+    ), failure
 
 
 @slow

@@ -77,11 +77,12 @@ def test_an_encrypted_archive_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("name", "mode", "size"),
-    [("../away", 0, 1), ("/tmp/away", 0, 1), ("link", stat.S_IFLNK, 1), ("large", 0, 65 << 20)],
+    [("../away", 0, 1), ("/tmp/away", 0, 1), ("link", stat.S_IFLNK, 1), ("large", 0, 1025)],
 )
 def test_an_archive_writes_nowhere_else_and_not_too_much(
-    name: str, mode: int, size: int, tmp_path: Path
+    name: str, mode: int, size: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("hetertrain.ota.packages.BYTES_MAX", 1024)
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w") as target:
         entry = zipfile.ZipInfo(name)

@@ -1,0 +1,28 @@
+"""Decides how a folder with a ``task.py`` is imported."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+TASK_MODULE, TASK_FILE = "task", "task.py"
+
+
+def is_task_folder(path: Path) -> bool:
+    """Tell whether a path is a folder that can be named as a task."""
+    return (path / "__init__.py").is_file() or (path / TASK_FILE).is_file()
+
+
+def is_script_folder(path: Path) -> bool:
+    """Tell whether a folder's ``task.py`` is a top-level module, which imports its neighbours by
+    their plain names. It is not if the folder has an ``__init__.py``, or is imported as a package.
+    """
+    if (path / "__init__.py").is_file() or not (path / TASK_FILE).is_file():
+        return False
+    pattern = r"from\s+\."
+    if not (path / path.name).is_dir() and not (path / f"{path.name}.py").is_file():
+        # The folder may also just be named after a library that the task imports.
+        own = "|".join(re.escape(each.stem) for each in path.iterdir())
+        pattern += rf"|(from|import)\s+{re.escape(path.name)}(\.|\s+import[\s(]+)({own})\b"
+    text = (path / TASK_FILE).read_text(encoding="utf-8", errors="replace")
+    return re.search(rf"^[ \t]*({pattern})", text, re.MULTILINE) is None
