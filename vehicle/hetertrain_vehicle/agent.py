@@ -46,6 +46,7 @@ from hetertrain_vehicle.link import Linked, VehicleLink
 from hetertrain_vehicle.listed_cells import ListedCells
 from hetertrain_vehicle.ota.assignment import Choice
 from hetertrain_vehicle.ota.package_files import PackageFiles
+from hetertrain_vehicle.ota.package_gate import Admission, PackageGate
 from hetertrain_vehicle.ota.releases import Releases
 from hetertrain_vehicle.private.kind import note_privacy, works_privately
 from hetertrain_vehicle.recording.orders import RecordOrders
@@ -136,6 +137,7 @@ class Agent:
         self._downloads = Downloads(
             settings.directory / "files", self._log, own_files=lambda: bases.find().values()
         )
+        self._gate, self._admission = PackageGate(settings, self._downloads, ledger), Admission()
         self._releases = Releases(settings, self._downloads, self._run_on_disk, self._log)
         self._listed: ListedCells | None = None
         if settings.follows_cell_list:
@@ -353,12 +355,16 @@ class Agent:
     def _fetch(self, now: float) -> None:
         """Fetch the files that are lacking, the task's code first, and install that."""
         code = "" if self._choice is None else self._choice.lacks
-        self._downloads.want(
-            [*([code] if code else ()), *self._releases.lacks, *self._evaluations.lacks]
-        )
-        file = self._downloads.find(code) if code else None
-        if self._choice is not None and file is not None:
-            self._choice.install(file)
+        own = [code] if code else []
+        self._downloads.want([*own, *self._releases.lacks, *self._evaluations.lacks])
+        packages = [*own, *self._evaluations.packages]
+        network = self._permissions.network(now) if packages else ""
+        self._admission = self._gate.admit(packages, network, now).get(code, Admission())
+        if self._choice is not None and code:
+            if self._admission.missing:
+                self._choice.await_libraries(self._admission.missing)
+            elif not self._admission.held_by and (file := self._downloads.find(code)):
+                self._choice.install(file)
         self._link.publish(self._downloads.tick(self._driver.uplink, now))
 
     def _take(self, event: Input, now: float) -> None:
@@ -430,6 +436,8 @@ class Agent:
             rss_mib=resident_mib(),
             position=coarse_position(self._table.known(now, POSITION)) if is_shared else None,
             room_bytes=ledger.room_bytes(now),
+            # A pinned vehicle does not say which of its owner's budgets holds it.
+            package_held_by="" if self._settings.is_pinned else self._admission.held_by,
             refused_jobs={} if self._choice is None else self._choice.refused,
             releases=self._releases.look(permission.install, now),
             refused_rule=permissions.refused_rule,
@@ -441,6 +449,7 @@ class Agent:
         self._driver.notice(now)
         ledger.save(now, self._driver.store)
         if self._choice is not None:
+            self._gate.make_room(now)
             self._check_scratch(self._choice, now)
             if self._choice.job == self._job and self._driver.refusal:
                 self._choice.pass_over(self._driver.refusal)

@@ -385,6 +385,8 @@ class VehicleDriver(Driver):
         doing_now, waiting_for = str(worker.state), worker.waiting_for().text
         if not self._has_job:
             doing_now, waiting_for = NO_JOB, "a job that it is wanted for"
+        elif not self._has_code and self.circumstances.package_held_by:
+            doing_now, waiting_for = NOT_ELIGIBLE, self.circumstances.package_held_by
         elif not self._has_code:
             doing_now, waiting_for = "loading", "its task's code"
         elif self._is_ordered_to_rest:

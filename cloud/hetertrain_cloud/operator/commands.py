@@ -220,7 +220,7 @@ COMMANDS = (
         "node list",
         "list nodes",
         "/nodes",
-        "name role state labels software live.is_online live.doing live.version",
+        "name role state labels software live.is_online live.doing live.version live.refused_jobs?",
         argument(
             "--state",
             choices=("pending", "active", "revoked", "decommissioned"),

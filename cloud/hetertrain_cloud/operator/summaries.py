@@ -116,7 +116,13 @@ def _job_step(job: Row) -> str:
     if not job["nodes_eligible"]:
         labels = job["specification"]["eligible_labels"].items()
         return shlex.join(["claim", "create", *(f"--label={k}={v}" for k, v in labels)])
-    is_idle = code in ("nodes_held", "no_active_nodes", "nodes_elsewhere", "reports_overdue")
+    is_idle = code in (
+        "nodes_held",
+        "no_active_nodes",
+        "nodes_elsewhere",
+        "nodes_decline",
+        "reports_overdue",
+    )
     return (
         "node list" if is_idle or "train_failed" in job["nodes_by_doing"] else f"job status {name}"
     )

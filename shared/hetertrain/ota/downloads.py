@@ -26,8 +26,10 @@ RETRY_SECONDS = 60.0
 """After a failure of the disk."""
 RETRY_SECONDS_MAX = 3600.0
 """A source that is damaged itself must not use up the month's traffic."""
-PACKAGE_BYTES_MAX = 80 << 20
-"""A package's 64 MiB of files, with their names and its signatures."""
+PACKAGE_BYTES_MAX = 1040 << 20
+"""A package's 1 GiB of files, with their names and its signatures."""
+OTHER_BYTES_MAX = 80 << 20
+"""Of a file whose size neither a manifest nor the owner's budgets have allowed."""
 _FILE_NAME = re.compile("[0-9a-f]{64}")
 
 
@@ -45,16 +47,17 @@ class Downloads:
         self,
         folder: Path,
         log: Logger,
-        bytes_max: int = PACKAGE_BYTES_MAX,
+        bytes_max: int = OTHER_BYTES_MAX,
         own_files: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        """``bytes_max``: of each file that is not named to ``expect``. ``own_files`` returns the
-        paths of files that a package may have in it, and that are then not fetched.
+        """``bytes_max``: of each file that is not named to ``expect`` or ``pace``. ``own_files``
+        returns the paths of files that a package may have in it, and that are then not fetched.
         """
         self.folder = folder
         self._reuse = PackageReuse(own_files)
         self._bytes_max = bytes_max
         self._expected: Mapping[str, int] = {}
+        self._paced: Mapping[str, int] = {}
         self._log = log
         self._wanted: tuple[str, ...] | None = None
         self._download: Download | None = None
@@ -67,7 +70,9 @@ class Downloads:
         """Fetch these files, the first one first, and keep no others."""
         if tuple(files) == self._wanted:
             return
-        self._wanted, self._download = tuple(files), None
+        self._wanted = tuple(files)
+        if self._download is not None and (self.failure or self._download.file != self._next()):
+            self._download = None
         self.failure, self._damaged_seconds = "", 0.0
         for file in filterfalse(is_file_name, files):
             self._log.error("file_name_refused", file=repr(file[:128]))
@@ -85,6 +90,14 @@ class Downloads:
             self._expected = bytes_max
             if self._download is not None and self._download.file in bytes_max:
                 self._download, self.failure = None, ""
+
+    def pace(self, packages: Mapping[str, int]) -> None:
+        """Name the files that are packages, with the most to ask for next. With 0, a package keeps
+        what has come of it, and other files go first.
+        """
+        self._paced = packages
+        if self._download is not None and packages.get(self._download.file) == 0:
+            self._download = None
 
     def verify(self, file: str) -> bool:
         """Tell whether a fetched file is still intact; if not, delete it to be fetched again. Any
@@ -119,24 +132,31 @@ class Downloads:
         """Ask for what is due."""
         if not uplink.is_connected:
             return ()
-        if self._download is None:
-            self._download = self._begin()
+        if self._download is None and (file := self._next()):
+            self._download = self._resume(file, 0.0)
         if self._download is None or now < self._download.ask_at:
             return ()
-        state, download, most = uplink.state, self._download, PIECE_BYTES_MAX
+        state, download = uplink.state, self._download
+        if download.is_awaited:
+            asked = download.probe(state.node, now)
+        else:
+            most = self._prepare(download)
+            asked = download.request(state.node, uplink.tier, uplink.packet_bytes_max, now, most)
+        return (Outgoing(topics.files(state.node, state.cell), pack(asked)),)
+
+    def _prepare(self, download: Download) -> int:
+        """Add what the node has itself; return the most to ask for next."""
+        most = PIECE_BYTES_MAX
         # After damage all is fetched: one of our own files may have been the wrong one.
         if not self._damaged_seconds and download.file not in self._expected:
             part = self.folder / f"{download.file}{PART}"
             download.num_bytes, most = self._reuse.extend(part, download.num_bytes)
-        asked = download.request(state.node, uplink.tier, uplink.packet_bytes_max, now, most)
-        return (Outgoing(topics.files(state.node, state.cell), pack(asked)),)
+        return min(most, self._paced.get(download.file, most))
 
-    def _begin(self) -> Download | None:
-        """Go on with the first file that is not whole."""
-        for file in filter(is_file_name, self._wanted or ()):
-            if self.find(file) is None:
-                return self._resume(file, 0.0)
-        return None
+    def _next(self) -> str:
+        """Return the first file that is neither whole nor held; empty: there is none."""
+        files = filter(is_file_name, self._wanted or ())
+        return next((f for f in files if self._paced.get(f) != 0 and not self.find(f)), "")
 
     def _resume(self, file: str, ask_at: float) -> Download:
         """Go on from what is on the disk, less a byte: nobody answers a request for nothing."""
@@ -165,7 +185,8 @@ class Downloads:
         return True
 
     def _add(self, download: Download, chunk: FileChunk, now: float) -> None:
-        most = min(self._expected.get(download.file, self._bytes_max), FILE_BYTES_MAX)
+        usual = PACKAGE_BYTES_MAX if download.file in self._paced else self._bytes_max
+        most = min(self._expected.get(download.file, usual), FILE_BYTES_MAX)
         if chunk.file == download.file and chunk.size_bytes > most:
             self.failure = f"a file has {chunk.size_bytes} bytes, and may have {most}"
             self._log.error("file_not_kept", file=download.file, error=self.failure)

@@ -56,6 +56,14 @@ class Download:
     """Of the whole file; None: not known yet."""
     ask_at: float = 0.0
     _asked_until: int = 0
+    _patience_seconds: float = 0.0
+    _probed_at: int | None = None
+    """The place of the last ``probe``."""
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether some of the last request has not come."""
+        return self.num_bytes < self._asked_until
 
     @property
     def is_whole(self) -> bool:
@@ -74,13 +82,24 @@ class Download:
         chunk_bytes = chunk_bytes_for(tier.chunk_bytes, packet_bytes_max)
         num_bytes = min(chunk_bytes * tier.window_chunks, bytes_max, PIECE_BYTES_MAX)
         self._asked_until = self.num_bytes + num_bytes
-        self.ask_at = now + RETRY_SECONDS_MIN + 2 * tier.seconds_for(num_bytes)
+        self._patience_seconds = RETRY_SECONDS_MIN + 2 * tier.seconds_for(num_bytes)
+        self.ask_at = now + self._patience_seconds
         return FileRequest(
             node=node,
             file=self.file,
             start=self.num_bytes,
             num_bytes=num_bytes,
             chunk_bytes=chunk_bytes,
+        )
+
+    def probe(self, node: str, now: float) -> FileRequest:
+        """Ask for a single byte, instead of repeating an overdue piece that may only be slow.
+
+        Answers keep their order. So if that byte is the next to come, the piece was lost.
+        """
+        self._probed_at, self.ask_at = self.num_bytes, now + self._patience_seconds
+        return FileRequest(
+            node=node, file=self.file, start=self.num_bytes, num_bytes=1, chunk_bytes=256
         )
 
     def take(self, chunk: FileChunk, now: float) -> bytes | memoryview:
@@ -93,6 +112,10 @@ class Download:
             return b""
         self.size_bytes = chunk.size_bytes
         self.num_bytes += len(chunk.payload)
+        if (chunk.start, len(chunk.payload)) == (self._probed_at, 1):
+            self._asked_until = self.num_bytes
+        # The link may be slower than its tier, so only silence counts as a loss.
+        self.ask_at = max(self.ask_at, now + self._patience_seconds)
         if self.num_bytes >= min(self._asked_until, self.size_bytes):
             self.ask_at = now
         return chunk.payload

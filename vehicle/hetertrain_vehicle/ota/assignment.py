@@ -26,13 +26,14 @@ from hetertrain.core.rules.eligibility import Value, first_unmet, parse_rules, v
 from hetertrain.errors import FrameError, HetertrainError, StoreError
 from hetertrain.logging import Logger
 from hetertrain.ota.downloads import is_file_name
-from hetertrain.ota.package_outline import FORMAT, FORMAT_FACT
+from hetertrain.ota.package_outline import FORMAT, FORMAT_FACT, read_outline
 from hetertrain.ota.sandbox import folder_bytes, kernel_refusal, weaknesses
 from hetertrain.storage.files import sha256_of, write_whole
 from hetertrain.storage.store import FILE as STORE_FILE
 from hetertrain.task.folders import is_task_folder
 from hetertrain_vehicle.ota.installed_package import InstalledPackage
 from hetertrain_vehicle.ota.package_files import PackageFiles
+from hetertrain_vehicle.ota.package_gate import missing_libraries
 from hetertrain_vehicle.ota.trust import check_trust
 from hetertrain_vehicle.settings import VehicleSettings
 
@@ -45,6 +46,8 @@ REPAIRS_MAX = 3
 """Of one package, until the next order or start: a broken disk must not use up the data plan."""
 POSTPONED_SECONDS = (120.0, 600.0, 3600.0)
 """Between the tries of a job whose model does not fit its package; each may cost a model."""
+INSTALLING_SECONDS = 30.0
+"""A library appears before its installation has ended."""
 _TASK = re.compile(r"[A-Za-z_][\w.]*:\w+")
 
 
@@ -60,6 +63,8 @@ class Choice:
         self._postponed: Counter[str] = Counter()
         self._retry_at: dict[str, float] = {}
         """When those of them that are only postponed are tried again."""
+        self._missing: dict[str, tuple[str, ...]] = {}
+        """The libraries for which others of them wait."""
         self._is_intact: dict[str, bool] = {}
         """By package, as it was last verified."""
         self._repairs: Counter[str] = Counter()
@@ -89,6 +94,7 @@ class Choice:
         self._failed.clear()
         self._postponed.clear()
         self._retry_at.clear()
+        self._missing.clear()
         self._repairs.clear()
         try:
             write_whole(self._path, (pack(order),))
@@ -159,6 +165,8 @@ class Choice:
             # A repair brings the same bytes, whose list of publishers may be an old one by now.
             if not installed.was_accepted:
                 check_trust(package, self._settings)
+            if read := read_outline(file):  # The package now has these files itself.
+                PackageFiles(self._settings.directory).forget(read[1].large_files)
             installed.install(file)
         except (HetertrainError, OSError, ValueError) as error:
             self._log.error("package_refused", package=name, reason=str(error))
@@ -187,6 +195,13 @@ class Choice:
         self._failed[self.job.job] = reason
         self._choose()
 
+    def await_libraries(self, names: tuple[str, ...]) -> None:
+        """Give up the present job until these libraries are installed."""
+        assert self.job is not None, "a job was tried"
+        self._log.error("libraries_missing", job=self.job.job, libraries=names)
+        self._missing[self.job.job] = names
+        self.give_up(f"task_unsupported: {', '.join(names)} {'are' if names[1:] else 'is'} missing")
+
     def postpone(self, reason: str, now: float) -> None:
         """Give up a job whose model does not fit its package, and try it again a few times: after a
         change of code, a gateway may still serve the earlier model.
@@ -199,7 +214,10 @@ class Choice:
         self.give_up(reason)
 
     def poll(self, now: float) -> None:
-        """Take up the postponed jobs whose time has come."""
+        """Take up the postponed jobs whose time has come, or whose libraries have."""
+        for job in [job for job, names in self._missing.items() if not missing_libraries(names)]:
+            del self._missing[job]
+            self._retry_at[job] = now + INSTALLING_SECONDS
         for job in [job for job, at in self._retry_at.items() if now >= at]:
             del self._retry_at[job], self._failed[job]
             self._choose()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from hetertrain.ota.downloads import is_file_name
 from hetertrain.ota.ways import BASE_BYTES_MIN, span_name
 from hetertrain_vehicle.ota.installed_package import InstalledPackage
 
-KEPT_BYTES_MAX, KEPT_SECONDS = 64 << 20, 90 * 86_400.0
+KEPT_BYTES_MAX, KEPT_SECONDS = 1 << 30, 90 * 86_400.0
 
 
 class PackageFiles:
@@ -46,6 +47,19 @@ class PackageFiles:
                 (self._kept / file).unlink(missing_ok=True)
                 os.link(path, self._kept / file)
                 (self._kept / file).touch()
+
+    def kept(self) -> dict[str, int]:
+        """Return the sizes of the kept files by their SHA-256."""
+        try:
+            return {path.name: path.stat().st_size for path in self._kept_files()}
+        except OSError:
+            return {}
+
+    def forget(self, files: Iterable[str]) -> None:
+        """Delete those of these files that are kept."""
+        for file in filter(is_file_name, files):
+            with suppress(OSError):
+                (self._kept / file).unlink()
 
     def forget_old(self) -> None:
         """Delete the kept files that are too old, and the oldest ones beyond the limit."""

@@ -421,7 +421,8 @@ class PrivateDriver(Driver):
         if machine.stage is Stage.SENDING:
             return _DOING[machine.stage]
         if not self._has_code:
-            return "loading", "its task's code"
+            held_by = self.circumstances.package_held_by
+            return (NOT_ELIGIBLE, held_by) if held_by else ("loading", "its task's code")
         if self._is_ordered_to_rest or machine.is_over:
             return "resting", "the job's start"
         if self._is_forbidden:

@@ -28,6 +28,8 @@ FILE = "ledger.json"
 ANY = "any"
 LINK_TYPES = ("ethernet", "wifi", "cellular", "other", "none", ANY)
 DISK_SECONDS = 10.0
+WIRE_FACTOR = 1.02
+"""What a file costs on the link, with its frames and requests."""
 UNSAVED_SHARE = 0.002
 """This share of a budget is saved at once, so that short trips that end in a power cut count."""
 _NEVER_COUNTED = ("data", "recordings", "evaluation")
@@ -143,6 +145,14 @@ class Ledger:
         ]
         text = next(filter(None, reasons), "")
         return text and Coded.of(Code.MONTHLY_BUDGET, text)
+
+    def exceeded_by(self, num_bytes: int, network: str) -> str:
+        """Name a monthly budget whose reserve a download would touch; empty: there is none."""
+        for kind, limit in self._limits.megabytes_per_month.items():
+            room = limit * 1e6 * (1 - self._limits.reserve_share) - self._used(kind)
+            if _covers(kind, network) and num_bytes * WIRE_FACTOR > max(room, 0):
+                return f"this month's {limit:g} MB over {_links(kind)}"
+        return ""
 
     def _today(self) -> date | None:
         """Return the last day that a set clock showed; None: there is none."""

@@ -54,6 +54,8 @@ class Circumstances:
     """Where its owner lets it say so."""
     room_bytes: float = math.inf
     """How much more its state may take on its disk."""
+    package_held_by: str = ""
+    """The budget that keeps it from fetching its job's package."""
     refused_jobs: dict[str, str] = field(default_factory=dict)
     releases: tuple[ReleaseState, ...] = ()
     recording: dict[str, str] = field(default_factory=dict)

@@ -96,6 +96,13 @@ class Evaluations:
         """The files to fetch and keep."""
         return [file for held in self._held.values() for file in held.files]
 
+    @property
+    def packages(self) -> list[str]:
+        """The packages among those files."""
+        return [
+            h.evaluation.package for h in self._held.values() if h.evaluation.package in h.files
+        ]
+
     def ready(self) -> Question | None:
         """Return a question whose files have come, and want those of the others. Call it only
         while the vehicle may train and send.

@@ -69,6 +69,8 @@ def status(node: Node) -> dict[str, Any]:
         return {"text": node["state"], "tone": words.NODE_TONES[node["state"]]}
     tone = words.doing_tone(doing)
     why = live.get("waiting_for") if doing != "offline" and tone != "good" else ""
+    if doing == "no_job" and (declined := live.get("refused_jobs")):
+        why = "; ".join(f"declines {job}: {reason}" for job, reason in declined.items())
     return {"text": words.plain(doing), "tone": tone, "note": why}
 
 

@@ -43,6 +43,8 @@ WITHOUT_NODES = {
     "no_eligible_nodes": "Enrol nodes, or give them the labels that the job asks for.",
     "nodes_elsewhere": "Give this job a higher priority (`hetertrain job change NAME --priority`), "
     "or pause the other one. Nodes whose own settings name a `job` stay with that.",
+    "nodes_decline": "`hetertrain node list` gives each node's reason. Install a missing library "
+    "on the vehicles, or change what the job needs.",
     "no_active_nodes": CATALOGUE["job_without_nodes"].advice,
     "members": CATALOGUE["job_without_nodes"].advice,
     "fleet_small": "Bring more vehicles online, or create a private job with a smaller batch.",

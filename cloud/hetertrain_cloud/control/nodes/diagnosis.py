@@ -303,6 +303,8 @@ def _assigned(case: Case) -> str | Fault:
         if not why:
             return Fault("The node has no job yet", "wait a few seconds", None, "waiting")
         advice = "change what the job needs, or accept_jobs in the node's settings"
+        if "task_unsupported" in why and " missing" in why:
+            advice = "install what is missing in the Python environment of the node's agent"
         return Fault(f"The node declines every job that it is eligible for: {why}", advice)
     job = next((job for job in case.jobs if job.name == said.job), None)
     if job is None:

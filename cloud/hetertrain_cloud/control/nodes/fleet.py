@@ -164,6 +164,8 @@ class Counts:
     not_eligible: Counter[str] = field(default_factory=Counter)
     links_closed: Counter[str] = field(default_factory=Counter)
     """Nodes that may not train now, and that keep their link closed, by rule or budget."""
+    declined: dict[str, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
+    """Why nodes that are online decline each job."""
     label_sets: Counter[str] = field(default_factory=Counter)
     """As JSON: many nodes have the same."""
     epsilons_left: Counter[tuple[str, float]] = field(default_factory=Counter)
@@ -228,6 +230,8 @@ class Counts:
         said = seen.state
         if seen.epsilon_left is not None:
             self.epsilons_left[labels, round(seen.epsilon_left, 2)] += 1
+        for job, reason in said.refused_jobs.items() if is_online else ():
+            self.declined[job][reason] += 1
         self.by_tier[said.tier] += 1
         self.cells[said.cell][doing] += 1
         self.bytes_up += said.bytes_up

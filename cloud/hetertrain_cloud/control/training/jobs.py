@@ -402,6 +402,10 @@ def _why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
     if not num_eligible:
         return "no_eligible_nodes", "no node has the labels that the job asks for"
     counts = _in_words(nodes, num_eligible)
+    if declined := census.total.declined.get(job.name):
+        ((reason, num),) = declined.most_common(1)
+        most = "" if num == declined.total() else f", {num} of them with"
+        counts += f", {many(declined.total(), 'declines', 'decline')} it{most}: {reason}"
     if status.active or status.waiting_code in OWN_REASONS:
         return status.waiting_code, f"{status.waiting_for} ({counts})"
     return _why_idle(job, census, counts)
@@ -415,6 +419,8 @@ def _why_idle(job: Job, census: Census, counts: str) -> tuple[str, str]:
     text = f"no node works on the job: {counts}"
     if nodes.is_held:
         return "nodes_held", text
+    if not nodes.online and job.name in census.total.declined:
+        return "nodes_decline", text
     others = {name: each.online for name, each in census.by_job.items() if each.online}
     if nodes.online or not others:
         return "no_active_nodes", text
