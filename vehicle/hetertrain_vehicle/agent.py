@@ -39,6 +39,7 @@ from hetertrain.upgrade import prepare_vehicle
 from hetertrain.wire import topics
 from hetertrain.wire.node.evaluation_client import EvaluationClient
 from hetertrain.wire.node.log_share import LogShare
+from hetertrain.wire.node.received import Cause
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain_vehicle.driver import VehicleDriver
 from hetertrain_vehicle.interface import Driver
@@ -356,7 +357,12 @@ class Agent:
         """Fetch the files that are lacking, the task's code first, and install that."""
         code = "" if self._choice is None else self._choice.lacks
         own = [code] if code else []
-        self._downloads.want([*own, *self._releases.lacks, *self._evaluations.lacks])
+        self._link.received.files = files = {
+            **dict.fromkeys(own, Cause.PACKAGE),
+            **dict.fromkeys(self._releases.lacks, Cause.RELEASE),
+            **dict.fromkeys(self._evaluations.lacks, Cause.EVALUATION),
+        }
+        self._downloads.want(list(files))
         packages = [*own, *self._evaluations.packages]
         network = self._permissions.network(now) if packages else ""
         self._admission = self._gate.admit(packages, network, now).get(code, Admission())
@@ -442,6 +448,7 @@ class Agent:
             releases=self._releases.look(permission.install, now),
             refused_rule=permissions.refused_rule,
             recording=recording,
+            received=self._link.received,
         )
         self._permit(permission.train, now)
         self._use_link(permission, self._wanted_cell(now), now)

@@ -426,6 +426,8 @@ class VehicleDriver(Driver):
                 step_seconds=self._step_seconds,
                 updates=worker.num_updates,
                 bytes_up=self.upstream.link.bytes_up,
+                # Read before the total, which another thread raises first.
+                received=own.received.counts if own.received else (),
                 bytes_down=self.upstream.link.bytes_down,
                 metrics=self._evaluations.metrics,
                 measured=self._evaluations.version,

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 from hetertrain.transport import mqtt
 from hetertrain.wire.events import Outgoing
+from hetertrain.wire.node.received import ReceivedBytes
 
 LOOK_SECONDS = 3600.0
 """How often a closed link listens, about."""
@@ -54,6 +55,8 @@ class VehicleLink:
         self._life = 0
         self._bytes_up = self._bytes_down = 0
         """Of the connections that are closed."""
+        self.received = ReceivedBytes()
+        """The causes of ``bytes_down``."""
         self.listens = False
         """There is a connection that only listens."""
         self._listens_until = 0.0
@@ -130,7 +133,13 @@ class VehicleLink:
         assert self._connection is None, "one connection at a time"
         self._life += 1
         life, self.listens = self._life, listens
-        self._connection = self._build(lambda event: self._put(Linked(life, event)), listens)
+
+        def on_event(event: mqtt.Event) -> None:
+            if isinstance(event, mqtt.Received):
+                self.received.count(event.topic, event.frame)
+            self._put(Linked(life, event))
+
+        self._connection = self._build(on_event, listens)
         self._connection.start()
 
     def _stop(self) -> None:

@@ -198,6 +198,8 @@ class NodeState(Message):
     """A ``core.recording.Status`` by job; None: it is too old to record, or does not say."""
     reasons: Reasons | None = None
     """Each ``core.reasons.Code`` that applies, with its arguments; None: it is too old for them."""
+    received: Annotated[tuple[Count, ...], Field(max_length=16)] = ()
+    """Parts of ``bytes_down``, in the order of ``wire.node.received.Cause``; empty: not told."""
 
     @property
     def num_older(self) -> int:

@@ -57,6 +57,14 @@ def test_a_class_that_no_vehicle_ever_saw_trains_on_all_after_one_command(
     wait_until(lambda: set(CARS) <= fleet_of(fleet, "slope"), "updates of all")
     wait_until(lambda: fleet.json("job", "status", "slope")["newest"], "what nodes measure")
 
+    def has_every_cause() -> bool:
+        live = fleet.json("node", "show", CARS[0])["live"]
+        causes = live["bytes_down_by_cause"]
+        assert (sum(causes.values()), causes["release"]) == (live["bytes_down"], 0)
+        return all(causes[name] for name in ("package", "versions", "evaluation", "other"))
+
+    wait_until(has_every_cause, "the causes of a vehicle's downloads")
+
     fleet.run("job", "change", "slope", "--set", "rte=0.03", code=11)
     fleet.run("job", "change", "slope", "--set", "rate=0.03")
     newest = lambda: fleet.json("version", "list", "slope")[0]["parameters"]  # noqa: E731

@@ -23,6 +23,7 @@ from hetertrain.core.rules.eligibility import (
     names_in,
     parse_rules,
 )
+from hetertrain.wire.node.received import ReceivedBytes
 from hetertrain_vehicle.rules.allowance import Transfers
 from hetertrain_vehicle.rules.budgets import Ledger
 from hetertrain_vehicle.rules.job_rules import forbidden_signal
@@ -61,6 +62,8 @@ class Circumstances:
     recording: dict[str, str] = field(default_factory=dict)
     refused_rule: str = ""
     """Why it does not follow one of the job's rules; it quotes no signal's value."""
+    received: ReceivedBytes | None = None
+    """Its link's running counts; None: causes are not counted."""
 
 
 class Permissions:

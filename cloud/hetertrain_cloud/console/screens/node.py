@@ -152,6 +152,11 @@ def groups(node: Node) -> dict[str, dict[str, Any]]:
             "Backlog": backlog,
             "Sent": words.size(live["bytes_up"]),
             "Received": words.size(live["bytes_down"]),
+            "Received for": ", ".join(
+                f"{cause.replace('_', '-')} {words.size(num_bytes)}"
+                for cause, num_bytes in (live["bytes_down_by_cause"] or {}).items()
+                if num_bytes
+            ),
             "This month": live["month_bytes"] and words.size(live["month_bytes"]),
             "Budgets": live["budgets"],
         }

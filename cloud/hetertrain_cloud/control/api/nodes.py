@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.orm import load_only
 
 from hetertrain.core.software import UNKNOWN
+from hetertrain.wire.node.received import by_cause
 from hetertrain_cloud.control.api.convention import (
     Caller,
     IfMatch,
@@ -78,6 +79,11 @@ class LiveState(Body):
     updates: int
     bytes_up: int
     bytes_down: int
+    bytes_down_by_cause: dict[str, int] | None = Field(
+        None,
+        description="`bytes_down`, split exactly into package, release, versions, catch_up, "
+        "evaluation and other; null: the node does not report it",
+    )
     goodput_bits_per_second: int
     metrics: dict[str, float] = Field(description="on its own held-out data")
     measured: int = Field(description="the version that was measured; -1: none")
@@ -491,7 +497,11 @@ def _shown(plane: ControlPlane, node: Node) -> NodeShown:
         more = {"is_online": is_online, "seconds_ago": seconds_ago, "via": seen.via}
         budget = {"epsilon_spent": seen.epsilon_spent, "epsilon_left": seen.epsilon_left}
         live = LiveState.of(
-            seen.state, **more, **budget, reasons=sorted(map(str, reasons_of(seen.state)))
+            seen.state,
+            **more,
+            **budget,
+            bytes_down_by_cause=by_cause(seen.state),
+            reasons=sorted(map(str, reasons_of(seen.state))),
         )
     return NodeShown.of(
         node,

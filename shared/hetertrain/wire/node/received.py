@@ -1,0 +1,72 @@
+"""Why a vehicle downloads: the one place that gives each received frame its cause."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import StrEnum
+
+from hetertrain.core.frames import HEAD, KINDS, Message, unpack_as
+from hetertrain.core.messages import Begin, Chunk, NodeState
+from hetertrain.errors import FrameError
+from hetertrain.wire import topics
+from hetertrain.wire.evaluation import BlobChunk, EvaluationPlan
+from hetertrain.wire.files import FileChunk
+
+
+class Cause(StrEnum):
+    """The reason for a download. Heartbeats list their counts in this order."""
+
+    PACKAGE = "package"
+    RELEASE = "release"
+    VERSIONS = "versions"
+    CATCH_UP = "catch_up"
+    EVALUATION = "evaluation"
+
+
+OTHER = "other"
+"""The rest of the total: control messages, packet headers, and frames that nothing asked for."""
+_INBOX: dict[type[Message], Cause] = {
+    Begin: Cause.CATCH_UP,
+    Chunk: Cause.CATCH_UP,
+    EvaluationPlan: Cause.EVALUATION,
+    BlobChunk: Cause.EVALUATION,
+}
+
+
+class ReceivedBytes:
+    """The connection's thread counts; any other may read the counts, and replace ``files``."""
+
+    def __init__(self) -> None:
+        self.files: Mapping[str, Cause] = {}
+        """Why each file is being fetched."""
+        self._bytes = dict.fromkeys(Cause, 0)
+
+    @property
+    def counts(self) -> tuple[int, ...]:
+        """The bytes of each ``Cause``."""
+        return tuple(self._bytes.values())
+
+    def count(self, topic: str, frame: bytes) -> None:
+        """Add a frame, which may be malformed, to its cause."""
+        if (cause := self._cause_of(topic, frame)) is not None:
+            self._bytes[cause] += len(frame)
+
+    def _cause_of(self, topic: str, frame: bytes) -> Cause | None:
+        if topics.is_down(topic):
+            return Cause.VERSIONS
+        if len(frame) < HEAD.size:
+            return None
+        kind = KINDS.get(HEAD.unpack_from(frame)[2], Message)
+        if kind is not FileChunk:
+            return _INBOX.get(kind)
+        try:
+            return self.files.get(unpack_as(FileChunk, frame, is_verified=True).file)
+        except FrameError:
+            return None
+
+
+def by_cause(state: NodeState) -> dict[str, int] | None:
+    """Split a heartbeat's ``bytes_down`` exactly; None: it has no counts, or impossible ones."""
+    counts = {cause.value: each for cause, each in zip(Cause, state.received, strict=False)}
+    rest = state.bytes_down - sum(counts.values())
+    return counts | {OTHER: rest} if counts and rest >= 0 else None
