@@ -83,6 +83,8 @@ class ChildProcess(Generic[P]):
         """Also one that has ended, until ``poll`` notices that."""
         self.exit_code: int | None = None
         """Of the last one that has ended."""
+        self.exit_reason = ""
+        """Why the last process has ended."""
         self.started_at, self.kill_at = 0.0, inf
         self.delay, self.is_stopping = RetryDelay(), False
         self._log, self._retry_at = log.bind(process=name), -inf
@@ -119,6 +121,7 @@ class ChildProcess(Generic[P]):
                 return self._note_failure(str(error), now)
         elif (code := self.process.poll()) is not None:
             reason = self._explain(self.process) or f"the process ended with code {code}"
+            self.exit_reason = reason
             self._release()
             return "" if self.is_stopping else self._note_failure(reason, now)
         elif now >= self.kill_at:
@@ -128,12 +131,18 @@ class ChildProcess(Generic[P]):
 
     look = poll  # Its name up to 0.3.0.
 
-    def terminate(self, now: float) -> None:
-        """Ask it to end, without waiting; ``poll`` kills it if it does not."""
+    def terminate(self, now: float, seconds: float | None = None) -> None:
+        """Ask it to end, without waiting; ``poll`` kills it after ``seconds``, by default
+        ``STOP_SECONDS``.
+        """
         if self.process is not None and not self.is_stopping:
             self.process.terminate()
-            self.kill_at = now + STOP_SECONDS
+            self.kill_at = now + (STOP_SECONDS if seconds is None else seconds)
         self.is_stopping = True
+
+    def expect_end(self, deadline: float) -> None:
+        """Let the process end by itself, without a restart; ``poll`` kills it at ``deadline``."""
+        self.kill_at, self.is_stopping = deadline, True
 
     def stop(self) -> None:
         """End it, and wait for that."""

@@ -48,12 +48,20 @@ from hetertrain_cloud.aggregator.refusals import RefusalLog
 from hetertrain_cloud.aggregator.run_id import is_plausible, later_run_id
 from hetertrain_cloud.aggregator.versions import JobVersions
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
-from hetertrain_cloud.store.checkpoints import BEST, EVALUATED, PROMOTED, kept_versions
+from hetertrain_cloud.store.checkpoints import (
+    BEST,
+    EVALUATED,
+    PROMOTED,
+    kept_versions,
+    write_pause_seconds,
+)
 from hetertrain_cloud.store.code_record import Code
 from hetertrain_cloud.store.history import forget_versions
 from hetertrain_cloud.store.thinning import Thinning
 
 CHECKPOINT_CUTS = 10
+CHECKPOINT_CUTS_MAX = 50
+"""A large model's checkpoints are spaced in time, but a restart repeats only this many versions."""
 FLEET_VERSIONS = 1024
 """After a restart, the fleet is whoever contributed to so many versions."""
 VERSIONS_AHEAD_MAX = 32
@@ -161,7 +169,7 @@ class JobDriver:
         self._saved_version = self.machine.checkpoint.version
         self._durable_version = self._held_version = self.machine.checkpoint.version
         """The newest version on disk, and the newest that had to be there to be announced."""
-        self._is_saving = False
+        self._is_saving, self._save_at = False, -inf
         self._has_failed_to_save = False
         """Set by the disk's thread; the next cut tries again."""
 
@@ -325,8 +333,11 @@ class JobDriver:
         return on_nodes is None or (is_durable and on_nodes.finish())
 
     def write_final(self, path: Path) -> None:
-        """After ``close``: as ``JobVersions.write_final``."""
-        self.versions.write_final(path, self.machine.checkpoint, self._parameters)
+        """After ``close``: as ``JobVersions.write_final``. The newest version is kept too."""
+        newest = self.machine.checkpoint
+        self.versions.write_final(path, newest, self._parameters)
+        if self._durable_version == newest.version:  # Else its number may go to another model.
+            self.versions.keep_newest(newest, self._parameters)
 
     def close(self, now: float) -> None:
         """Write what is left, and close the journal.
@@ -443,7 +454,7 @@ class JobDriver:
         if new_version.contributions:
             self._add_version(new_version, now)
             self.cell.downlink.turns.worked((each.node for each in new_version.contributions), now)
-        save = self._take_snapshot(model)
+        save = self._take_snapshot(model, now)
 
         def announce(now: float) -> None:
             self.cell.announce(model, now)
@@ -474,14 +485,15 @@ class JobDriver:
             oldest = self.versions.checkpoints.oldest_version()
             self.store.write(lambda database: forget_before(database, oldest), can_wait=True)
 
-    def _take_snapshot(self, model: Model) -> Callable[[], None] | None:
+    def _take_snapshot(self, model: Model, now: float) -> Callable[[], None] | None:
         """Return what writes a checkpoint of a version that was just cut; None: it is not due."""
         checkpoint, machine = model.checkpoint, self.machine
         num_cuts = checkpoint.version - self._saved_version
         is_due = model.sync is not None or num_cuts >= CHECKPOINT_CUTS
+        is_due &= now >= self._save_at or num_cuts >= CHECKPOINT_CUTS_MAX
         if self._is_saving or not num_cuts or not (is_due or self._has_failed_to_save):
             return None
-        self._is_saving = True
+        self._is_saving, self._save_at = True, now + write_pause_seconds(self._layout)
         snapshot, state = machine.snapshot(), machine.optimizer.state
         write = partial(self.versions.save, model, snapshot, self._parameters, state)
         self._saved_version, self._has_failed_to_save = checkpoint.version, False

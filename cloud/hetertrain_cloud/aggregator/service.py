@@ -23,7 +23,7 @@ from hetertrain.errors import SettingsError, StoreError
 from hetertrain.link.upstream import Link
 from hetertrain.logging import get_logger
 from hetertrain.service import BrokerSettings, Mailbox, Stop
-from hetertrain.storage.database import own_directory
+from hetertrain.storage.database import own_directory, store_errors
 from hetertrain.storage.files import takes_writes
 from hetertrain.storage.writer import Done, WriterThreads
 from hetertrain.transport import mqtt
@@ -39,7 +39,7 @@ from hetertrain_cloud.aggregator.run_id import run_id_at
 from hetertrain_cloud.evaluation.evaluator import Evaluated
 from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
 from hetertrain_cloud.options import JobOptions, TaskReference
-from hetertrain_cloud.store.checkpoints import CheckpointStore
+from hetertrain_cloud.store.checkpoints import FINAL_DUE_FILE, CheckpointStore
 from hetertrain_cloud.store.exclusions_file import ExclusionsReader
 
 if TYPE_CHECKING:
@@ -278,6 +278,8 @@ class AggregatorService:
     def run(self) -> int:
         """Work until stopped; return the exit code."""
         self._mailbox.stop_on_signals()
+        with suppress(OSError):  # The journal reports a disk that takes nothing.
+            (self._settings.directory / FINAL_DUE_FILE).touch()
         if self._evaluator is not None:
             self._evaluator.start()
         self._connection.start()
@@ -292,10 +294,20 @@ class AggregatorService:
         """In place of ``run``: publish what recovery has made, and end without a connection."""
         if self._fence is not None:
             self._fence.attach(self._driver.store, self._newest)
-        self._driver.store.close(time.monotonic())
-        self._driver.write_final(self._settings.final_model)
+        self._write_final(self._driver.store.close)
         if self._fence is not None:
             self._fence.close()
+
+    def _write_final(self, close: Callable[[float], None]) -> None:
+        """Close the journal, and write the final model even if that fails. After a failure, the
+        mark stays that makes a supervisor repeat both.
+        """
+        try:
+            close(time.monotonic())
+        finally:
+            self._driver.write_final(self._settings.final_model)
+        with store_errors(f"write in {self._settings.directory}"):
+            (self._settings.directory / FINAL_DUE_FILE).unlink(missing_ok=True)
 
     def _start_driver(self) -> None:
         if self._fence is not None:
@@ -439,8 +451,7 @@ class AggregatorService:
             if isinstance(event, Evaluated):
                 self._evaluation.take_cloud(event, time.monotonic())
         try:
-            self._driver.close(time.monotonic())
-            self._driver.write_final(self._settings.final_model)
+            self._write_final(self._driver.close)
         except StoreError as error:  # The journal and an older checkpoint have the job.
             self._log.error("final_model_not_written", error=str(error))
         if self._fence is not None:

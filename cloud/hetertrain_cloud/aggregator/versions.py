@@ -27,6 +27,8 @@ from hetertrain_cloud.aggregator.run_id import later_run_id
 from hetertrain_cloud.evaluation.files import ModelFiles, Subject
 from hetertrain_cloud.store import history
 from hetertrain_cloud.store.checkpoints import (
+    BEST,
+    EVALUATED,
     ROLLBACK_FILE,
     CheckpointStore,
     Stored,
@@ -268,6 +270,13 @@ class JobVersions:
             self._log.error("checkpoint_failed", version=version, error=str(error))
             return False
         return True
+
+    def keep_newest(self, newest: Checkpoint, parameters: str) -> None:
+        """Keep the last version, unless it would pass for an evaluated average that is lost."""
+        folders = (self.directory / name for name in (EVALUATED, BEST))
+        has_average = any(newest.version in kept_versions(each) for each in folders)
+        if has_average or not self.history.measured(newest.version):
+            self.checkpoints.keep(newest, self.files.metadata(parameters))
 
     def write_final(self, path: Path, newest: Checkpoint, parameters: str) -> None:
         """After the store is closed: write the best model, or the newest if there is no best."""

@@ -18,11 +18,13 @@ from typing import IO, TypeVar
 
 from hetertrain.errors import BackupError
 from hetertrain.storage.database import LOCK_FILE
+from hetertrain_cloud.store.checkpoints import FINAL_DUE_FILE
 from hetertrain_cloud.store.history import NEWEST_FILE
 
 PIN_SECONDS = 120.0
 LOCK_SECONDS = 10.0
 _TRANSIENT = (".tmp", "-wal", "-shm", "-journal")
+_NO_STATE = (LOCK_FILE, NEWEST_FILE, FINAL_DUE_FILE, "lost+found")
 Files = dict[str, tuple[IO[bytes], int]]
 """By name in the archive: the open file, and its bytes at the instant."""
 T = TypeVar("T")
@@ -35,7 +37,7 @@ def files_in(folder: Path, prefix: str) -> dict[str, Path]:
     found: dict[str, Path] = {}
     for path in sorted(folder.iterdir()):
         name = path.name
-        if name.endswith(_TRANSIENT) or name in (LOCK_FILE, NEWEST_FILE, "lost+found"):
+        if name.endswith(_TRANSIENT) or name in _NO_STATE:
             continue
         if path.is_dir():
             found |= files_in(path, f"{prefix}/{name}")

@@ -23,6 +23,7 @@ from hetertrain_cloud.evaluation.files import ModelFiles, Subject
 from hetertrain_cloud.evaluation.on_nodes import NodeEvaluation
 from hetertrain_cloud.evaluation.standing import EvaluationState
 from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.store.checkpoints import write_pause_seconds
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.evaluation_record import Record, Source
 from hetertrain_cloud.store.history import JobHistory
@@ -86,6 +87,8 @@ class JobEvaluation:
             )
         self.wakes_at = self._soonest_at = 0.0
         self._busy_at = inf
+        self._last: Subject | None = None
+        """The model that the cloud has evaluated last, unless it is the best. A stop keeps it."""
         self._average, self._parameters = Average(), ""
         self._best: dict[str, Result] = {}
         if (best := files.best) is not None:
@@ -156,7 +159,11 @@ class JobEvaluation:
         )
         if standing.headline is not None and is_better(standing.headline, results, self._best):
             self._best, self._unwritten = results, Subject(found.checkpoint, self._wanted)
-            self._write_at = min(self._write_at, now + WRITE_SECONDS)
+            pause = max(WRITE_SECONDS, write_pause_seconds(self._files.description.layout))
+            self._write_at = min(self._write_at, now + pause)
+            self._last = None
+        else:
+            self._last = Subject(found.checkpoint, self._wanted)
 
     def take_report(self, report: EvaluationReport, now: float) -> None:
         """Take nodes' results, and acknowledge them once they are durable."""
@@ -182,6 +189,9 @@ class JobEvaluation:
             self._unwritten, self._write_at = None, inf
             # After its metrics, so that whoever sees a best version finds them.
             self._store.then(lambda now: self._write(subject, now, is_best=True), now)
+        if is_last and (last := self._last) is not None:
+            self._last = None
+            self._store.then(lambda now: self._write(last, now, is_best=False), now)
 
     def _write(self, subject: Subject, now: float, *, is_best: bool) -> None:
         files, kept = self._files, () if self.on_nodes is None else self.on_nodes.kept

@@ -37,7 +37,7 @@ def run_aggregator(settings: dict[str, Any]) -> str:
     """Run a job's aggregator; return why the job is complete, if it is. With a shared store,
     ``cloud`` among the settings has the supervisor's. ``examined`` has those and the specification
     of a private job whose task does not run in the aggregator. Unless it ``trains``, it only
-    carries the job's models over to new code.
+    carries the job's models over to new code, and writes the final model.
     """
     cloud, fence = settings.pop("cloud", None), None
     with large_imports():

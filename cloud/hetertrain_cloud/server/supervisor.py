@@ -49,6 +49,7 @@ from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE, Authority, 
 from hetertrain_cloud.control.pki.shared_authority import bind, open_authority
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.shared.opening import check_store, open_objects
+from hetertrain_cloud.control.shared.placement import is_to_run
 from hetertrain_cloud.control.training.jobs import (
     JobSpecification,
     clean_up,
@@ -66,6 +67,7 @@ from hetertrain_cloud.server.children import run_aggregator, run_child, run_cont
 from hetertrain_cloud.server.erasing import JobEraser
 from hetertrain_cloud.server.exclusions import ExclusionsWriter
 from hetertrain_cloud.server.mosquitto import ManagedMosquitto
+from hetertrain_cloud.server.stopping import END_SECONDS, JobStop
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.history import JobHistory, noted_newest
 
@@ -100,6 +102,8 @@ class Supervisor:
         self._exclusions = ExclusionsWriter(self._database, settings.jobs_directory)
         self._eraser = JobEraser(self._database, settings.jobs_directory)
         self._children: dict[str, ChildProcess[Function]] = {}
+        self._stops: dict[str, JobStop] = {}
+        """By child, the stop of a job that needs no aggregator any more."""
         self._options: dict[str, list[Any]] = {}
         """By child, the restarting options with which it runs, or has failed."""
         self._failed_at: dict[str, tuple[str, int]] = {}
@@ -167,11 +171,20 @@ class Supervisor:
                 self._renew(time.monotonic())
                 self._poll(time.monotonic())
         finally:
-            for name in list(self._children):
-                self._end(name)
+            self._end_all()
             if self._probes is not None:
                 self._probes.stop()
             self._database.close()
+
+    def _end_all(self) -> None:
+        """End all children. The aggregators write their final models side by side."""
+        began, jobs = time.monotonic(), self._children.keys() - {CONTROL_PLANE, FILES}
+        for name in jobs:
+            self._children[name].terminate(began)
+        for name in list(self._children):
+            if name in jobs and (process := self._process(name)) is not None:
+                process.wait(max(0.0, began + END_SECONDS - time.monotonic()))
+            self._end(name)
 
     def _poll(self, moment: float) -> None:
         """Start and end processes, so that what is wanted runs."""
@@ -189,6 +202,8 @@ class Supervisor:
             return
         for name in self._children.keys() - {CONTROL_PLANE, FILES, *(_child(j.name) for j in ours)}:
             self._end(name)  # Its job was moved.
+        for name in self._stops.keys() - {_child(job.name) for job in ours}:
+            del self._stops[name]
         if self._member is not None and not self._member.serves_files:
             self._end(FILES)
         elif jobs:  # Without one nobody asks for files, and a new broker has no rights for us yet.
@@ -209,6 +224,7 @@ class Supervisor:
             with self._database.read() as transaction:
                 is_deleted = was_deleted(transaction, name, created_at)
             del self._created_at[name]
+            self._stops.pop(_child(name), None)
             try:
                 if is_deleted:
                     delete_folder(self._settings.jobs_directory, name)
@@ -218,6 +234,8 @@ class Supervisor:
 
     def _poll_job(self, job: Job, moment: float) -> None:
         name = _child(job.name)
+        if self._is_stopping(job, name, moment):
+            return
         if self._member is None:
             self._eraser.poll(job.name, partial(self._end, name))
         if self._member is not None and (held := self._member.hold(job, partial(self._end, name))):
@@ -226,10 +244,9 @@ class Supervisor:
         if not job.trains:
             if job.is_changing_code:
                 self._keep_job(job, name, moment)
-            else:
-                self._end(name)
             if job.wanted != "running":
-                self._note(job, job.wanted, "")
+                stop = self._stops.get(name)
+                self._note(job, job.wanted, "" if stop is None else stop.failure)
             return
         if job.rollback_to is not None:
             self._end(name)
@@ -240,6 +257,23 @@ class Supervisor:
             self._end(name)
             return
         self._keep_job(job, name, moment)
+
+    def _is_stopping(self, job: Job, name: str, moment: float) -> bool:
+        """End the aggregator of a job that needs none, and tell whether that is under way."""
+
+        def repair() -> Function:
+            self._created_at[job.name] = job.created_at
+            return _launch(run_aggregator, self._aggregator_settings(job))
+
+        if is_to_run(job):
+            if self._stops.pop(name, None) is not None:
+                self._end(name)
+            return False
+        if name not in self._stops:
+            child = ChildProcess(name, self._log, repair, _exit_reason)
+            child = self._children.setdefault(name, child)
+            self._stops[name] = JobStop(self._settings.jobs_directory / job.name, child, moment)
+        return not self._stops[name].poll(moment, repair)
 
     def _keep_job(self, job: Job, name: str, moment: float) -> None:
         """Have a job's aggregator run with the job's options: to train, or else only until it has
@@ -345,7 +379,7 @@ class Supervisor:
         self, name: str, moment: float, target: Callable[[Any], str | None], argument: object
     ) -> str:
         """Start a process that does not run; if it has just failed, return why."""
-        launch = partial(Function, partial(run_child, target, argument, log=log_options()))
+        launch = partial(_launch, target, argument)
         child = self._children.setdefault(name, ChildProcess(name, self._log, launch, _exit_reason))
         child.launch = launch
         return child.poll(moment)
@@ -383,6 +417,10 @@ class Supervisor:
                 row.restarts = row.restarts if restarts is None else restarts
                 row.state_at = utc_now()
                 note_change(row, row.state_at)
+
+
+def _launch(target: Callable[[Any], str | None], argument: object) -> Function:
+    return Function(partial(run_child, target, argument, log=log_options()))
 
 
 def _exit_reason(process: Function) -> str:

@@ -44,6 +44,10 @@ PROMOTED, EXPORTS = "promoted", "exports"
 """Folders in a job's: models that the control plane keeps for good, and for downloads."""
 ROLLBACK_FILE = "rollback.safetensors"
 """In a job's folder: the model that its aggregator goes on from when it starts."""
+FINAL_DUE_FILE = "final.due"
+"""This file is in a job's folder from an aggregator's start until the final model is written."""
+SMALL_BYTES, WRITE_BYTES_PER_SECOND = 4 << 20, 1 << 20
+"""A model above this size is written repeatedly at no more than this rate."""
 _UNUSABLE = (StoreError, LayoutError, SafetensorError, OSError, KeyError, ValueError)
 
 
@@ -95,6 +99,16 @@ class CheckpointStore:
             for version in kept_versions(self.directory / STRATEGY) - self._kept().keys():
                 self._state_path(version).unlink()
         return path
+
+    def keep(self, checkpoint: Checkpoint, metadata: dict[str, str]) -> None:
+        """Keep a version for downloads and rollbacks, without the state that a start would need.
+
+        Raises:
+            StoreError: the disk is full or broken.
+        """
+        if checkpoint.version not in self._kept():
+            path = checkpoint_path(self.directory / OLDER, checkpoint.version)
+            write_model(path, self.layout, checkpoint, metadata)
 
     def begin_at(self, version: int) -> None:
         """Set the checkpoints before a version aside: the journal does not lead on from them."""
@@ -181,6 +195,12 @@ class CheckpointStore:
         digest = snapshot.get("strategy_state")
         state = read_state(self._state_path(checkpoint.version), digest) if digest else {}
         return Stored(checkpoint, snapshot, state)
+
+
+def write_pause_seconds(layout: ParameterLayout) -> float:
+    """Return how long to wait between two writes of a model, to leave the disk to the journal."""
+    num_bytes = 4 * layout.size
+    return num_bytes / WRITE_BYTES_PER_SECOND if num_bytes > SMALL_BYTES else 0.0
 
 
 def read_model(path: Path, layout: ParameterLayout) -> Checkpoint:
