@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import StrEnum
 
-from hetertrain.core.frames import HEAD, KINDS, Message, unpack_as
-from hetertrain.core.messages import Begin, Chunk, NodeState
+from hetertrain.core.frames import HEAD, carries, unpack_as
+from hetertrain.core.messages import NodeState
 from hetertrain.errors import FrameError
 from hetertrain.wire import topics
-from hetertrain.wire.evaluation import BlobChunk, EvaluationPlan
 from hetertrain.wire.files import FileChunk
 
 
@@ -25,12 +24,11 @@ class Cause(StrEnum):
 
 OTHER = "other"
 """The rest of the total: control messages, packet headers, and frames that nothing asked for."""
-_INBOX: dict[type[Message], Cause] = {
-    Begin: Cause.CATCH_UP,
-    Chunk: Cause.CATCH_UP,
-    EvaluationPlan: Cause.EVALUATION,
-    BlobChunk: Cause.EVALUATION,
+_INBOX = {
+    **dict.fromkeys((2, 3, 91), Cause.CATCH_UP),  # Begin, Chunk and Planes
+    **dict.fromkeys((25, 26, 92), Cause.EVALUATION),  # EvaluationPlan, BlobChunk, CandidatePlanes
 }
+"""By the frame's kind."""
 
 
 class ReceivedBytes:
@@ -56,9 +54,8 @@ class ReceivedBytes:
             return Cause.VERSIONS
         if len(frame) < HEAD.size:
             return None
-        kind = KINDS.get(HEAD.unpack_from(frame)[2], Message)
-        if kind is not FileChunk:
-            return _INBOX.get(kind)
+        if not carries(frame, FileChunk):
+            return _INBOX.get(HEAD.unpack_from(frame)[2])
         try:
             return self.files.get(unpack_as(FileChunk, frame, is_verified=True).file)
         except FrameError:
