@@ -402,6 +402,8 @@ class VehicleDriver(Driver):
         doing_now, waiting_for = str(worker.state), worker.waiting_for().text
         if not self._has_job:
             doing_now, waiting_for = NO_JOB, "a job that it is wanted for"
+        elif not self._has_code and self.circumstances.package_held_by:
+            doing_now, waiting_for = NOT_ELIGIBLE, self.circumstances.package_held_by
         elif not self._has_code:
             doing_now, waiting_for = "loading", "its task's code"
         elif self._is_ordered_to_rest:
@@ -441,6 +443,8 @@ class VehicleDriver(Driver):
                 step_seconds=self._step_seconds,
                 updates=worker.num_updates,
                 bytes_up=self.upstream.link.bytes_up,
+                # Read before the total, which another thread raises first.
+                received=own.received.counts if own.received else (),
                 bytes_down=self.upstream.link.bytes_down,
                 metrics=self._evaluations.metrics,
                 measured=self._evaluations.version,

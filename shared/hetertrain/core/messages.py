@@ -200,6 +200,8 @@ class NodeState(Message):
     """Each ``core.reasons.Code`` that applies, with its arguments; None: it is too old for them."""
     codec: Count | None = None
     """The codec version that it writes. None: it reads only version 1, and knows no planes."""
+    received: Annotated[tuple[Count, ...], Field(max_length=16)] = ()
+    """Parts of ``bytes_down``, in the order of ``wire.node.received.Cause``; empty: not told."""
 
     @property
     def num_older(self) -> int:
@@ -558,6 +560,8 @@ class TrainCommand(Message):
     """The limit for a trainer that prefers longer slices than ``steps``; 0: there is none."""
     builds: bool = False
     """Report the task's initial weights instead of training, as a base to rebuild a model from."""
+    run_id: Digest = ""
+    """The run that ``version`` belongs to, or empty if that is not known."""
 
 
 @message(51)

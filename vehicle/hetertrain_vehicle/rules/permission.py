@@ -23,6 +23,7 @@ from hetertrain.core.rules.eligibility import (
     names_in,
     parse_rules,
 )
+from hetertrain.wire.node.received import ReceivedBytes
 from hetertrain_vehicle.rules.allowance import Transfers
 from hetertrain_vehicle.rules.budgets import Ledger
 from hetertrain_vehicle.rules.job_rules import forbidden_signal
@@ -54,11 +55,15 @@ class Circumstances:
     """Where its owner lets it say so."""
     room_bytes: float = math.inf
     """How much more its state may take on its disk."""
+    package_held_by: str = ""
+    """The budget that keeps it from fetching its job's package."""
     refused_jobs: dict[str, str] = field(default_factory=dict)
     releases: tuple[ReleaseState, ...] = ()
     recording: dict[str, str] = field(default_factory=dict)
     refused_rule: str = ""
     """Why it does not follow one of the job's rules; it quotes no signal's value."""
+    received: ReceivedBytes | None = None
+    """Its link's running counts; None: causes are not counted."""
 
 
 class Permissions:

@@ -6,8 +6,10 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from math import isfinite
 from pathlib import Path
@@ -21,6 +23,7 @@ from hetertrain.core.results.evaluation import Result, choose_headline
 from hetertrain.errors import TaskError
 from hetertrain.export.check import InputsError, difference_between
 from hetertrain.export.inputs import Example
+from hetertrain.ota import hub_files
 from hetertrain.ota.rehearsal import Stage
 from hetertrain.ota.stages import InconclusiveError, Stages, serve
 from hetertrain.ota.task_process import INITIAL_MODEL, Built, export, personal_warning, start_warm
@@ -107,6 +110,21 @@ class _Rehearsal:
                 self._compare(trainer, released)
                 self._answer()
 
+    def visit(self) -> None:
+        """Call each of the task's methods that may load a hub's file, with as little work as
+        possible. A faulty export is left for the full rehearsal to report.
+        """
+        if (node := self._node()) is not None:
+            self._begin(Stage.TRAIN)
+            trainer = self._start(node, TrainerState(self._scratch / "trainer"))
+            self._train(trainer, 0, self._initial)
+            self._begin(Stage.EVALUATE, self._class.evaluate)
+            self._evaluate(trainer)
+        with suppress(Exception):
+            self._cloud.task.inputs()
+            if self._asked["exports"] and self._class.export is not Task.export:
+                export(self._stages, self._cloud.task, self._cloud.model.eval())
+
     def _begin(self, stage: Stage, method: object = None) -> None:
         self._stages.begin(stage, method, REMEDIES.get(stage, ""))
 
@@ -143,6 +161,8 @@ class _Rehearsal:
         self._begin(Stage.RESTART)
         state.save_personal(trainer.personal, is_last=True)
         state.save_position(trainer.position, "", is_last=True)
+        state.save_progress(trainer.progress, is_last=True)
+        self._check_schedulers(trainer)
         del trainer
         trainer = self._start(node, TrainerState(self._scratch / "trainer"))
         version = self._train(trainer, 1, version)
@@ -150,6 +170,21 @@ class _Rehearsal:
         trainer.load(*version)
         self._evaluate(trainer)
         return trainer
+
+    def _check_schedulers(self, trainer: Trainer) -> None:
+        if trainer.has_hidden_scheduler:
+            self._warn(
+                "the optimiser's scheduler restarts at each synchronisation: build it in "
+                "optimizer, and keep it as an attribute of the task",
+                self._class.optimizer,
+            )
+        states = trainer.progress.schedulers.values()
+        if self._class.local_step is Task.local_step and any(not each.steps for each in states):
+            self._warn(
+                "nothing steps the scheduler, so the learning rate stays at its first value: call "
+                "its step() in local_step",
+                self._class.optimizer,
+            )
 
     def _start(self, node: Node, state: TrainerState) -> Trainer:
         """Start as a vehicle does: with default parameters, until it hears the job's."""
@@ -266,6 +301,15 @@ class _Rehearsal:
             )
 
 
+def _serve(stages: Stages) -> None:
+    if log := stages.asked.get("hub_log"):
+        hub_files.record(Path(log))
+        os.chdir(stages.asked["scratch"])
+        _Rehearsal(stages).visit()
+    else:
+        _Rehearsal(stages).run()
+
+
 if __name__ == "__main__":
     defer_compiler()
-    serve(lambda stages: _Rehearsal(stages).run())
+    serve(_serve)
