@@ -360,7 +360,7 @@ class VehicleDriver(Driver):
                 self._take_model(model, now)
         if self.worker.rests_on_work:
             self._progress.tick(self.worker, now, self.circumstances.room_bytes)
-        if self.participation.is_standby:
+        if self.participation.may_keep(now):
             self.participation.keep_model(now, self.circumstances.room_bytes)
         if self._worker_wakes_at is not None and now >= self._worker_wakes_at:
             self._step(Tick(), now)

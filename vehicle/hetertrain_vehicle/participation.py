@@ -45,15 +45,18 @@ class Participation:
         self.plateau = Plateau(**noted.get("plateau", {}))
         self._offline_steps: int = noted.get("offline_steps", 0)
         """Of a turn on the kept model; 0: it was taken, or the job has no turns."""
+        self._offline_codec: int = noted.get("codec", uplink.codec)
+        """What the aggregator of the last trip accepted."""
         self._path = store.path.with_name(MODEL_FILE)
         self._cache = ModelCache(self._path, store.write_file, log)
         self._keep_at, self._is_unkept = -inf, False
         self._awaits_model = False
         self._loss_sum, self._loss_steps = 0.0, 0
-        self.offline_at = inf
+        self.offline_at = self._settled_at = inf
 
     def recover(self, now: float) -> None:
         """Read the model of the last trip."""
+        self._settled_at = now + KEEP_SECONDS
         if self.takes_turns and (model := self._cache.load()) is not None:
             self._uplink.keep(model)
             self.offline_at = now + OFFLINE_SECONDS if self._offline_steps else inf
@@ -116,6 +119,7 @@ class Participation:
         self.offline_at = inf
         if model is None or model.config.layout != worker.layout or worker.in_flight is not None:
             return None
+        self._uplink.codec = self._offline_codec
         self._step(Invited(self._offline_steps, is_bounded=True), now)
         return model
 
@@ -139,6 +143,10 @@ class Participation:
         if self._worker.is_dismissed or (steps and not self.plateau.window_updates):
             self._note()
 
+    def may_keep(self, now: float) -> bool:
+        """Tell whether to call ``keep_model``: at rest, or once a power cut would lose much."""
+        return self.is_standby or now >= self._settled_at
+
     def keep_model(self, now: float, room_bytes: float, *, is_last: bool = False) -> None:
         """Write the model if it is new, fits the owner's budget, and that is due or ``is_last``."""
         model, invitation = self._uplink.model, self._uplink.invitation
@@ -148,12 +156,13 @@ class Participation:
         if (is_last or now >= self._keep_at) and (num_bytes <= room_bytes or self._path.exists()):
             self._keep_at = now + max(KEEP_SECONDS, num_bytes / KEEP_BYTES_PER_SECOND)
             self._is_unkept, self._offline_steps = False, invitation.steps
+            self._offline_codec = self._uplink.codec
             self._cache.write(model, now)
             self._note()
 
     def _note(self) -> None:
         noted = {"plateau": asdict(self.plateau), "offline_steps": self._offline_steps}
-        self._store.note(self._name, json.dumps(noted))
+        self._store.note(self._name, json.dumps(noted | {"codec": self._offline_codec}))
 
 
 def _is_named(model: Model, invitation: Invitation) -> bool:

@@ -6,7 +6,8 @@ gathers in memory. So where no update is made for long, that is written now and 
 at a stop. It is one vector, however long that lasts.
 
 With slow steps, updates are many seconds apart. In between, a compressed *draft* is written about
-once a second, so that a power cut takes no more than it would with an update each second.
+once a second, so that a power cut takes no more than it would with an update each second. Of
+a large model, drafts are rarer, and only the save at a stop is exact: that spares the flash.
 
 Nothing of it may be sent twice. The file says which number the next update will get. The outbox
 stores an update and counts its number in one transaction, and with that the file is void, whenever
@@ -20,11 +21,14 @@ from math import inf
 
 import numpy as np
 
+from hetertrain.codec import Tensor
+from hetertrain.codec.planes import MODEL_VALUES_MIN
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.frames import Message, Payload, message
 from hetertrain.core.layout import LAYOUT_OF_RUN
 from hetertrain.core.messages import Count, Digest, Integer, Name
-from hetertrain.core.node.worker import Draft, Progress, Worker
+from hetertrain.core.node.worker import DRAFT_VALUES_PER_SECOND, Draft, Progress, Worker
+from hetertrain.core.policy import ENOUGH_BYTES, ENOUGH_BYTES_MIN, TOLERANCE_MIN
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
 from hetertrain.storage.outbox import Outbox
@@ -32,7 +36,6 @@ from hetertrain.storage.vector_file import (
     SAVE_BYTES_PER_SECOND,
     SAVE_SECONDS,
     VectorFile,
-    pause_seconds,
 )
 
 FILE = "progress.frame"
@@ -67,7 +70,8 @@ class SavedProgress:
         self._save_at = SAVE_SECONDS
         self._saved: tuple[int, int, bool] | None = None
         """What the worker had done when it was written; None: this life has written nothing."""
-        self._is_writing = False
+        self._is_writing = self._is_exact = False
+        self._pause_seconds = SAVE_SECONDS
         self._draft_at = 0.0
         """When the next draft is due; never while the file is exact, since a draft has less."""
         self.is_on_disk = False
@@ -101,18 +105,21 @@ class SavedProgress:
 
     def update_stored(self, now: float) -> None:
         """An update has what was learnt."""
-        self._save_at = max(self._save_at, now + SAVE_SECONDS)
+        self._save_at = max(self._save_at, now + self._pause_seconds)
         self._forget()
 
     def tick(self, worker: Worker, now: float, room_bytes: float) -> None:
-        """Write what is due: a draft, or exactly the progress that has waited for long."""
+        """Write what is due: a draft, or the progress that has waited for long."""
+        self._pause_seconds = max(SAVE_SECONDS, worker.local.size / DRAFT_VALUES_PER_SECOND)
         # Behind a slow disk, each waiting draft would hold a copy of the model.
         is_due = now >= self._draft_at and not self._is_writing
         if is_due and (draft := worker.draft(now)) is not None:
             self.save(worker, now, room_bytes, draft)
         elif now >= self._save_at:
             self._save_at = now + SAVE_SECONDS  # To look costs as much as to write.
-            self.save(worker, now, room_bytes)
+            is_large = worker.local.size >= MODEL_VALUES_MIN
+            draft = Draft(self._pause_seconds, TOLERANCE_MIN) if is_large else None
+            self.save(worker, now, room_bytes, draft)
 
     def save(
         self, worker: Worker, now: float, room_bytes: float, draft: Draft | None = None
@@ -121,12 +128,13 @@ class SavedProgress:
         Where the disk does not take it, what is there stays. Without a ``draft``, it is exact.
         """
         done = (worker.num_steps, worker.next_seq, worker.in_flight is not None)
-        progress = worker.unsent() if done != self._saved else None
+        is_saved = done == self._saved and (self._is_exact or draft is not None)
+        progress = None if is_saved else worker.unsent()
         if progress is None:
             return
-        self._saved, self.is_on_disk = None if draft else done, True
+        self._saved, self._is_exact, self.is_on_disk = done, draft is None, True
         self._draft_at = now + draft.seconds if draft else inf
-        self._save_at = now + pause_seconds(progress.delta)
+        self._save_at = now + self._pause_seconds
         head = SavedVector(
             job=self._job,
             next_seq=self._outbox.next_seq,
@@ -143,21 +151,31 @@ class SavedProgress:
             self._outbox.settle()
         store.then(
             lambda _now: store.write(
-                lambda _database: self._write(head, progress, room_bytes, draft)
+                lambda _database: self._write(
+                    head, progress, room_bytes, draft, worker.tensors or ()
+                )
             ),
             now,
         )
 
     def _write(
-        self, head: SavedVector, progress: Progress, room_bytes: float, draft: Draft | None
+        self,
+        head: SavedVector,
+        progress: Progress,
+        room_bytes: float,
+        draft: Draft | None,
+        tensors: tuple[Tensor, ...],
     ) -> None:
-        budget = round(SAVE_BYTES_PER_SECOND * draft.seconds) if draft else None
+        enough = ENOUGH_BYTES * progress.delta.size + 2 * ENOUGH_BYTES_MIN
+        budget = round(min(SAVE_BYTES_PER_SECOND * draft.seconds, enough)) if draft else None
         num_bytes, path = min(budget or inf, progress.delta.nbytes), self._file.path
         try:
             left_bytes = room_bytes + (path.stat().st_size if path.exists() else 0)
             if num_bytes > left_bytes:
                 raise StoreError(f"{num_bytes} bytes are over the {left_bytes:.0f} that are left")
-            self._file.save(head, progress.delta, budget, draft.tolerance if draft else 0.0)
+            self._file.save(
+                head, progress.delta, budget, draft.tolerance if draft else 0.0, tensors
+            )
         except StoreError as error:
             self._log.error("progress_not_kept", steps=progress.steps, error=str(error))
             self._saved = None

@@ -91,9 +91,13 @@ class Balanced:
     def __getitem__(self, run: slice, /) -> Values:
         """Return a part."""
         start, stop, _ = run.indices(self.size)
-        values = self.scales.factors_at(slice(start, stop))
+        values = np.empty(stop - start, np.float32)
+        bounds = np.clip(np.concatenate(([0], self.scales.ends)), start, stop)
         with np.errstate(over="ignore"):  # Only a literal can overflow.
-            np.divide(self.delta[run], values, out=values)
+            for index in np.flatnonzero(np.diff(bounds)):
+                for part in _parts(slice(*bounds[index : index + 2].tolist())):
+                    into = values[part.start - start : part.stop - start]
+                    np.divide(self.delta[part], self.scales.factors[index], out=into)
         places = self.scales.places
         values[places[slice(*np.searchsorted(places, (start, stop)))] - start] = 0
         return values

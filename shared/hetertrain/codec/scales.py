@@ -40,7 +40,7 @@ class Scales:
     """The indices of the literals, strictly increasing."""
     literals: Values
 
-    def factors_at(self, run: slice, places: Places | None = None) -> Values:
+    def _factors_at(self, run: slice, places: Places | None) -> Values:
         """Return the factor of each value in ``run``, or of those at ``places`` within it."""
         ends = np.clip(self.ends, run.start, run.stop) - run.start
         if places is not None:
@@ -54,7 +54,7 @@ class Scales:
 
         A literal replaces the level at its index. ``places`` is None for a dense block.
         """
-        values *= self.factors_at(run, places)
+        values *= self._factors_at(run, places)
         inside = slice(*np.searchsorted(self.places, (run.start, run.stop)))
         own, literals = self.places[inside] - np.int32(run.start), self.literals[inside]
         if places is None:

@@ -72,6 +72,7 @@ class Outbox:
         """
         self.next_seq, self.num_bytes, self.cells = seq + 1, len(content), frozenset(cell.split())
         self.store.write(lambda database: database.execute("DELETE FROM pending"))
+        self.store.expect_rewrites(len(content))
         values = (seq, content, cell)
         self.store.write(
             lambda database: database.execute("INSERT INTO pending VALUES (?, ?, ?)", values),

@@ -60,6 +60,7 @@ CREATE TABLE notes (name TEXT PRIMARY KEY, text TEXT NOT NULL);
 (``outbox``)."""
 LOG_BYTES = 4 << 20
 """The write-ahead log goes into the file when it takes this much of the disk."""
+LOG_REWRITES, LOG_BYTES_MAX = 6, 8 << 20
 WAIT_SECONDS = 5.0
 """What can wait goes to the disk after this long, unless something else takes it along."""
 SILENT_SECONDS = 2.0
@@ -171,6 +172,12 @@ class Store:
         assert self._writing is None, "the file is the writer's just now"
         with store_errors(f"read {self.path}"):
             yield from self._database.execute(query, values)
+
+    def expect_rewrites(self, num_bytes: int) -> None:
+        """Let the log grow longer for a row of this size that is replaced again and again. Each
+        shortening of the log writes that row a second time.
+        """
+        self._log_bytes = max(self._log_bytes, min(LOG_REWRITES * num_bytes, LOG_BYTES_MAX))
 
     def write(self, do: Write, num_bytes: int = 0, *, can_wait: bool = False) -> None:
         """Have ``do`` write to the database or to small files, in the order of asking.

@@ -6,6 +6,7 @@ a disk; what can be lost is written at most every ``SAVE_SECONDS``, and large on
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Generic
 
@@ -41,7 +42,12 @@ class VectorFile(Generic[M]):
             return None
 
     def save(
-        self, head: M, vector: Vector, budget_bytes: int | None = None, tolerance: float = 0.0
+        self,
+        head: M,
+        vector: Vector,
+        budget_bytes: int | None = None,
+        tolerance: float = 0.0,
+        tensors: Sequence[codec.Tensor] = (),
     ) -> None:
         """Write the file: exactly, or with ``budget_bytes`` compressed as by ``codec.encode``.
 
@@ -53,7 +59,7 @@ class VectorFile(Generic[M]):
             parts: tuple[bytes | memoryview, ...] = (
                 codec.whole(vector)
                 if budget_bytes is None
-                else (codec.encode(vector, budget_bytes, tolerance).payload,)
+                else (codec.encode(vector, budget_bytes, tolerance, tensors=tensors).payload,)
             )
         except PayloadError as error:
             raise StoreError(f"cannot write {self.path}: {error}") from error

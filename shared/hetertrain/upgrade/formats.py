@@ -5,16 +5,17 @@ Numbers only grow, and none is used twice. These are taken:
 =================  ==========  ==========  ==========  ==========
 what               0.1.0       0.2.0       0.3.0       0.4.0
 =================  ==========  ==========  ==========  ==========
-node's folder      1 (no file) 2 (no file) 3           3; next: 6
+node's folder      1 (no file) 2 (no file) 3           3
 job's folder       1 (no file) 2 (no file) 3           4
 model file         2           1           3           3
-codec              1 and 2     1           1           1; next: 3
+codec              1 and 2     1           1           1
 control database   0006        0001        0012        0017
 =================  ==========  ==========  ==========  ==========
 
 Raise a folder's format whenever a file without a number of its own changes in a way that the
 version before would take for damage. A job's format 4 has the attendance in its journal's cuts,
-and format 5, which this version writes, has the median steps in that attendance.
+and format 5, which this version writes, has the median steps in that attendance. It and a node's
+format 6 may hold payloads of codec 3. The next folder format is 7, and the next codec 4.
 """
 
 from __future__ import annotations
@@ -24,15 +25,15 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from hetertrain.codec.payload import CODEC_VERSION
+from hetertrain.codec.payload import CODEC_VERSION, SCALED_VERSION
 from hetertrain.core.frames import HEAD, PROTOCOL_VERSION
 from hetertrain.errors import FormatError, StoreError
 from hetertrain.storage.files import write_whole
 from hetertrain.storage.notes import seal, unseal
 
-FOLDER_FILE, FOLDER_FORMAT = "format", "hetertrain-state-3"
+FOLDER_FILE, FOLDER_FORMAT = "format", "hetertrain-state-6"
 JOB_FOLDER_FORMAT = "hetertrain-state-5"
-FOLDER_FORMATS = (FOLDER_FORMAT, "hetertrain-state-4", JOB_FOLDER_FORMAT)
+FOLDER_FORMATS = ("hetertrain-state-3", "hetertrain-state-4", JOB_FOLDER_FORMAT, FOLDER_FORMAT)
 MODEL_FORMAT, OLD_MODEL_FORMAT = "hetertrain-3", "hetertrain-2"
 MODEL_FORMATS = ("hetertrain-1", OLD_MODEL_FORMAT, MODEL_FORMAT)
 OLD_INBOX, OLD_OUTBOX, OLD_CODEC = "inbox.db", "outbox.db", 2
@@ -77,7 +78,7 @@ def check_vectors(directory: Path) -> None:
     """Raise ``FormatError`` for a saved vector that is intact and unknown. Its reader would take
     it for damaged, and replace it.
     """
-    codecs = (CODEC_VERSION, OLD_CODEC) if (directory / OLD_OUTBOX).exists() else (CODEC_VERSION,)
+    codecs = (CODEC_VERSION, OLD_CODEC if (directory / OLD_OUTBOX).exists() else SCALED_VERSION)
     for name, kinds in _VECTOR_KINDS.items():
         path = directory / name
         with suppress(OSError), path.open("rb") as file:

@@ -27,6 +27,14 @@ STATE = NodeState(
 )
 
 
+class OlderUplink(Uplink):
+    """Names no codec, like a node of 0.4.0, and so is sent whole models."""
+
+    def report(self, state: NodeState) -> None:
+        super().report(state)
+        self.state = replace(self.state, codec=None)
+
+
 class Conversation:
     """A node and an aggregator, a network that may lose frames, and a virtual clock."""
 

@@ -113,6 +113,7 @@ class Trainer:
     _batches: Iterator[Batch] = field(init=False)
     _proximal: ProximalTerm | None = field(init=False, default=None)
     _schedules: Schedules = field(init=False, default_factory=Schedules)
+    _is_loaded: bool = field(init=False, default=False)
     _total_steps: int = field(init=False, default=0)
     _run_id: str = field(init=False, default="")
     _rounding: Vector | None = None
@@ -236,6 +237,7 @@ class Trainer:
         if masters.are_hidden:
             self.reset_optimizer()
         self._changes.on_loaded()
+        self._is_loaded = True
         spare, self._rounding = self._rounding, None
         own = chain(self._parameters, self.model.buffers())
         if any(t.is_floating_point() and t.element_size() < vector.itemsize for t in own):
@@ -362,6 +364,20 @@ class Trainer:
         if self._rounding is not None:
             vector += self._rounding
         return vector, integers
+
+    def write_initial(self, vector: Vector) -> None:
+        """Copy the weights that the task builds into ``vector``, shape ``(size,)``. They only save
+        a download, so a failure is logged, and leaves ``vector`` in any state.
+        """
+        try:
+            model = self.model
+            if self._is_loaded:
+                with torch.random.fork_rng(()):
+                    task = make_task(type(self.task), json.loads(self.parameters))
+                    model = build_model(task, self.node, self.model_seed)
+            self.layout.flatten(read_tensors(model), vector)
+        except Exception as error:  # the user's code may raise anything
+            get_logger().warning("initial_weights_unavailable", reason=repr(error)[:500])
 
     def write(self, vector: Vector) -> Integers:
         """Copy the local model into ``vector``; return its integers.

@@ -79,7 +79,7 @@ def serve(
             task_class, node, state, watch.stamp, step_seconds_min, job_layout=built
         )
         pipe = TrainerEnd(connection, trainer.layout.size)
-        pipe.ready(replace(trainer.ready(), stamp=watch.stamp))
+        pipe.ready(replace(trainer.ready(), stamp=watch.stamp, builds=True))
         is_loaded = True
         # Loading is over in a while, whatever it took, and is not rested for.
         cpu_limit = CpuLimit(cpu_share, time.monotonic(), time.process_time())
@@ -133,6 +133,9 @@ def _carry_out(
 ) -> Trained:
     if isinstance(command, PrivateCommand):
         return train_privately(trainer, command, pipe.vector, cpu_limit, pipe.poll)
+    if command.builds:
+        trainer.write_initial(pipe.vector)
+        return Trained(steps=0, seconds=0.0)
     if command.measures:
         return trainer.evaluate(command, pipe.vector)
     return _train(trainer, command, pipe, cpu_limit)
@@ -142,7 +145,7 @@ def _prepared(trainer: Trainer, command: TrainCommand) -> Trainer:
     if command.description:
         job = ModelDescription.from_bytes(command.description)
         trainer.job_frozen, trainer.asks_agreement = job.frozen, job.asks_agreement
-    if command.measures or command.parameters == trainer.parameters:
+    if command.measures or command.builds or command.parameters == trainer.parameters:
         return trainer
     return trainer.with_parameters(command.parameters)
 

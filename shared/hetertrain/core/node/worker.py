@@ -61,6 +61,8 @@ SLICE_SECONDS = 0.25
 """How much training is ordered at a time; a step boundary is at most one step away in any case."""
 SLICE_VALUES_PER_SECOND, SLICE_SECONDS_MAX = 1e6, 10.0
 """Each slice ends with a copy of the model, so a large model has longer ones."""
+DRAFT_VALUES_PER_SECOND = 200_000
+"""A draft costs as much CPU time and flash as an update, so a large model has few."""
 TURN_SECONDS_MAX = 120.0
 """A turn ends after so much training, however few its steps: the trip may be short."""
 UNSENT_SECONDS_MAX = 300.0
@@ -297,6 +299,7 @@ class Worker:
             return None
         policy = replace(self.policy, pace_seconds=self.policy.budget_seconds)
         seconds = policy.period_seconds(self.tier.rate_bits_per_second, self.local.size)
+        seconds = max(seconds, self.local.size / DRAFT_VALUES_PER_SECOND)
         waited = now - self._published_at
         if waited < seconds or seconds >= self._period_seconds():
             return None

@@ -35,6 +35,7 @@ from hetertrain.core.messages import (
     ModelContent,
     NodeState,
     Pull,
+    Reason,
     Receipt,
     Sync,
     TierConfirmed,
@@ -591,6 +592,8 @@ class Uplink:
             # What was judged has arrived, though the broker did not say so yet.
             while sender.num_unacknowledged:
                 self._delivered(sender, now)
+            if verdict.reason == Reason.PAYLOAD:
+                self.codec = CODEC_VERSION  # An aggregator that reads more will say so again.
             self._sender = None
             self._events.append(verdict)
 

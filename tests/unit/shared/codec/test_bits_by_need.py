@@ -76,7 +76,9 @@ def talk() -> Conversation:
         ({"plan": ""}, True, False),
         ({"plan": None}, False, False),
         ({"plan": None}, True, True),
-        ({"plan": "", "role": GATEWAY_ROLE}, True, True),
+        ({"plan": "", "role": GATEWAY_ROLE, "codec": None}, True, True),
+        ({"plan": "", "role": GATEWAY_ROLE, "older": 1}, True, True),
+        ({"plan": "", "role": GATEWAY_ROLE}, True, False),
     ],
 )
 def test_a_sync_is_whole_only_if_older_agents_may_evaluate(

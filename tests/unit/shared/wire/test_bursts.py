@@ -13,7 +13,7 @@ from hetertrain.core.events import NodeGone
 from hetertrain.core.tiers import TIERS
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain.wire.server.downlink import Downlink
-from tests.support.nodes.conversation import CONFIG, STATE, heard
+from tests.support.nodes.conversation import CONFIG, STATE, OlderUplink, heard
 
 TICK_SECONDS = 0.05
 QUEUE_BYTES = 24 << 20
@@ -21,7 +21,7 @@ QUEUE_BYTES = 24 << 20
 
 
 class SlowNodes:
-    """Nodes of one tier behind such a broker; each reads some bytes per tick."""
+    """Older nodes of one tier behind such a broker; each reads some bytes per tick."""
 
     def __init__(self, num_values: int, bytes_per_tick: dict[str, int], tier: str = "t4") -> None:
         self.now = 0.0
@@ -33,7 +33,7 @@ class SlowNodes:
         self.vector = np.random.default_rng(0).normal(0, 1, num_values).astype(np.float32)
         for name in bytes_per_tick:
             state = replace(STATE, node=name, tier=tier)
-            self.nodes[name] = Uplink(state, TIERS[tier])
+            self.nodes[name] = OlderUplink(state, TIERS[tier])
             self.up(self.nodes[name].connected(self.now))
         self.announce(0)
 
