@@ -46,6 +46,7 @@ from hetertrain.transport.pipe import (
     TrainerEnd,
     TrainFailed,
 )
+from hetertrain_vehicle.training.allocator import keep_freed_memory
 from hetertrain_vehicle.training.cpu_limit import CpuLimit
 from hetertrain_vehicle.training.data_watch import SCAN_SECONDS, DataWatch
 from hetertrain_vehicle.training.device import find_device
@@ -78,6 +79,7 @@ def serve(
         trainer = start_trainer(
             task_class, node, state, watch.stamp, step_seconds_min, job_layout=built
         )
+        keep_freed_memory(sum(each.numel() for each in trainer.model.parameters()))
         pipe = TrainerEnd(connection, trainer.layout.size)
         pipe.ready(replace(trainer.ready(), stamp=watch.stamp))
         is_loaded = True
