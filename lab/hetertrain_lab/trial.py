@@ -16,6 +16,7 @@ from time import process_time
 
 from rich.console import Console
 
+from hetertrain.cli.progress import track, working
 from hetertrain.errors import SettingsError, TaskError, TrainError
 from hetertrain.task import Node
 from hetertrain_cloud.privacy_options import STEPS as PRIVATE_STEPS
@@ -127,7 +128,9 @@ def _run_on(
         f"{settings.task}: {privacy.vehicles:,} vehicles",
         settings.steps or PRIVATE_STEPS,
     )
-    cost = PrivateTrial(probe.new_task(), probe.nodes, steps, settings.seed).compare(privacy, title)
+    with working("loads the vehicles"):
+        trial = PrivateTrial(probe.new_task(), probe.nodes, steps, settings.seed)
+    cost = trial.compare(privacy, title)
     cost = replace(cost, warnings=tuple(dict.fromkeys((*warnings, *skipped(), *cost.warnings))))
     page = write_privacy_report(cost, settings.directory)
     console.print(privacy_summary(cost))
@@ -135,6 +138,7 @@ def _run_on(
     return cost.results() | {"report": str(page.resolve())}
 
 
+@working("rehearses the task")
 def _rehearse(probe: Probe, data: TrialData) -> list[str]:
     """Rehearse the task, and return the warnings about it and its data."""
     settings, sound = probe.settings, probe.sound
@@ -172,7 +176,9 @@ def _conclude(
     """Add traffic and baselines to a run, write and print its report, and return the summary."""
     settings, nodes = run.probe.settings, run.probe.nodes
     if settings.days is None:
-        traffic = sampled_traffic(run.scheduled, run.num_parameters, settings.seed)
+        with track("estimates the traffic", run.scheduled.seconds) as on_progress:
+            traffic = sampled_traffic(run.scheduled, run.num_parameters, settings.seed, on_progress)
+            on_progress(run.scheduled.seconds)
     else:
         traffic = measured_traffic(run.scheduled, run.result)
     report = fleet_report(run, traffic)
@@ -181,7 +187,7 @@ def _conclude(
         warnings=tuple(dict.fromkeys((*warnings, *report.warnings))),
         lead=None if comparison is None else comparison.lead(),
     )
-    report = _with_references(report, settings, nodes, run.steps, console)
+    report = _with_references(report, settings, nodes, run.steps)
     page = write_report(report, settings.directory)
     console.print(summary_table(report))
     console.print(run.updates.text, highlight=False)
@@ -217,7 +223,7 @@ def _figures(report: Report) -> dict[str, object]:
 
 
 def _with_references(
-    report: Report, settings: TrialSettings, nodes: tuple[Node, ...], steps: int, console: Console
+    report: Report, settings: TrialSettings, nodes: tuple[Node, ...], steps: int
 ) -> Report:
     fleet = report.runs[0]
     references = References(
@@ -235,4 +241,6 @@ def _with_references(
         versions=fleet.versions,
         evaluations=max(len(fleet.curve) - 1, 1),
     )
-    return references.add_to(report, references.measure(console, listen_for_interrupts()))
+    with track("trains the baselines", len(nodes) + 1) as on_progress:
+        found = references.measure(None, listen_for_interrupts(), on_progress)
+    return references.add_to(report, found)

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from hetertrain.cli.progress import working
 from hetertrain.errors import SettingsError
 from hetertrain.logs import cache_files
 from hetertrain.skipped import Skipped, listening, summary
@@ -39,6 +40,7 @@ class TrialData:
     ignored: dict[str, str] = field(default_factory=dict)
 
 
+@working("deals the table's rows")
 def from_table(table: Path, by: str, num_vehicles: int, directory: Path) -> TrialData:
     """Deal a table's rows into ``directory``; raise as ``deal_table`` does."""
     dealt = deal_table(table, by, num_vehicles, directory)

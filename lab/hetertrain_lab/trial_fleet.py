@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from math import inf
 
 from hetertrain.cli.progress import track
 from hetertrain.core.messages import NodeState
@@ -26,11 +27,14 @@ from hetertrain_lab.sim.traffic import (
 from hetertrain_lab.sim.world import Evaluation
 from hetertrain_lab.trial_probe import Probe
 from hetertrain_lab.trial_timing import Timing
-from hetertrain_lab.trial_updates import Updates, count_updates
+from hetertrain_lab.trial_updates import UPDATES_MIN, Updates, count_updates
 
 RATES = (1e6, 100e6)
 """The fleet's slowest and fastest link, in bits per second."""
 EVALUATIONS = 25
+STEP_JITTER = 0.1
+COLLECT_SECONDS = 120.0
+"""A short run waits this much virtual time for its last updates, beyond a few slow steps."""
 FLEET = "the fleet"
 NOTES = (
     "The fleet's clock is virtual: its slowest vehicle computes ten times as long as the fastest, "
@@ -73,6 +77,32 @@ class FleetRun:
         return {node.id for node in self.probe.nodes} - self.best.summary.problems.keys()
 
 
+class TrialFleet(ExplainedFleet):
+    """A fleet that merges its remaining work at the end of a short run, where it matters."""
+
+    def _evaluate_last(self) -> None:
+        is_short = sum(self._tally().lags.values()) < UPDATES_MIN * len(self.vehicles)
+        if is_short and not self.scenario.has_schedule:
+            self._collect_work()
+        super()._evaluate_last()
+
+    def _collect_work(self) -> None:
+        for vehicle in self.vehicles:
+            vehicle.trainer.halt()
+        slowest = max(each.trainer.step_seconds for each in self.vehicles)
+        halted_at = self.clock.now + (1 + STEP_JITTER) * slowest
+        while self.clock.now <= halted_at or not self._has_merged_all():
+            self._evaluate_at = inf  # Only the last of these versions is worth an evaluation.
+            if not self._step(halted_at + 3 * slowest + COLLECT_SECONDS):
+                return
+
+    def _has_merged_all(self) -> bool:
+        machine, workers = self.cloud.driver.machine, (each.driver.worker for each in self.vehicles)
+        if machine.open.contributions or self._newest.version < machine.checkpoint.version:
+            return False
+        return not any(each.in_flight or each._steps_unsent for each in workers)
+
+
 def run_fleet(probe: Probe, timing: Timing, label: str = "trains the fleet") -> FleetRun:
     """Train the fleet, under a progress bar with this ``label``.
 
@@ -85,10 +115,11 @@ def run_fleet(probe: Probe, timing: Timing, label: str = "trains the fleet") -> 
     scheduled = over_days(together, settings.schedule, days)
     scenario = together if settings.days is None else scheduled
     with memory_directory() as directory, track(label, scenario.seconds) as on_progress:
-        fleet = ExplainedFleet(
+        fleet = TrialFleet(
             scenario, settings.seed, directory, is_checked=False, on_progress=on_progress
         )
         result = fleet.run()
+        on_progress(scenario.seconds)
     assert result.last is not None, "version 0 is always evaluated"
     if result.best is None or result.headline is None:
         reasons = by_reason(result.last.summary.problems, probe.learning.names)
@@ -111,7 +142,10 @@ def _scenario(probe: Probe, timing: Timing) -> Scenario:
     """Plan a fleet that trains until its vehicles have made the timing's steps on average."""
     learning, num_vehicles = probe.learning, len(probe.nodes) + len(probe.left_out)
     group = Vehicles(
-        count=num_vehicles, step_seconds=timing.bounds, rate_bits_per_second=RATES, step_jitter=0.1
+        count=num_vehicles,
+        step_seconds=timing.bounds,
+        rate_bits_per_second=RATES,
+        step_jitter=STEP_JITTER,
     )
     scenario = Scenario(name="trial", installed=True, vehicles=(group,), learning=learning)
     if timing.steps is None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from hetertrain.cli.progress import working
 from hetertrain.errors import TaskError
 from hetertrain.task import Node
 from hetertrain_lab.reports.report import (
@@ -41,6 +42,7 @@ class Probe:
         settings = self.settings
         return FleetTask(settings.task, settings.parameters, settings.seed, self.learning.names)
 
+    @working("times a step")
     def measure_step(self) -> float:
         """Return the seconds that a step of the typical vehicle takes on this machine."""
         task = self.new_task()
@@ -50,6 +52,7 @@ class Probe:
         return time_step(trainer.step)
 
 
+@working("checks the task on each vehicle")
 def probe_task(settings: TrialSettings, data: TrialData) -> Probe:
     """Make one step and one evaluation on each vehicle.
 

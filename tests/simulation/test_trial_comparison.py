@@ -97,8 +97,22 @@ def test_the_printed_flags_repeat_a_run_at_the_measured_step_time(run, monkeypat
     assert again == first | {"step_seconds_basis": "given", "measured_step_seconds": None}
 
 
-def test_a_run_that_ends_before_the_first_update_says_so(run) -> None:
-    assert "merged only 0 updates" in run("--steps 5 --step-seconds 0.0003")
+def test_a_run_with_few_updates_says_so(run) -> None:
+    assert "merged only 2 updates" in run("--steps 5 --step-seconds 0.0003")
+
+
+@pytest.mark.parametrize("seconds", [0.1, 0.5, 20])
+def test_a_short_run_merges_the_work_of_all_vehicles_and_trains_no_longer(
+    seconds, run, monkeypatch
+) -> None:
+    runs, report = [], trial.fleet_report
+    monkeypatch.setattr(trial, "fleet_report", lambda *a: runs.append(a[0]) or report(*a))
+    run(f"--steps 2 --step-seconds {seconds}")
+    result = runs[0].result
+    assert all(each.updates for each in result.vehicles.values() if each.steps)
+    assert runs[0].last.version == result.versions > 0
+    assert result.updates == runs[0].updates.num_sent
+    assert result.steps <= 2 * (2 + 1)
 
 
 def test_clamped_updates_are_counted_and_explained(run) -> None:

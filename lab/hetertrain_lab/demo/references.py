@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -93,13 +94,20 @@ class References:
             warnings=tuple(warnings),
         )
 
-    def measure(self, console: Console, interrupted: threading.Event) -> dict[str, Reference]:
-        """Train all references; return them by node, and as ``POOLED``. Empty: interrupted."""
+    def measure(
+        self,
+        console: Console | None,
+        interrupted: threading.Event,
+        on_progress: Callable[[float], None] = lambda _: None,
+    ) -> dict[str, Reference]:
+        """Train all references; return them by node, and as ``POOLED``. Empty: interrupted.
+        The number of finished ones is shown on ``console``, and passed to ``on_progress``.
+        """
         doing = "trains each vehicle alone, and one model on all data"
         results: dict[str, Reference] = {}
         ignoring = (signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for this process alone.
         with (
-            console.status(doing) as status,
+            nullcontext() if console is None else console.status(doing) as status,
             ProcessPoolExecutor(2, fork_server(), signal.signal, ignoring) as pool,
         ):
             # The longest first.
@@ -110,7 +118,9 @@ class References:
                 done, waiting = wait(waiting, timeout=POLL_SECONDS, return_when=FIRST_COMPLETED)
                 for job in done:
                     results |= job.result()
-                status.update(f"{doing}: {len(results)}/{len(self.nodes) + 1}")
+                on_progress(len(results))
+                if status is not None:
+                    status.update(f"{doing}: {len(results)}/{len(self.nodes) + 1}")
                 if interrupted.is_set():
                     pool.shutdown(wait=False, cancel_futures=True)
                     for worker in multiprocessing.active_children():

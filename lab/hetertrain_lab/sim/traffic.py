@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -62,7 +62,12 @@ def measured_traffic(scenario: Scenario, result: Result) -> Traffic:
     return Traffic(round(result.monthly_megabytes(result.bytes_up + result.bytes_down), 1), basis)
 
 
-def sampled_traffic(scenario: Scenario, num_parameters: int, seed: int) -> Traffic:
+def sampled_traffic(
+    scenario: Scenario,
+    num_parameters: int,
+    seed: int,
+    on_progress: Callable[[float], None] | None = None,
+) -> Traffic:
     """Run a scenario from ``over_days`` with a synthetic model, whose steps cost next to nothing.
 
     How long a fleet trains continuously depends on the task's loss, which a stand-in lacks. So its
@@ -84,7 +89,11 @@ def sampled_traffic(scenario: Scenario, num_parameters: int, seed: int) -> Traff
     }
     with memory_directory() as directory:
         fleet = SimulatedFleet(
-            scenario.model_copy(update=changes), seed, directory, is_checked=False
+            scenario.model_copy(update=changes),
+            seed,
+            directory,
+            is_checked=False,
+            on_progress=on_progress,
         )
         result = fleet.run()
     if result.seconds < scenario.seconds:

@@ -34,6 +34,8 @@ from hetertrain_vehicle.training.batches import repeated
 from hetertrain_vehicle.training.trainer import Trainer
 
 SYNTHETIC_EXAMPLES = 100
+HALTED_SECONDS = 0.5
+"""A halted trainer answers an order after a step's time, and no sooner than this."""
 
 
 class SyntheticLearner:
@@ -293,6 +295,12 @@ class SimulatedTrainer:
     _began_at: float = 0.0
     _each: float = 0.0
     _generation: int = 0
+    _is_halted: bool = False
+
+    def halt(self) -> None:
+        """Finish the present step, and answer later orders without any."""
+        self.interrupt()
+        self._is_halted = True
 
     def order(self, command: TrainCommand, vector: Memory) -> None:
         """Begin to train."""
@@ -303,7 +311,7 @@ class SimulatedTrainer:
 
     def interrupt(self) -> None:
         """Stop at the next step boundary."""
-        if self._command is not None:
+        if self._command is not None and not self._is_halted:
             begun = int((self.clock.now - self._began_at) / self._each) + 1
             self._finish_after(min(begun, self._command.steps))
 
@@ -323,6 +331,8 @@ class SimulatedTrainer:
         self._generation += 1
         generation = self._generation
         at = self._began_at + steps * self._each
+        if self._is_halted:
+            steps, at = 0, self._began_at + max(HALTED_SECONDS, self._each)
         self.clock.at(at, lambda: self._finish(steps, generation))
 
     def _finish(self, steps: int, generation: int) -> None:

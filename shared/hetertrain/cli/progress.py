@@ -3,11 +3,23 @@
 from __future__ import annotations
 
 import sys
+import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from rich.console import Console
-from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
+from rich.progress import (
+    BarColumn,
+    Progress,
+    SpinnerColumn,
+    TextColumn,
+    TimeElapsedColumn,
+    TimeRemainingColumn,
+)
+
+SILENCE_SECONDS = 10.0
+"""Outside a terminal, a line is written at least this often."""
 
 
 @contextmanager
@@ -22,21 +34,52 @@ def track(title: str, total: float) -> Iterator[Callable[[float], None]]:
         TimeRemainingColumn(),
     )
     if not console.is_terminal:
-        yield _lines(title, total)
+        with _lines(title, total) as tell:
+            yield tell
         return
     with Progress(*columns, console=console) as progress:
         task = progress.add_task(title, total=total)
         yield lambda done: progress.update(task, completed=done)
 
 
-def _lines(title: str, total: float) -> Callable[[float], None]:
-    told = 0
+@contextmanager
+def working(title: str) -> Iterator[None]:
+    """Show that work of unknown length goes on. It must not write to standard output."""
+    console = Console(file=sys.stderr)
+    if console.is_terminal:
+        columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False))
+        with Progress(*columns, TimeElapsedColumn(), console=console, transient=True) as progress:
+            progress.add_task(title, total=None)
+            yield
+    else:
+        sys.stderr.write(f"{title} …\n")
+        with _lines(title, 1.0):
+            yield
+
+
+@contextmanager
+def _lines(title: str, total: float) -> Iterator[Callable[[float], None]]:
+    told, has_ended = 0, threading.Event()
+    began = told_at = time.monotonic()
 
     def tell(done: float) -> None:
-        nonlocal told
+        nonlocal told, told_at
         tenths = int(10 * done / total)
         if tenths > told:
-            told = tenths
+            told, told_at = tenths, time.monotonic()
             sys.stderr.write(f"{title}: {10 * tenths} %\n")
 
-    return tell
+    def break_silence() -> None:
+        nonlocal told_at
+        while not has_ended.wait(told_at + SILENCE_SECONDS - time.monotonic()):
+            if (now := time.monotonic()) >= told_at + SILENCE_SECONDS:
+                told_at = now
+                sys.stderr.write(f"{title}: still running after {now - began:.0f} s\n")
+
+    thread = threading.Thread(target=break_silence, name="progress", daemon=True)
+    thread.start()
+    try:
+        yield tell
+    finally:
+        has_ended.set()
+        thread.join(1.0)
