@@ -185,8 +185,7 @@ def prepare(
     source, module, class_name = locate(reference)
     files, signer = files_of(source), Keys.here().signer(publisher)
     libraries = needed_libraries(files, module, class_name)
-    if sample is not None and any(p.is_relative_to(sample.resolve()) for p in files.values()):
-        sys.stderr.write(f"warning: every vehicle gets the task's files in the sample {sample}\n")
+    _check_folder(source, module, files, sample)
     with tempfile.TemporaryDirectory(prefix="hetertrain-package-") as folder:
         code, scratch = Path(folder) / "code", Path(folder) / "scratch"
         package = Path(folder) / "package"
@@ -215,6 +214,24 @@ def prepare(
             sys.stderr.write("warning: the export was not checked, so a release may fail\n")
         suits_older = not fetched and package.stat().st_size <= OLDER_BYTES_MAX
         yield Prepared(found.task, package, scratch / INITIAL_MODEL, found.metrics, suits_older)
+
+
+def _check_folder(
+    source: Path, module: str, files: Mapping[str, Path], sample: Path | None
+) -> None:
+    """Refuse a folder that would send its sample to the fleet, or that vehicles cannot import."""
+    is_plain = source.is_dir() and not (source / "__init__.py").exists()
+    if is_plain and not module.isidentifier():
+        raise TaskError(f"{source} is imported as a package: name it with letters, digits and _")
+    if (
+        source.is_dir()
+        and sample
+        and any(p.is_relative_to(sample.resolve()) for p in files.values())
+    ):
+        text = f"{source} is sent whole, with the sample {sample}: move the data out of it"
+        if is_plain:
+            raise TaskError(f"{text}, or give its task.py as --task")
+        sys.stderr.write(f"warning: {text}\n")  # Released scripts may send such packages.
 
 
 def _hub_files(plan: Rehearsal, source: Path, files: Mapping[str, Path]) -> dict[str, Path]:

@@ -159,6 +159,14 @@ def test_a_token_in_the_code_is_not_sent_with_hub_files(plan, create):
         create(Cloud(), made, hub_files=True)
 
 
+def test_a_folder_is_not_sent_with_its_sample(plan, create, tmp_path):
+    made, _ = plan("pass")
+    (tmp_path / "task.py").touch()
+    (made.node.data_directory / "trip.csv").touch()
+    with pytest.raises(TaskError, match="move the data out"):
+        create(Cloud(), made, task=str(tmp_path), sample=made.node.data_directory)
+
+
 def test_more_than_a_gibibyte_is_refused_before_any_code_runs(plan, create):
     made, _ = plan("raise SystemExit")
     with (made.code / "weights.bin").open("wb") as file:
