@@ -56,13 +56,13 @@ class MeteredCar:
         self._proxy = proxy
 
     @contextmanager
-    def trip(self) -> Iterator[None]:
+    def trip(self, *flags: str) -> Iterator[None]:
         """Run the agent for the time of a ``with`` block; then kill it, and so its trainer."""
         command = [sys.executable, "-m", "hetertrain", "vehicle", f"--config={self._settings}"]
         command += [f"--broker-port={self._proxy.port}", "--trusted-tasks=hetertrain_lab.bench.*"]
         self._last = Cost(time.monotonic(), self._proxy.bytes_up, self._proxy.bytes_down, 0)
         with self._log.open("ab") as log:
-            self.agent = subprocess.Popen(command, stdout=log, stderr=log)  # noqa: S603  # ours
+            self.agent = subprocess.Popen([*command, *flags], stdout=log, stderr=log)  # noqa: S603  # ours
         try:
             yield
         finally:
@@ -88,19 +88,26 @@ class MeteredCar:
         return self._last - before
 
 
-def _written_bytes(root: int) -> int:
-    """Add up ``write_bytes`` of a process and its descendants. Linux adds the count of one that
-    has ended to its parent's.
-    """
+def process_tree(root: int) -> Iterator[int]:
+    """Yield the ids of a process and its descendants."""
     children: dict[int, list[int]] = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):
             parent = int(stat.read_bytes().rpartition(b")")[2].split()[1])
             children.setdefault(parent, []).append(int(stat.parent.name))
-    total, pending = 0, [root]
+    pending = [root]
     while pending:
         pid = pending.pop()
         pending += children.get(pid, ())
+        yield pid
+
+
+def _written_bytes(root: int) -> int:
+    """Add up ``write_bytes`` of a process and its descendants. Linux adds the count of one that
+    has ended to its parent's.
+    """
+    total = 0
+    for pid in process_tree(root):
         try:
             words = Path(f"/proc/{pid}/io").read_bytes().split()
         except (FileNotFoundError, ProcessLookupError):

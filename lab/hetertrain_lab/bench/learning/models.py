@@ -1,153 +1,209 @@
-"""Do the defaults hold for models as people have them?
+"""Does a pretrained deep network train well over real links?
 
-The speed-up bench makes thousands of runs, so its model is tiny. Here a ResNet-18 learns digits,
-and adapters of a language model learn what drivers say. Eight vehicles train, whose speeds differ
-by 10 times and links by 100. ``sap`` is as it comes; the others send updates with our codec,
-because dense ones take an hour.
+Four unequal vehicles fine-tune ResNet-18, and LoRA adapters of DistilGPT2. Accuracy and time come
+from virtual time, and a vehicle's costs from real processes. The parts are in ``bench.pretrained``,
+and the method is in ``docs/experiments/models.md``.
 """
 
 from __future__ import annotations
 
+import json
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from importlib.util import find_spec
 from pathlib import Path
-from statistics import median
 from typing import Any
 
+import numpy as np
 import torch
-from torch import nn
 
-from hetertrain.errors import SettingsError
-from hetertrain.task import Node
+from hetertrain.errors import HetertrainError, SettingsError, TrainError
+from hetertrain.moved import forward_names
 from hetertrain_lab.bench.harness import Bench, Results
-from hetertrain_lab.bench.learning.schemes import NEVER, SECONDS_MAX
-from hetertrain_lab.digits import NUM_DIGITS, DigitsTask
-from hetertrain_lab.sim.dealing import deal_rows
-from hetertrain_lab.sim.scenario import Scenario, parse_scenario
-from hetertrain_lab.sim.simulator import Result, simulate
+from hetertrain_lab.bench.pretrained.baselines import in_rounds, pooled
+from hetertrain_lab.bench.pretrained.contests import CONTESTS, QUICK_CONTESTS, Contest
+from hetertrain_lab.bench.pretrained.costs import measure_costs
+from hetertrain_lab.bench.pretrained.lora import EXAMPLE
+from hetertrain_lab.bench.pretrained.ours import UNCOMPRESSED, ours
+from hetertrain_lab.bench.pretrained.workload import RESNET, Run, first_at
+from hetertrain_lab.fashion import DEBIAN_DIRECTORY, read_images
+from hetertrain_lab.page import draw
 
-NUM_VEHICLES = 8
-VEHICLES = {
-    "count": NUM_VEHICLES,
-    "step_seconds": (0.25, 2.5),
-    "rate_bits_per_second": (1e6, 1e8),
-}
-"""One core of a server takes a quarter of a second for a step of either model."""
-EXAMPLE = Path(__file__).parents[4] / "examples" / "commands"
-MODELS: dict[str, dict[str, Any]] = {
-    "resnet18": {
-        "task": "hetertrain_lab.bench.learning.models:ResNetTask",
-        "labels": {"alpha": "0.3"},
-        "target": 0.9,
-    },
-    "adapters": {
-        "task": str(EXAMPLE / "commands.py"),
-        "measures_on_nodes": True,
-        "target": 0.7,
-    },
-}
-LEARNING_RATES = {"resnet18": (0.003, 0.01), "adapters": (0.002, 0.005)}
-"""The first seed chooses; the other seeds repeat the better one."""
-RULES: dict[str, dict[str, Any]] = {
-    "sap": {},
-    "fedavg": {"is_dense": False, "budget_seconds": 2.0},
-    "fedbuff": {"is_dense": False, "pace_steps": 10},
-}
-RESNET18: dict[str, Any] = {
-    "num_channels": 1,
-    "hidden_sizes": [64, 128, 256, 512],
-    "depths": [2, 2, 2, 2],
-    "layer_type": "basic",
-    "num_labels": NUM_DIGITS,
-}
+__getattr__ = forward_names(
+    __name__,
+    earlier_models="ResNetTask Logits measure scenario_of NUM_VEHICLES VEHICLES MODELS RULES "
+    "LEARNING_RATES RESNET18 STEPS QUICK_STEPS EVALUATION_SECONDS",
+)
+
 SEEDS = (61, 62, 63)
-STEPS, QUICK_STEPS = 1500, 20
-EVALUATION_SECONDS = 2.0
-
-
-class ResNetTask(DigitsTask):
-    """The digits with a model that has 200 times as many parameters, and normalises by batches."""
-
-    def model(self, node: Node | None = None) -> nn.Module:
-        """Build a ResNet-18 of 11,175,370 parameters: (images, 1, 28, 28) to (images, 10)."""
-        from transformers import ResNetConfig, ResNetForImageClassification
-
-        del node
-        return Logits(ResNetForImageClassification(ResNetConfig(**RESNET18)))
-
-
-class Logits(nn.Module):
-    """A model of Hugging Face's that returns its logits alone."""
-
-    def __init__(self, model: nn.Module) -> None:
-        super().__init__()
-        self.model = model
-
-    def forward(self, pixels: torch.Tensor) -> torch.Tensor:
-        """Return them."""
-        logits: torch.Tensor = self.model(pixels).logits
-        return logits
+SIDES = OURS, DENSE, POOLED, ROUNDS = "sap", "uncompressed", "pooled", "rounds"
+AT_LEAST = {"times_sooner": 6.74, "times_fewer_bytes": 20.0}
+AT_MOST = {
+    "points_below_pooled": 2.0,
+    "points_below_uncompressed": 0.5,
+    "cpu_ratio": 1.15,
+    "first_step_models": 1.1,
+    "step_download_mb": 0.3,
+    "evaluation_models": 0.15,
+    "tier_change_models": 0.15,
+    "restart_models": 0.15,
+    "written_mb_per_minute": 5.0,
+    "agent_peak_mib": 400.0,
+}
+"""ResNet-18's targets. Every other figure only has to be finite."""
+COSTS_SHARE = 0.2
 
 
 def run(bench: Bench) -> Results:
-    """Measure each scheme with each model; a row each.
+    """Run every side and the real processes; ``failures`` has each missed or missing figure.
 
     Raises:
-        SettingsError: the example's data is not there.
+        SettingsError, TaskError: a library, a model or the data is not available.
     """
+    contests, seeds = bench.choose((CONTESTS, SEEDS), (QUICK_CONTESTS, SEEDS[:1]))
+    _check_inputs(contests)
+    tell = bench.on_progress
+    try:
+        costs = measure_costs(replace(bench, on_progress=lambda share: tell(COSTS_SHARE * share)))
+    except HetertrainError as error:
+        costs = {"figures": {}, "downloads": [], "problems": [str(error)]}
+    rest = replace(bench, on_progress=lambda share: tell(COSTS_SHARE + (1 - COSTS_SHARE) * share))
+    jobs = [(contest, side, seed) for contest in contests for side in SIDES for seed in seeds]
+    runs = []
+    for each in rest.run_all(run_side, jobs):
+        runs.append(each)
+        raw = json.dumps({"runs": runs, "costs": costs})
+        (bench.directory / "runs.json").write_text(raw, encoding="utf-8")
+    return report(contests, runs, costs, bench.directory)
+
+
+def _check_inputs(contests: Sequence[Contest]) -> None:
     if not EXAMPLE.exists():
-        raise SettingsError("this benchmark trains an example: run it in a checkout")
-    data = bench.new_directory()
-    deal_rows(EXAMPLE / "commands.csv", "driver", NUM_VEHICLES, data)
-    steps, seeds = bench.choose(STEPS, QUICK_STEPS), bench.choose(SEEDS, SEEDS[:1])
-    jobs = [(model, policy, data, steps, seeds) for model in MODELS for policy in RULES]
-    rows = bench.run_all(measure, jobs)
-    order = {job[:2]: place for place, job in enumerate(jobs)}
-    return {"measures": sorted(rows, key=lambda row: order[row["model"], row["policy"]])}
+        raise SettingsError("this benchmark trains on an example's data: run it in a checkout")
+    if find_spec("peft") is None:
+        raise SettingsError("this benchmark needs peft: pip install it")
+    read_images(DEBIAN_DIRECTORY, "t10k")
+    for contest in contests:
+        contest.workload.fleet_task(0)  # Downloads the weights once.
 
 
-def measure(
-    model: str, policy: str, data: Path, steps: int, seeds: tuple[int, ...]
-) -> dict[str, Any]:
-    """Choose a learning rate, then run the other seeds; return medians."""
-    first, *others = seeds
+def run_side(contest: Contest, side: str, seed: int) -> Results:
+    """Run one of ``SIDES``; one whose training diverges has an empty curve and no accuracy."""
+    torch.set_num_threads(1)
+    workload, target = contest.workload, contest.target
+    found = Run(curve=[], final_accuracy=math.nan)
+    names = {"model": workload.name, "side": side, "seed": seed}
+    try:
+        if side == OURS:
+            found = ours(workload, seed, target=target)
+        elif side == DENSE:
+            found = ours(workload, seed, target=0.0, changes=UNCOMPRESSED)
+        elif side == POOLED:
+            found = pooled(workload, seed, contest.pooled_rate)
+        elif side == ROUNDS:
+            found["curve"] = in_rounds(
+                workload,
+                seed,
+                contest.rounds,
+                target=target,
+                seconds_max=contest.rounds_seconds_max,
+            )
+        else:
+            raise SettingsError(f"the side {side!r} is unknown: use one of {', '.join(SIDES)}")
+    except TrainError as error:
+        return {**names, **found, "problem": f"{workload.name}, {side}, seed {seed}: {error}"}
+    return {**names, **found}
 
-    def run_one(learning_rate: float, seed: int) -> Result:
-        return simulate(
-            scenario_of(model, policy, learning_rate, data, steps), seed, is_checked=False
-        )
 
-    tried = {rate: run_one(rate, first) for rate in LEARNING_RATES[model]}
-    rate = min(tried, key=lambda rate: (tried[rate].reached_at or NEVER, -tried[rate].final(1)))
-    results = [tried[rate], *(run_one(rate, seed) for seed in others)]
-    seconds = [result.reached_at or NEVER for result in results]
-    times = {
-        "seconds_to_target": median(seconds),
-        "fastest": min(seconds),
-        "slowest": max(seconds),
-    }
+def report(
+    contests: Sequence[Contest], runs: Sequence[Results], costs: Results, directory: Path
+) -> Results:
+    """Judge what ``run_side`` and ``measure_costs`` returned, and plot it into the directory."""
+    measures: list[Results] = []
+    figures, plots = [], []
+    for contest in contests:
+        model = contest.workload.name
+        own = sorted((each for each in runs if each["model"] == model), key=lambda r: r["seed"])
+        rows = {s: _measures(contest, s, [r for r in own if r["side"] == s]) for s in SIDES}
+        measures += rows.values()
+        values = _compared(rows)
+        if model == RESNET.name:
+            values = dict.fromkeys(AT_LEAST | AT_MOST, math.nan) | values | costs["figures"]
+        figures += [_judged(model, name, value) for name, value in values.items()]
+        plots.append({"model": model, "file": str(_plot(contest, rows.values(), directory))})
+    problems = [*costs["problems"], *(each["problem"] for each in runs if "problem" in each)]
+    failures = [row for row in figures if not row["is_met"]]
+    failures += [_judged("", problem, math.nan) for problem in problems]
+    results = {"failed": len(failures), "measures": measures, "figures": figures}
+    results |= {"downloads": costs["downloads"], "plots": plots, "failures": failures}
+    # JSON has neither NaN nor infinity.
+    finite: Results = json.loads(json.dumps(results), parse_constant=lambda _name: None)
+    return finite
+
+
+def _measures(contest: Contest, side: str, runs: Sequence[Results]) -> Results:
+    """Return medians over the seeds. A run that misses the target takes for ever."""
+    # The other sides are evaluated too rarely to be timed.
+    points = [first_at(each["curve"], contest.target) for each in runs if side in (OURS, ROUNDS)]
+    seconds = [point["seconds"] if point else math.inf for point in points]
+    down = [1e6 * p["megabytes"] - p["bytes_up"] if p else math.inf for p in points]
+    rates = {POOLED: contest.pooled_rate, ROUNDS: contest.rounds.learning_rate}
     return {
-        "model": model,
-        "policy": policy,
-        "learning_rate": rate,
-        **{name: value if value < NEVER else None for name, value in times.items()},
-        "steps": median(result.steps for result in results),
-        "bytes_up": median(result.bytes_up for result in results),
-        "bytes_down": median(result.bytes_down for result in results),
-        "curves": [result.curve() for result in results],
+        "model": contest.workload.name,
+        "policy": contest.rounds.name.lower() if side == ROUNDS else side,
+        "learning_rate": rates.get(side, contest.workload.learning_rate),
+        "target": contest.target,
+        "seconds_to_target": _median(seconds),
+        "fastest": min(seconds, default=math.nan),
+        "slowest": max(seconds, default=math.nan),
+        "steps": _median([point["steps"] if point else math.inf for point in points]),
+        "bytes_up": _median([point["bytes_up"] if point else math.inf for point in points]),
+        "bytes_down": _median(down),
+        "final_accuracy": _median([each["final_accuracy"] for each in runs]),
+        "final_accuracies": [each["final_accuracy"] for each in runs],
+        "curves": [[(p["seconds"], p["accuracy"]) for p in each["curve"]] for each in runs],
     }
 
 
-def scenario_of(model: str, policy: str, learning_rate: float, data: Path, steps: int) -> Scenario:
-    """Build the scenario of one run, which ends at the target or after so many steps of all."""
-    return parse_scenario(
-        {
-            "name": f"{model} {policy}",
-            "policy": policy,
-            "sync": RULES[policy],
-            "seconds": SECONDS_MAX,
-            "steps": steps,
-            "evaluation_seconds": EVALUATION_SECONDS,
-            "installed": True,
-            "vehicles": [VEHICLES],
-            "learning": MODELS[model] | {"learning_rate": learning_rate, "data_directory": data},
-        }
-    )
+def _median(values: Sequence[float]) -> float:
+    return float(np.median(values)) if values else math.nan
+
+
+def _compared(rows: Mapping[str, Results]) -> dict[str, float]:
+    def ratio(*keys: str) -> float:
+        own, other = (float(sum(rows[side][key] for key in keys)) for side in (OURS, ROUNDS))
+        return other / own if 0 < own < math.inf else math.nan
+
+    def points_below(side: str) -> float:
+        return round(100 * float(rows[side]["final_accuracy"] - rows[OURS]["final_accuracy"]), 6)
+
+    return {
+        "times_sooner": ratio("seconds_to_target"),
+        "times_fewer_bytes": ratio("bytes_up", "bytes_down"),
+        "points_below_pooled": points_below(POOLED),
+        "points_below_uncompressed": points_below(DENSE),
+    }
+
+
+def _judged(model: str, figure: str, value: float) -> Results:
+    key = figure if model == RESNET.name else ""
+    least, most = AT_LEAST.get(key, -math.inf), AT_MOST.get(key, math.inf)
+    row = {"model": model, "figure": figure, "value": value, "at_least": least, "at_most": most}
+    return row | {"is_met": math.isfinite(value) and least <= value <= most}
+
+
+def _plot(contest: Contest, rows: Iterable[Results], directory: Path) -> Path:
+    def paint(axes: Any) -> None:
+        for colour, row in enumerate(rows):
+            for number, curve in enumerate(filter(None, row["curves"])):
+                label = None if number else row["policy"]
+                axes.plot(*zip(*curve, strict=True), ".-", color=f"C{colour}", label=label)
+        axes.axhline(contest.target, color="grey", linestyle=":", label="target")
+        axes.set(title=contest.workload.name, xlabel="virtual seconds", ylabel="test accuracy")
+        axes.legend(loc="lower right")
+
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / f"{contest.workload.name}.png"
+    path.write_bytes(draw(paint, (7.0, 4.0)))
+    return path

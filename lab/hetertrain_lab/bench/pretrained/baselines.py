@@ -67,7 +67,9 @@ def pooled(
             model = average.add(Checkpoint(step, *trainer.vector()))
         if left % math.ceil(workload.steps / POOLED_EVALUATIONS) == 0:
             seconds, accuracy = step * step_seconds, accuracy_of(model, task)
-            curve.append(Point(seconds=seconds, steps=step, megabytes=0.0, accuracy=accuracy))
+            curve.append(
+                Point(seconds=seconds, steps=step, megabytes=0.0, bytes_up=0, accuracy=accuracy)
+            )
             on_point(curve[-1])
     return Run(curve=curve, final_accuracy=workload.final_accuracy(model, seed))
 
@@ -112,7 +114,7 @@ def _models(
     nodes = scenario.learning.nodes(len(plans), seed)
     trainers = [task.trainer(node, rounds.learning_rate) for node in nodes]
     server, model = _Server(rounds, task.layout), task.initial
-    spent = Point(seconds=0.0, steps=0, megabytes=0.0, accuracy=math.nan)
+    spent = Point(seconds=0.0, steps=0, megabytes=0.0, bytes_up=0, accuracy=math.nan)
     for number in count(1):
         num_bytes = model.vector.nbytes * min(number, 2)  # The first round needs no download.
         turns = [turn(plan, rounds, num_bytes) for plan in plans]
@@ -128,6 +130,7 @@ def _models(
             mean += np.float32(task.examples(trainer) / examples) * trainer.vector()[0]
             spent["steps"] += steps
             spent["megabytes"] += num_bytes / 1e6
+            spent["bytes_up"] += model.vector.nbytes
         model = replace(model, version=number, vector=server.step(model.vector, mean))
         yield model, spent.copy()
 
@@ -143,7 +146,6 @@ class _Server:
             self._first += (1 - ADAM_BETAS[0]) * (delta - self._first)
             self._second += (1 - ADAM_BETAS[1]) * (delta * delta - self._second)
             delta = self._first / (np.sqrt(self._second) + ADAM_FLOOR)
-        result = vector + np.float32(self._rounds.server_rate) * delta
-        for start, stop in self._buffers:  # A step beyond the mean could make a variance negative.
-            result[start:stop] = mean[start:stop]
-        return result
+        stepped = vector + np.float32(self._rounds.server_rate) * delta
+        # Buffers take the mean: a step beyond it could make a variance negative.
+        return np.where(self._buffers, mean, stepped)

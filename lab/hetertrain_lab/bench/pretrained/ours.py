@@ -44,6 +44,7 @@ def ours(
                 seconds=self.clock.now,
                 steps=self.num_steps,
                 megabytes=sum(usage.bytes_up + usage.bytes_down for usage in usages) / 1e6,
+                bytes_up=sum(usage.bytes_up for usage in usages),
                 accuracy=self._last.metrics.get("accuracy", math.nan),
             )
             curve.append(point)

@@ -31,7 +31,7 @@ PIXEL_MEAN, PIXEL_DEVIATION = 0.22, 0.33
 
 class ThriftyConvolution(nn.Conv2d):
     """On a single pixel, only a kernel's centre meets anything but padding. Skipping the rest gives
-    the same result, and saves over a third of a step's CPU time.
+    the same result, and saves about a third of a step's CPU time.
     """
 
     def forward(self, features: torch.Tensor) -> torch.Tensor:
@@ -89,6 +89,7 @@ class FashionResNet(Task):
     """Fine-tunes every weight with AdamW. A node with the label ``of=1`` holds all the data."""
 
     headline_metric, headline_direction = "accuracy", "max"
+    convolution: type[nn.Conv2d] = ThriftyConvolution
 
     class Parameters(BaseModel):
         """The sizes of the network and of the data."""
@@ -104,7 +105,7 @@ class FashionResNet(Task):
     def model(self, node: Node | None = None) -> nn.Module:
         """Build the network, with a new last layer."""
         del node
-        network = ResNet18(self.parameters.width, ThriftyConvolution)
+        network = ResNet18(self.parameters.width, self.convolution)
         if self.parameters.width == WIDTH:
             from huggingface_hub import hf_hub_download
 
@@ -127,10 +128,9 @@ class FashionResNet(Task):
 
     @torch.no_grad()
     def evaluate(self, model: nn.Module, node: Node | None) -> dict[str, float]:
-        """Measure the accuracy on the first test images, which have all classes."""
-        del node
-        images = read_images(self.parameters.directory, "t10k")
-        parts = images.pixels[: self.parameters.test_examples].split(EVALUATION_BATCH_IMAGES)
+        """Measure the accuracy on the first test images."""
+        images = self.test_images(node)
+        parts = torch.split(images.pixels[: self.parameters.test_examples], EVALUATION_BATCH_IMAGES)
         found = torch.cat([model(prepared(part)).argmax(1) for part in parts])
         correct = int((found == images.labels[: len(found)]).sum())
         return {"accuracy": correct / len(found), "examples": len(found)}
@@ -143,6 +143,11 @@ class FashionResNet(Task):
         """Return the node's training images."""
         index, of = read_share(node, NUM_VEHICLES)
         return _share(self.parameters.directory, self.parameters.images, index, of)
+
+    def test_images(self, node: Node | None) -> Images:
+        """Return the data set's test images, which have all classes."""
+        del node
+        return read_images(self.parameters.directory, "t10k")
 
 
 def prepared(pixels: torch.Tensor) -> torch.Tensor:

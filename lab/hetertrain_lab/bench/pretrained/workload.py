@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
 from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.task import find_task, make_task
 from hetertrain_lab.bench.pretrained.resnet import NUM_VEHICLES
 from hetertrain_lab.sim.fleet_task import FleetTask
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
@@ -26,6 +27,8 @@ class Point(TypedDict):
     seconds: float
     steps: int
     megabytes: float
+    """In both directions."""
+    bytes_up: int
     accuracy: float
 
 
@@ -48,6 +51,11 @@ class Workload:
     final_examples: int
     """The size of the test set for the final accuracy."""
     parameters: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def learning_rate(self) -> float:
+        """The task's own rate, which our side trains with."""
+        return float(make_task(find_task(self.task), self.parameters).parameters.learning_rate)
 
     def scenario(self, changes: Mapping[str, Any] | None = None) -> Scenario:
         """Describe the fleet with a job's defaults; ``changes`` replaces keys of the scenario."""
@@ -72,6 +80,9 @@ class Workload:
 
 RESNET = Workload(
     name="resnet18", task=f"{__package__}.resnet:FashionResNet", steps=800, final_examples=5000
+)
+LORA = Workload(
+    name="distilgpt2-lora", task=f"{__package__}.lora:CommandAdapters", steps=300, final_examples=64
 )
 
 

@@ -1,0 +1,47 @@
+"""Each model's target and the tuned settings of its baselines, all fixed with seed 1.
+
+``docs/experiments/models.md`` lists every setting that was tried, with its result.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from hetertrain_lab.bench.pretrained.baselines import Rounds
+from hetertrain_lab.bench.pretrained.workload import LORA, RESNET, Workload
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Contest:
+    """A workload, and what our side is compared with."""
+
+    workload: Workload
+    target: float
+    """95 % of the last accuracy on the tuned pooled run's curve, rounded to a whole point."""
+    pooled_rate: float
+    rounds: Rounds
+    """The setting of FedAvg or FedAdam that reached the target first."""
+    rounds_seconds_max: float
+
+
+CONTESTS = (
+    Contest(
+        workload=RESNET,
+        target=0.86,
+        pooled_rate=1e-3,
+        rounds=Rounds(80, 100, 2e-3),
+        rounds_seconds_max=2000,
+    ),
+    Contest(
+        workload=LORA,
+        target=0.8,
+        pooled_rate=2e-3,
+        rounds=Rounds(10, 5, 2e-3),
+        rounds_seconds_max=400,
+    ),
+)
+QUICK_CONTESTS = (
+    replace(CONTESTS[0], workload=replace(RESNET, steps=250, final_examples=1000), target=0.7),
+    replace(CONTESTS[1], workload=replace(LORA, steps=100), target=0.4),
+)
+"""Short runs to low targets, which the baselines were not tuned for."""
