@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from hetertrain.codec.planes import MODEL_VALUES_MIN
 from hetertrain_lab.sim.scenario import Learning, Scenario, parse_scenario
 from hetertrain_lab.sim.schedule import DAY_SECONDS, MONTH_DAYS
 from hetertrain_lab.sim.simulator import Result, SimulatedFleet, memory_directory
@@ -80,10 +81,13 @@ def sampled_traffic(
         apart.check_fit(group.count)
         group = group.model_copy(update={"schedule": apart})
     num_trips = math.ceil(group.count * apart.trips_a_day * scenario.seconds / DAY_SECONDS)
+    # Nodes rebuild a large model instead of downloading it, so its stand-in must be large too.
+    is_large = num_parameters >= MODEL_VALUES_MIN
+    size = MODEL_VALUES_MIN if is_large else min(num_parameters, PARAMETERS_MAX)
     changes = {
         "vehicles": (group,),
         "pacing": "adaptive",
-        "learning": Learning(parameters=min(num_parameters, PARAMETERS_MAX), arrives=True),
+        "learning": Learning(parameters=size, arrives=True),
         "message_bytes": 4 * num_parameters,
         "steps": TURNS_A_TRIP_MAX * scenario.options().turn_steps() * num_trips,
     }
