@@ -1,4 +1,4 @@
-"""A vehicle that follows docs/protocol.md and docs/protocol/codec.md, and imports nothing of ours.
+"""A vehicle that follows docs/protocol.md and docs/protocol/, and imports nothing of ours.
 
 It is as plain as possible, and slow. Whatever it refuses raises ``ValueError``.
 """
@@ -10,6 +10,7 @@ import io
 import math
 import struct
 from datetime import datetime
+from itertools import accumulate
 
 import msgpack
 import zstandard
@@ -22,6 +23,8 @@ NODE_STATE, BEGIN, CHUNK, MISSING, VERDICT, FLUSHED, SYNC = range(1, 8)
 UPDATE, MODEL_CONTENT = 16, 18
 ECDSA = ec.ECDSA(hashes.SHA256())
 TIER, CHUNK_BYTES, WINDOW = "t0", 4096, 1
+NO_GRID = -128
+MULTIPLIERS = struct.unpack("<256Q", hashlib.shake_128(b"hetertrain").digest(2048))
 
 
 def require(condition: object, what: str) -> None:
@@ -172,20 +175,44 @@ class Reader:
             require(abs(levels[place]) <= 32767, "a level is too large")
         return levels
 
+    def array(self, count: int, kind: str) -> tuple:
+        return struct.unpack(f"<{count}{kind}", self.take(count * struct.calcsize(kind)))
+
+    def scales(self, size: int) -> tuple[list[tuple[float, int]], dict[int, float]]:
+        """Return each value's factor and grid, and the literals by index."""
+        t, count, z = self.array(3, "I")
+        ends, factors, grids = (self.array(t, kind) for kind in "Ifb")
+        require(0 < t <= 65536 and max(ends) == size, "tensors")
+        scales = []
+        for end, factor, grid in zip(ends, factors, grids, strict=True):
+            require(end > len(scales), "tensors")
+            require(0 < factor < math.inf, "factor")
+            require(abs(grid) <= 100 or grid == NO_GRID, "grid")
+            scales += [(factor, grid)] * (end - len(scales))
+        literals = [struct.unpack("<f", bytes(2) + self.take(2))[0] for _ in range(count)]
+        gaps = Reader(zstandard.decompress(self.take(z)) if z else b"")
+        require(gaps.left == 4 * count and bool(z) == bool(count), "literals")
+        places = [end - 1 for end in accumulate(gap + 1 for gap in gaps.array(count, "I"))]
+        require(all(place < size for place in places), "literals")
+        return scales, dict(zip(places, literals, strict=True))
+
 
 def decode(payload: bytes, size: int) -> dict[int, float]:
     """Return the values that a payload adds, by index."""
     reader, values = Reader(payload), {}
     version, form, zero, found, step, shift = struct.unpack("<BBHIff", reader.take(16))
-    require((version, zero, found) == (1, 0, size) and form in (0, 1), "header")
+    require((zero, found) == (0, size) and (version, form) in ((1, 0), (1, 1), (3, 1)), "header")
     require(abs(shift) <= step < 1e38, "step")
+    scales, literals = reader.scales(size) if version == 3 else ([], {})
     if form == 0:
         values = dict(enumerate(struct.unpack(f"<{size}f", reader.take(4 * size))))
-    elif reader.left:
+    elif reader.left or scales:
         for start in range(0, size, 1 << 20):
             for index, k in reader.block(min(1 << 20, size - start)).items():
                 value = f32(f32(abs(k) * step) + shift)
                 values[start + index] = value if k > 0 else -value if k else 0.0
+    if scales:
+        values = {i: f32(value * scales[i][0]) for i, value in values.items()} | literals
     require(not reader.left, "surplus bytes")
     require(all(map(math.isfinite, values.values())), "not finite")
     return values
@@ -193,7 +220,33 @@ def decode(payload: bytes, size: int) -> dict[int, float]:
 
 def add(vector: list[float], payload: bytes) -> list[float]:
     values = decode(payload, len(vector))
-    return [f32(x + values[i]) if i in values else x for i, x in enumerate(vector)]
+    result = [f32(x + values[i]) if i in values else x for i, x in enumerate(vector)]
+    if payload[0] == 3:
+        for i, (_, grid) in enumerate(Reader(payload[16:]).scales(len(vector))[0]):
+            if grid != NO_GRID:
+                c = 3 * 2.0 ** (22 + grid)
+                result[i] = f32(f32(result[i] + c) - c)
+    return result
+
+
+def checksum(segment: list[float]) -> int:
+    bits = struct.unpack("<256I", floats(segment))
+    return sum(b * m for b, m in zip(bits, MULTIPLIERS, strict=True)) % 2**64 >> 32
+
+
+def rebuild(held: list[float], fetch) -> list[float]:
+    """Return one segment of the model on offer; ``fetch`` returns the bytes of a stage."""
+    own, lows = held + [0.0] * (256 - len(held)), [0] * 256
+    grid, wanted = struct.unpack("<bI", fetch(0))
+    if checksum(own) == wanted:
+        return held
+    for p in range(1, 21) if grid != NO_GRID else ():
+        lows = [r | bit << p - 1 for r, bit in zip(lows, Reader(fetch(p)).bits(256), strict=True)]
+        starts = [round(x / 2.0**grid) - 2 ** (p - 1) for x in own]
+        guess = [(a + (r - a) % 2**p) * 2.0**grid for a, r in zip(starts, lows, strict=True)]
+        if checksum(guess) == wanted:
+            return guess[: len(held)]
+    return list(Reader(fetch(21)).array(len(held), "f"))
 
 
 class Agent:

@@ -25,6 +25,7 @@ from pydantic import TypeAdapter
 from hetertrain import codec
 from hetertrain.codec.levels import write_block
 from hetertrain.codec.payload import head, whole
+from hetertrain.codec.planes import Replica, Source
 from hetertrain.core import frames, messages
 from hetertrain.core.aggregation.gate import Gate
 from hetertrain.core.aggregation.update import Checkpoint, model_digest
@@ -39,6 +40,7 @@ from hetertrain.identity.security import Signer, Verifier, load_or_make_key
 from hetertrain.ota import difference, packages
 from hetertrain.wire import signing, topics
 from hetertrain.wire.files import FileName
+from hetertrain.wire.planes import segments_of
 from hetertrain.wire.server.downlink import Downlink
 from tests.support.cloud.control import Bench, control_plane
 from tests.support.nodes import independent_agent as independent
@@ -271,7 +273,8 @@ def test_both_read_a_payload(vector: dict) -> None:
     assert read_independently(payload, size) == vector["values"]
     if decoded.floats is not None:
         assert b"".join(whole(decoded.floats)) == payload
-    elif all(block.places is not None for block in decoded.blocks):  # zstd's bytes may change.
+    elif not decoded.scales and all(block.places is not None for block in decoded.blocks):
+        # The others hold zstd frames, whose bytes may change.
         assert head(decoded) + b"".join(map(write_block, decoded.blocks)) == payload
 
 
@@ -288,6 +291,35 @@ def test_the_independent_agent_reads_what_the_encoder_writes_today(budget: int |
     delta = np.random.default_rng(0).standard_t(2, 12_001).astype(np.float32)
     encoded = codec.encode(delta, budget)
     assert read_independently(encoded.payload, delta.size) == not_zero(encoded.decoded.dense())
+
+
+@pytest.mark.parametrize("budget", [400, 2500])
+def test_the_independent_agent_adds_what_the_encoder_writes_in_version_3(budget: int) -> None:
+    model, delta = np.random.default_rng(0).standard_normal((2, 4010), np.float32)
+    delta[:2000] /= 1000
+    tensors = [codec.Tensor(2000), codec.Tensor(2000), codec.Tensor(10, is_statistic=True)]
+    encoded = codec.encode(delta, budget, tensors=tensors, with_grids=True)
+    theirs = independent.add(model.tolist(), encoded.payload)
+    assert encoded.payload[0] == 3
+    assert independent.floats(theirs) == encoded.decoded.applied_to(model).tobytes()
+
+
+def test_both_rebuild_a_model_from_planes() -> None:
+    sample = VECTORS["planes"]
+    held, model = (np.frombuffer(unhex(sample[key]), "<f4") for key in ("held", "model"))
+    source, ours, theirs = Source(model), Replica(held.copy()), []
+    for segment, pairs in enumerate(sample["stages"]):
+        stages = {stage: unhex(content) for stage, content in pairs}
+        for stage, content in stages.items():
+            assert source.read(stage, np.array([segment])) == content
+            assert ours.write(stage, np.array([segment]), content)
+        theirs += independent.rebuild(held[256 * segment :][:256].tolist(), stages.pop)
+        assert not stages
+    assert ours.is_done
+    assert ours.vector.tobytes() == independent.floats(theirs) == model.tobytes()
+
+    answer = frames.unpack(unhex(FRAMES["Planes"]["frame"]))
+    assert source.read(answer.part[0], segments_of(answer.part)) == answer.payload
 
 
 def test_both_compute_the_digests() -> None:
@@ -310,8 +342,7 @@ def test_both_compute_the_digests() -> None:
 @each("difference")
 def test_both_add_a_difference_to_a_model_with_a_negative_zero(vector: dict) -> None:
     model, payload = VECTORS["model"], unhex(vector["payload"])
-    ours = np.float32(model["vector"])
-    codec.parse(payload, ours.size).add_to(ours)
+    ours = codec.parse(payload, len(model["vector"])).applied_to(np.float32(model["vector"]))
     theirs = independent.add(model["vector"], payload)
     assert model_digest(ours, np.int64(model["integers"]), model["run_id"]) == vector["digest"]
     assert independent.model_digest(model["run_id"], theirs, model["integers"]) == vector["digest"]
