@@ -22,6 +22,12 @@ SECONDS_MIN, SECONDS_MAX = 0.4, 120.0
 GROWTH_MAX = 1.3
 """The period grows by this factor with each version at most. So one slow step, such as a trainer's
 first, does not delay the next version for long, and the clipping threshold keeps up."""
+LARGE_VALUES, LARGE_FACTOR_MAX = 5e6, 2.0
+"""A larger model has more steps in a period, up to this factor: each of its updates and versions
+costs a node about as much CPU time as a step, and a megabyte of flash and traffic."""
+VALUES_PER_SECOND = 4e6
+"""However fast the steps, a period is long enough for an agent to spend only about a tenth of it
+on one update and one version."""
 UPDATES_PER_SECOND = 100
 """What one aggregator asks for at most, where the pace is its own to choose."""
 TIMINGS = frozenset({"pace_seconds", "cut_seconds", "sync_seconds", "sync_deadline_seconds"})
@@ -57,7 +63,10 @@ class Period:
         step_seconds = median_step_seconds(self._training.values())
         if not step_seconds:
             return
-        wanted = min(policy.pace_steps or PERIOD_STEPS, PERIOD_STEPS) * step_seconds
+        steps = PERIOD_STEPS * min(max(size / LARGE_VALUES, 1.0), LARGE_FACTOR_MAX)
+        wanted = min(policy.pace_steps or steps, steps) * step_seconds
+        if not policy.pace_steps:
+            wanted = max(wanted, size / VALUES_PER_SECOND)
         # A shorter period would end updates before the steps that the job has asked for.
         least = FIRST_SECONDS if policy.pace_steps else self._shortest_seconds(size)
         # With steps longer than the period, updates are one step apart already.

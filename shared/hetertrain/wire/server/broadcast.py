@@ -62,7 +62,7 @@ SERVED_MAX = 32
 """Nodes in one burst, however small the model: each answers with a heartbeat."""
 ORIGIN_POINTS = 32
 """A feed that starts from nothing rounds the model to this fraction of what it has learnt."""
-SPACING_PERIODS = 0.0
+SPACING_PERIODS = 0.5
 """Versions of a large model are broadcast at least this share of a period apart. Each costs a node
 several passes over the model, and it needs only the one with its last update."""
 
