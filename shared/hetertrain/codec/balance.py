@@ -45,8 +45,9 @@ SECTION_SHARE = 0.25
 SAMPLE_VALUES = 4096
 GRID_VALUES_MIN = 1024
 """A smaller tensor is cheap to fetch as it is, and gets no grid."""
-GRID_STEPS = 0.5
-"""A grid's spacing is the largest power of two within this share of the tensor's step."""
+GRID_STEPS, GRID_CHANGES = 0.5, 2.0
+"""A grid's spacing is the largest power of two within these multiples of the tensor's step, and of
+its root-mean-square change. The second spares the untouched values of a sparse change."""
 _RUN_VALUES = 1 << 17
 
 
@@ -57,6 +58,11 @@ class Tensor(NamedTuple):
     is_statistic: bool = False
     """Whether it is a running mean or variance."""
 
+    @property
+    def takes_grid(self) -> bool:
+        """Whether it may be rounded. A small variance would be rounded to zero."""
+        return self.size >= GRID_VALUES_MIN and not self.is_statistic
+
 
 @dataclass(slots=True)
 class _Survey:
@@ -66,6 +72,7 @@ class _Survey:
     peak: float = 0.0
     scale: float = 0.0
     """The mean magnitude, weighted by magnitude so that zeros do not count."""
+    root_mean_square: float = 0.0
     limit: float = np.inf
     """Larger magnitudes are outliers."""
     places: list[Places] = field(default_factory=list)
@@ -82,6 +89,8 @@ class Balanced:
     """The largest magnitude of each tensor, after the division."""
     precisions: NDArray[np.float64]
     """How much finer each tensor's step is than its scale alone would make it."""
+    spacings_max: NDArray[np.float64]
+    """The coarsest grid of each tensor; 0: it gets none."""
 
     @property
     def size(self) -> int:
@@ -118,10 +127,9 @@ class Balanced:
     def with_grids(self, step: float) -> Scales:
         """Return the scales with a grid for each large tensor that has changed."""
         scales = self.scales
-        spacings = GRID_STEPS * np.minimum(step, self.peaks) * scales.factors
+        spacings = np.minimum(GRID_STEPS * step * scales.factors, self.spacings_max)
         grids = np.frexp(spacings)[1] - 1
-        is_large = np.diff(scales.ends, prepend=0) >= GRID_VALUES_MIN
-        has_grid = is_large & (spacings > 0) & (np.abs(grids) <= GRID_MAX)
+        has_grid = (spacings > 0) & (np.abs(grids) <= GRID_MAX)
         return replace(scales, grids=np.where(has_grid, grids, NO_GRID).astype(np.int8))
 
 
@@ -143,8 +151,8 @@ def balance(
         PayloadError: ``delta`` is not finite.
     """
     room = int(SECTION_SHARE * budget_bytes)
-    if not 0 < len(tensors) <= min(room // TENSOR_BYTES, TENSORS_MAX):
-        tensors = [Tensor(delta.size)]
+    are_known = 0 < len(tensors) <= min(room // TENSOR_BYTES, TENSORS_MAX)
+    tensors = tensors if are_known else [Tensor(delta.size)]
     sizes = np.array([each.size for each in tensors])
     ends = np.cumsum(sizes)
     statistics_fit = LITERAL_BYTES * sum(t.size for t in tensors if t.is_statistic) <= room
@@ -164,7 +172,10 @@ def balance(
     factors, precisions = _factors(scales, sizes)
     literals = np.concatenate([np.empty(0, np.float32), *(v for s in surveys for v in s.literals)])
     section = Scales(ends, factors, np.full(ends.size, NO_GRID, np.int8), places, literals)
-    return Balanced(delta, section, np.array([s.peak for s in surveys]) / factors, precisions)
+    changes = np.array([each.root_mean_square for each in surveys])
+    spacings = GRID_CHANGES * changes * [are_known and each.takes_grid for each in tensors]
+    peaks = np.array([each.peak for each in surveys]) / factors
+    return Balanced(delta, section, peaks, precisions, spacings)
 
 
 def _factors(
@@ -204,6 +215,7 @@ def _survey(delta: Floats, span: slice) -> _Survey:
         survey.limit = OUTLIER_FACTOR * sample[ceil(BULK_SHARE * sample.size) - 1]
         bulk = sample[sample <= survey.limit]
         survey.scale = float(np.square(bulk).sum() / bulk.sum())
+        survey.root_mean_square = float(np.square(bulk).sum() / sum(map(len, samples))) ** 0.5
     elif survey.peak >= LEAST:
         survey.scale = survey.peak
     return survey

@@ -20,7 +20,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain.codec.balance import GRID_VALUES_MIN, Tensor
+from hetertrain.codec.balance import Tensor
 from hetertrain.codec.payload import Floats, Memory, runs
 from hetertrain.codec.scales import GRID_MAX, NO_GRID, Values, rounder
 from hetertrain.errors import PayloadError
@@ -62,7 +62,7 @@ def near(
     result, end = vector.copy(), 0
     for tensor in tensors:
         first, end = num_segments(end) * SEGMENT_VALUES, end + tensor.size
-        if tensor.is_statistic or tensor.size < GRID_VALUES_MIN:
+        if not tensor.takes_grid:
             continue
         inside = slice(first, end - end % SEGMENT_VALUES)
         own, theirs = (each[inside].reshape(-1, SEGMENT_VALUES) for each in (result, other))

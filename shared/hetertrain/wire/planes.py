@@ -43,7 +43,8 @@ AHEAD_SHARE = 0.02
 """Once few segments are left, a node asks for several planes at a time, to save round trips. They
 take up to this share of one plane of the whole model."""
 USUAL_PLANES = 4
-PATIENCE_SECONDS_MAX = 300.0
+BACKOFF_MAX, BACKOFF_DECAY = 8.0, 0.95
+"""A timeout doubles a node's patience, and each answered request shortens it a little."""
 
 Part = tuple[
     Annotated[int, Field(ge=INDEX, le=FLOATS)],
@@ -146,7 +147,7 @@ class Fetch:
 
     def resume(self, at: float) -> None:
         """Repeat the open request at this time: its answers may be lost."""
-        self._ask_at, self._backoff, self._last = at, 1.0, None
+        self._ask_at, self._last = at, None
 
     def request(
         self, node: str, tier: Tier, packet_bytes_max: int | None, now: float
@@ -162,9 +163,10 @@ class Fetch:
                 break
             parts.append(part)
         # The link may be slower than its tier, and a repeated window is paid for twice.
-        self._backoff = 1.0 if self._last is None else min(2 * self._backoff, PATIENCE_SECONDS_MAX)
+        growth = BACKOFF_DECAY if self._last is None else 2.0
+        self._backoff = min(max(growth * self._backoff, 1.0), BACKOFF_MAX)
         seconds = self._backoff * (RETRY_SECONDS_MIN + 2 * tier.seconds_for(window_bytes))
-        self._last, self._patience_seconds = parts[-1], min(seconds, PATIENCE_SECONDS_MAX)
+        self._last, self._patience_seconds = parts[-1], seconds
         self._ask_at = now + self._patience_seconds
         return PlaneRequest(
             node=node, model=self.model, is_candidate=self.is_candidate, parts=tuple(parts)

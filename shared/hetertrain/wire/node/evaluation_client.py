@@ -81,6 +81,8 @@ class EvaluationClient:
     _answered: dict[Candidate, Result] = field(default_factory=dict)
     """The node's own newest results: another cell's aggregator may ask for them again."""
     _download: tuple[Download, Blob] | None = None
+    _lacked_planes: bool = False
+    """A large candidate was begun whole, before the aggregator had shown that it serves planes."""
     _report_at: float = 0.0
     _retry_seconds: float = RETRY_SECONDS_MIN
     _is_wanted: bool | None = None
@@ -215,6 +217,8 @@ class EvaluationClient:
         base = base or Base()
         if not base.has_planes:
             self.fetch = None
+        elif self._lacked_planes and self.description is not None:
+            self._download, self._lacked_planes = None, False
         if self._download is None and self.fetch is None and (name := self.lacks) is not None:
             self._begin(name, base)
         if self.fetch is not None and now >= self.fetch.ask_at:
@@ -227,6 +231,7 @@ class EvaluationClient:
             self._download = Download(name), Blob()
         elif (size := self.description.layout.size) < MODEL_VALUES_MIN or not base.has_planes:
             self._download = Download(name), Blob(self.new_memory(size))
+            self._lacked_planes = size >= MODEL_VALUES_MIN
         elif not base.is_behind:
             held, is_initial = base.held, any(c.blob == name and not c.version for c in self.open)
             replica = replica_of(held.vector if held else None, self.new_memory(size))

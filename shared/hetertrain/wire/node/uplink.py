@@ -115,6 +115,8 @@ class Uplink:
     """The newest of the present cell."""
     codec: int = CODEC_VERSION
     """The newest codec version that both the node and its aggregator know."""
+    _has_planes: bool = False
+    """The aggregator has shown that it serves planes."""
     _catch_up: CatchUp | None = None
     _sender: Sender | None = None
     _heartbeat: Heartbeat = field(init=False)
@@ -179,7 +181,8 @@ class Uplink:
     @property
     def awaited_bytes(self) -> int:
         """How much is still to come of the versions that are arriving."""
-        rebuilt_bytes = self._catch_up.fetch.awaited_bytes if self._catch_up else 0
+        catch_up = self._catch_up if self.state.follows else None
+        rebuilt_bytes = catch_up.fetch.awaited_bytes if catch_up else 0
         return self._reassembly.awaited_bytes + rebuilt_bytes
 
     @property
@@ -277,7 +280,8 @@ class Uplink:
         """Take versions from now on, or none, and say so; what is offered is sent anyway."""
         if follows != self.state.follows:
             self.state = replace(self.state, follows=follows)
-            self._catch_up = None
+            if self._catch_up is not None:
+                self._catch_up.fetch.resume(now)
             self._reassembly.clear()
             self._resubscribes = True
         return self.beat(now)
@@ -286,7 +290,8 @@ class Uplink:
         """Go over to another cell's aggregator; what is under way starts again there."""
         self._send.append(self.farewell("offline", f"the node, which went over to {cell}"))
         self.state = replace(self.state, cell=cell, proposed_tier="", mode="")
-        self.invitation, self.codec, self._catch_up = None, CODEC_VERSION, None
+        self.invitation = self._catch_up = None
+        self.codec, self._has_planes = CODEC_VERSION, False
         self.evaluation.plan = None  # The next aggregator may lack what this one was given.
         self._reassembly.clear()
         self._resubscribes = True
@@ -404,7 +409,7 @@ class Uplink:
     def _fetch(self, now: float) -> float:
         """Send the requests of a catch-up and of evaluations; return when to go on."""
         state, evaluation, link = self.state, self.evaluation, (self.tier, self.packet_bytes_max)
-        before, has_planes = evaluation.fetch, self.codec == SCALED_VERSION
+        before, has_planes = evaluation.fetch, self._has_planes or self.codec == SCALED_VERSION
         # A candidate costs least once the node holds a recent version.
         is_behind = state.follows and (self.model is None or self._catch_up is not None)
         held = None if self._model is None else self._model.checkpoint
@@ -412,7 +417,7 @@ class Uplink:
             self._publish(self._up, due)
         if evaluation.fetch is not before and self.baseless is not None:
             self._events.append(Fetched())
-        if self._catch_up is None:
+        if self._catch_up is None or not state.follows:
             return evaluation.wake_at(state)
         if now >= (fetch := self._catch_up.fetch).ask_at:
             self._publish(self._up, fetch.request(state.node, *link, now))
@@ -489,6 +494,7 @@ class Uplink:
                 self._handle_planes(message, now)
             case CodecAccepted():
                 self.codec = SCALED_VERSION if message.codec >= SCALED_VERSION else CODEC_VERSION
+                self._has_planes = True
                 self._events.append(Fetched())
             case Invitation():
                 self._handle_invitation(message)

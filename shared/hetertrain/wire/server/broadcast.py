@@ -37,7 +37,6 @@ from hetertrain.wire import topics
 from hetertrain.wire.bursts import BURST_BYTES, Bursts, Offer
 from hetertrain.wire.model_content import head_of, whole_content
 from hetertrain.wire.planes import ANY_BASE, PlaneRequest, check_request, serve
-from hetertrain.wire.server.readers import Readers
 from hetertrain.wire.server.tier_feed import TierFeed, VersionKey
 from hetertrain.wire.signing import Sign, signed
 from hetertrain.wire.traffic import Traffic
@@ -92,7 +91,6 @@ class Broadcaster:
     """Those of the model; empty: they are not known."""
     origin: Vector | None = None
     """The job's initial model; None in a gateway, whose models come on a grid."""
-    _readers: Readers = field(default_factory=Readers)
     _rebuilding: dict[str, str] = field(default_factory=dict)
     """The model whose planes each node asked for last."""
     _seq: int = 0
@@ -159,7 +157,6 @@ class Broadcaster:
         if before is not None and before.model != state.model:
             self._served_until.pop(state.node, None)  # It has what it was given.
             self._rebuilding.pop(state.node, None)
-        self._note_reader(state, now)
         if state.role == GATEWAY_ROLE and not self._has_gateways:
             self._has_gateways = True
             self.forget_offers()  # They lack the statistics.
@@ -171,6 +168,7 @@ class Broadcaster:
             feed = TierFeed(self.tiers[state.tier], free_at=now + GATHER_SECONDS)
             self.feeds[state.tier] = feed
             self._continue(feed, {state.model})
+        self._note_reader(feed, state, now)
         if not state.follows:
             self._queue(state, now)
             return
@@ -183,9 +181,11 @@ class Broadcaster:
 
     hear = on_heartbeat  # Its name up to 0.3.0.
 
-    def _note_reader(self, state: NodeState, now: float) -> None:
-        self._readers.on_heartbeat(state, now)
-        for feed in self.feeds.values() if state.codec is None else ():
+    def _note_reader(self, feed: TierFeed, state: NodeState, now: float) -> None:
+        for each in self.feeds.values():
+            each.readers.forget(state.node, now)
+        if state.codec is None:
+            feed.readers.add_older(state.node, now)
             if feed.is_scaled:
                 feed.restart()
 
@@ -206,8 +206,10 @@ class Broadcaster:
         vector, run_id = checkpoint.vector, self.model.config.run_id
         if sum(each.size for each in self.tensors) != vector.size:
             return checkpoint
-        # The fastest tier's model is nearest to the truth, and so gives the finest grid.
-        for feed in sorted(self.feeds.values(), key=lambda each: -each.tier.rate_bits_per_second):
+        # The fastest tier's model is nearest to the truth, and so gives the finest grid. That of
+        # gateways is far nearer than any vehicle's.
+        feeds = self.feeds.values()
+        for feed in sorted(feeds, key=lambda f: (f.is_relayed, -f.tier.rate_bits_per_second)):
             is_current = feed.newest is not None and feed.newest[0] == run_id
             if is_current and feed.held is not None and feed.held.vector is not vector:
                 return replace(checkpoint, vector=near(vector, feed.held.vector, self.tensors))
@@ -500,14 +502,17 @@ class Broadcaster:
         policy = self.model.config.policy
         # A gateway compresses once more for its cell, and the errors would add up.
         is_relayed = any(state.role == GATEWAY_ROLE for state in nodes)
-        is_scaled = self._readers.are_current and policy.name != PRIVATE
+        is_scaled = feed.readers.are_current and policy.name != PRIVATE
+        gridded = self.tensors if self._has_planes else ()
         encoded = codec.encode(
-            _Difference(self.model.checkpoint.vector, feed.held.vector),
+            feed.settled.difference(self.model.checkpoint.vector, feed.held.vector, gridded),
             budget,
             0.0 if is_relayed else policy.tolerance(now - feed.sent_at, is_version=True),
             tensors=self.tensors if is_scaled else None,
             with_grids=self._has_planes,
         )
+        feed.settled.note(encoded.decoded)
+        feed.is_relayed = is_relayed
         feed.is_scaled |= encoded.decoded.scales is not None
         return encoded.decoded.applied_to(feed.held.vector), encoded.payload
 
@@ -571,21 +576,6 @@ class Broadcaster:
             config = replace(config, statistics=own)
         head = head_of(replace(self.model, checkpoint=held, config=config, sync=sync), base, digest)
         return signed(head, self.job, self.cell, self.sign)
-
-
-@dataclass(frozen=True, slots=True)
-class _Difference:
-    """What leads from one vector to another; it takes no memory of its own."""
-
-    to: Vector
-    start: Vector
-
-    @property
-    def size(self) -> int:
-        return self.to.size
-
-    def __getitem__(self, run: slice, /) -> Vector:
-        return self.to[run] - self.start[run]
 
 
 def _syncs_whole(model: Model, tier: Tier, nodes: Sequence[NodeState]) -> bool:

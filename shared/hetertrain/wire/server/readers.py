@@ -1,10 +1,8 @@
-"""Which version of the codec the nodes of a cell can read."""
+"""Which version of the codec the nodes of a tier can read."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-
-from hetertrain.core.messages import NodeState
 
 ABSENT_SECONDS = 3 * 86_400.0
 """An older node still counts for so long after it was last heard. A parked one then finds
@@ -23,10 +21,12 @@ class Readers:
         """Whether there are none."""
         return not self._older
 
-    def on_heartbeat(self, state: NodeState, now: float) -> None:
-        """Note what a node reads, and forget those that have been absent for long."""
-        self._older.pop(state.node, None)
-        if state.codec is None:
-            self._older[state.node] = now
+    def add_older(self, node: str, now: float) -> None:
+        """Note that such a node was heard; call ``forget`` first."""
+        self._older[node] = now
+
+    def forget(self, node: str, now: float) -> None:
+        """Forget a node, and all that have been absent for long."""
+        self._older.pop(node, None)
         while self._older and self._older[first := next(iter(self._older))] < now - ABSENT_SECONDS:
             del self._older[first]

@@ -19,6 +19,8 @@ from hetertrain.codec.planes import Source
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.tiers import Tier
 from hetertrain.wire.bursts import Bursts, Offer
+from hetertrain.wire.server.difference import Settled
+from hetertrain.wire.server.readers import Readers
 
 FLOAT_BYTES = 4
 REBUILD_SHARE = 0.15
@@ -73,6 +75,10 @@ class TierFeed:
     snapshot_used_at: float = 0.0
     pinned: dict[str, Pinned] = field(default_factory=dict)
     """By digest, the oldest first."""
+    readers: Readers = field(default_factory=Readers)
+    settled: Settled = field(default_factory=Settled)
+    is_relayed: bool = False
+    """The last difference went to a gateway."""
     is_scaled: bool = False
     """Some of the differences may be unreadable for older nodes."""
     _differences: dict[str, Offer] = field(default_factory=dict)

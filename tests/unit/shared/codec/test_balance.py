@@ -104,3 +104,8 @@ def test_a_damaged_section_is_refused_or_finite():
             with suppress(PayloadError):
                 damaged = payload[:place] + bytes([byte]) + payload[place + 1 :]
                 assert np.isfinite(codec.parse(damaged, MIXED.size).applied_to(MIXED)).all()
+
+
+@pytest.mark.parametrize("tensors", [(), (Tensor(MIXED.size, is_statistic=True),)])
+def test_nothing_that_may_be_a_variance_is_rounded_to_a_grid(tensors):
+    assert not codec.encode(MIXED, 2000, tensors=tensors, with_grids=True).decoded.has_grids

@@ -206,3 +206,36 @@ def test_a_repeated_announcement_does_not_postpone_the_request_for_lost_chunks()
     due_at = arriving.wake_at
     arriving.begin("inbox", begin, due_at - 0.1, is_given=True)
     assert arriving.due(due_at)
+
+
+def test_a_model_that_has_stopped_moving_stays_cheap_to_rebuild(cell):
+    for version in range(5, 17):
+        cell.model = replace(cell.model, version=version)
+        cell.send(cell.aggregator.announce(Model(cell.model, CONFIG), cell.now))
+        cell.run(2)
+    cell.join("c")
+    assert cell.run(20)["c"] < 0.25
+    assert cell.is_current("c")
+
+
+def test_an_older_node_costs_other_tiers_nothing(cell):
+    cell.join("old", "t1", OlderUplink)
+    cell.train(2)
+    cell.join("c")
+    assert cell.run(20)["c"] < 0.2
+
+
+def test_pauses_keep_what_has_arrived(cell):
+    node, total = cell.join("c"), 0
+
+    def pause(frame):
+        if isinstance(unpack(frame), Planes):
+            cell.send(node.follow(False, cell.now))
+        return frame
+
+    cell.tamper = pause
+    for _ in range(20):
+        cell.send(node.follow(True, cell.now))
+        total += cell.run(2)["c"]
+    assert cell.is_current("c")
+    assert total < 0.2
