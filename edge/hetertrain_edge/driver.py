@@ -496,7 +496,7 @@ class GatewayDriver:
             return
         waited, is_flush = now - self._written_at, passage.batch.sync is not None
         budget = machine.policy.budget_bytes(
-            self.uplink.tier, machine.gate.size, waited, is_flush=is_flush
+            self.uplink.measured_tier, machine.gate.size, waited, is_flush=is_flush
         )
         self._written_at = now
         self.num_partials += 1

@@ -565,7 +565,7 @@ class VehicleDriver(Driver):
             self.upstream.apply(self.uplink.follow(self._follows, now), now)
 
     def _step(self, event: Event, now: float) -> None:
-        self.worker.tensors = self.uplink.tensors
+        self.worker.tensors, self.worker.tier = self.uplink.tensors, self.uplink.measured_tier
         self._apply_worker(self.worker.handle(event, now), now)
 
     def _apply_worker(self, ready: Ready, now: float) -> None:

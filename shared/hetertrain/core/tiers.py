@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +29,19 @@ class Tier:
         """Return how long ``num_bytes`` take on this link."""
         return num_bytes * 8 / self.rate_bits_per_second
 
+    def as_measured(self, bits_per_second: float, model_bytes: int) -> Tier:
+        """Return the tier with the rate and the window that a measured goodput supports.
+
+        Tiers are ten times apart, so a link may be far faster than its own. That matters only to a
+        large model, whose messages fill their budgets; for any other, this is the tier itself.
+        """
+        factor = min(bits_per_second / self.rate_bits_per_second, MEASURED_FACTOR_MAX)
+        if factor <= 1 or model_bytes <= LARGE_BYTES:
+            return self
+        rate, window = round(factor * self.rate_bits_per_second), self.window_chunks
+        window = max(window, min(round(factor * window), MEASURED_WINDOW_MAX))
+        return replace(self, rate_bits_per_second=rate, window_chunks=window)
+
 
 TIERS: dict[str, Tier] = {
     tier.name: tier
@@ -47,6 +60,7 @@ RISE = 0.8
 FALL = 0.5
 """A link has left its tier when it carries less than this share of the tier's rate. What lies
 between is no reason to move, so a rate near a border does not make a node flap."""
+MEASURED_FACTOR_MAX, MEASURED_WINDOW_MAX = 4.0, 32
 VOTES = 2
 SURE_CHUNKS = 4
 """A measurement over so many chunks counts for two votes."""

@@ -186,6 +186,11 @@ class Uplink:
         return self._reassembly.awaited_bytes + rebuilt_bytes
 
     @property
+    def measured_tier(self) -> Tier:
+        """The tier by which to size and send contents."""
+        return self.tier.as_measured(self._estimator.goodput_bits_per_second, self.model_bytes)
+
+    @property
     def tensors(self) -> tuple[Tensor, ...] | None:
         """The argument of ``codec.encode`` for what goes to the aggregator."""
         return self.evaluation.tensors if self.codec == SCALED_VERSION else None
@@ -316,7 +321,7 @@ class Uplink:
             seq=seq,
             content=content,
             chunk_bytes=chunk_bytes_for(self.tier.chunk_bytes, self.packet_bytes_max),
-            window=self.tier.window_chunks,
+            window=self.measured_tier.window_chunks,
             airtime_seconds=self.tier.seconds_for(len(content)),
             relays=self.state.role == GATEWAY_ROLE,
         )
@@ -408,7 +413,11 @@ class Uplink:
 
     def _fetch(self, now: float) -> float:
         """Send the requests of a catch-up and of evaluations; return when to go on."""
-        state, evaluation, link = self.state, self.evaluation, (self.tier, self.packet_bytes_max)
+        state, evaluation, link = (
+            self.state,
+            self.evaluation,
+            (self.measured_tier, self.packet_bytes_max),
+        )
         before, has_planes = evaluation.fetch, self._has_planes or self.codec == SCALED_VERSION
         # A candidate costs least once the node holds a recent version.
         is_behind = state.follows and (self.model is None or self._catch_up is not None)

@@ -450,7 +450,10 @@ class Broadcaster:
         nodes = [state for state in self._nodes_of(feed) if state.follows]
         if all(feed.leads_on(state.model) for state in nodes):
             feed.sent_snapshot = None  # Nobody misses chunks of it.
-        policy = config.policy
+        policy, slowest = config.policy, min((s.goodput_bits_per_second for s in nodes), default=0)
+        link = self.tiers[feed.tier.name].as_measured(slowest, checkpoint.vector.nbytes)
+        # The window stays, because nodes expect their tier's.
+        feed.tier = replace(feed.tier, rate_bits_per_second=link.rate_bits_per_second)
         budget = policy.budget_bytes(
             feed.tier, checkpoint.vector.size, now - feed.sent_at, is_flush=sync is not None
         )

@@ -163,10 +163,10 @@ def test_a_candidate_arrives_exactly_for_a_fraction_of_its_size(cell, is_initial
 def test_an_older_node_gets_whole_models_and_version_1(cell):
     old = cell.join("old", kind=OlderUplink)
     assert 1 < cell.run(20)["old"] < 1.01
-    cell.events.clear()
+    before = old.state.model
     cell.train(2)
     assert all(map(cell.is_current, cell.nodes))
-    assert {each.difference.scales for each in cell.events if isinstance(each, Model)} == {None}
+    assert cell.broadcaster.feeds["t2"].after(before).content.body[0] == 1
     assert (old.tensors, cell.nodes["a"].codec) == (None, 3)
 
 
