@@ -34,7 +34,7 @@ CONTESTS = (
     ),
     Contest(
         workload=LORA,
-        target=0.76,
+        target=0.77,
         pooled_rate=5e-3,
         rounds=Rounds(14, 8, 4e-3),
         rounds_seconds_max=400,
