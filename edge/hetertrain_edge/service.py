@@ -265,7 +265,13 @@ class EdgeService:
         tier, follows_link = TIERS[settings.tier], settings.follow_link
         log_share = LogShare(last_lines if settings.share_log else None)
         uplink = Uplink(
-            state, tier, follows_link=follows_link, sign=sign, check=check, log_share=log_share
+            state,
+            tier,
+            follows_link=follows_link,
+            keeps_to_tier=not follows_link,
+            sign=sign,
+            check=check,
+            log_share=log_share,
         )
         downlink = Downlink(settings.job, settings.node, sign=sign, check=check)
         north = settings.endpoint(settings.node)

@@ -220,6 +220,7 @@ class Agent:
             state,
             TIERS[settings.tier],
             follows_link=settings.follow_link and not settings.limit_link,
+            keeps_to_tier=settings.limit_link or not settings.follow_link,
             sign=settings.signer(),
             is_assigned=bool(self._choice or settings.fleet_key or settings.record_signals),
             check=settings.verifier(),

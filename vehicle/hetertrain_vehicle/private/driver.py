@@ -62,6 +62,8 @@ _DOING = {
     Stage.MASKING: ("training", "its masked report to be made"),
     Stage.SENDING: ("flushing", "its masked report to be acknowledged"),
 }
+BATCH_MAX = (1 << 62) - 1
+"""The largest batch number that a heartbeat can carry, whatever the cloud has named."""
 
 
 @dataclass(slots=True)
@@ -451,7 +453,7 @@ class PrivateDriver(Driver):
         state = replace(
             self._state,
             call=0 if machine.call is None else machine.call.number,
-            ready={} if first is None else {first: 1},
+            ready={} if first is None else {min(first, BATCH_MAX): 1},
             busy=int(machine.is_busy),
             active=int(machine.is_busy),
             need=Need.NOTHING,

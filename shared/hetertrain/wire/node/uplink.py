@@ -45,7 +45,7 @@ from hetertrain.core.pacing.turns import QUIET_SECONDS
 from hetertrain.core.policy import RETURN_SECONDS_MAX, RETURNS_PER_SECOND
 from hetertrain.core.private import Call
 from hetertrain.core.reasons import reasons_in
-from hetertrain.core.tiers import TIERS, BandwidthEstimator, Tier
+from hetertrain.core.tiers import LARGE_BYTES, TIERS, BandwidthEstimator, Tier
 from hetertrain.errors import FrameError, LayoutError, PayloadError, ProtocolError
 from hetertrain.wire import topics
 from hetertrain.wire.evaluation import (
@@ -113,6 +113,8 @@ class Uplink:
     """The largest packet that the broker takes; None: it does not say."""
     invitation: Invitation | None = None
     """The newest of the present cell."""
+    keeps_to_tier: bool = False
+    """The owner has fixed the tier, so no message is sized for a faster link."""
     codec: int = CODEC_VERSION
     """The newest codec version that both the node and its aggregator know."""
     _has_planes: bool = False
@@ -188,7 +190,14 @@ class Uplink:
     @property
     def measured_tier(self) -> Tier:
         """The tier by which to size and send contents."""
-        return self.tier.as_measured(self._estimator.goodput_bits_per_second, self.model_bytes)
+        return self.tier.as_measured(self._goodput, self.model_bytes)
+
+    @property
+    def _goodput(self) -> float:
+        """The measured bits a second; the aggregator sizes a large model's versions by them."""
+        goodput = self._estimator.goodput_bits_per_second
+        is_limited = self.keeps_to_tier and self.model_bytes > LARGE_BYTES
+        return min(goodput, self.tier.rate_bits_per_second) if is_limited else goodput
 
     @property
     def tensors(self) -> tuple[Tensor, ...] | None:
@@ -341,7 +350,7 @@ class Uplink:
             plan="" if self.evaluation.plan is None else self.evaluation.plan.digest,
             run_id=self.version_floor.run_id if self.version_floor else "",
             invitation=0 if self.invitation is None else self.invitation.number,
-            goodput_bits_per_second=round(self._estimator.goodput_bits_per_second),
+            goodput_bits_per_second=round(self._goodput),
         )
         self._heartbeat.notice(self.state)
 
