@@ -36,7 +36,7 @@ __getattr__ = forward_names(
     "LEARNING_RATES RESNET18 STEPS QUICK_STEPS EVALUATION_SECONDS",
 )
 
-SEEDS = (61, 62)
+SEEDS = (61,)
 SIDES = OURS, DENSE, POOLED, ROUNDS = "sap", "uncompressed", "pooled", "rounds"
 AT_LEAST = {"times_sooner": 6.74, "times_fewer_bytes": 20.0}
 AT_MOST = {

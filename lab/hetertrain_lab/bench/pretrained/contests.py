@@ -17,7 +17,7 @@ class Contest:
 
     workload: Workload
     target: float
-    """95 % of the last accuracy on the tuned pooled run's curve, rounded to a whole point."""
+    """95 % of the last accuracy on the curve of the best pooled tuning run."""
     pooled_rate: float
     rounds: Rounds
     """The setting of FedAvg or FedAdam that reached the target first."""

@@ -38,7 +38,7 @@ class CommandAdapters(Task):
 
         is_pretrained: bool = Field(True, description="otherwise a tiny random GPT-2 reads bytes")
         test_examples: int = Field(64, description="held-out commands in an evaluation")
-        learning_rate: float = Field(2e-3, description="of AdamW")
+        learning_rate: float = Field(4e-3, description="of AdamW")
 
     parameters: Parameters
 

@@ -13,9 +13,10 @@ from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 UNCOMPRESSED = {
     "compression": "off",
     "tier_rates": (1e11,),
-    "vehicles": [VEHICLES | {"rate_bits_per_second": (1e11, 1e11)}],
+    "vehicles": [VEHICLES | {"rate_bits_per_second": (1e11, 1e11), "latency_seconds": 0.015}],
 }
-"""Changes to the scenario: float32 messages, on links that take only their round trip."""
+"""Changes to the scenario: float32 messages, on links that deliver one in about a second, as they
+do a compressed one. At the usual round trip, flow control alone would take 45 seconds."""
 LATE_EVALUATION_SECONDS = 30.0
 """Once the target is reached, evaluations only serve the plot."""
 
@@ -57,7 +58,8 @@ def ours(
 
         def final_model(self) -> Checkpoint:
             self.run()
-            return self._newest
+            # A job releases the model as it was rounded for its evaluation on nodes.
+            return self.cloud.driver.cell.downlink.broadcaster.on_grid(self._newest)
 
     with memory_directory() as directory:
         model = Fleet(workload.scenario(changes), seed, directory, is_checked=False).final_model()

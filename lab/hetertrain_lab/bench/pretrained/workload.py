@@ -79,10 +79,10 @@ class Workload:
 
 
 RESNET = Workload(
-    name="resnet18", task=f"{__package__}.resnet:FashionResNet", steps=800, final_examples=5000
+    name="resnet18", task=f"{__package__}.resnet:FashionResNet", steps=2400, final_examples=5000
 )
 LORA = Workload(
-    name="distilgpt2-lora", task=f"{__package__}.lora:CommandAdapters", steps=300, final_examples=64
+    name="distilgpt2-lora", task=f"{__package__}.lora:CommandAdapters", steps=500, final_examples=64
 )
 
 
