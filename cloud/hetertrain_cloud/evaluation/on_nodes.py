@@ -58,6 +58,8 @@ from hetertrain_cloud.store.suspects import (
 )
 
 SPACING_SECONDS_MIN = 10.0
+SPACING_VALUES_PER_SECOND = 150_000
+"""Rounds of a large model are further apart: they would cost more traffic than its versions."""
 PATIENCE_SECONDS, PATIENCE_AIRTIMES = 600.0, 8
 """A round with enough answers waits this long for a node that is online, and for this many
 transfers of the model on its link."""
@@ -283,7 +285,8 @@ class NodeEvaluation:
         if self._has_only_older_agents(now) and not self._options.evaluation_seconds:
             return True  # Their reports cost no download.
         least = min(self._sync_seconds or SPACING_SECONDS_MIN, SPACING_SECONDS_MIN)
-        spacing = max(least, spacing_seconds(elapsed))
+        by_size = self._files.description.layout.size / SPACING_VALUES_PER_SECOND
+        spacing = max(least, by_size, spacing_seconds(elapsed))
         if not any(r.metrics or r.failure for e in rounds.on_offer for r in e.results.values()):
             spacing = max(spacing, min(elapsed / 2, SPACING_SECONDS_MAX))  # Nobody evaluates.
         return rounds.age(elapsed) >= (self._options.evaluation_seconds or spacing)

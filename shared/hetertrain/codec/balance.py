@@ -122,7 +122,7 @@ class Balanced:
         values = values.copy()
         values[at[places[at] == self.scales.places]] = 0
         values /= np.repeat(self.scales.factors, counts)
-        return values, values / np.repeat(self.precisions.astype(np.float32), counts)
+        return values, (values / np.repeat(self.precisions, counts)).astype(np.float32)
 
     def with_grids(self, step: float) -> Scales:
         """Return the scales with a grid for each large tensor that has changed."""

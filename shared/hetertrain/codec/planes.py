@@ -90,7 +90,7 @@ class Source:
         is_indexed = self._is_indexed[segments].all()
         if stage == INDEX and is_indexed:
             return self._index[segments].tobytes()
-        rows = _rows(self.vector, segments)[segments - segments[0]]
+        rows: Values = _rows(self.vector, segments)[segments - segments[0]]
         if stage == FLOATS:
             return rows.astype("<f4", copy=False).tobytes()
         if not is_indexed:

@@ -239,3 +239,31 @@ def test_pauses_keep_what_has_arrived(cell):
         total += cell.run(2)["c"]
     assert cell.is_current("c")
     assert total < 0.2
+
+
+def test_versions_are_broadcast_half_a_period_apart(cell):
+    cell.config = replace(CONFIG, policy=replace(CONFIG.policy, pace_seconds=20.0))
+    del cell.nodes["b"]
+    cell.events.clear()
+    cell.train(10)
+    cell.run(10)
+    assert sum(isinstance(each, Model) for each in cell.events) == 3
+    assert cell.is_current("a")
+
+
+@pytest.mark.parametrize(
+    ("goodput", "size", "is_fixed", "factor"),
+    [
+        (1_536_000, 5_000_000, False, 3),
+        (1e9, 5_000_000, False, 4),
+        (0, 5_000_000, False, 1),
+        (1e9, 100_000, False, 1),
+        (1e9, 5_000_000, True, 1),
+    ],
+)
+def test_a_large_model_uses_a_link_that_is_faster_than_its_tier(goodput, size, is_fixed, factor):
+    node = Uplink(STATE, TIERS["t1"], keeps_to_tier=is_fixed)
+    node.hold(Model(Checkpoint(0, np.zeros(size, np.float32), np.array([0])), CONFIG))
+    node._estimator.goodput_bits_per_second = goodput
+    tier = node.measured_tier
+    assert (tier.rate_bits_per_second, tier.window_chunks) == (factor * 512_000, factor * 2)
