@@ -6,11 +6,12 @@ import torch
 from safetensors.numpy import load_file
 from torch import nn
 
-from hetertrain import Task
+from hetertrain import Node, Task
 from hetertrain_cloud.control.training.models import model_file
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
+from hetertrain_vehicle.training.trainer import Trainer
 
 
 class Unscaled(Task):
@@ -67,3 +68,12 @@ def test_weights_travel_at_once_and_no_vehicle_downloads_a_model(gateways):
     assert np.mean(versions[1].vector != initial) > 0.05
     for vehicle in fleet.vehicles:
         assert vehicle.usage().bytes_down < initial.nbytes
+
+
+def test_a_trainer_gives_the_initial_weights_without_losing_its_own():
+    trainer = Trainer(Unscaled(), Node(id="car"))
+    initial, integers = trainer.vector()
+    trainer.load(initial + 1, integers)
+    trainer.write_initial(found := np.zeros_like(initial))
+    assert np.array_equal(found, initial)
+    assert np.array_equal(trainer.vector()[0], initial + 1)

@@ -224,3 +224,13 @@ def test_progress_from_before_a_rollback_is_dropped(tmp_path):
     first.train(5)
     first.stop()
     assert with_long_period(tmp_path, run_id="second").driver.worker.unsent() is None
+
+
+def test_a_large_models_progress_is_compressed_until_the_stop(tmp_path):
+    vehicle, zeros = Vehicle(tmp_path, has_model=False), np.zeros(1 << 18, np.float32)
+    vehicle.driver.hold(Model(Checkpoint(0, zeros, NONE), CONFIG), 0.0)
+    vehicle.lose_link()
+    vehicle.train(SAVE_SECONDS + 2)
+    assert (tmp_path / FILE).stat().st_size < zeros.nbytes / 7
+    vehicle.stop()
+    assert (tmp_path / FILE).stat().st_size > zeros.nbytes

@@ -43,6 +43,9 @@ OPPOSED, TRUST_FALL, TRUST_MIN = 0.25, 0.1, 0.01
 ``TRUST_FALL`` of itself at most. Otherwise it recovers as fast as the velocity decays."""
 YOUNG_PASSES, YOUNG_STEPS_PER_EXAMPLE = 20, 0.125
 """Beyond both, the orthogonal push fades out: on data that was seen many times, it overfits."""
+DEEP_VALUES_MIN, DEEP_STEPS = 1 << 20, 50
+"""In a model of so many values with BatchNorm, the orthogonal push fades out between so many steps
+and twice as many. It speeds up the start of such a network, but later costs it accuracy."""
 SUM_TERMS = 8192
 """All versions of numpy add up to so many terms in the same order; longer sums differ."""
 MOMENTUM, TRUST, AGE = "momentum", "trust", "age"
@@ -75,6 +78,8 @@ class Block:
     first_dimension: int
     rows: slice
     columns: slice
+    is_deep: bool = False
+    """Whether it belongs to a model to which ``DEEP_STEPS`` applies."""
 
     def of(self, vector: Vector) -> Floats:
         """Return a view of the block in a model's vector."""
@@ -86,14 +91,16 @@ def blocks_of(places: Iterable[TensorPlace]) -> tuple[Block, ...]:
     """Split a model's shared parameters into blocks; tied tensors count once. A tensor's first
     dimension is one side of its matrix, and all other dimensions are the other.
     """
-    blocks = []
+    blocks, places = [], tuple(places)
+    size = sum(each.size for each in places if each.role is Role.PARAMETER and not each.tied_to)
+    is_deep = size >= DEEP_VALUES_MIN and any(each.is_variance for each in places)
     for tensor in places:
         if tensor.role is Role.PARAMETER and tensor.size and not tensor.tied_to:
             place, first = slice(tensor.start, tensor.start + tensor.size), (*tensor.shape, 1)[0]
             rows, columns = sorted((first, tensor.size // first))
             width = COLUMNS_MAX if rows > 1 else ROWS_MAX * COLUMNS_MAX
             parts = product(_split(rows, ROWS_MAX), _split(columns, width))
-            blocks += [Block(place, first, *part) for part in parts]
+            blocks += [Block(place, first, *part, is_deep) for part in parts]
     return tuple(blocks)
 
 
@@ -139,8 +146,10 @@ def push(
             # A vector has no orthogonal push, so it needs momentum under noise too.
             moved += np.float32(rate * (1 - DECAY) * found.support) * own
             continue
+        early = _unit(2 - age[1] / DEEP_STEPS) if block.is_deep else 1.0
+        strength = rate * youth * youth * found.support * early
         with one_thread():
-            gain = _push_orthogonally(moved, own, rate * youth * youth * found.support, cut.share)
+            gain = _push_orthogonally(moved, own, strength, cut.share)
         moved += np.float32(rate * (1 - DECAY) * found.drift - gain) * own
     return {MOMENTUM: velocity, TRUST: trust, AGE: age}
 

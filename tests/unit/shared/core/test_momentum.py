@@ -10,8 +10,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from hetertrain.core.aggregation import momentum
 from hetertrain.core.aggregation.fleet_step import VELOCITY
-from hetertrain.core.aggregation.momentum import MOMENTUM, Together, blocks_of
+from hetertrain.core.aggregation.momentum import AGE, MOMENTUM, Together, blocks_of
 from hetertrain.core.aggregation.orthogonal import COLUMNS_MAX, ROWS_MAX, Spectrum
 from hetertrain.core.aggregation.server_step import ServerOptimizer, server_step
 from hetertrain.core.layout import ParameterLayout
@@ -135,3 +136,23 @@ def test_the_state_of_other_code_with_fewer_blocks_is_dropped():
     vector = stepped(before, np.ones(4, np.float32), [np.ones(4)] * 3)
     after.state = before.state
     assert np.array_equal(stepped(after, vector, [np.ones(4)]), vector + 1)
+
+
+@pytest.mark.parametrize(
+    ("buffer", "steps", "is_pushed"),
+    [("running_var", 0, True), ("running_var", 100, False), ("mask", 100, True)],
+)
+def test_a_large_network_with_batch_norm_is_pushed_orthogonally_only_at_its_start(
+    monkeypatch, buffer, steps, is_pushed
+):
+    tensors = {"weight": np.ones((64, 1 << 14), np.float32), buffer: np.ones(64, np.float32)}
+    layout = ParameterLayout.of(tensors, {"weight"})
+
+    def result():
+        optimizer = optimizer_of(layout)
+        optimizer.state = {AGE: np.array([1.0, steps])}
+        return stepped(optimizer, layout.flatten(tensors)[0], deltas(layout.size, 2))
+
+    usual = result()
+    monkeypatch.setattr(momentum, "ORTHOGONAL_GAIN", 0)
+    assert np.array_equal(usual, result()) is not is_pushed

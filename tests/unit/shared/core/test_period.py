@@ -111,3 +111,8 @@ def test_a_period_that_has_just_grown_is_no_stall():
     last = ago(90)[-1]
     assert of_job(times=(*ago(330), last - 180, last - 100, last)) == []
     assert [alert.code for alert in of_job(times=ago(90))] == ["job_stalled"]
+
+
+@pytest.mark.parametrize(("step_seconds", "pace"), [(1, 20), (0.01, 3)])
+def test_a_large_model_has_a_longer_period(step_seconds, pace):
+    assert timings(cars(step_seconds), size=12_000_000)[0] == pace
