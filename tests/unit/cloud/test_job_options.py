@@ -1,6 +1,5 @@
 """A change to a job option takes effect when its declaration says so."""
 
-
 import pytest
 from pydantic import ValidationError
 
