@@ -21,8 +21,8 @@ from math import inf
 import numpy as np
 
 from hetertrain import codec
-from hetertrain.codec.payload import Memory as Memory  # released here
 from hetertrain.codec.payload import RUN_VALUES
+from hetertrain.codec.payload import Memory as Memory  # released here
 from hetertrain.core.layout import WHOLE, Range, Vector
 from hetertrain.core.node.large_values import Clamp
 
