@@ -145,15 +145,15 @@ class SavedProgress:
             run_id=worker.run_id,
             integers=plain_integers(progress.integers),
         )
+        # A small model's draft holds seconds of work, and stays readable for an older agent.
+        tensors = (worker.tensors or ()) if worker.local.size >= MODEL_VALUES_MIN else None
         store, self._is_writing = self._outbox.store, True
         if worker.in_flight is None:
             # An update that was refused may be part of this progress again: it goes first.
             self._outbox.settle()
         store.then(
             lambda _now: store.write(
-                lambda _database: self._write(
-                    head, progress, room_bytes, draft, worker.tensors or ()
-                )
+                lambda _database: self._write(head, progress, room_bytes, draft, tensors)
             ),
             now,
         )
@@ -164,7 +164,7 @@ class SavedProgress:
         progress: Progress,
         room_bytes: float,
         draft: Draft | None,
-        tensors: tuple[Tensor, ...],
+        tensors: tuple[Tensor, ...] | None,
     ) -> None:
         enough = ENOUGH_BYTES * progress.delta.size + 2 * ENOUGH_BYTES_MIN
         budget = round(min(SAVE_BYTES_PER_SECOND * draft.seconds, enough)) if draft else None

@@ -47,7 +47,7 @@ class VectorFile(Generic[M]):
         vector: Vector,
         budget_bytes: int | None = None,
         tolerance: float = 0.0,
-        tensors: Sequence[codec.Tensor] = (),
+        tensors: Sequence[codec.Tensor] | None = None,
     ) -> None:
         """Write the file: exactly, or with ``budget_bytes`` compressed as by ``codec.encode``.
 

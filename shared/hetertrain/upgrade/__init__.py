@@ -12,7 +12,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hetertrain.upgrade.formats import OLD_OUTBOX, check_folder, check_vectors, stamp_folder
+from hetertrain.upgrade.formats import (
+    GATEWAY_FOLDER_FORMAT,
+    OLD_OUTBOX,
+    check_folder,
+    check_vectors,
+    stamp_folder,
+)
 
 
 def prepare_vehicle(directory: Path, job: str | None, page_bytes: int) -> None:
@@ -40,4 +46,4 @@ def prepare_gateway(directory: Path, page_bytes: int) -> None:
         from hetertrain.upgrade.nodes import convert_gateway
 
         convert_gateway(directory, page_bytes)
-    stamp_folder(directory)
+    stamp_folder(directory, GATEWAY_FOLDER_FORMAT)

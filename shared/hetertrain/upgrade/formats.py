@@ -14,8 +14,9 @@ control database   0006        0001        0012        0017
 
 Raise a folder's format whenever a file without a number of its own changes in a way that the
 version before would take for damage. A job's format 4 has the attendance in its journal's cuts,
-and format 5, which this version writes, has the median steps in that attendance. It and a node's
-format 6 may hold payloads of codec 3. The next folder format is 7, and the next codec 4.
+and format 5, which this version writes, has the median steps in that attendance. It and a
+gateway's format 6 may hold payloads of codec 3. A vehicle's folder stays at 3, so that its software
+can be rolled back. The next folder format is 7, and the next codec 4.
 """
 
 from __future__ import annotations
@@ -31,9 +32,10 @@ from hetertrain.errors import FormatError, StoreError
 from hetertrain.storage.files import write_whole
 from hetertrain.storage.notes import seal, unseal
 
-FOLDER_FILE, FOLDER_FORMAT = "format", "hetertrain-state-6"
+FOLDER_FILE, FOLDER_FORMAT = "format", "hetertrain-state-3"
 JOB_FOLDER_FORMAT = "hetertrain-state-5"
-FOLDER_FORMATS = ("hetertrain-state-3", "hetertrain-state-4", JOB_FOLDER_FORMAT, FOLDER_FORMAT)
+GATEWAY_FOLDER_FORMAT = "hetertrain-state-6"
+FOLDER_FORMATS = (FOLDER_FORMAT, "hetertrain-state-4", JOB_FOLDER_FORMAT, GATEWAY_FOLDER_FORMAT)
 MODEL_FORMAT, OLD_MODEL_FORMAT = "hetertrain-3", "hetertrain-2"
 MODEL_FORMATS = ("hetertrain-1", OLD_MODEL_FORMAT, MODEL_FORMAT)
 OLD_INBOX, OLD_OUTBOX, OLD_CODEC = "inbox.db", "outbox.db", 2
