@@ -150,7 +150,8 @@ def test_chunks_are_no_larger_than_a_brokers_packets(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("share", [0.01, 0.5, 0.99])
 def test_a_download_that_is_cut_goes_on_where_it_stood(start: Start, share: float) -> None:
-    pair, link = start(CUT_BITS_PER_SECOND, tier="t2", model_size=TRANSFER_BYTES // 4)
+    # This is the largest model that is sent whole.
+    pair, link = start(CUT_BITS_PER_SECOND, tier="t2", model_size=TRANSFER_BYTES // 4 - 1)
     pair.run_until(lambda: link.bytes_down > share * TRANSFER_BYTES, "the cut")
     assert not pair.models
     link.cut()
