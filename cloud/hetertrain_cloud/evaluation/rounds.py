@@ -28,7 +28,7 @@ SPACING_SECONDS_MAX = 3 * 86_400.0
 
 
 def spacing_seconds(age: float) -> float:
-    """Return the time between rounds in a job of this age: each costs a node whole models."""
+    """Return the time between rounds in a job of this age: each costs a node a download."""
     return min(max(SPACING * age, LATER_SPACING * (age - YOUNG_SECONDS)), SPACING_SECONDS_MAX)
 
 

@@ -235,7 +235,7 @@ def _check_folder(
 
 
 def _hub_files(plan: Rehearsal, source: Path, files: Mapping[str, Path]) -> dict[str, Path]:
-    """Fetch a task's hub files, and list them for the publisher who is about to sign them."""
+    """Download a task's hub files, and list them before they are signed."""
     check_no_token(files.values())
     scratch = plan.scratch.with_name("fetching")
     fetched = fetch_hub_files(replace(plan, code=import_root(source), scratch=scratch))

@@ -65,7 +65,7 @@ class PackageFile:
 
     @property
     def publisher(self) -> str:
-        """Who is said to have signed it."""
+        """The publisher's name in the header, which ``check_package`` verifies."""
         return self.head.publisher
 
 

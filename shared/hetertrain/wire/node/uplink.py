@@ -9,7 +9,7 @@ It holds the chain of models of its tier: a whole model starts the chain, a diff
 if it applies to the model that is held. Those that are broadcast while a whole model is still on
 its way wait for it. Chunks that do not come are asked for; where that is not
 enough, the heartbeat says which model is held, and the aggregator gives this node what it lacks.
-A large model is never sent whole, but rebuilt from the one that is held (``catch_up``).
+A large model is usually rebuilt from the one that is held (``catch_up``).
 """
 
 from __future__ import annotations

@@ -133,7 +133,7 @@ class TierFeed:
         return num_bytes / self.held.vector.nbytes if model == self.digest else inf
 
     def pin(self, head: Offer, now: float) -> Pinned:
-        """Keep the model that the tier holds for those who are given its ``head``."""
+        """Keep the tier's current model in memory while nodes rebuild it from ``head``."""
         assert self.held is not None, "the tier holds a model"
         if len(self.pinned) >= PINNED_MAX:
             del self.pinned[min(self.pinned, key=lambda model: self.pinned[model].used_at)]
