@@ -111,6 +111,7 @@ MOVED = {
     },
     "hetertrain_vehicle.training.proximal": "hetertrain.task.proximal",
     "hetertrain_lab.bench.secured_cloud": "hetertrain_lab.bench.launcher",
+    "hetertrain.logs.units": "hetertrain.signals.units",
     "hetertrain_lab.process": "hetertrain_lab.sim.processes",
     "hetertrain_lab.progress": "hetertrain.cli.progress",
     "hetertrain_cloud.server.probes": "hetertrain.transport.probes",

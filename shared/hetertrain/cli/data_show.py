@@ -70,8 +70,8 @@ def _survey(arguments: argparse.Namespace) -> tuple[Survey, dict[str, str]]:
     """Read all logs; return what they hold, and why each of the others was skipped."""
     from hetertrain.cli.progress import track
     from hetertrain.logs.files import dbc_paths, read_log
-    from hetertrain.logs.log import unknown_signal
     from hetertrain.logs.survey import Survey
+    from hetertrain.signals.names import unknown_signal
 
     root, wanted, dbc = arguments.path, arguments.signal, dbc_paths(arguments.dbc)
     paths = _logs(root)

@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain.errors import LogError, SettingsError
+from hetertrain.errors import LogError
 from hetertrain.logs.log import Log, Samples, Selection, Signal, check_size
+from hetertrain.signals.dbc import read_dbc
 
 EXTENDED = 1 << 31
 """Marks a 29-bit identifier, as in a DBC file."""
@@ -127,16 +128,7 @@ def _padded(times: Any, rows: Any, lengths: Any, data: bytearray) -> Frames:
 @lru_cache(maxsize=8)
 def load_dbc(path: Path, content: bytes) -> tuple[dict[int, _Message], dict[int, _Message]]:
     """Return a DBC file's messages by identifier, and those of J1939 by parameter group."""
-    from cantools import database
-
-    try:
-        text = content.decode("utf-8-sig")
-    except UnicodeDecodeError:
-        text = content.decode("cp1252", "replace")
-    try:
-        loaded: Any = database.load_string(text, "dbc", strict=False)
-    except database.errors.Error as error:
-        raise SettingsError(f"{path} is not a DBC file: {str(error)[:200]}") from error
+    loaded = read_dbc(path, content).database
     protocol = loaded.dbc.attributes.get("ProtocolType") if loaded.dbc else None
     is_all_j1939 = protocol is not None and protocol.value == "J1939"
     by_id, by_group = {}, {}

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from functools import lru_cache
-from itertools import combinations
 from pathlib import Path
 
 import numpy as np
@@ -13,7 +11,8 @@ from numpy.typing import NDArray
 
 from hetertrain.csv_file.content import EXPANDED_BYTES_FREE, EXPANSION_MAX
 from hetertrain.errors import LogError, SignalError
-from hetertrain.text import printable, suggestion
+from hetertrain.signals.names import choose, spellings, unknown_signal
+from hetertrain.signals.timing import HOLD_SECONDS
 
 BYTES_MAX = 2 << 30
 """Of one file, and of its content after decompression."""
@@ -40,6 +39,8 @@ class Signal:
     """The texts of its value table."""
     rows: NDArray[np.int64] | range | None = None
     """Each sample's place in the file, if known. It tells a rare signal where time jumped back."""
+    hold_seconds: float = HOLD_SECONDS
+    """Its default hold time, which is longer if a DBC file gives it a slow cycle."""
 
     @property
     def places(self) -> NDArray[np.int64] | None:
@@ -75,6 +76,8 @@ class Log:
     """Incomplete or damaged rows, frames or messages."""
     skipped_cells: int = 0
     """Values of the selected signals that are not numbers, or are marked as invalid."""
+    assumptions: tuple[str, ...] = ()
+    """What the reader assumed or repaired, as sentences for people."""
 
     def find(self, name: str) -> Signal | None:
         """Return the signal of this name, which may begin with parts of its origin.
@@ -83,11 +86,10 @@ class Log:
             SignalError: the name fits several.
         """
         found = [each for each in self.signals if name in spellings(each.name, each.origin)]
-        found = [each for each in found if each.full_name == name] or found
-        if len(found) > 1:
-            choice = printable(", ".join(each.full_name for each in found[:8]))
-            raise SignalError(f"{len(found)} signals are named {name!r}: choose from {choice}")
-        return found[0] if found else None
+        if not found:
+            return None
+        full_names = [each.full_name for each in found]
+        return found[choose(name, full_names, lambda n: not np.isnan(found[n].values).all())]
 
     def __getitem__(self, name: str) -> Signal:
         if (found := self.find(name)) is None:
@@ -100,21 +102,6 @@ class Log:
         for each in self.signals:
             counts[each.name] = counts.get(each.name, 0) + 1
         return [each.name if counts[each.name] == 1 else each.full_name for each in self.signals]
-
-
-@lru_cache(maxsize=4096)
-def spellings(name: str, origin: tuple[str, ...]) -> frozenset[str]:
-    """Return all names that select a signal: its own, after any parts of its origin."""
-    parts = (each for size in range(len(origin) + 1) for each in combinations(origin, size))
-    return frozenset(".".join((*each, name)) for each in parts)
-
-
-def unknown_signal(name: str, known: Iterable[str]) -> str:
-    """Say that there is no such signal, with the closest name or else some that there are."""
-    names = sorted(set(known))
-    some = printable(", ".join(names[:12])) + ", …" * (len(names) > 12)
-    hint = suggestion(name, names) or (f", only {some}" if names else "")
-    return f"there is no signal {name!r}{hint}"
 
 
 def check_size(num_bytes: int = 0, num_samples: int = 0) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -13,18 +14,16 @@ import numpy as np
 from hetertrain.errors import NoDataError, SettingsError, SignalError, TableError
 from hetertrain.logs.cache import Cache, Decoded
 from hetertrain.logs.files import Paths, dbc_paths, find_logs, read_log
-from hetertrain.logs.resampling import PAUSE_SECONDS, resample
+from hetertrain.logs.resampling import resample
 from hetertrain.logs.split import trip_key
 from hetertrain.logs.trips import Rows, Trip, Trips
-from hetertrain.logs.units import conversion
+from hetertrain.signals.names import SIGNALS_MAX
+from hetertrain.signals.timing import PAUSE_SECONDS, RATE_MAX, RATE_MIN
+from hetertrain.signals.units import conversion
 from hetertrain.skipped import Skipped, report
 
 if TYPE_CHECKING:
     from hetertrain.task import Node
-
-RATE_MIN, RATE_MAX, SIGNALS_MAX = 1 / PAUSE_SECONDS, 10_000.0, 1_000
-HOLD_SECONDS = 2.5
-"""A signal of 1 Hz may lose a sample."""
 
 
 def read_trips(
@@ -33,7 +32,8 @@ def read_trips(
     *,
     rate: float,
     dbc: Paths = None,
-    hold_seconds: float | Mapping[str, float] = HOLD_SECONDS,
+    hold_seconds: float | Mapping[str, float] | None = None,
+    offsets: Mapping[str, float] | None = None,
 ) -> Trips:
     """Read logs and recordings as trips. Each file is decoded once; a damaged one is skipped.
 
@@ -43,14 +43,17 @@ def read_trips(
         rate: rows per second. A row has each signal's latest sample, never a later one.
         dbc: one or more DBC files, for raw CAN frames.
         hold_seconds: how long a sample stays valid, for all signals or by name. A trip ends where
-            a signal is silent for longer.
+            a signal is silent for longer. The default is 2.5 s, or 2.5 cycle times of a message
+            that a DBC file describes as slower than 1 Hz.
+        offsets: numbers to subtract by name, after the unit conversion. They keep the precision of
+            a position or an odometer, since rows are float32.
 
     Raises:
         NoDataError: there is no trip yet; a vehicle then tries again later.
         SignalError: no file has these signals, or their units differ between files.
         SettingsError: an argument is out of range, or a library or a DBC file is missing.
     """
-    request = _Request.of(signals, rate, dbc_paths(dbc), hold_seconds)
+    request = _Request.of(signals, rate, dbc_paths(dbc), hold_seconds, offsets or {})
     files = _files(source)
     cache = Cache(request.identity(), list(files), is_of_node=not isinstance(source, Path | str))
     trips: list[Trip] = []
@@ -78,7 +81,9 @@ def read_trips(
 class _Request:
     names: tuple[str, ...]
     units: tuple[str, ...]
-    holds: tuple[float, ...]
+    holds: tuple[float | None, ...]
+    """None stands for the signal's default."""
+    offsets: tuple[float, ...]
     rate: float
     dbc: tuple[Path, ...]
 
@@ -88,7 +93,8 @@ class _Request:
         signals: Iterable[str],
         rate: float,
         dbc: tuple[Path, ...],
-        hold: float | Mapping[str, float],
+        hold: float | Mapping[str, float] | None,
+        offsets: Mapping[str, float],
     ) -> _Request:
         if isinstance(signals, set | frozenset):
             raise SettingsError("give the signals as a list: a set has no order")
@@ -97,31 +103,37 @@ class _Request:
             raise SettingsError(f"name 1 to {SIGNALS_MAX:,} signals, each of them once")
         if not RATE_MIN <= rate <= RATE_MAX:
             raise SettingsError(f"rate is from 1/{PAUSE_SECONDS:g} to {RATE_MAX:,g} Hz, not {rate}")
+        hold = {} if hold is None else hold
         by_name = hold if isinstance(hold, Mapping) else dict.fromkeys(names, hold)
         if not all(name in names and seconds >= 0 for name, seconds in by_name.items()):
             raise SettingsError(f"hold_seconds takes seconds for signals that are read, not {hold}")
         units = tuple(signals[name] if isinstance(signals, Mapping) else "" for name in names)
-        holds = tuple(float(by_name.get(name, HOLD_SECONDS)) for name in names)
-        return cls(names, units, holds, float(rate), dbc)
+        holds = tuple(float(by_name[name]) if name in by_name else None for name in names)
+        if not all(name in names and math.isfinite(each) for name, each in offsets.items()):
+            raise SettingsError(f"offsets takes numbers for signals that are read, not {offsets}")
+        shifts = tuple(float(offsets.get(name, 0)) for name in names)
+        return cls(names, units, holds, shifts, float(rate), dbc)
 
     def identity(self) -> object:
         databases = [
             (each.stem, hashlib.sha256(each.read_bytes()).hexdigest()) for each in self.dbc
         ]
-        return self.names, self.units, self.holds, self.rate, databases
+        return self.names, self.units, self.holds, self.offsets, self.rate, databases
 
     def decode(self, path: Path) -> Decoded:
         """Return a file's rows, or why it has none; raises ``OSError``, which may not last."""
         try:
             log = read_log(path, self.names, dbc=self.dbc)
             signals = []
-            for name, unit in zip(self.names, self.units, strict=True):
+            for name, unit, shift in zip(self.names, self.units, self.offsets, strict=True):
                 signal = log[name]
                 factor, offset = conversion(name, signal.unit, unit)
-                if (factor, offset) != (1, 0):
+                if (factor, offset := offset - shift) != (1, 0):
                     signal = replace(signal, values=signal.values * factor + offset)
                 signals.append(replace(signal, unit=unit or signal.unit))
-            stretches, rows = resample(signals, self.rate, self.holds)
+            pairs = zip(signals, self.holds, strict=True)
+            holds = [each.hold_seconds if hold is None else hold for each, hold in pairs]
+            stretches, rows = resample(signals, self.rate, holds)
         except SignalError as error:
             return _failure(str(error), lacks_signal=True)
         except TableError as error:

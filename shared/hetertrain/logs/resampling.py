@@ -13,17 +13,19 @@ import numpy as np
 from hetertrain.errors import LogError
 from hetertrain.logs.log import Samples, Signal
 from hetertrain.logs.trips import Rows
+from hetertrain.signals.timing import (
+    JITTER_SECONDS,
+    PAUSE_SECONDS,
+    ROUNDING_SECONDS,
+    first_row,
+    is_fresh,
+    last_row,
+)
 
-PAUSE_SECONDS = 300.0
-"""A longer silence of all signals begins a new drive, which the split treats on its own."""
-JITTER_SECONDS = 0.5
-"""Samples may be out of order by this much; a larger step back is a clock that was set."""
 JUMPS_MAX = 1_000
 VALUES_MAX = 50_000_000
 """Rows times signals, of one file."""
 _TIME_MAX = 1e11
-_ROUNDING_SECONDS = 1e-6
-"""Seconds since 1970 are not exact in binary, and a sample on the grid belongs to that row."""
 
 Series = tuple[Samples, Samples]
 
@@ -64,12 +66,12 @@ def resample(
 
 def _rows(run: list[Series], grid: Samples, holds: Sequence[float]) -> tuple[Rows, np.ndarray]:
     columns = np.empty((len(run), len(grid)), np.float32)
-    is_known, late = np.ones(len(grid), bool), grid + _ROUNDING_SECONDS
+    is_known, late = np.ones(len(grid), bool), grid + ROUNDING_SECONDS
     before: tuple[Samples | None, float] = (None, 0.0)
     for column, ((times, values), hold) in enumerate(zip(run, holds, strict=True)):
         if times is not before[0] or hold != before[1]:  # Signals of one message share them.
             latest, before = np.searchsorted(times, late, "right") - 1, (times, hold)
-            is_known &= (latest >= 0) & (grid - times[latest] <= hold + _ROUNDING_SECONDS)
+            is_known &= (latest >= 0) & is_fresh(grid - times[latest], hold)
         with np.errstate(over="ignore"):
             columns[column] = values.take(latest)
     return np.ascontiguousarray(columns.T), is_known & np.isfinite(columns).all(0)
@@ -130,7 +132,6 @@ def _drives(run: list[Series], rate: float) -> Iterator[tuple[float, range, list
     began, ended = spans[0]
     for first, last in (*spans, (math.inf, math.inf)):
         if first - ended > PAUSE_SECONDS:
-            low = math.ceil((began - _ROUNDING_SECONDS) * rate)
-            yield began, range(low, math.floor((ended + _ROUNDING_SECONDS) * rate) + 1), run
+            yield began, range(first_row(began, rate), last_row(ended, rate) + 1), run
             began = first
         ended = max(ended, last)

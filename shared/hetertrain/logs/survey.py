@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from hetertrain.logs.log import Log, Samples, Signal
-from hetertrain.logs.resampling import JITTER_SECONDS, PAUSE_SECONDS
+from hetertrain.signals.timing import JITTER_SECONDS, PAUSE_SECONDS
 
 GAP_SECONDS, GAP_PERIODS = 2.5, 3.0
 """A gap is a silence that is longer than both: these seconds, and so many usual periods."""

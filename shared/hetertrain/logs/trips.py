@@ -14,8 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain.errors import NoDataError, SettingsError, SignalError
-from hetertrain.logs.log import unknown_signal
 from hetertrain.logs.split import is_held_out
+from hetertrain.signals.names import unknown_signal
 from hetertrain.skipped import Skipped
 
 Rows = NDArray[np.float32]

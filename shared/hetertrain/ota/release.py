@@ -20,6 +20,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from hetertrain.core.messages import NAME_PATTERN, Metrics, Name, ShortText
 from hetertrain.core.rules.comparison import ORDERS, Comparison, holds, split_ending
+from hetertrain.signals.declaration import SignalInput
 
 MANIFEST_BYTES_MAX = 8192
 """Of a manifest as JSON: it goes to vehicles in a retained message."""
@@ -226,6 +227,7 @@ class Manifest(BaseModel):
     parameters: dict[str, bool | int | float | str] = Field(
         default_factory=dict, description="the job's, with which the model was built"
     )
+    input: SignalInput | None = Field(None, description="the signals that the task declares")
 
     @property
     def rank(self) -> tuple[int, int]:

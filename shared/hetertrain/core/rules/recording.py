@@ -25,6 +25,7 @@ Rate = Annotated[float, Field(ge=RATE_MIN, le=RATE_MAX)]
 Margin = Annotated[float, Field(ge=0, le=120)]
 Gap = Annotated[float, Field(ge=2, le=600)]
 Amount = Annotated[float, Field(ge=1, le=1_000_000)]
+Holds = Annotated[dict[SignalName, Annotated[float, Field(gt=0)]], Field(max_length=SIGNALS_MAX)]
 Trips = Annotated[int, Field(ge=1, le=1000)]
 
 
@@ -58,6 +59,9 @@ class RecordPlan(Message):
     """False: the job is stopped or completed, and keeps what was recorded."""
     instance: Count = 0
     """Tells the job from an earlier one of its name."""
+    hold_seconds: Holds | None = None
+    """Hold times by signal. If it is given, the other signals expire as they do in a log, also with
+    a file or MQTT as the source."""
 
     def __post_init__(self) -> None:
         """Raises ``ValueError`` if the fields do not go together."""
