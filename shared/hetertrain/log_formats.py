@@ -44,6 +44,7 @@ FORMATS = {
     "candump": Format("candump", (".log",), _CAN, (".gz",), needs_dbc=True, may_be_csv=True),
     "asc": Format("ASC", (".asc",), _CAN, (".gz",), needs_dbc=True, may_be_csv=True),
     "blf": Format("BLF", (".blf",), _CAN, needs_dbc=True),
+    "trc": Format("TRC", (".trc",), _CAN, (".gz",), needs_dbc=True),
     "mcap": Format("MCAP", (".mcap",), ("mcap", "mcap_protobuf", "mcap_ros2", "google", "lz4")),
 }
 """By the name of the reader's module in ``logs.formats``."""

@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from hetertrain.errors import HetertrainError, LogError, SettingsError, install_advice
+from hetertrain.lean_imports import hidden
 from hetertrain.log_formats import FORMATS, format_of, suffixes
+from hetertrain.logs.cache_files import temporary_folder
 from hetertrain.logs.log import Log, Selection, check_size
+from hetertrain.logs.text_lines import blocks_of
+
+if TYPE_CHECKING:
+    import can
 
 FILES_MAX = 20_000
 Paths = Path | str | Iterable[Path | str] | None
@@ -63,13 +71,56 @@ def read_log(path: Path | str, signals: Iterable[str] | None = None, *, dbc: Pat
     """
     path, names = Path(path), [signals] if isinstance(signals, str) else signals
     selection = Selection(None if names is None else frozenset(names), dbc_paths(dbc))
-    try:
+    with _typed_errors(path):
         if (name := format_of(path)) is None:
             raise LogError(f"a log's name ends in one of {', '.join(suffixes())}")
-        if not path.is_file():  # Opening a pipe would block.
-            raise LogError("there is no such file")
-        check_size(path.stat().st_size)
+        _check_file(path)
         log: Log = import_module(f"hetertrain.logs.formats.{name}").read(path, selection)
+    return log
+
+
+def read_frames(path: Path | str) -> Iterator[can.Message | None]:
+    """Yield a CAN log's raw frames in the order of the file, and None for each damaged one.
+
+    Times are those of ``read_log``, and ``channel`` is the name of the bus, such as ``CAN1`` or
+    ``can0``. Error frames and remote frames may be among them. Text is read as it is needed, so
+    errors are raised during the iteration.
+
+    Raises:
+        LogError: the file is damaged or too large, or holds no raw frames.
+        SettingsError: a library is missing.
+    """
+    with _typed_errors(path := Path(path)):
+        with hidden("asammdf"):  # python-can would load it and pandas, which take 110 MiB.
+            from hetertrain.logs.can_frames import with_bus_names
+        yield from with_bus_names(_frames(path))
+
+
+def _frames(path: Path) -> Iterator[can.Message | None]:
+    from hetertrain.logs.can_frames import python_can_frames
+
+    _check_file(path)
+    if (name := format_of(path)) and "can" in FORMATS[name].libraries:
+        yield from import_module(f"hetertrain.logs.formats.{name}").frames(path, set())
+    elif not name and path.suffix.lower() == ".gz" and format_of(path.stem):
+        with temporary_folder() as folder:
+            with (expanded := Path(folder, path.stem)).open("wb") as file:
+                file.writelines(blocks_of(path))
+            yield from _frames(expanded)
+    else:
+        yield from python_can_frames(path)
+
+
+def _check_file(path: Path) -> None:
+    if not path.is_file():  # Opening a pipe would block.
+        raise LogError("there is no such file")
+    check_size(path.stat().st_size)
+
+
+@contextmanager
+def _typed_errors(path: Path) -> Iterator[None]:
+    try:
+        yield
     except LogError as error:
         raise LogError(f"{path}: {str(error).removeprefix(f'{path}: ')}") from error
     except (HetertrainError, MemoryError):
@@ -80,7 +131,6 @@ def read_log(path: Path | str, signals: Iterable[str] | None = None, *, dbc: Pat
         # Their messages may quote the data, and a task's errors reach the operator.
         kind = error.strerror if isinstance(error, OSError) else None
         raise LogError(f"{path}: it cannot be read ({kind or type(error).__name__})") from error
-    return log
 
 
 def _is_library(module: str) -> bool:

@@ -18,6 +18,7 @@ BYTES_MAX = 2 << 30
 """Of one file, and of its content after decompression."""
 SAMPLES_MAX = 50_000_000
 """Of the selected signals of one file."""
+NO_TIME_ZONE = "Its date has no time zone, and is read as UTC."
 _PADDING = bytes(64)
 
 Samples = NDArray[np.float64]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import gzip
 import io
 import re
@@ -25,8 +26,8 @@ def lines_of(path: Path) -> Iterator[str]:
         LogError: the content is too large, or its compression is damaged.
     """
     rest = ""
-    for block in _blocks(path):
-        text = rest + block.decode("latin-1").replace("\r", "\n")
+    for block in blocks_of(path):
+        text = rest + block.replace(codecs.BOM_UTF8, b"").decode("latin-1").replace("\r", "\n")
         *lines, rest = (_PADDING.sub(CUT + "\n", text) if CUT in text else text).split("\n")
         if len(rest) > _LINE_CHARACTERS_MAX:
             raise LogError("it does not consist of lines of text")
@@ -35,7 +36,8 @@ def lines_of(path: Path) -> Iterator[str]:
         yield rest + CUT
 
 
-def _blocks(path: Path) -> Iterator[bytes]:
+def blocks_of(path: Path) -> Iterator[bytes]:
+    """Yield a file's content in blocks, decompressed if its name ends in ``.gz``."""
     with path.open("rb") as file:
         if path.suffix.lower() != ".gz":
             yield from iter(lambda: file.read(_BLOCK_BYTES), b"")

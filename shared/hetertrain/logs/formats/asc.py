@@ -11,7 +11,7 @@ from typing import Any
 from can.io import ASCReader
 
 from hetertrain.errors import LogError
-from hetertrain.logs.can_signals import decode_messages
+from hetertrain.logs.can_frames import Messages, decode_file
 from hetertrain.logs.log import Log, Selection
 from hetertrain.logs.text_lines import CUT, LineFile, lines_of
 
@@ -23,10 +23,11 @@ _DAMAGED = "0.0 1 0 Rx d 1 ?"
 
 def read(path: Path, selection: Selection) -> Log:
     """Decode the complete frames."""
-    return decode_messages(_messages(path), selection)
+    return decode_file(frames, path, selection)
 
 
-def _messages(path: Path) -> Iterator[Any]:
+def frames(path: Path, _assumptions: set[str]) -> Messages:
+    """Yield the frames, and None for each damaged one."""
     lines = lines_of(path)
     base = next(filter(None, (_BASE.match(next(lines, "")) for _ in range(8))), None)
     if base is None:

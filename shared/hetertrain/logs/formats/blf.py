@@ -9,14 +9,12 @@ import io
 import re
 import struct
 import zlib
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from can.io import BLFReader
 
 from hetertrain.errors import LogError
-from hetertrain.logs.can_signals import decode_messages
+from hetertrain.logs.can_frames import Messages, decode_file
 from hetertrain.logs.log import Log, Selection, check_expansion, without_padding
 
 _CONTAINER = struct.Struct("<4s4xLLH14x")
@@ -28,10 +26,11 @@ _EMPTY_OBJECT = re.compile(rb"LOBJ.{4}\0{4}", re.DOTALL)
 
 def read(path: Path, selection: Selection) -> Log:
     """Decode the complete frames, also those of a last container that is cut."""
-    return decode_messages(_messages(path), selection)
+    return decode_file(frames, path, selection)
 
 
-def _messages(path: Path) -> Iterator[Any]:
+def frames(path: Path, _assumptions: set[str]) -> Messages:
+    """Yield the frames, and None for each damaged one."""
     content = without_padding(path.read_bytes())
     if not content.startswith(b"LOGG"):
         raise LogError("it does not begin with the header of a BLF log")

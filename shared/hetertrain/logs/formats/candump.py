@@ -9,7 +9,7 @@ from typing import Any
 
 from can.io import CanutilsLogReader
 
-from hetertrain.logs.can_signals import decode_messages
+from hetertrain.logs.can_frames import Messages, decode_file
 from hetertrain.logs.log import Log, Selection
 from hetertrain.logs.text_lines import CUT, LineFile, lines_of
 
@@ -23,9 +23,14 @@ _FRAME = re.compile(
 
 def read(path: Path, selection: Selection) -> Log:
     """Decode the complete frames, also one that was appended to a cut line."""
+    return decode_file(frames, path, selection)
+
+
+def frames(path: Path, _assumptions: set[str]) -> Messages:
+    """Yield the frames, and None for each damaged line."""
     num_skipped = 0
 
-    def frames() -> Iterator[str]:
+    def lines() -> Iterator[str]:
         nonlocal num_skipped
         for line in lines_of(path):
             found = _FRAME.search(line)
@@ -34,9 +39,6 @@ def read(path: Path, selection: Selection) -> Log:
             if found:
                 yield found[1]
 
-    def messages() -> Iterator[Any]:
-        file: Any = LineFile(frames())
-        yield from CanutilsLogReader(file)
-        yield from (None for _ in range(num_skipped))
-
-    return decode_messages(messages(), selection)
+    file: Any = LineFile(lines())
+    yield from CanutilsLogReader(file)
+    yield from (None for _ in range(num_skipped))

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import heapq
 import io
 import struct
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +27,40 @@ _UNFINISHED_BLOCKS = 0b10100
 
 def read(path: Path, selection: Selection) -> Log:
     """Decode the complete records, also of a file that is not finalised."""
+    with _loaded(path) as mdf:
+        return _read(mdf, selection, _cut_records(mdf))
+
+
+def frames(path: Path, _assumptions: set[str]) -> Iterator[Any]:
+    """Yield the raw CAN frames of all groups by time, and None for each cut record."""
+    with _loaded(path) as mdf:
+        if not (buses := _groups(mdf)[1]):
+            raise LogError("it holds no raw CAN frames")
+        groups, num_cut = [_bus_frames(mdf, number) for number in buses], _cut_records(mdf)
+    yield from heapq.merge(*(_messages(*each) for each in groups), key=lambda each: each.timestamp)
+    yield from [None] * num_cut
+
+
+def _messages(keys: Any, found: Frames) -> Iterator[Any]:
+    from can import Message
+
+    for key, time, _, data, length in zip(map(int, keys), *found, strict=True):
+        yield Message(
+            float(time),
+            key & 0x1FFFFFFF,
+            bool(key & EXTENDED),
+            channel=f"CAN{key >> 32}",
+            data=data[:length].tobytes(),
+            is_fd=bool(length > 8),
+        )
+
+
+@contextmanager
+def _loaded(path: Path) -> Iterator[Any]:
     with cache_files.temporary_folder() as folder:
         options: Any = {"temporary_folder": folder, "process_bus_logging": False}
         with MDF(_opened(path), use_display_names=False, **options) as mdf:
-            return _read(mdf, selection, _cut_records(mdf))
+            yield mdf
 
 
 def _opened(path: Path) -> Any:
@@ -76,12 +109,18 @@ def _record_bytes(group: Any) -> int:
     return int(group.samples_byte_nr + getattr(group, "invalidation_bytes_nr", 0))
 
 
-def _read(mdf: Any, selection: Selection, num_cut: int) -> Log:
+def _groups(mdf: Any) -> tuple[list[int], list[int]]:
+    """Return the numbers of the groups with signals, and of those with raw CAN frames."""
     groups = {n: each.channel_group for n, each in enumerate(mdf.groups) if each.channels}
     groups = {number: each for number, each in groups.items() if each.cycles_nr}
     check_size(sum(each.cycles_nr * _record_bytes(each) for each in groups.values()))
     plain = [n for n, each in groups.items() if not getattr(each, "flags", 0) & _BUS_EVENT]
     buses = [n for n, _ in mdf.channels_db.get(_FRAME, ()) if n in groups and n not in plain]
+    return plain, buses
+
+
+def _read(mdf: Any, selection: Selection, num_cut: int) -> Log:
+    plain, buses = _groups(mdf)
     signals = _channels(mdf, plain, selection)
     num_invalid = sum(int(np.count_nonzero(np.isnan(each.values))) for each in signals)
     if buses and not selection.dbc and not signals:
@@ -151,19 +190,23 @@ def _physical(found: Any) -> Any:
     return values if is_invalid is None else np.where(np.asarray(is_invalid), np.nan, values)
 
 
+def _bus_frames(mdf: Any, number: int) -> tuple[Any, Frames]:
+    """Return each frame's bus and identifier as one number, and the frames of a group."""
+    found = mdf.get(_FRAME, group=number)
+    fields = {name.rpartition(".")[2]: found.samples[name] for name in found.samples.dtype.names}
+    times, data = found.timestamps + mdf.start_time.timestamp(), fields["DataBytes"]
+    data = data.reshape(len(times), -1).view(np.uint8)
+    lengths = fields.get("DataLength", np.full(len(times), data.shape[1])).astype(np.uint8)
+    keys = fields["ID"].astype(np.int64) & (EXTENDED | 0x1FFFFFFF)
+    keys |= np.where(fields.get("IDE", 0), EXTENDED, 0)
+    keys |= np.asarray(fields.get("BusChannel", 1), np.int64) << 32
+    return keys, Frames(times, np.arange(len(times)), data, lengths)
+
+
 def _frames(mdf: Any, numbers: list[int], selection: Selection) -> Log:
-    decoder, start = Decoder(selection), mdf.start_time.timestamp()
+    decoder = Decoder(selection)
     for number in numbers:
-        found = mdf.get(_FRAME, group=number)
-        fields = {
-            name.rpartition(".")[2]: found.samples[name] for name in found.samples.dtype.names
-        }
-        times, data = found.timestamps + start, fields["DataBytes"]
-        data = data.reshape(len(times), -1).view(np.uint8)
-        lengths = fields.get("DataLength", np.full(len(times), data.shape[1])).astype(np.uint8)
-        keys = fields["ID"].astype(np.int64) & (EXTENDED | 0x1FFFFFFF)
-        keys |= np.where(fields.get("IDE", 0), EXTENDED, 0)
-        keys |= np.asarray(fields.get("BusChannel", 1), np.int64) << 32
+        keys, (times, _, data, lengths) = _bus_frames(mdf, number)
         order = np.argsort(keys, kind="stable")
         for rows in np.split(order, np.flatnonzero(np.diff(keys[order])) + 1):
             bus, identifier = divmod(int(keys[rows[0]]), 1 << 32)
