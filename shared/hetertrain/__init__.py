@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from hetertrain.arrays import save_initial
     from hetertrain.client import Checkpoint, Session, join
     from hetertrain.core.strategies import Strategy
+    from hetertrain.inference import Prediction, predictions
     from hetertrain.logs.files import read_log
     from hetertrain.logs.reading import read_trips
     from hetertrain.logs.split import is_held_out
@@ -26,6 +27,7 @@ __all__ = [
     "Checkpoint",
     "HetertrainError",
     "Node",
+    "Prediction",
     "Session",
     "Step",
     "Strategy",
@@ -33,6 +35,7 @@ __all__ = [
     "is_held_out",
     "join",
     "load_model",
+    "predictions",
     "read_log",
     "read_table",
     "read_trips",
@@ -44,6 +47,7 @@ __version__ = "0.5.0.dev0"
 _LATER = {
     "Checkpoint": "hetertrain.client",
     "Node": "hetertrain.task",
+    "Prediction": "hetertrain.inference",
     "Session": "hetertrain.client",
     "Step": "hetertrain.task",
     "Strategy": "hetertrain.core.strategies",
@@ -51,6 +55,7 @@ _LATER = {
     "is_held_out": "hetertrain.logs.split",
     "join": "hetertrain.client",
     "load_model": "hetertrain.task",
+    "predictions": "hetertrain.inference",
     "read_log": "hetertrain.logs.files",
     "read_table": "hetertrain.tables",
     "read_trips": "hetertrain.logs.reading",

@@ -54,6 +54,12 @@ def configure(level: str = "info", *, json: bool = False) -> None:
     )
 
 
+def configure_once(level: str) -> None:
+    """Log to standard error in a user's program, unless that has configured structlog itself."""
+    if not structlog.is_configured():
+        configure(level)
+
+
 def options() -> dict[str, Any]:
     """Return the arguments with which ``configure`` makes a child log as this process does."""
     return dict(_options)

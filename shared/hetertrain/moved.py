@@ -94,10 +94,10 @@ _FOLDERS = {
         "aggregate console control edge load plane session_cloud session_fleet "
         "session_rights sessions small_updates"
     ),
+    ("hetertrain_vehicle", "hetertrain.live"): "kuksa",
+    ("hetertrain_vehicle.rules", "hetertrain.live"): "can_bus kuksa sources",
     ("hetertrain_vehicle", "hetertrain_vehicle.ota"): "assignment model_slot releases trust",
-    ("hetertrain_vehicle", "hetertrain_vehicle.rules"): (
-        "budgets kuksa network_type permission signals"
-    ),
+    ("hetertrain_vehicle", "hetertrain_vehicle.rules"): ("budgets network_type permission"),
     ("hetertrain_vehicle", "hetertrain_vehicle.training"): (
         "cpu_limit device trainer trainer_process trainer_supervisor watchdog"
     ),
@@ -112,6 +112,8 @@ MOVED = {
     "hetertrain_vehicle.training.proximal": "hetertrain.task.proximal",
     "hetertrain_lab.bench.secured_cloud": "hetertrain_lab.bench.launcher",
     "hetertrain.logs.units": "hetertrain.signals.units",
+    "hetertrain_vehicle.signals": "hetertrain.live.table",
+    "hetertrain_vehicle.rules.signals": "hetertrain.live.table",
     "hetertrain_lab.process": "hetertrain_lab.sim.processes",
     "hetertrain_lab.progress": "hetertrain.cli.progress",
     "hetertrain_cloud.server.probes": "hetertrain.transport.probes",

@@ -12,13 +12,13 @@ from hetertrain.core.messages import Assignment, Begin, JobOrder
 from hetertrain.core.private import PrivateState
 from hetertrain.identity.enrolment import SAFE_DEFAULTS
 from hetertrain.key_holder.interface import open_batch
+from hetertrain.live.table import SignalsHeard
 from hetertrain.privacy.evaluation import Evaluation
 from hetertrain.privacy.masking import make_report
 from hetertrain.privacy.reports import Report
 from hetertrain.privacy.statistics import Column
 from hetertrain.wire import topics
 from hetertrain.wire.questions import Question, ReplyTaken
-from hetertrain_vehicle.rules.signals import SignalsHeard
 from hetertrain_vehicle.statistics.questions import Answered
 from tests.support.nodes.virtual_agent import HOLDER, JOB, NODE, SIZE, Data, Run, plan
 

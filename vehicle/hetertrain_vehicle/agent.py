@@ -24,6 +24,14 @@ from hetertrain.core.reasons import Code, Coded
 from hetertrain.core.rules.recording import AWAITED
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import SettingsError, TrainError
+from hetertrain.live.sources import source_of
+from hetertrain.live.table import (
+    POSITION,
+    SignalsHeard,
+    SignalTable,
+    coarse_position,
+    poll_seconds,
+)
 from hetertrain.local_time import local_now
 from hetertrain.logging import get_logger, last_lines
 from hetertrain.ota.downloads import Downloads
@@ -55,14 +63,7 @@ from hetertrain_vehicle.rules.allowance import Transfers
 from hetertrain_vehicle.rules.budgets import Ledger
 from hetertrain_vehicle.rules.network_type import LinkType
 from hetertrain_vehicle.rules.permission import Circumstances, Permission, Permissions
-from hetertrain_vehicle.rules.signals import (
-    POLL_SECONDS,
-    POSITION,
-    SignalsHeard,
-    SignalTable,
-    coarse_position,
-)
-from hetertrain_vehicle.rules.sources import SignalSource, open_source
+from hetertrain_vehicle.running_settings import publish_settings
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.statistics.evaluations import Evaluations
 from hetertrain_vehicle.statistics.questions import Answered, AnsweringProcess, Questions
@@ -148,11 +149,8 @@ class Agent:
         self._job_rules: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
         owners = settings if choice is None else choice.owner_settings
         self._recording = RecordOrders(owners, self._log)
-        self._source: SignalSource | None = None
-        if settings.signals is not None:
-            ca_file, token_file = settings.signals_ca_file, settings.signals_token_file
-            dbc_file = settings.signals_dbc_file
-            self._source = open_source(settings.signals, ca_file, self._hear, token_file, dbc_file)
+        self._source = source_of(settings, self._hear)
+        self._published = publish_settings(owners, self._log)
         self._check_at = 0.0
         self._lost_at: float | None = None
         """Since when there is no link."""
@@ -379,6 +377,7 @@ class Agent:
             case Said():
                 self._trainer.take(event, now)
             case SignalsHeard():
+                self._releases.signal_check.on_signals(event)
                 if self._permissions.hear(event, now):
                     self._check_at = now
             case Linked():
@@ -429,7 +428,7 @@ class Agent:
         permissions, ledger = self._permissions, self._permissions.ledger
         wall = local_now()  # months and times of day are the owner's
         recording = self._recording.poll()
-        self._want_signals()
+        self._want_signals(now)
         num_bytes = self._link.bytes_up + self._link.bytes_down
         network = permissions.network(now)
         ledger.count_bytes(network, num_bytes - self._bytes_counted, wall)
@@ -470,11 +469,14 @@ class Agent:
         is_forbidden = self._settings.job in self._recording.refusals
         return is_forbidden and self._trainer.lacks_data and not self.is_private
 
-    def _want_signals(self) -> None:
+    def _want_signals(self, now: float) -> None:
         if self._source is not None:
             position = POSITION if self._settings.share_position else frozenset()
-            names = self._permissions.names | position | self._recording.names
-            self._source.want(names, POLL_SECONDS / max(1.0, self._recording.rate))
+            inputs, rates = self._recording.names | self._releases.signals, self._recording.rates
+            self._source.want(
+                self._permissions.names | position | inputs, poll_seconds(rates), rates
+            )
+            self._releases.signal_check.poll(inputs, self._table.known(now, inputs), now)
 
     def _permit(self, refusal: str, now: float) -> None:
         """Also wait for the job's recordings. In a private job that must not show."""
@@ -607,6 +609,7 @@ class Agent:
             self._trainer.stop()
         self._count_processor(local_now())
         self._permissions.ledger.save(math.inf)
+        self._published.close()
         self._owner.close()
         self._log.info("agent_stopped", updates=self._driver.num_updates)
 

@@ -19,6 +19,7 @@ from hetertrain.doctor.run import Check, doctor_command
 from hetertrain.errors import SettingsError, install_advice
 from hetertrain.storage.outputs import check_file
 from hetertrain.text import epsilon_text
+from hetertrain_vehicle.predict_command import PREDICT
 
 if TYPE_CHECKING:
     from hetertrain_vehicle.agent import Agent
@@ -174,6 +175,7 @@ def run_inspect(arguments: argparse.Namespace) -> int:
     from hetertrain_vehicle.private.kind import works_privately
     from hetertrain_vehicle.statistics import disclosure
 
+    _use_running_settings(arguments)
     if arguments.recordings:
         return _inspect_recordings(arguments)
     privacy = arguments.settings.privacy_budget(is_read_only=True).describe()
@@ -208,6 +210,25 @@ def run_inspect(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def _use_running_settings(arguments: argparse.Namespace) -> None:
+    """Inspect with the settings of the agent that runs, if one does; this command's flags win."""
+    from hetertrain.config import flag_name, flags_of
+    from hetertrain_vehicle.running_settings import running_settings
+
+    given = arguments.settings
+    running = running_settings(given)
+    arguments.is_of_agent = running is not None
+    if running is None:
+        return
+    flags = {name: getattr(given, name) for name in flags_of(arguments, type(given))}
+    arguments.settings = running.model_copy(update=flags)
+    shown = dict(arguments.settings) | arguments.settings.for_applications()
+    differing = [flag_name(name) for name in flags if shown[name] != getattr(running, name)]
+    arguments.is_of_agent = not differing
+    but = f", except for {', '.join(differing)}" if differing else ""
+    sys.stderr.write(f"Using the settings of the running agent{but}.\n")
+
+
 def _skipped(settings: VehicleSettings) -> dict[str, Any]:
     from dataclasses import asdict
 
@@ -227,15 +248,17 @@ def _show_skipped(arguments: argparse.Namespace, settings: VehicleSettings) -> N
 def _recordings(arguments: argparse.Namespace) -> dict[str, Any]:
     from hetertrain_vehicle.recording.commands import describe
 
-    return {"recordings": describe(arguments.settings)}
+    return {"recordings": describe(arguments.settings) | {"is_of_agent": arguments.is_of_agent}}
 
 
 def _show_recordings(arguments: argparse.Namespace) -> None:
     from rich.console import Console
 
-    from hetertrain_vehicle.recording.commands import describe, rows_of
+    from hetertrain_vehicle.recording.commands import rows_of
 
-    _print(Console(), "Recordings, which never leave", rows_of(describe(arguments.settings)))
+    _print(
+        Console(), "Recordings, which never leave", rows_of(_recordings(arguments)["recordings"])
+    )
 
 
 def _inspect_recordings(arguments: argparse.Namespace) -> int:
@@ -422,6 +445,7 @@ COMMANDS = (
         add_arguments=add_inspect_arguments,
         settings=_settings,
     ),
+    PREDICT,
     Command(
         name="vehicle erase",
         help="delete all of this vehicle's recordings",

@@ -37,6 +37,14 @@ from hetertrain.core.results.outliers import AGREEMENT
 from hetertrain.core.results.pooling import Statistic
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import FrameError, HetertrainError, TaskError
+from hetertrain.live.sources import source_of
+from hetertrain.live.table import (
+    POSITION,
+    Position,
+    SignalsHeard,
+    SignalTable,
+    coarse_position,
+)
 from hetertrain.logging import silent_logger
 from hetertrain.service import first_number, resident_mib
 from hetertrain.storage.outbox import Outbox, Pending, read_pending
@@ -49,14 +57,6 @@ from hetertrain.wire.node.uplink import Uplink
 from hetertrain_vehicle.driver import VehicleDriver
 from hetertrain_vehicle.rules.budgets import Ledger
 from hetertrain_vehicle.rules.permission import Circumstances
-from hetertrain_vehicle.rules.signals import (
-    POSITION,
-    Position,
-    SignalsHeard,
-    SignalTable,
-    coarse_position,
-)
-from hetertrain_vehicle.rules.sources import open_source
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer import Trainer
 from hetertrain_vehicle.training.trainer_process import node_of
@@ -190,12 +190,9 @@ def _driver(settings: VehicleSettings) -> Iterator[tuple[VehicleDriver, Outbox, 
 
 def _position(settings: VehicleSettings) -> Position | None:
     """Ask the signals' source where the vehicle is, if that would leave; it may not know."""
-    if not settings.share_position or settings.signals is None:
-        return None
     heard: queue.SimpleQueue[SignalsHeard] = queue.SimpleQueue()
-    source = open_source(
-        settings.signals, settings.signals_ca_file, heard.put, settings.signals_token_file
-    )
+    if not settings.share_position or (source := source_of(settings, heard.put)) is None:
+        return None
     table, deadline = SignalTable(None), time.monotonic() + SIGNALS_SECONDS
     position = None
     try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -14,6 +13,7 @@ from hetertrain.config import warn
 from hetertrain.core.messages import Need, NodeState, WantedJob
 from hetertrain.core.rules.eligibility import check_rules
 from hetertrain.errors import SettingsError
+from hetertrain.live.settings import SignalSettings
 from hetertrain.ota.sandbox import Sandbox
 from hetertrain.privacy.accounting import DELTA, DELTA_MAX, DELTA_MIN
 from hetertrain.service import BrokerSettings, first_state
@@ -43,10 +43,11 @@ def _check_listed(pattern: str) -> str:
     return pattern
 
 
-class VehicleSettings(BrokerSettings):
+class VehicleSettings(SignalSettings, BrokerSettings):
     """Settings of one vehicle."""
 
     section: ClassVar[str] = "vehicle"
+    is_partial: ClassVar[bool] = False
 
     job: str = Field("", description="the job to work on; unset: the control plane assigns one")
     accept_jobs: tuple[str, ...] = Field(
@@ -144,31 +145,6 @@ class VehicleSettings(BrokerSettings):
         gt=0,
         description="restart a trainer whose step takes longer than this, and twenty times as "
         "long as usual",
-    )
-    signals: str | None = Field(
-        None,
-        description="where the vehicle's signals come from: file:PATH, mqtt://HOST:PORT/PREFIX, "
-        "kuksa://HOST:PORT, can://INTERFACE/CHANNEL, or can:PATH to replay a log",
-    )
-    signals_dbc_file: str | None = Field(
-        None, description="DBC file that describes the CAN bus's signals"
-    )
-    signals_ca_file: str | None = Field(
-        None, description="PEM file of the signal source's CA; turns TLS on"
-    )
-    signals_token_file: str | None = Field(
-        None, description="file with the access token for a KUKSA databroker"
-    )
-    signals_seconds_max: float | None = Field(
-        None,
-        gt=0,
-        description="a signal that is not refreshed for this long becomes unknown; unset: values "
-        "never expire",
-    )
-    record_signals: tuple[str, ...] = Field(
-        (),
-        description="signals that jobs may record and train on, as patterns with * and ?; none: "
-        "nothing is recorded",
     )
     record_mib: float = Field(
         256.0,
@@ -324,16 +300,6 @@ class VehicleSettings(BrokerSettings):
     def _has_budget(self) -> bool:
         return (self.max_epsilon, self.max_epsilon_per_year) != (None, None)
 
-    @property
-    def has_can_bus(self) -> bool:
-        """Whether the signals come from a CAN bus, or from a log of one."""
-        return (self.signals or "").startswith("can:")
-
-    def unlisted(self, signals: Iterable[str]) -> list[str]:
-        """Return those of some signals that may not be recorded."""
-        listed = self.record_signals
-        return [name for name in signals if not any(fnmatchcase(name, each) for each in listed)]
-
     def assigned(self, wanted: WantedJob) -> Self:
         """Return the settings for a job that the control plane names; the owner's task stays."""
         made = self.model_copy(update={"job": wanted.job, "task": self.task or wanted.task})
@@ -475,6 +441,8 @@ class VehicleSettings(BrokerSettings):
             raise SettingsError("share_position needs signals: say where they come from")
         if self.record_signals and self.signals is None:
             raise SettingsError("record_signals needs signals: say where they come from")
+        if self.predict_signals and self.signals is None:
+            raise SettingsError("predict_signals needs signals: say where they come from")
         if self.statistics_dbc and not self.statistics_files:
             raise SettingsError("statistics_dbc needs statistics_files: list the logs")
         if self.has_can_bus != (self.signals_dbc_file is not None):

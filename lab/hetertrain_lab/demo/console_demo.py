@@ -26,6 +26,7 @@ from typing import Any
 from hetertrain.errors import ControlError
 from hetertrain.identity.control import ControlClient
 from hetertrain.identity.enrolment import enrol
+from hetertrain.live.table import LATITUDE, LONGITUDE
 from hetertrain.storage.outputs import replacing
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE
@@ -35,7 +36,6 @@ from hetertrain_cloud.server.supervisor import Supervisor
 from hetertrain_lab.demo.fleet import Fleet, FleetPlan, run_service
 from hetertrain_lab.demo.monitor import await_condition
 from hetertrain_lab.demo.run import TASKS, DemoSettings, listen_for_interrupts
-from hetertrain_vehicle.rules.signals import LATITUDE, LONGITUDE
 
 ADMIN = "admin"
 PORT = 8443

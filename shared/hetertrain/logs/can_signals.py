@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Iterator
-from functools import lru_cache
-from pathlib import Path
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,14 +11,10 @@ from numpy.typing import NDArray
 
 from hetertrain.errors import LogError
 from hetertrain.logs.log import Log, Samples, Selection, Signal, check_size
-from hetertrain.signals.dbc import read_dbc
+from hetertrain.signals.can import EXTENDED, CanMessage, CanSignal, bus_name, load_catalog
+from hetertrain.signals.names import Origin
 
-EXTENDED = 1 << 31
-"""Marks a 29-bit identifier, as in a DBC file."""
 NEEDS_DBC = "it holds raw CAN frames: give the DBC file that describes them"
-_NOT_AVAILABLE = frozenset(("sna", "notavailable", "signalnotavailable"))
-
-Origin = tuple[str, ...]
 
 
 class Frames(NamedTuple):
@@ -34,32 +28,23 @@ class Frames(NamedTuple):
     lengths: NDArray[np.uint8]
 
 
-class _Message(NamedTuple):
-    definition: Any
-    is_j1939: bool
-
-
 class Decoder:
     """Collects a file's frames by message, and decodes the selected signals."""
 
     def __init__(self, selection: Selection) -> None:
         self._selection = selection
-        self._databases = [(path.stem, load_dbc(path, path.read_bytes())) for path in selection.dbc]
-        self._found: dict[Origin, tuple[_Message, list[Frames]]] = {}
+        self._catalogs = [(path.stem, load_catalog(path)) for path in selection.dbc]
+        self._found: dict[Origin, tuple[CanMessage, list[Frames]]] = {}
 
     def lists_for(self, bus: str, identifier: int) -> list[list[Frames]]:
         """Note that an identifier occurs; return the lists that its frames must be added to."""
         lists = []
-        for name, (by_id, by_group) in self._databases:
-            message = by_id.get(identifier)
-            if message is None and identifier & EXTENDED:
-                message = by_group.get(parameter_group(identifier))
-            if message is None:
+        for name, catalog in self._catalogs:
+            if (message := catalog.match(identifier)) is None:
                 continue
-            origin = (bus, *[name] * (len(self._databases) > 1), message.definition.name)
-            origin += (f"SA{identifier & 0xFF}",) * message.is_j1939
+            origin = (bus, *[name] * (len(self._catalogs) > 1), *message.origin(identifier))
             _, frames = self._found.setdefault(origin, (message, []))
-            if any(self._selection.wants(each.name, origin) for each in message.definition.signals):
+            if any(self._selection.wants(each.name, origin) for each in message.signals):
                 lists.append(frames)
         return lists
 
@@ -69,18 +54,20 @@ class Decoder:
         for origin, (message, parts) in sorted(self._found.items()):
             frames = _joined(parts) if parts else None
             is_short = np.zeros(len(frames.times) if frames else 0, bool)
-            for each in message.definition.signals:
+            for each in message.signals:
                 samples: dict[str, Any] = {}
                 if frames and self._selection.wants(each.name, origin):
-                    samples = _samples(each, message, frames, is_short)
+                    samples = _samples(each, frames, is_short)
                     num_invalid += int(np.isnan(samples["values"]).sum())
                     check_size(num_samples=(num_samples := num_samples + len(samples["values"])))
-                choices = {int(raw): str(text) for raw, text in (each.choices or {}).items()}
-                signals.append(
-                    Signal(each.name, each.unit or "", origin=origin, choices=choices, **samples)
-                )
+                facts: dict[str, Any] = {
+                    "choices": each.choices,
+                    "hold_seconds": message.hold_seconds,
+                }
+                signals.append(Signal(each.name, each.unit, origin=origin, **facts, **samples))
             skipped_rows += int(is_short.sum())
-        return Log(signals, skipped_rows, num_invalid)
+        faults = tuple(fault for _, catalog in self._catalogs for fault in catalog.faults)
+        return Log(signals, skipped_rows, num_invalid, faults)
 
 
 def decode_messages(messages: Iterable[Any], selection: Selection) -> Log:
@@ -101,8 +88,7 @@ def decode_messages(messages: Iterable[Any], selection: Selection) -> Log:
         if (group := groups.get(key)) is None:
             if not selection.dbc:
                 raise LogError(NEEDS_DBC)
-            bus = f"CAN{key[0] + 1}" if isinstance(key[0], int) else key[0]
-            lists = decoder.lists_for(bus, key[1] | EXTENDED * key[2])
+            lists = decoder.lists_for(bus_name(key[0]), key[1] | EXTENDED * key[2])
             group = groups[key] = lists and (lists, array("d"), array("q"), array("B"), bytearray())
         if group:
             _, times, rows, lengths, data = group
@@ -125,28 +111,6 @@ def _padded(times: Any, rows: Any, lengths: Any, data: bytearray) -> Frames:
     return Frames(np.asarray(times), np.asarray(rows), padded, sizes)
 
 
-@lru_cache(maxsize=8)
-def load_dbc(path: Path, content: bytes) -> tuple[dict[int, _Message], dict[int, _Message]]:
-    """Return a DBC file's messages by identifier, and those of J1939 by parameter group."""
-    loaded = read_dbc(path, content).database
-    protocol = loaded.dbc.attributes.get("ProtocolType") if loaded.dbc else None
-    is_all_j1939 = protocol is not None and protocol.value == "J1939"
-    by_id, by_group = {}, {}
-    for each in reversed(loaded.messages):
-        is_j1939 = each.is_extended_frame and (is_all_j1939 or each.protocol == "j1939")
-        message = _Message(each, is_j1939)
-        by_id[each.frame_id | EXTENDED * each.is_extended_frame] = message
-        if is_j1939:
-            by_group[parameter_group(each.frame_id)] = message
-    return by_id, by_group
-
-
-def parameter_group(identifier: int) -> int:
-    """Return the PGN; below format 240, its last byte is a destination (SAE J1939-21)."""
-    number = identifier >> 8 & 0x3FFFF
-    return number if number >> 8 & 0xFF >= 240 else number & ~0xFF
-
-
 def _joined(parts: list[Frames]) -> Frames:
     if len(parts) == 1:
         return parts[0]
@@ -157,12 +121,10 @@ def _joined(parts: list[Frames]) -> Frames:
     return Frames(*(each[order] for each in columns))
 
 
-def _samples(
-    signal: Any, message: _Message, frames: Frames, is_short: NDArray[np.bool_]
-) -> dict[str, Any]:
+def _samples(signal: CanSignal, frames: Frames, is_short: NDArray[np.bool_]) -> dict[str, Any]:
     raw, fits = _raw(signal, frames)
     is_sent = np.ones(len(raw), bool)
-    for multiplexer, values in _multiplexers(signal, message.definition):
+    for multiplexer, values in signal.multiplexers:
         selector, has_selector = _raw(multiplexer, frames)
         is_sent &= has_selector & np.isin(selector, values)
     is_short |= is_sent & ~fits
@@ -171,48 +133,22 @@ def _samples(
         raw, times, rows = raw[is_sent], times[is_sent], rows[is_sent]
     with np.errstate(invalid="ignore", over="ignore"):
         scaled = raw.astype(np.float64) * signal.scale + signal.offset
-    scaled[is_invalid(signal, raw, scaled, is_j1939=message.is_j1939)] = np.nan
+    scaled[signal.is_invalid(raw, scaled)] = np.nan
     return {"times": times, "values": scaled, "rows": rows}
 
 
-def is_invalid(signal: Any, raw: Any, scaled: Any, *, is_j1939: bool) -> Any:
-    """Tell whether a value, or each of an array, stands for an error or for "not available"."""
-    found = False
-    for value, text in (signal.choices or {}).items():
-        if "".join(filter(str.isalpha, str(text).lower())) in _NOT_AVAILABLE:
-            found |= raw == value
-    if is_j1939 and not (signal.is_signed or signal.is_float) and signal.length in (8, 16, 24, 32):
-        # SAE J1939-71 reserves these, unless the DBC file uses them.
-        is_reserved = raw >= 0xFB << signal.length - 8
-        found |= is_reserved & (scaled > signal.maximum if signal.maximum else True)
-    return found
-
-
-def _multiplexers(signal: Any, message: Any) -> Iterator[tuple[Any, list[int]]]:
-    for _ in message.signals:  # No chain is longer.
-        if not signal.multiplexer_ids or signal.multiplexer_signal is None:
-            return
-        parent = message.get_signal_by_name(signal.multiplexer_signal)
-        yield parent, signal.multiplexer_ids
-        signal = parent
-
-
-def _raw(signal: Any, frames: Frames) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+def _raw(signal: CanSignal, frames: Frames) -> tuple[NDArray[Any], NDArray[np.bool_]]:
     """Return a signal's unscaled values, and which frames are long enough for it."""
-    length, is_little = signal.length, signal.byte_order == "little_endian"
-    # Counted from the first byte's lowest bit for Intel, and from its highest for Motorola.
-    start = signal.start if is_little else signal.start ^ 7
-    end = -(-(start + length) // 8)
+    length, is_little, start, end = signal.length, signal.is_little, signal.start, signal.end
     bits = np.zeros(len(frames.times), np.uint64)
-    if end > frames.data.shape[1] or not 0 < length <= 64:
+    if end > frames.data.shape[1] or not signal.is_number:
         return bits, np.zeros(len(bits), bool)
     for byte in range(start // 8, end):
         shift = 8 * byte - start if is_little else start + length - 8 * byte - 8
         column = frames.data[:, byte].astype(np.uint64)
         bits |= column << np.uint64(shift) if shift >= 0 else column >> np.uint64(-shift)
     bits <<= np.uint64(64 - length)
-    is_signed = signal.is_signed and not signal.is_float
-    raw: NDArray[Any] = bits.view(np.int64) if is_signed else bits
+    raw: NDArray[Any] = bits.view(np.int64) if signal.is_signed else bits
     raw >>= raw.dtype.type(64 - length)
     if signal.is_float:
         raw = raw.astype(f"u{length // 8}").view(f"f{length // 8}")

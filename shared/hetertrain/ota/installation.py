@@ -43,6 +43,8 @@ RETELL_SECONDS = 120.0
 """After an order, past verdicts are repeated for this long: the cloud may lack them."""
 TRIALS_MAX, RECALLS_MAX = 8, 32
 WHY_CHARACTERS_MAX = 128
+_NOTED = ("downloading", "ready", "waiting", "in_use")
+"""The states in which an offer's reason also says what is wrong with its signals."""
 Packed = Mapping[str, tuple[str | None, str]]
 """How each file comes, by its SHA-256: the file that it is a difference to, and what is fetched."""
 Report = tuple[str, Mapping[str, float]]
@@ -154,6 +156,9 @@ class Installation:
         """Whether the disk was looked at since the start."""
         self.package_files: Mapping[str, str] = {}
         """The paths of further bases, by ``span_name``; the driver keeps it up to date."""
+        self.signal_note, self.awaits_signals = "", False
+        """What is wrong with the offer's signals, and whether that prevents its activation; the
+        driver keeps both up to date."""
         self._order: Order | None = None
         self._pending: Effect | None = None
         self._is_fresh = False
@@ -341,6 +346,7 @@ class Installation:
     def _target(self) -> str:
         """Return the release that should be in use, of those that are here; empty: none."""
         current, offer, order = self.disk.current, self._wanted(), self._order
+        offer = None if self.awaits_signals else offer
         if offer is not None and offer.name in self.disk.whole:
             return offer.name
         if self._is_usable(current):
@@ -408,6 +414,8 @@ class Installation:
         for name in dict.fromkeys(filter(None, names)) if self.is_verified else ():
             trial = progress.trials.get(name) or Trial()
             state, why = self._state(name, trial, download)
+            if offer is not None and name == offer.name and state in _NOTED:
+                why = "; ".join(filter(None, (why, self.signal_note)))
             means = trial.means if name in names[:3] else {}
             states.append(
                 ReleaseState(
@@ -439,4 +447,6 @@ class Installation:
             return "refused", refusal
         if self.progress.fetching:
             return "downloading", failure or download
-        return ("waiting", self._waits_for) if self._waits_for else ("ready", failure)
+        if self._waits_for or self.awaits_signals:
+            return "waiting", self._waits_for or failure
+        return "ready", failure

@@ -110,7 +110,7 @@ def release(
     folder: Path | str | None = None,
     format: str | None = None,  # noqa: A002  # as in model_formats
 ) -> Released | None:
-    """Return this vehicle's active released model of a job, or None if there is none yet.
+    """Return this vehicle's active released model of a job, or None if it has none.
 
     Args:
         job: the job's name.
@@ -123,7 +123,7 @@ def release(
             in this format.
         StoreError: the manifest is damaged.
     """
-    found = find_release((_folder_of(job, config) if folder is None else Path(folder)) / job)
+    found = find_release((releases_folder(job, config) if folder is None else Path(folder)) / job)
     if found is not None and format is not None:
         _check_format(found, job, format)
     return found
@@ -141,13 +141,18 @@ def _check_format(model: Released, job: str, wanted: str) -> None:
         )
 
 
-def _folder_of(job: str, config: Path | str | None) -> Path:
+def releases_folder(job: str, config: Path | str | None, function: str = "release") -> Path:
+    """Return the folder of all releases by the vehicle's settings.
+
+    Raises:
+        SettingsError: there are none; the message shows how to call ``function`` for the ``job``.
+    """
     file = None if config is None else Path(config)
     if "node" not in given(_Place, {}, file).values:
         raise SettingsError(
             f"found no vehicle's settings in {file or Path.cwd()}: call "
-            f'hetertrain.release("{job}", config="DIRECTORY/{DEFAULT_FILE}") with the directory '
-            "of the enrolment, or set HETERTRAIN_CONFIG to that file"
+            f'hetertrain.{function}("{job}", config="DIRECTORY/{DEFAULT_FILE}") with the '
+            "directory of the enrolment, or set HETERTRAIN_CONFIG to that file"
         )
     place = load(_Place, {}, file).settings
     return place.state_directory / place.node / FOLDER

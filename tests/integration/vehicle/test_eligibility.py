@@ -22,14 +22,14 @@ import pytest
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import JobOrder, NodeState
 from hetertrain.core.rules.eligibility import Value
+from hetertrain.live.sources import open_source
+from hetertrain.live.table import SignalsHeard, SignalTable
 from hetertrain.storage.outbox import read_pending
 from hetertrain.storage.store import FILE
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain_lab.demo.monitor import Monitor
-from hetertrain_vehicle.rules.signals import SignalsHeard, SignalTable
-from hetertrain_vehicle.rules.sources import open_source
 from hetertrain_vehicle.saved_progress import SavedVector
 from tests.support.processes.commands import Forked
 from tests.support.processes.first_model import aggregator_of

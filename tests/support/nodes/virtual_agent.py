@@ -20,6 +20,7 @@ from hetertrain.core.policy import JobConfig, SyncPolicy, WeightPolicy
 from hetertrain.core.private import INTERRUPTED, PRIVATE, PRIVATE_NEED, Call, PrivateState
 from hetertrain.key_holder.holder import KeyHolder, Limits
 from hetertrain.key_holder.noise import simulated_noise
+from hetertrain.live.table import SignalsHeard
 from hetertrain.logging import silent_logger
 from hetertrain.ota.packages import archive, digest_of, publish
 from hetertrain.privacy.plan import Scope, make_terms
@@ -31,7 +32,6 @@ from hetertrain.wire import topics
 from hetertrain.wire.model_content import head_of, whole_content
 from hetertrain_vehicle import agent as agent_module
 from hetertrain_vehicle.ota.assignment import Choice
-from hetertrain_vehicle.rules.signals import SignalsHeard
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training import trainer_supervisor
 from hetertrain_vehicle.training.trainer_supervisor import Said

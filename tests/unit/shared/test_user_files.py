@@ -8,12 +8,12 @@ import hetertrain
 from hetertrain import cli, config
 from hetertrain.errors import SettingsError
 from hetertrain.identity.enrolment import write_enrolment
+from hetertrain.live.table import read_signals
 from hetertrain.setting_names import KEYS
 from hetertrain_cloud.aggregator.service import AggregatorSettings
 from hetertrain_cloud.operator.publishing import _read_options
 from hetertrain_cloud.options import JobOptions
 from hetertrain_lab.sim.scenario import load_scenario
-from hetertrain_vehicle.rules.signals import read_signals
 from hetertrain_vehicle.training.trainer_process import node_of
 from tests.support.nodes.enrolment import URL, answer
 from tests.support.nodes.settings_files import vehicle

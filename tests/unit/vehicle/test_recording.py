@@ -22,6 +22,7 @@ from hetertrain.core.messages import Assignment, Begin, NodeState, WantedJob
 from hetertrain.core.private import PRIVATE_NEED
 from hetertrain.core.rules.recording import RecordPlan, RecordPlans, Status
 from hetertrain.errors import SettingsError
+from hetertrain.live.table import SignalsHeard
 from hetertrain.logging import silent_logger
 from hetertrain_vehicle.recording import orders as orders_module
 from hetertrain_vehicle.recording import recorder as recorder_module
@@ -30,7 +31,6 @@ from hetertrain_vehicle.recording.archive import DAY_SECONDS, num_expired
 from hetertrain_vehicle.recording.orders import RecordOrders
 from hetertrain_vehicle.recording.recorder import Recorder
 from hetertrain_vehicle.rules.budgets import Ledger, Limits
-from hetertrain_vehicle.rules.signals import SignalsHeard
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer_process import node_of
 from tests.support.nodes.virtual_agent import JOB, Data, Run

@@ -5,9 +5,9 @@ import json
 import pytest
 
 from hetertrain.errors import SettingsError
+from hetertrain.live.table import SIGNALS_MAX, SignalsHeard, SignalTable, read_signals
 from hetertrain_vehicle.rules import network_type
 from hetertrain_vehicle.rules.permission import Permissions
-from hetertrain_vehicle.rules.signals import SIGNALS_MAX, SignalsHeard, SignalTable, read_signals
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.ledgers import NOON, ledger
 

@@ -44,12 +44,14 @@ from hetertrain_vehicle.ota.model_slot import ModelSlot
 from hetertrain_vehicle.ota.package_files import PackageFiles
 from hetertrain_vehicle.ota.release_state import read_progress, write_progress
 from hetertrain_vehicle.ota.report_file import ReportFile
+from hetertrain_vehicle.ota.signal_check import SignalCheck
 from hetertrain_vehicle.ota.trust import check_trust
 from hetertrain_vehicle.settings import VehicleSettings
 
 RunOnDisk = Callable[[Callable[[], None], Callable[[float], None]], None]
 """Does something with the disk in another thread, and then something in the agent's."""
 UNDISCLOSED = "its owner has pinned a key holder, and has not set share_verdicts"
+NO_SOURCE = "its signals are unchecked: the vehicle has no source"
 STATES_MAX = 2 * RELEASES_MAX
 JOBS_MAX = 48
 """With state of so many jobs, only a publisher's signature makes a vehicle keep another's."""
@@ -90,6 +92,7 @@ class Releases:
         self._package_files = PackageFiles(settings.directory)
         self._run = run
         self._log = log
+        self.signal_check = SignalCheck(settings.directory, lambda save: run(save, nothing))
         self._order: Assignment | None = None
         self._read_at = self._looked_at = math.inf
         self._refusal = ""
@@ -108,6 +111,12 @@ class Releases:
         """The files that are to be fetched."""
         return [file for each in self._models.values() for file in each.machine.progress.fetching]
 
+    @property
+    def signals(self) -> frozenset[str]:
+        """The signals that the accepted offers declare, which ``signal_check`` must learn about."""
+        inputs = (offer.manifest.input for offer in self._offers if not offer.refusal)
+        return frozenset(name for each in inputs if each is not None for name in each.signals)
+
     def take(self, order: Assignment) -> None:
         """Take an order for the next look, unless a newer one is known."""
         if self._order is None or order.number >= self._order.number:
@@ -122,8 +131,9 @@ class Releases:
         if self._order is not None and now >= self._read_at:
             self._read(self._order, now)
         states, package_files = [], self._package_files.find() if self._offers else {}
-        for model in self._models.values():
+        for job, model in self._models.items():
             model.machine.package_files = package_files
+            self._check_signals(job, model.machine)
             if model.machine.is_verified:
                 self._measure(model, seconds)
             self._go_on(model, now)
@@ -144,6 +154,19 @@ class Releases:
         for model in self._models.values():
             if save := model.machine.unsaved():
                 self._run(partial(self._perform, model.slot, save, Outcome()), nothing)
+
+    def _check_signals(self, job: str, machine: Installation) -> None:
+        """Hold back an offer whose signals are missing. A vehicle without a source only says so,
+        since its application must then feed the model itself.
+        """
+        offers = (each for each in self._offers if each.manifest.job == job and not each.refusal)
+        declared, lack = next((each.manifest.input for each in offers), None), ""
+        has_source = self._settings.signals is not None
+        if declared is not None:
+            lack = self.signal_check.lack(declared) if has_source else NO_SOURCE
+        if lack and lack != machine.signal_note:
+            self._log.warning("release_lacks_signals", job=job, reason=lack)
+        machine.signal_note, machine.awaits_signals = lack, bool(lack) and has_source
 
     def _open(self, job: str) -> None:
         folder = self._folder / job
@@ -215,6 +238,9 @@ class Releases:
             return DECLINED + (f"only models of {', '.join(jobs)}" if jobs else "no models")
         if formats and not files_of(formats, manifest.files):
             return f"{DECLINED}only the formats {', '.join(formats)}, which the release lacks"
+        signals = manifest.input.signals if manifest.input and self._settings.signals else ()
+        if forbidden := self._settings.forbidden_for_models(signals):
+            return f"{DECLINED}only models within predict_signals, which lacks {forbidden[0]}"
         return ""
 
     def _measure(self, model: JobModel, seconds: float) -> None:

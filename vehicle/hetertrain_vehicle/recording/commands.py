@@ -42,6 +42,7 @@ def describe(settings: VehicleSettings) -> dict[str, Any]:
         }
     return {
         "record_signals": settings.record_signals,
+        "predict_signals": settings.allowed_for_models,
         "record_mib": settings.record_mib,
         "record_days": settings.record_days,
         "folder": str(archive.folder),
@@ -65,7 +66,9 @@ def rows_of(report: dict[str, Any]) -> dict[str, str]:
     files = report["files"]
     used = sum(each["bytes"] for each in files) / (1 << 20)
     rows = {
+        "settings": "of the running agent" if report["is_of_agent"] else "as given to this command",
         "may be recorded": ", ".join(report["record_signals"]) or "nothing",
+        "models may run on": ", ".join(report["predict_signals"]) or "nothing",
         "kept": f"{len(files)} files, {used:.1f} of {report['record_mib']:g} MiB, for "
         f"{report['record_days']:g} days, in {report['folder']}",
     }

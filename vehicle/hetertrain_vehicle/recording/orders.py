@@ -14,11 +14,11 @@ from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.core.private import PRIVATE_NEED
 from hetertrain.core.rules.recording import RecordPlan, RecordPlans, Status
 from hetertrain.errors import FrameError, StoreError
+from hetertrain.live.table import SignalsHeard
 from hetertrain.logging import Logger
 from hetertrain.storage.files import write_whole
 from hetertrain_vehicle.ota.assignment import job_refusal
 from hetertrain_vehicle.recording import ERASED
-from hetertrain_vehicle.rules.signals import SignalsHeard
 from hetertrain_vehicle.settings import VehicleSettings
 
 if TYPE_CHECKING:
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 FILE = "record.frame"
 DISK_SECONDS = 2.0
-"""For the files at a start or a stop. A pinned vehicle always takes all of it."""
+"""Time allowed for disk work at start and stop. A pinned vehicle always takes all of it."""
 
 
 class RecordOrders:
-    """The agent's thread owns it; only ``on_signals`` is the source's."""
+    """The agent's thread owns it; ``on_signals`` runs in the source's thread."""
 
     def __init__(self, settings: VehicleSettings, log: Logger) -> None:
         """``settings``: the owner's, without a job that the control plane names."""
@@ -44,8 +44,8 @@ class RecordOrders:
         """The jobs among those that get no recordings, and why."""
         self.names: frozenset[str] = frozenset()
         """The signals that are being recorded."""
-        self.rate = 0.0
-        """The highest of their rates, in Hz."""
+        self.rates: set[float] = set()
+        """Their rates, in Hz."""
         try:
             self._read(unpack_as(Assignment, (settings.directory / FILE).read_bytes()))
         except FileNotFoundError:
@@ -146,7 +146,7 @@ class RecordOrders:
             recorder.granted = self._granted()
             recorder.follow(active)
             self.names = frozenset(name for plan in active.values() for name in plan.signals)
-            self.rate = max((plan.rate for plan in active.values()), default=0.0)
+            self.rates = {plan.rate for plan in active.values()}
             self._statuses |= {job: recorder.status(job, plan) for job, plan in allowed.items()}
         private = {each.job for each in self._order.jobs if PRIVATE_NEED in each.needs}
         return {job: code.value for job, code in self._statuses.items() if job not in private}

@@ -15,11 +15,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from hetertrain.core.rules.recording import RecordPlan, Status
+from hetertrain.live.table import SignalsHeard, uptime
 from hetertrain.logging import Logger
 from hetertrain_vehicle.recording import ERASED, trip_file
 from hetertrain_vehicle.recording.archive import Archive
 from hetertrain_vehicle.recording.sampler import Sampler
-from hetertrain_vehicle.rules.signals import SignalsHeard
 from hetertrain_vehicle.settings import VehicleSettings
 
 TICK_SECONDS = 1.0
@@ -29,17 +29,11 @@ UPKEEP_SECONDS = 10.0
 FILE_SECONDS_MAX = 3600.0
 """A longer trip goes on in a new file, since a task reads only finished ones."""
 FILES_MIN = 8
-"""So many fit the owner's bound, so that making room never deletes most of the data."""
+"""Files are sized so that this many fit ``record_mib``: making room then deletes little data."""
 STEP_BYTES_MAX, STEPS_MIN = 256 << 10, 64
 """An open file is allocated in steps, which count toward the owner's bound: so many fit it."""
 RESERVE_BYTES = 32 << 20
-"""Of the disk: recording leaves it to the outbox and the privacy ledger."""
-_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-
-
-def uptime() -> float:
-    """Return monotonic seconds that, on Linux, count a suspension too: that must end a trip."""
-    return time.clock_gettime(_CLOCK)
+"""Free disk space that is reserved for the outbox and the privacy ledger."""
 
 
 @dataclass(slots=True)
@@ -102,20 +96,17 @@ class Recorder:
         with self._lock:
             for job, track in list(self._tracks.items()):
                 if track.sampler.plan != plans.get(job):
-                    track.sampler.end_trip()
+                    track.sampler.grid.end_trip()
                     self._retired.append(self._tracks.pop(job))
             for job in plans.keys() - self._tracks.keys():
-                # A bus repeats its values, so one that stays away has lost its sender.
-                usual = plans[job].gap_seconds if settings.has_can_bus else None
-                sampler = Sampler(plans[job], settings.signals_seconds_max or usual)
-                self._tracks[job] = _Track(job, sampler)
+                self._tracks[job] = _Track(job, Sampler(plans[job], settings.signals_seconds_max))
 
     def on_signals(self, heard: SignalsHeard, now: float | None = None) -> None:
         """Take a source's report, at this ``uptime`` or the present one."""
         now = uptime() if now is None else now
         with self._lock:
             for track in self._tracks.values():
-                track.sampler.on_signals(heard, now)
+                track.sampler.grid.add(heard, now)
 
     def status(self, job: str, plan: RecordPlan) -> Status:
         """Say how recording for a job stands."""
@@ -178,7 +169,7 @@ class Recorder:
             return
         content = trip_file.rows_member(lines)
         if track.path is None:
-            content = trip_file.header_member(plan, track.sampler.units) + content
+            content = trip_file.header_member(plan, track.sampler.grid.units) + content
         path = track.path or archive.new_path(track.job, wall)
         trip_file.append(path, content, is_new=track.path is None, step_bytes=self._step_bytes)
         track.opened_at = track.opened_at if track.path else now

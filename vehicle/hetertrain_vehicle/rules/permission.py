@@ -23,12 +23,12 @@ from hetertrain.core.rules.eligibility import (
     names_in,
     parse_rules,
 )
+from hetertrain.live.table import POSITION, Position, SignalsHeard, SignalTable
 from hetertrain.wire.node.received import ReceivedBytes
 from hetertrain_vehicle.rules.allowance import Transfers
 from hetertrain_vehicle.rules.budgets import Ledger
 from hetertrain_vehicle.rules.job_rules import forbidden_signal
 from hetertrain_vehicle.rules.network_type import network_type
-from hetertrain_vehicle.rules.signals import POSITION, Position, SignalsHeard, SignalTable
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,8 +16,9 @@ from asammdf import MDF
 
 from hetertrain.errors import LogError
 from hetertrain.logs import cache_files
-from hetertrain.logs.can_signals import EXTENDED, NEEDS_DBC, Decoder, Frames
+from hetertrain.logs.can_signals import NEEDS_DBC, Decoder, Frames
 from hetertrain.logs.log import Log, Selection, Signal, check_size, without_padding
+from hetertrain.signals.can import EXTENDED
 
 _FRAME = "CAN_DataFrame"
 _BUS_EVENT, _VALUE_TO_TEXT, _TIME = 2, 7, 1

@@ -16,12 +16,12 @@ from hetertrain.core.frames import header_bytes, normal, pack, unpack
 from hetertrain.core.gateway import BatchPolicy
 from hetertrain.core.messages import NodeState
 from hetertrain.errors import FrameError, SettingsError
+from hetertrain.live.table import LATITUDE, LONGITUDE, coarse_position
 from hetertrain.logging import silent_logger
 from hetertrain.service import first_state, resident_mib
 from hetertrain_edge.service import EdgeSettings
 from hetertrain_edge.traffic import MonthTraffic
 from hetertrain_vehicle.driver import Circumstances
-from hetertrain_vehicle.rules.signals import LATITUDE, LONGITUDE, coarse_position
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.builders import report
 from tests.support.nodes.vehicle import SIZE, Wire, at_work, heartbeats

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from hetertrain.errors import SettingsError
+from hetertrain.live.table import SignalTable
 from hetertrain.logging import silent_logger
 from hetertrain_vehicle.rules.allowance import Transfers
 from hetertrain_vehicle.rules.budgets import Ledger, Limits
 from hetertrain_vehicle.rules.permission import Permission, Permissions
-from hetertrain_vehicle.rules.signals import SignalTable
 from hetertrain_vehicle.settings import VehicleSettings
 
 MB = 1_000_000

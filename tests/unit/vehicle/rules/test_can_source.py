@@ -10,8 +10,8 @@ import can
 import pytest
 
 from hetertrain.errors import SettingsError
-from hetertrain_vehicle.rules import can_bus
-from hetertrain_vehicle.rules.sources import open_source
+from hetertrain.live import can_bus
+from hetertrain.live.sources import open_source
 from tests.support.logs.can_bus import DBC, frame
 from tests.support.waiting import WAIT_SECONDS, wait_until
 

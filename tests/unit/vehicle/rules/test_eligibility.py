@@ -20,13 +20,13 @@ from hetertrain.core.rules.eligibility import (
     first_unmet,
     parse_rules,
 )
+from hetertrain.live.table import SignalsHeard, SignalTable, read_signals
 from hetertrain.storage.counts import CLOCK_SET, PERIODS_MAX, SAVE_SECONDS
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.store import Store
 from hetertrain_vehicle.rules.budgets import FILE
 from hetertrain_vehicle.rules.network_type import network_type
 from hetertrain_vehicle.rules.permission import Permission, Permissions
-from hetertrain_vehicle.rules.signals import SignalsHeard, SignalTable, read_signals
 from tests.support.nodes.ledgers import NOON, ledger
 
 CHARGING = "Vehicle.Powertrain.TractionBattery.Charging.IsCharging"

@@ -6,8 +6,8 @@ import pytest
 
 from hetertrain import config
 from hetertrain.errors import SettingsError
+from hetertrain.live.table import SignalsHeard, SignalTable
 from hetertrain_vehicle.rules.permission import Permissions
-from hetertrain_vehicle.rules.signals import SignalsHeard, SignalTable
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.ledgers import NOON, ledger
 

@@ -1,17 +1,17 @@
-"""What the agent knows of its vehicle: signals by their COVESA VSS names, as ``sources`` hear them.
-
-``SignalTable`` keeps the newest values; the agent's thread owns it.
-"""
+"""The reports that sources make, and the table that holds each signal's newest value."""
 
 from __future__ import annotations
 
 import json
 import math
+import time
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 from hetertrain.core.rules.eligibility import Value
+from hetertrain.signals.timing import HOLD_SECONDS, is_fresh
 
 SIGNALS_MAX = 8192
 """Six times a whole VSS tree."""
@@ -24,6 +24,7 @@ LONGITUDE = "Vehicle.CurrentLocation.Longitude"
 POSITION = frozenset((LATITUDE, LONGITUDE))
 POSITION_DECIMALS = 3
 """Of a degree: 111 m from north to south, and less from west to east."""
+_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 Position = tuple[float, float]
 """Latitude and longitude in degrees."""
@@ -31,7 +32,7 @@ Position = tuple[float, float]
 
 @dataclass(frozen=True, slots=True)
 class SignalsHeard:
-    """Values that a source has."""
+    """One report of a source."""
 
     values: dict[str, Value | None]
     """None: no longer known."""
@@ -41,6 +42,18 @@ class SignalsHeard:
     """Which part of the source says it; empty: all of it."""
     units: Mapping[str, str] = field(default_factory=dict)
     """By name, where the source knows them."""
+    holds: Mapping[str, float] = field(default_factory=dict)
+    """Hold times in seconds by name, where the source knows how often its signals repeat."""
+    times: Mapping[str, float] = field(default_factory=dict)
+    """When each value was sampled, on the clock of ``until``."""
+    until: float | None = None
+    """The source has reported all samples before this time on its own clock; None: it has none."""
+    problems: Mapping[str, str] = field(default_factory=dict)
+    """The wanted names that are unknown to the source or ambiguous, each with a sentence."""
+    failure: str = ""
+    """Why the source was lost."""
+    is_last: bool = False
+    """A replay has ended."""
 
 
 OnSignals = Callable[[SignalsHeard], None]
@@ -48,16 +61,19 @@ OnSignals = Callable[[SignalsHeard], None]
 
 @dataclass(slots=True)
 class SignalTable:
-    """The newest value of each signal."""
+    """Holds the newest value of each signal until it expires. One thread owns it."""
 
     seconds_max: float | None
-    """A value not repeated for this long is no longer known; None: it stands until replaced.
-    """
-    _values: dict[str, tuple[Value, float, str]] = field(default_factory=dict)
-    """With the time, and the topic that said it."""
+    """The owner's hold time. If it is None, the source's applies, and without that a value stands
+    until it is replaced."""
+    declared_holds: Mapping[str, float] | None = None
+    """A task's hold times by name. If they are given, the other signals expire as in a log, or
+    sooner if the owner says so."""
+    _values: dict[str, tuple[Value, float, float, str]] = field(default_factory=dict)
+    """Each value with its time, its hold time, and the topic that reported it."""
 
     def take(self, heard: SignalsHeard, now: float, wanted: frozenset[str] = frozenset()) -> None:
-        """Note what a source says at monotonic time ``now``. The ``wanted`` signals are always
+        """Note a report that arrives at ``now``, in seconds. The ``wanted`` signals are always
         kept; others while there is room, because a later job's rule may need them.
         """
         if heard.is_whole:
@@ -66,18 +82,49 @@ class SignalTable:
                 for name, said in self._values.items()
                 if heard.topic and said[-1] != heard.topic
             }
+        until = now if heard.until is None else heard.until
         for name, value in heard.values.items():
             if value is None:
                 self._values.pop(name, None)
             elif name in wanted or name in self._values or len(self._values) < SIGNALS_MAX:
-                self._values[name] = (value, now, heard.topic)
+                sampled_at = heard.times.get(name, until) + (now - until)
+                self._values[name] = (value, sampled_at, self._hold(name, heard), heard.topic)
+
+    def _hold(self, name: str, heard: SignalsHeard) -> float:
+        if self.declared_holds is None:
+            return self.seconds_max or heard.holds.get(name, math.inf)
+        usual = min(heard.holds.get(name, HOLD_SECONDS), self.seconds_max or math.inf)
+        return self.declared_holds.get(name, usual)
 
     def known(self, now: float, names: Iterable[str] | None = None) -> dict[str, Value]:
-        """Return what is known at monotonic time ``now``, of ``names`` or of all signals."""
-        oldest = -math.inf if self.seconds_max is None else now - self.seconds_max
+        """Return what is known at ``now``, of ``names`` or of all signals."""
         values = self._values
         chosen = values if names is None else {n: values[n] for n in names if n in values}
-        return {name: value for name, (value, at, _) in chosen.items() if at >= oldest}
+        return {n: value for n, (value, at, hold, _) in chosen.items() if is_fresh(now - at, hold)}
+
+    def expiry_times(self) -> list[float]:
+        """Return the time at which each value expires, or has expired."""
+        return [at + hold for _, at, hold, _ in self._values.values()]
+
+
+def uptime() -> float:
+    """Return monotonic seconds that, on Linux, count a suspension too: that must end a trip."""
+    return time.clock_gettime(_CLOCK)
+
+
+def poll_seconds(rates: Iterable[float]) -> float:
+    """Return how often a source must be polled for rows at these rates in Hz."""
+    return POLL_SECONDS / max([1.0, *rates])
+
+
+def as_number(value: object) -> float | None:
+    """Return a signal's value as ``read_trips`` finds it in a recording; None if not a number."""
+    if isinstance(value, str):
+        from hetertrain.logs.tabular import number_in  # Few sources send numbers as text.
+
+        with suppress(ValueError):
+            value = number_in(value)
+    return float(value) if isinstance(value, int | float) and math.isfinite(value) else None
 
 
 def coarse_position(signals: Mapping[str, Value]) -> Position | None:

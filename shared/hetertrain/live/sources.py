@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import secrets
 import threading
+from collections.abc import Collection
 from pathlib import Path
 from typing import Protocol
 from urllib.parse import SplitResult, urlsplit
 
 from hetertrain.core.rules.eligibility import Value
 from hetertrain.errors import SettingsError
-from hetertrain.logging import get_logger
-from hetertrain.transport import mqtt
-from hetertrain_vehicle.rules.signals import (
+from hetertrain.live.settings import SignalSettings
+from hetertrain.live.table import (
     POLL_SECONDS,
     OnSignals,
     SignalsHeard,
@@ -24,18 +24,32 @@ from hetertrain_vehicle.rules.signals import (
     parse_json,
     read_signals,
 )
+from hetertrain.logging import get_logger
+from hetertrain.transport import mqtt
 
 
 class SignalSource(Protocol):
     """Hands on what it hears, from a thread of its own."""
 
-    def want(self, names: frozenset[str], seconds: float = POLL_SECONDS) -> None:
+    def want(
+        self, names: frozenset[str], seconds: float = POLL_SECONDS, rates: Collection[float] = ()
+    ) -> None:
         """Say which signals matter from now on, and how late a change may be reported. The first
-        call starts the source.
+        call starts the source. One with a clock of its own reports after each row of the ``rates``.
         """
 
     def stop(self) -> None:
         """End the source."""
+
+
+def source_of(settings: SignalSettings, on_signals: OnSignals) -> SignalSource | None:
+    """Return the source that the settings name, if any; raises as ``open_source``."""
+    if settings.signals is None:
+        return None
+    if settings.has_can_bus and settings.signals_dbc_file is None:
+        raise SettingsError("signals from can: need signals_dbc_file")
+    files = settings.signals_token_file, settings.signals_dbc_file
+    return open_source(settings.signals, settings.signals_ca_file, on_signals, *files)
 
 
 def open_source(
@@ -61,11 +75,11 @@ def open_source(
     if parts.scheme == "mqtt" and parts.hostname and parts.path.strip("/"):
         return MqttSource(parts, ca_file, on_signals)
     if parts.scheme == "kuksa" and parts.hostname:
-        from hetertrain_vehicle.rules.kuksa import KuksaSource
+        from hetertrain.live.kuksa import KuksaSource
 
         return KuksaSource(parts, ca_file, on_signals, token_file)
     if parts.scheme == "can" and parts.path.strip("/") and dbc_file is not None:
-        from hetertrain_vehicle.rules.can_bus import CanSource
+        from hetertrain.live.can_bus import CanSource
 
         return CanSource(parts, dbc_file, on_signals)
     raise SettingsError(
@@ -87,9 +101,11 @@ class FileSource:
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
 
-    def want(self, names: frozenset[str], seconds: float = POLL_SECONDS) -> None:
+    def want(
+        self, names: frozenset[str], seconds: float = POLL_SECONDS, rates: Collection[float] = ()
+    ) -> None:
         """Poll the file at this period; it has all names."""
-        del names
+        del names, rates
         self._seconds = seconds
         if self._thread is None:
             self._thread = threading.Thread(target=self._watch, name="signals", daemon=True)
@@ -114,7 +130,7 @@ class FileSource:
                 if str(error) != problem:
                     problem = str(error)
                     log.warning("signals_lost", source=str(self._path), error=problem)
-                    self._on_signals(SignalsHeard({}, is_whole=True))
+                    self._on_signals(SignalsHeard({}, is_whole=True, failure=problem))
             self._stopping.wait(self._seconds)
 
 
@@ -137,9 +153,11 @@ class MqttSource:
         )
         self._connection: mqtt.Connection | None = None
 
-    def want(self, names: frozenset[str], seconds: float = POLL_SECONDS) -> None:
+    def want(
+        self, names: frozenset[str], seconds: float = POLL_SECONDS, rates: Collection[float] = ()
+    ) -> None:
         """Connect, or connect again if that ended for good; all below the prefix is heard."""
-        del names, seconds
+        del names, seconds, rates
         if self._connection is None or not self._connection.is_alive():
             topics = (f"{self._prefix}/#",)
             self._connection = mqtt.Connection(self._endpoint, topics, self._take)
@@ -162,7 +180,7 @@ class MqttSource:
                 self._on_signals(SignalsHeard(values, is_whole=False, topic=topic))
             case mqtt.Disconnected(reason):
                 self._log.warning("signals_lost", source="mqtt", error=reason)
-                self._on_signals(SignalsHeard({}, is_whole=True))
+                self._on_signals(SignalsHeard({}, is_whole=True, failure=reason))
             case mqtt.Denied(what, reason):
                 self._log.error("signals_denied", what=what, reason=reason)
 

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import math
 import threading
+from collections.abc import Collection
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import SplitResult
 
 from hetertrain.core.rules.eligibility import CELL, NETWORK, TIME
 from hetertrain.errors import SettingsError, install_advice
+from hetertrain.live.table import POLL_SECONDS, OnSignals, SignalsHeard, flat
 from hetertrain.logging import get_logger
 from hetertrain.text import encoding_of
-from hetertrain_vehicle.rules.signals import POLL_SECONDS, OnSignals, SignalsHeard, flat
 
 RETRY_SECONDS = 5.0
 INVALID_ARGUMENT, NOT_FOUND, PERMISSION_DENIED = 3, 5, 7
@@ -50,9 +53,11 @@ class KuksaSource:
         self._thread: threading.Thread | None = None
         self._log = get_logger(part="signals")
 
-    def want(self, names: frozenset[str], seconds: float = POLL_SECONDS) -> None:
+    def want(
+        self, names: frozenset[str], seconds: float = POLL_SECONDS, rates: Collection[float] = ()
+    ) -> None:
         """Subscribe to these signals and the optional ones; changes come at once."""
-        del seconds
+        del seconds, rates
         names = (names - {TIME}) | OPTIONAL
         if names == self._names and self._thread is not None:
             return
@@ -100,11 +105,20 @@ class KuksaSource:
                     return  # The names have changed since, and nobody could disconnect this client.
                 # Of one name that it does not know a databroker refuses the whole subscription.
                 known = [name for name in names if self._is_known(client, name)]
+                unknown = set(names) - set(known) - OPTIONAL
+                described = partial(
+                    SignalsHeard,
+                    is_whole=False,
+                    units={name: self._unit(client, name) for name in known},
+                    holds=dict.fromkeys(known, math.inf),  # A databroker reports only changes.
+                    problems={name: f"the databroker has no signal {name!r}" for name in unknown},
+                )
                 if not known:
+                    self._on_signals(described({}))
                     return
                 for updates in client.subscribe_current_values(known):
                     values = {name: point and point.value for name, point in updates.items()}
-                    self._on_signals(SignalsHeard(flat(values), is_whole=False))
+                    self._on_signals(described(flat(values)))
         except Exception as error:  # the client raises bare ones, too
             if not (self._stopping.is_set() or self._changed.is_set()):
                 self._log.warning("signals_lost", source="kuksa", error=str(error)[:300])
@@ -121,6 +135,17 @@ class KuksaSource:
         if not (token and token.isascii() and token.isprintable()):
             raise SettingsError(f"{self._token_file} must hold one token, on one line")
         return token
+
+    def _unit(self, client: Any, name: str) -> str:
+        """Return the unit in a signal's metadata; empty with only the first API."""
+        from kuksa.val.v2.val_pb2 import ListMetadataRequest
+
+        if client.path_to_id_mapping.get(name) is None:
+            return ""
+        metadata = client.generate_metadata_header(None) if self._token_file else None
+        request = ListMetadataRequest(root=name)
+        found = client.client_stub_v2.ListMetadata(request, RETRY_SECONDS, metadata)
+        return str(found.metadata[0].unit)
 
     def _is_known(self, client: Any, name: str) -> bool:
         # Unlike the client's other calls, this one does not add the token itself.

@@ -1,0 +1,61 @@
+"""Runs a vehicle's released model on its signals, in the application's process, without torch."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from pathlib import Path
+
+from hetertrain.errors import SettingsError
+from hetertrain.inference.model import import_runtime
+from hetertrain.inference.owner import OwnerSettings
+from hetertrain.inference.prediction import Outcome, Prediction, Status
+from hetertrain.inference.stream import LiveStream
+from hetertrain.logging import configure_once
+from hetertrain.ota.released import releases_folder
+from hetertrain.wire.topics import check_name
+
+__all__ = ["Outcome", "Prediction", "Status", "predictions"]
+
+
+def predictions(
+    job: str,
+    *,
+    config: Path | str | None = None,
+    folder: Path | str | None = None,
+    signals: str | None = None,
+    replay: Path | str | None = None,
+    dbc: Path | str | None = None,
+) -> Generator[Prediction, None, None]:
+    """Run a job's active release on the vehicle's signals, and yield a ``Prediction`` per window.
+
+    The iterator follows new releases and rollbacks. It gives a slow consumer the newest window.
+    While it cannot predict, it yields the reason once a second, with empty ``outputs``. It ends
+    only with a replayed log. If the task declares a target, it reports ``mae`` and ``mse`` to the
+    agent, unless an argument names a log.
+
+    Args:
+        job: the name of a job whose task is a ``SignalTask``.
+        config: the vehicle's settings file; None: it is found as the agent finds it.
+        folder: the folder of all releases, for programs that cannot read the settings.
+        signals: a source in place of the vehicle's, such as ``can:trip.log``, which replays that
+            log in real time.
+        replay: a log or recording in any format, or a folder of them. All of its windows are
+            predicted, without waiting.
+        dbc: a DBC file in place of the vehicle's ``signals_dbc_file``.
+
+    Raises:
+        SettingsError: an argument or a setting is wrong, a library is missing, or there is no
+            usable release for ``replay``, which also raises as ``read_trips`` does.
+    """
+    check_name("job", job)
+    if signals is not None and replay is not None:
+        raise SettingsError("give either signals or replay: each replaces the vehicle's source")
+    import_runtime()
+    configure_once("warning")
+    releases = releases_folder(job, config, "predictions") if folder is None else Path(folder)
+    owner = OwnerSettings(releases, None if config is None else Path(config), signals, dbc)
+    if replay is None:
+        return LiveStream(releases / job, owner).run()
+    from hetertrain.inference.replay import replay_logs
+
+    return replay_logs(releases / job, Path(replay), owner.current().signals_dbc_file)

@@ -1,0 +1,189 @@
+"""Connects the owner's source, the active release and the application.
+
+The source's thread makes the rows. The application's thread runs the model when it asks for the
+next prediction, so no queue can grow behind a slow consumer.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Generator
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from hetertrain.errors import HetertrainError, LogError, SettingsError
+from hetertrain.inference.error_reports import ErrorReports
+from hetertrain.inference.model import Model
+from hetertrain.inference.owner import OwnerSettings
+from hetertrain.inference.prediction import Prediction, Status
+from hetertrain.inference.windows import LiveWindows
+from hetertrain.live.sources import SignalSource, source_of
+from hetertrain.live.table import POLL_SECONDS, SignalsHeard, poll_seconds, uptime
+from hetertrain.ota.released import CURRENT, find_release
+
+STATUS_SECONDS = 1.0
+"""How often an unchanged status is repeated, and the owner's settings are read."""
+RELOAD_SECONDS = 10.0
+"""How often a release that could not be loaded is tried again, since the agent may repair it."""
+NO_RELEASE = "the vehicle has no active release of {job}"
+NO_SOURCE = "neither a running agent nor the settings name a source of signals"
+
+
+class LiveStream:
+    """The predictions of one job, whose releases are in ``folder``."""
+
+    def __init__(self, folder: Path, owner: OwnerSettings) -> None:
+        self._folder, self._owner = folder, owner
+        self._settings = owner.current()
+        source_of(self._settings, lambda _: None)  # A wrong source is refused before any release.
+        self._link: Path | None = None
+        self._model: Model | None = None
+        self._reports: ErrorReports | None = None
+        self._obstacle = Status.NO_MODEL, ""
+        """Why there are no windows."""
+        self._source: SignalSource | None = None
+        self._changed = threading.Condition()
+        """Guards the next three fields, and the content of the windows."""
+        self._windows: LiveWindows | None = None
+        self._source_number = 0
+        self._last_report: SignalsHeard | None = None
+        """The report that ended a replay."""
+        self._told = Status.OK, ""
+        self._tell_at = self._check_at = self._reload_at = -math.inf
+
+    def run(self) -> Generator[Prediction, None, None]:
+        """Yield predictions until a replay ends; raises ``LogError`` if its log is unreadable."""
+        try:
+            while True:
+                self._follow(uptime())
+                last = self._last_report
+                if (prediction := self._poll()) is not None:
+                    if self._reports is not None:
+                        self._reports.add(prediction, uptime())
+                    yield prediction
+                elif last is None:
+                    self._wait()
+                if last is not None and last.failure:
+                    raise LogError(last.failure)
+                if last is not None:
+                    return
+        finally:
+            self._close_source()
+            if self._reports is not None:
+                self._reports.flush()
+
+    def _follow(self, now: float) -> None:
+        """Switch to the active release and to the owner's settings, between two windows."""
+        link = None
+        with suppress(OSError):
+            link = (self._folder / CURRENT).readlink()
+        if link != self._link or now >= self._reload_at:
+            self._link, self._check_at = link, now
+            self._load(now)
+        if now >= self._check_at:
+            self._check_at = now + STATUS_SECONDS
+            if (settings := self._owner.current()) != self._settings:
+                self._settings = settings
+                self._close_source()
+            self._connect()
+
+    def _load(self, now: float) -> None:
+        if self._reports is not None:
+            self._reports.flush()
+        self._model = self._reports = None  # First, so that two models never share the memory.
+        with self._changed:
+            if self._windows is not None:
+                self._windows.buffer.forget_predictions()
+        try:
+            if (release := find_release(self._folder)) is None:
+                raise SettingsError(NO_RELEASE.format(job=self._folder.name))
+            self._model = model = Model(release)
+        except (HetertrainError, OSError) as error:
+            self._obstacle, self._reload_at = (Status.NO_MODEL, str(error)), now + RELOAD_SECONDS
+            return
+        self._reload_at = now + RELOAD_SECONDS if model.failure else math.inf
+        if model.declared.target is not None and not self._owner.is_rehearsal:
+            self._reports = ErrorReports(release)
+
+    def _connect(self) -> None:
+        """Read the signals of the model, as far as the owner allows them."""
+        settings, declared = self._settings, self._model.declared if self._model else None
+        if declared is not None and settings.signals is None:
+            self._obstacle, declared = (Status.NO_SIGNAL, NO_SOURCE), None
+        if declared is not None and (forbidden := settings.forbidden_for_models(declared.signals)):
+            reason = f"the owner's predict_signals lacks {', '.join(forbidden)}"
+            self._obstacle, declared = (Status.NOT_ALLOWED, reason), None
+        if self._windows is not None and self._windows.declared != declared:
+            with self._changed:
+                self._windows = None
+            if not settings.is_replay:  # A new source repeats the values that rarely change.
+                self._close_source()
+        if declared is None:
+            return
+        if self._windows is None:
+            names = frozenset(declared.columns) - {*settings.forbidden_for_models(declared.columns)}
+            with self._changed:
+                self._windows = LiveWindows(declared, names, settings.signals_seconds_max, uptime())
+        if self._source is None:
+            self._source = source_of(settings, partial(self._on_signals, self._source_number))
+        assert self._source is not None, "the settings name one"
+        self._source.want(self._windows.names, poll_seconds([declared.rate]), [declared.rate])
+
+    def _close_source(self) -> None:
+        with self._changed:
+            self._source_number += 1
+            self._windows = self._last_report = None
+        if self._source is not None:
+            self._source.stop()
+        self._source = None
+
+    def _on_signals(self, source_number: int, heard: SignalsHeard) -> None:
+        with self._changed:
+            if source_number == self._source_number:
+                if self._windows is not None:
+                    self._windows.add(heard, uptime())
+                self._last_report = heard if heard.is_last else self._last_report
+                self._changed.notify()
+
+    def _wait(self) -> None:
+        with self._changed:
+            windows, seconds = self._windows, POLL_SECONDS
+            if windows is not None and windows.buffer.has_new_window:
+                return
+            if windows is not None and not windows.grid.has_own_clock:
+                until_row = -uptime() % (1 / windows.declared.rate)
+                seconds = min(seconds, until_row + 1e-4)
+            self._changed.wait(seconds)
+
+    def _poll(self) -> Prediction | None:
+        """Return the newest window's prediction, or a status that is due."""
+        model, windows = self._model, self._windows
+        if model is None or windows is None:
+            return self._tell(self._obstacle, time.time())
+        with self._changed:
+            windows.advance(now := uptime())
+            status, clock = windows.status(now), now + windows.grid.clock_offset
+            newest = windows.buffer.newest() if windows.buffer.has_new_window else None
+        # A bus's own timestamps are kept if they are dates, so that they match those of its log.
+        shift = time.time() - clock
+        if windows.grid.has_own_clock and (self._settings.is_replay or abs(shift) < 1):
+            shift = 0.0
+        prediction = self._tell(status, clock + shift)
+        if newest is not None:
+            row_time, window, pairing = newest
+            prediction = model.predict(row_time + shift, window)
+            if pairing is not None:
+                pairing.fill(prediction)
+        with self._changed:
+            return prediction and replace(prediction, outcomes=windows.buffer.outcomes())
+
+    def _tell(self, status: tuple[Status, str], at: float) -> Prediction | None:
+        is_due, self._told = status != self._told or uptime() >= self._tell_at, status
+        if status[0] is Status.OK or not is_due:
+            return None
+        self._tell_at = uptime() + STATUS_SECONDS
+        return Prediction(at, *status, self._model.release if self._model else None)
