@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from hetertrain.core.strategies import Strategy
     from hetertrain.logs.files import read_log
     from hetertrain.logs.reading import read_trips
+    from hetertrain.logs.signal_task import SignalTask
     from hetertrain.logs.split import is_held_out
     from hetertrain.ota.released import release
     from hetertrain.tables import read_table
@@ -27,6 +28,7 @@ __all__ = [
     "HetertrainError",
     "Node",
     "Session",
+    "SignalTask",
     "Step",
     "Strategy",
     "Task",
@@ -45,6 +47,7 @@ _LATER = {
     "Checkpoint": "hetertrain.client",
     "Node": "hetertrain.task",
     "Session": "hetertrain.client",
+    "SignalTask": "hetertrain.logs.signal_task",
     "Step": "hetertrain.task",
     "Strategy": "hetertrain.core.strategies",
     "Task": "hetertrain.task",

@@ -1,0 +1,309 @@
+"""``hetertrain.SignalTask``: a task whose data and metrics follow from its declared input.
+
+Importing this module does not import torch.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from math import nan
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, SupportsFloat, SupportsIndex, cast
+
+import numpy as np
+from pydantic import ValidationError
+
+from hetertrain.core.results.metrics import EXAMPLES
+from hetertrain.errors import TaskError
+from hetertrain.logs.reading import read_trips
+from hetertrain.logs.trips import Rows, Trip, Trips, Windows
+from hetertrain.signals.declaration import TARGET_METRICS, SignalInput
+from hetertrain.task.interface import Batch, Node, Task
+
+if TYPE_CHECKING:
+    import torch
+    from torch import nn
+
+_EXAMPLE = 'signals, rate, window = {"Speed": "km/h"}, 10, 20'
+_NO_LOSS = "the task has nothing to learn: declare a target, or implement loss"
+_ATTRIBUTES = {
+    "target.signal": "target",
+    "target.unit": "target_unit",
+    "target.horizon_seconds": "horizon_seconds",
+}
+
+
+class _DefaultHeadline:
+    """Names the first metric of the default ``evaluate``, which a private job needs in advance."""
+
+    def __get__(self, task: SignalTask | None, kind: type[SignalTask]) -> str | None:
+        if kind.evaluate is not SignalTask.evaluate:
+            return None
+        return "loss" if (kind if task is None else task).target is None else TARGET_METRICS[0]
+
+
+class SignalTask(Task):
+    """A task whose model takes windows of signals, as float32 of shape (batch, window, signals).
+
+    What vehicles record, the training windows, the ONNX input and a release's manifest follow from
+    the attributes, each of which may be a property that reads ``self.parameters``. Implement
+    ``model`` and ``optimizer``, and without a ``target`` also ``loss``.
+    """
+
+    signals: Mapping[str, str] | Sequence[str]
+    """The columns of a window: their names, or a mapping from each name to its unit."""
+    rate: float
+    """Rows per second."""
+    window: int
+    """The number of rows in a window."""
+    target: str | None = None
+    """The signal that the model's first output predicts. It need not be one of ``signals``."""
+    target_unit: str = ""
+    """The unit of a target that is not one of ``signals``."""
+    horizon_seconds: float = 0.0
+    """How long after a window's last row the target's value is taken."""
+    hold_seconds: float | Mapping[str, float] | None = None
+    """How long a sample stays valid, for all signals or by name; see ``read_trips``."""
+    offsets: Mapping[str, float] | None = None
+    """Numbers to subtract by name, from the target too; see ``read_trips``."""
+    window_step: int = 1
+    """The number of rows from one window to the next, in training and evaluation."""
+    batch_size: int = 64
+    """The number of windows in a batch."""
+    headline_metric = cast("str | None", _DefaultHeadline())
+
+    @property
+    def signal_input(self) -> SignalInput:
+        """The validated declaration; a faulty one raises ``TaskError``."""
+        try:
+            return SignalInput.model_validate(_declaration(self))
+        except ValidationError as error:
+            first = error.errors()[0]
+            text = first["msg"].removeprefix("Value error, ")
+            if name := ".".join(part for part in first["loc"] if isinstance(part, str)):
+                text = text.replace("Input should", "it should").replace("Tuple", "it")
+                text = f"{_ATTRIBUTES.get(name, name)} has {first['input']!r:.80}, but {text}"
+            raise TaskError(f"the task's declared input is invalid: {text}") from None
+
+    def trips(self, node: Node, **arguments: Any) -> Trips:
+        """Read the node's logs and recordings. The columns are the signals, and then a target that
+        is not one of them. DBC files are taken from the data directory and from beside the task.
+
+        Args:
+            node: the node whose data is read.
+            **arguments: further arguments of ``read_trips``, which an override can pass.
+        """
+        declared = self.signal_input
+        if "dbc" not in arguments:
+            arguments["dbc"] = _dbc_files(type(self), node)
+        if fixed := arguments.keys() & {"signals", "rate", "hold_seconds", "offsets"}:
+            raise TaskError(f"trips() cannot take {min(fixed)}: declare it as an attribute")
+        return read_trips(
+            node,
+            declared.columns,
+            rate=declared.rate,
+            hold_seconds=declared.hold_seconds,
+            offsets=declared.offsets,
+            **arguments,
+        )
+
+    def windows(self, node: Node, held_out: bool = False) -> Windows | TargetWindows:
+        """Return the node's windows; with a target, each item is a window and its truth.
+
+        Args:
+            node: the node whose trips are cut.
+            held_out: take the held-out trips, which may give no window, in place of the others.
+        """
+        declared, trips = self.signal_input, self.trips(node)
+        if (trips.signals, trips.rate) != (tuple(declared.columns), declared.rate):
+            raise TaskError(
+                f"trips() must return the declared {', '.join(declared.columns)} at "
+                f"{declared.rate:g} Hz, not {', '.join(trips.signals)} at {trips.rate:g} Hz"
+            )
+        side = trips.split()[held_out]
+        spans = side.windows(declared.window + declared.horizon_rows, self.window_step)
+        return spans if declared.target is None else TargetWindows(spans, declared)
+
+    def train_batches(self, node: Node) -> Iterable[Batch]:
+        """Return the training windows in shuffled batches.
+
+        Args:
+            node: the node that trains.
+        """
+        from torch.utils.data import DataLoader
+
+        windows: Any = self.windows(node)
+        # BatchNorm cannot train on a batch of one.
+        has_single = len(windows) > 1 and len(windows) % self.batch_size == 1
+        return DataLoader(windows, self.batch_size, shuffle=True, drop_last=has_single)
+
+    def examples(self, node: Node) -> int:
+        """Count the training windows.
+
+        Args:
+            node: the node that trains.
+        """
+        return len(self.windows(node))
+
+    def inputs(self) -> Any:
+        """Return two windows of zeros, as the example for the ONNX export."""
+        import torch
+
+        declared = self.signal_input
+        return torch.zeros(2, declared.window, len(declared.signals), dtype=torch.float32)
+
+    def loss(self, model: nn.Module, batch: Batch) -> torch.Tensor:
+        """Return the mean squared error of the model's first output against the target.
+
+        Args:
+            model: the model that is being trained.
+            batch: windows, and their truths of shape (batch,). Without a target it is the windows.
+        """
+        if self.target is None:
+            raise TaskError(_NO_LOSS)
+        windows, truths = batch
+        return (predict_target(model, windows) - truths).square().mean()
+
+    def evaluate(self, model: nn.Module, node: Node | None) -> Mapping[str, SupportsFloat]:
+        """Return ``mae`` and ``mse`` on the held-out windows, or without a target their ``loss``.
+        The fleet's figures are those of all nodes' windows together.
+
+        Args:
+            model: the model to evaluate.
+            node: the node whose held-out data is used; None gives no metrics.
+        """
+        import torch
+        from torch.utils.data import DataLoader
+
+        if node is None:
+            return {}
+        held_out: Any = self.windows(node, held_out=True)
+        sums = dict.fromkeys(("loss",) if self.target is None else TARGET_METRICS, 0.0)
+        with torch.no_grad():
+            for batch in DataLoader(held_out, self.batch_size):
+                if self.target is None:
+                    sums["loss"] += float(self.loss(model, batch)) * len(batch)
+                else:
+                    errors = predict_target(model, batch[0]).cpu().double() - batch[1]
+                    sums["mae"] += float(errors.abs().sum())
+                    sums["mse"] += float(errors.square().sum())
+        means = {name: total / (len(held_out) or nan) for name, total in sums.items()}
+        return means | {EXAMPLES: len(held_out)}
+
+
+class TargetWindows:
+    """A data set of pairs: a window of shape (window, signals), and the target's later value. A
+    slice gives arrays of the shapes (windows, window, signals) and (windows,). All are float32.
+    """
+
+    def __init__(self, spans: Windows, declared: SignalInput) -> None:
+        """Each of ``spans`` reaches from a window's first row to the row of its truth."""
+        assert declared.target is not None, "only a target has a truth"
+        self._spans, self._shape = spans, (declared.window, len(declared.signals))
+        self._truth_row = declared.window - 1 + declared.horizon_rows
+        self._truth_column = list(declared.columns).index(declared.target.signal)
+
+    def __len__(self) -> int:
+        return len(self._spans)
+
+    def __getitem__(self, index: SupportsIndex | slice) -> tuple[Rows, Rows]:
+        if isinstance(index, slice):
+            numbers = range(len(self))[index]
+            windows = np.empty((len(numbers), *self._shape), np.float32)
+            truths = np.empty(len(numbers), np.float32)
+            for place, number in enumerate(numbers):
+                windows[place], truths[place] = self[number]
+            return windows, truths
+        trip, row = self.locate(index)
+        window = np.array(trip.values[row : row + self._shape[0], : self._shape[1]])
+        return window, trip.values[row + self._truth_row, self._truth_column]
+
+    def locate(self, index: SupportsIndex) -> tuple[Trip, int]:
+        """Return a window's trip, and its first row in that."""
+        return self._spans.locate(index)
+
+
+def declared_input(task: Task) -> SignalInput | None:
+    """Return the input of a ``SignalTask``. Other tasks have none, whatever their attributes are.
+
+    Raises:
+        TaskError: the declaration is faulty, or the task has no loss.
+    """
+    if not isinstance(task, SignalTask):
+        return None
+    declared, kind = task.signal_input, type(task)
+    has_own_methods = kind.local_step is not Task.local_step and (
+        kind.evaluate is not SignalTask.evaluate
+    )
+    if declared.target is None and kind.loss is SignalTask.loss and not has_own_methods:
+        raise TaskError(_NO_LOSS)
+    return declared
+
+
+def predict_target(model: nn.Module, windows: torch.Tensor) -> torch.Tensor:
+    """Return the model's first output, in the shape (batch,).
+
+    Raises:
+        TaskError: it does not have one value for each window.
+    """
+    from torch.utils import _pytree
+
+    outputs = (each for each in _pytree.tree_leaves(model(windows)) if each is not None)
+    first: torch.Tensor = next(outputs, windows.new_empty(0))
+    if first.numel() != len(windows) or first.shape[:1] not in ((), (len(windows),)):
+        raise TaskError(
+            "with a target, the model's first output must have one value for each window, but it "
+            f"has shape {list(first.shape)} for an input of shape {list(windows.shape)}"
+        )
+    return first.reshape(-1)
+
+
+def _declaration(task: SignalTask) -> dict[str, Any]:
+    """Arrange a task's attributes as the fields of a ``SignalInput``."""
+    for name in ("signals", "rate", "window"):
+        # The class is asked first, so that an error within a property is not hidden.
+        if not hasattr(type(task), name) and not hasattr(task, name):
+            raise TaskError(f"a SignalTask must declare {name}, as in: {_EXAMPLE}")
+    for name in ("window_step", "batch_size"):
+        if not isinstance(count := getattr(task, name), int) or count < 1:
+            raise TaskError(f"{name} must be a whole number from 1, not {count!r}")
+    signals, target, hold = task.signals, task.target, task.hold_seconds
+    if isinstance(signals, str) or not isinstance(signals, Mapping | Sequence):
+        raise TaskError(
+            "signals must be a list of names or a mapping from name to unit, not a "
+            f"{type(signals).__name__}"
+        )
+    if target is None and (task.target_unit or task.horizon_seconds):
+        raise TaskError("target_unit and horizon_seconds need a target")
+    if hold is not None and not isinstance(hold, Mapping):
+        hold = {name: hold for name in (*signals, target) if isinstance(name, str)}
+    aim = {"signal": target, "unit": task.target_unit, "horizon_seconds": task.horizon_seconds}
+    return {
+        "signals": list(signals),
+        "units": list(signals.values()) if isinstance(signals, Mapping) else [""] * len(signals),
+        "rate": task.rate,
+        "window": task.window,
+        "target": None if target is None else aim,
+        "hold_seconds": hold or {},
+        "offsets": task.offsets or {},
+    }
+
+
+def dbc_files_in(folder: Path) -> list[Path]:
+    """Return the visible DBC files directly in a folder, in order."""
+    return sorted(path for path in folder.glob("[!.]*.[dD][bB][cC]") if path.is_file())
+
+
+def _dbc_files(task_class: type[SignalTask], node: Node) -> list[Path]:
+    """A node's own file replaces the task's of the same name or content."""
+    own = (each for each in task_class.__mro__ if SignalTask in each.__mro__[1:])
+    sources = (getattr(sys.modules.get(each.__module__), "__file__", None) for each in own)
+    found = dbc_files_in(node.data_directory) if node.data_directory else []
+    for folder in dict.fromkeys(Path(source).parent for source in sources if source):
+        found += [
+            path
+            for path in dbc_files_in(folder)
+            if not any(path.name == e.name or path.read_bytes() == e.read_bytes() for e in found)
+        ]
+    return found
