@@ -79,6 +79,8 @@ class Log:
     """Values of the selected signals that are not numbers, or are marked as invalid."""
     assumptions: tuple[str, ...] = ()
     """What the reader assumed or repaired, as sentences for people."""
+    clock_start: float = 0.0
+    """The date of time 0 in seconds since 1970, if only the file's header has one; else 0."""
 
     def find(self, name: str) -> Signal | None:
         """Return the signal of this name, which may begin with parts of its origin.
