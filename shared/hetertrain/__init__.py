@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from hetertrain.inference import Prediction, predictions
     from hetertrain.logs.files import read_log
     from hetertrain.logs.reading import read_trips
+    from hetertrain.logs.signal_task import SignalTask
     from hetertrain.logs.split import is_held_out
     from hetertrain.ota.released import release
     from hetertrain.tables import read_table
@@ -29,6 +30,7 @@ __all__ = [
     "Node",
     "Prediction",
     "Session",
+    "SignalTask",
     "Step",
     "Strategy",
     "Task",
@@ -49,6 +51,7 @@ _LATER = {
     "Node": "hetertrain.task",
     "Prediction": "hetertrain.inference",
     "Session": "hetertrain.client",
+    "SignalTask": "hetertrain.logs.signal_task",
     "Step": "hetertrain.task",
     "Strategy": "hetertrain.core.strategies",
     "Task": "hetertrain.task",
