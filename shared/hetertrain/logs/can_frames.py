@@ -14,6 +14,8 @@ from hetertrain.logs.can_signals import decode_messages
 from hetertrain.logs.log import Log, Selection
 from hetertrain.logs.text_lines import CUT, lines_of
 
+HEAD_LINES = 200
+"""A parser infers the layout of a text log from this many lines."""
 Messages = Iterator[can.Message | None]
 """None stands for a damaged frame."""
 Parser = Callable[[Path, set[str]], Messages]

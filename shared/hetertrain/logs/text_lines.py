@@ -25,9 +25,12 @@ def lines_of(path: Path) -> Iterator[str]:
     Raises:
         LogError: the content is too large, or its compression is damaged.
     """
-    rest = ""
+    rest, decoder = "", None
     for block in blocks_of(path):
-        text = rest + block.replace(codecs.BOM_UTF8, b"").decode("latin-1").replace("\r", "\n")
+        if decoder is None:  # PowerShell redirects output as UTF-16.
+            is_wide = block.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+            decoder = codecs.getincrementaldecoder("utf-16" if is_wide else "latin-1")("replace")
+        text = rest + decoder.decode(block.removeprefix(codecs.BOM_UTF8)).replace("\r", "\n")
         *lines, rest = (_PADDING.sub(CUT + "\n", text) if CUT in text else text).split("\n")
         if len(rest) > _LINE_CHARACTERS_MAX:
             raise LogError("it does not consist of lines of text")
@@ -53,13 +56,3 @@ def blocks_of(path: Path) -> Iterator[bytes]:
             return
         except (zlib.error, gzip.BadGzipFile) as error:
             raise LogError("its compression is damaged") from error
-
-
-class LineFile(io.TextIOBase):
-    """Presents lines as the open file that python-can's readers iterate over."""
-
-    def __init__(self, lines: Iterator[str]) -> None:
-        self._lines = lines
-
-    def __iter__(self) -> Iterator[str]:  # type: ignore[override]  # as in TextIOBase
-        return self._lines

@@ -9,6 +9,8 @@ import io
 import re
 import struct
 import zlib
+from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 
 from can.io import BLFReader
@@ -17,6 +19,7 @@ from hetertrain.errors import LogError
 from hetertrain.logs.can_frames import Messages, decode_file
 from hetertrain.logs.log import Log, Selection, check_expansion, without_padding
 
+_DATE = struct.Struct("<40x2H2x5H")
 _CONTAINER = struct.Struct("<4s4xLLH14x")
 """Signature, size, type and compression."""
 _CONTAINER_TYPE, _DEFLATE, _CONTAINER_BYTES_MAX = 10, 2, 32 << 20
@@ -26,7 +29,19 @@ _EMPTY_OBJECT = re.compile(rb"LOBJ.{4}\0{4}", re.DOTALL)
 
 def read(path: Path, selection: Selection) -> Log:
     """Decode the complete frames, also those of a last container that is cut."""
-    return decode_file(frames, path, selection)
+    return replace(decode_file(frames, path, selection), clock_start=_date(path))
+
+
+def _date(path: Path) -> float:
+    """Return the header's date as if it were UTC, or 0 if it is not filled in yet."""
+    with path.open("rb") as file:
+        year, month, day, hour, minute, second, milliseconds = _DATE.unpack(file.read(_DATE.size))
+    try:
+        return datetime(
+            year, month, day, hour, minute, second, milliseconds * 1000, UTC
+        ).timestamp()
+    except ValueError:
+        return 0.0
 
 
 def frames(path: Path, _assumptions: set[str]) -> Messages:
