@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import io
 import json
-import re
 import struct
 import zlib
-from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
@@ -25,86 +23,27 @@ from mcap.opcode import Opcode
 from mcap.records import Channel, Chunk, Schema
 
 from hetertrain.errors import LogError
-from hetertrain.logs.log import Log, Selection, Signal, check_expansion, check_size
+from hetertrain.logs.log import Log, Selection, check_expansion, check_size
+from hetertrain.logs.mcap_topics import Subscriber, Topic
 
 RECORD_BYTES_MAX = 256 << 20
-ELEMENTS_MAX, DEPTH_MAX, FIELDS_MAX = 64, 8, 10_000
-"""Longer arrays, such as images, and deeper fields are not signals."""
 _MAGIC = b"\x89MCAP0\r\n"
 _RECORD, _MESSAGE = struct.Struct("<BQ"), struct.Struct("<H4xQ8x")
 _DECODERS = {"protobuf": "mcap_protobuf.decoder", "cdr": "mcap_ros2.decoder"}
-_NUMBERS = (int, float, bool)
-
-Steps = tuple[str | int, ...]
-
-
-class _Topic:
-    """The fields of one topic, and the samples of the selected ones."""
-
-    def __init__(self, name: str, selection: Selection) -> None:
-        self.name, self._selection = name, selection
-        self.fields: dict[str, Steps] = {}
-        self.samples: dict[Steps, tuple[array[float], array[float], array[int]]] = {}
-        self.num_invalid = 0
-        self.is_searching = True
-        """Whether a later message may still bring a selected field."""
-        names = (each.removeprefix(f"{name}.") for each in selection.names or ())
-        self._missing = {each for each in names if not each.startswith("/")}
-        self._roots = {n[: m.start()] for n in self._missing for m in re.finditer(r"[.[]|$", n)}
-        """The keys of a JSON message under which a selected field can be."""
-
-    def add(self, message: Any, seconds: float, row: int) -> None:
-        if self.is_searching and not (
-            self.fields
-            and self._missing
-            and type(message) is dict
-            and self._roots.isdisjoint(message)
-        ):
-            self._search(message)
-        for steps, (times, values, rows) in self.samples.items():
-            value = message
-            try:
-                for step in steps:
-                    value = _child(value, step)
-            except (LookupError, AttributeError, TypeError):
-                continue
-            if type(value) not in _NUMBERS or value != value:  # NaN
-                value, self.num_invalid = np.nan, self.num_invalid + 1
-            values.append(value)
-            times.append(seconds)
-            rows.append(row)
-
-    def _search(self, message: Any) -> None:
-        for name, steps in _fields(message, "", ()):
-            if name not in self.fields and len(self.fields) < FIELDS_MAX:
-                self.fields[name] = steps
-                self._missing.discard(name)
-                if self._selection.wants(name, (self.name,)):
-                    self.samples[steps] = (array("d"), array("d"), array("q"))
-        if not isinstance(message, dict):  # Its type has no other fields.
-            self._missing = {n for n in self._missing if hasattr(message, re.split(r"[.[]", n)[0])}
-        self._roots = {r for r in self._roots if any(n.startswith(r) for n in self._missing)}
-        self.is_searching = self._selection.names is None or bool(self._missing)
-
-    def signals(self) -> Iterator[Signal]:
-        for name, steps in self.fields.items():
-            times, values, rows = map(np.asarray, self.samples.get(steps, ((), (), ())))
-            yield Signal(name, "", times, values, (self.name,), rows=rows)
 
 
 def read(path: Path, selection: Selection) -> Log:
     """Decode the complete messages. A cut chunk counts as one skipped row."""
     schemas: dict[int, Schema] = {}
-    channels: dict[int, tuple[_Topic, Callable[[bytes], Any] | None]] = {}
-    topics: dict[str, _Topic] = {}
+    channels: dict[int, Subscriber | None] = {}
+    topics: dict[str, Topic] = {}
     num_skipped = 0
     for row, (opcode, content) in enumerate(_records(path)):
         if opcode == Opcode.MESSAGE:
             number, nanoseconds = _MESSAGE.unpack_from(content)
-            topic, decode = channels[number]
-            if decode and (topic.samples or topic.is_searching):
+            if (subscriber := channels[number]) and subscriber.is_needed:
                 try:
-                    topic.add(decode(content[_MESSAGE.size :]), nanoseconds / 1e9, row)
+                    subscriber.add(content[_MESSAGE.size :], nanoseconds / 1e9, row)
                 except MemoryError:
                     raise
                 except Exception:  # Each decoder has its own kinds.
@@ -114,16 +53,19 @@ def read(path: Path, selection: Selection) -> Log:
             schemas[schema.id] = schema
         elif opcode == Opcode.CHANNEL:
             channel = Channel.read(_stream(content))
-            topic = topics.setdefault(channel.topic, _Topic(channel.topic, selection))
-            channels[channel.id] = topic, _decoder(channel, schemas.get(channel.schema_id))
+            topic = topics.setdefault(channel.topic, Topic(channel.topic, selection))
+            decode = _decoder(channel, schemas.get(channel.schema_id))
+            channels[channel.id] = Subscriber(topic, channel.id, decode) if decode else None
         num_skipped += opcode is None
         if not row & 0x3FFF:
-            columns = (each for topic in topics.values() for each in topic.samples.values())
+            columns = (each for topic in topics.values() for each in topic.columns.values())
             check_size(num_samples=max(row, sum(len(each[0]) for each in columns)))
-    signals = [signal for topic in topics.values() for signal in topic.signals()]
-    if not signals and not all(decode for _, decode in channels.values()):
+    assumptions: set[str] = set()
+    signals = [signal for topic in topics.values() for signal in topic.signals(assumptions)]
+    if not signals and not all(channels.values()):
         raise LogError("it has no numbers in JSON, or in protobuf or ROS 2 with a valid schema")
-    return Log(signals, num_skipped, sum(topic.num_invalid for topic in topics.values()))
+    num_invalid = sum(int(np.isnan(each.values).sum()) for each in signals)
+    return Log(signals, num_skipped, num_invalid, tuple(sorted(assumptions)))
 
 
 def _stream(content: bytes) -> ReadDataStream:
@@ -199,30 +141,3 @@ def _chunk_records(content: bytes) -> Iterator[tuple[int, bytes]]:
         if not opcode or end > len(content):
             raise LogError("one of its chunks is damaged")
         yield opcode, content[start:end]
-
-
-def _child(value: Any, step: Any) -> Any:
-    if type(value) is dict or type(step) is int:
-        return value[step]
-    descriptor = getattr(value, "DESCRIPTOR", None)
-    # protobuf would answer with 0 for a field that was not sent.
-    if descriptor and descriptor.fields_by_name[step].has_presence and not value.HasField(step):
-        raise KeyError(step)
-    return getattr(value, step)
-
-
-def _fields(value: Any, name: str, steps: Steps) -> Iterator[tuple[str, Steps]]:
-    """Yield the name of each number in a message, and the way to it."""
-    if type(value) in _NUMBERS:
-        yield name or "value", steps
-    if len(steps) >= DEPTH_MAX or isinstance(value, (*_NUMBERS, str, bytes)):
-        return
-    if isinstance(value, Sequence):
-        for index, each in enumerate(value if len(value) <= ELEMENTS_MAX else ()):
-            yield from _fields(each, f"{name}[{index}]", (*steps, index))
-        return
-    descriptor = getattr(value, "DESCRIPTOR", None)
-    keys = descriptor.fields_by_name if descriptor else getattr(value, "__slots__", ())
-    for key in value if isinstance(value, dict) else keys:
-        with suppress(KeyError):
-            yield from _fields(_child(value, key), f"{name}.{key}" if name else key, (*steps, key))

@@ -8,6 +8,7 @@ import struct
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -17,10 +18,12 @@ from asammdf import MDF
 from hetertrain.errors import LogError
 from hetertrain.logs import cache_files
 from hetertrain.logs.can_signals import EXTENDED, NEEDS_DBC, Decoder, Frames
-from hetertrain.logs.log import Log, Selection, Signal, check_size, without_padding
+from hetertrain.logs.log import NO_TIME_ZONE, Log, Selection, Signal, check_size, without_padding
+from hetertrain.logs.mdf_values import choices_of, unit_of, values_of
 
 _FRAME = "CAN_DataFrame"
-_BUS_EVENT, _VALUE_TO_TEXT, _TIME = 2, 7, 1
+_BUS_EVENT, _TIME = 2, 1
+_FD_LENGTHS = np.array([*range(9), 12, 16, 20, 24, 32, 48, 64])
 _UNFINISHED_BLOCKS = 0b10100
 """The flags of a last data block, or list of them, that has to be measured."""
 
@@ -127,7 +130,10 @@ def _read(mdf: Any, selection: Selection, num_cut: int) -> Log:
         raise LogError(NEEDS_DBC)
     frames = _frames(mdf, buses, selection) if selection.dbc else Log([])
     return Log(
-        signals + frames.signals, num_cut + frames.skipped_rows, num_invalid + frames.skipped_cells
+        signals + frames.signals,
+        num_cut + frames.skipped_rows,
+        num_invalid + frames.skipped_cells,
+        (*_start(mdf)[1], *frames.assumptions),
     )
 
 
@@ -142,19 +148,20 @@ def _channels(mdf: Any, numbers: list[int], selection: Selection) -> list[Signal
         for index, channel in enumerate(group.channels):
             if index == master or group.channel_dependencies[index] or not _is_number(mdf, channel):
                 continue
-            unit = getattr(channel, "unit", "") or getattr(channel.conversion, "unit", "")
-            signal = Signal(channel.name, unit, origin=origin, choices=_choices(channel.conversion))
+            signal = Signal(
+                channel.name, unit_of(channel), origin=origin, choices=choices_of(channel)
+            )
             if selection.wants(channel.name, origin):
                 wanted.append((signal, (None, number, index)))
             else:
                 signals.append(signal)
     check_size(num_samples=sum(mdf.groups[at[1]].channel_group.cycles_nr for _, at in wanted))
     selected = mdf.select([at for _, at in wanted], raw=True, copy_master=False) if wanted else []
-    start, times = mdf.start_time.timestamp(), {}
-    for (signal, (_, number, _)), found in zip(wanted, selected, strict=True):
+    start, times = _start(mdf)[0], {}
+    for (signal, (_, number, index)), found in zip(wanted, selected, strict=True):
         if number not in times:
             times[number] = found.timestamps + start
-        values = _physical(found)
+        values = values_of(mdf.groups[number].channels[index], found)
         signals.append(
             Signal(signal.name, signal.unit, times[number], values, signal.origin, signal.choices)
         )
@@ -165,38 +172,29 @@ def _is_number(mdf: Any, channel: Any) -> bool:
     return bool(channel.data_type <= 5 if mdf.version >= "4" else channel.data_type not in (7, 8))
 
 
-def _choices(conversion: Any) -> dict[int, str]:
-    if getattr(conversion, "conversion_type", None) != _VALUE_TO_TEXT:
-        return {}
-    blocks = conversion.referenced_blocks
-    texts = ((n, blocks.get(f"text_{n}")) for n in range(len(blocks)))
-    return {
-        int(conversion[f"val_{n}"]): text.decode(errors="replace")
-        for n, text in texts
-        if isinstance(text, bytes)
-    }
-
-
-def _physical(found: Any) -> Any:
-    """Scale the samples. A table of texts keeps its numbers; a text among numbers is invalid."""
-    values = found.samples
-    if found.conversion:
-        blocks = (getattr(found.conversion, "referenced_blocks", None) or {}).values()
-        if not blocks or not all(isinstance(each, bytes | None) for each in blocks):
-            values = found.conversion.convert(values, as_object=bool(blocks))
-    if values.dtype.kind not in "biuf":
-        values = [np.nan if isinstance(each, bytes | str) else each for each in values]
-    values, is_invalid = np.asarray(values, np.float64), found.invalidation_bits
-    return values if is_invalid is None else np.where(np.asarray(is_invalid), np.nan, values)
+def _start(mdf: Any) -> tuple[float, tuple[str, ...]]:
+    """Return the date of time 0, and what was assumed. asammdf would use this machine's zone."""
+    header = mdf.header
+    if mdf.version >= "4" or getattr(header, "abs_time", 0):
+        if (date := header.start_time).tzinfo:
+            return date.timestamp(), ()
+        return date.replace(tzinfo=UTC).timestamp(), (NO_TIME_ZONE,)
+    try:
+        text = f"{header.date.decode()} {header.time.decode()}Z"
+        return datetime.strptime(text, "%d:%m:%Y %H:%M:%S%z").timestamp(), (NO_TIME_ZONE,)
+    except ValueError:
+        return 0.0, ("Its header has no valid date, so times count from its start.",)
 
 
 def _bus_frames(mdf: Any, number: int) -> tuple[Any, Frames]:
     """Return each frame's bus and identifier as one number, and the frames of a group."""
     found = mdf.get(_FRAME, group=number)
     fields = {name.rpartition(".")[2]: found.samples[name] for name in found.samples.dtype.names}
-    times, data = found.timestamps + mdf.start_time.timestamp(), fields["DataBytes"]
+    times, data = found.timestamps + _start(mdf)[0], fields["DataBytes"]
     data = data.reshape(len(times), -1).view(np.uint8)
-    lengths = fields.get("DataLength", np.full(len(times), data.shape[1])).astype(np.uint8)
+    if (lengths := fields.get("DataLength")) is None:
+        lengths = _FD_LENGTHS[fields.get("DLC", np.full(len(times), 15)) & 15]
+    lengths = np.minimum(lengths, min(data.shape[1], 64)).astype(np.uint8)
     keys = fields["ID"].astype(np.int64) & (EXTENDED | 0x1FFFFFFF)
     keys |= np.where(fields.get("IDE", 0), EXTENDED, 0)
     keys |= np.asarray(fields.get("BusChannel", 1), np.int64) << 32
