@@ -13,9 +13,9 @@ import numpy as np
 
 from hetertrain.errors import NoDataError, SettingsError, SignalError, TableError
 from hetertrain.logs.cache import Cache, Decoded
+from hetertrain.logs.drives import Part, drive_keys
 from hetertrain.logs.files import Paths, dbc_paths, find_logs, read_log
-from hetertrain.logs.resampling import resample
-from hetertrain.logs.split import trip_key
+from hetertrain.logs.resampling import parts_of, resample
 from hetertrain.logs.trips import Rows, Trip, Trips
 from hetertrain.signals.names import SIGNALS_MAX
 from hetertrain.signals.timing import PAUSE_SECONDS, RATE_MAX, RATE_MIN
@@ -56,7 +56,8 @@ def read_trips(
     request = _Request.of(signals, rate, dbc_paths(dbc), hold_seconds, offsets or {})
     files = _files(source)
     cache = Cache(request.identity(), list(files), is_of_node=not isinstance(source, Path | str))
-    trips: list[Trip] = []
+    parts: list[tuple[str, Part]] = []
+    decoded = []
     skipped, units, wrong_signals = [], list(request.units), []
     for path, name in files.items():
         try:
@@ -69,7 +70,10 @@ def read_trips(
             wrong_signals.append(f"{path}: {skipped[-1].reason}")
         if facts["stretches"]:
             _merge_units(units, facts["units"], request.names, path)
-            trips += request.trips(path, name, facts["stretches"], rows)
+            decoded.append((path, len(parts), facts["stretches"], rows))
+        parts += [(name, Part(*each)) for each in facts.get("parts", ())]
+    keys = drive_keys(parts)
+    trips = [trip for each in decoded for trip in request.trips(keys, *each)]
     if not trips:
         if wrong_signals and all(each.reason for each in skipped):
             raise SignalError(wrong_signals[0])
@@ -145,14 +149,17 @@ class _Request:
         skipped = (log.skipped_rows, log.skipped_cells)
         return {
             "stretches": stretches,
+            "parts": parts_of([log[name] for name in self.names], log.clock_start),
             "units": [s.unit for s in signals],
             "skipped": skipped,
         }, rows
 
-    def trips(self, path: Path, name: str, stretches: list[Any], rows: Rows) -> Iterable[Trip]:
+    def trips(
+        self, keys: list[str], path: Path, first_part: int, stretches: list[Any], rows: Rows
+    ) -> Iterable[Trip]:
         rows, first = rows.reshape(-1, len(self.names)), 0
-        for drive_start, start, size in stretches:
-            key = trip_key(name, drive_start)
+        for part, start, size in stretches:
+            key = keys[first_part + part]
             yield Trip(path, key, start, self.rate, self.names, rows[first : first + size])
             first += size
 

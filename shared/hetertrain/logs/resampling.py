@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -11,6 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hetertrain.errors import LogError
+from hetertrain.logs.drives import Part
 from hetertrain.logs.log import Samples, Signal
 from hetertrain.logs.trips import Rows
 from hetertrain.signals.timing import (
@@ -26,6 +28,8 @@ JUMPS_MAX = 1_000
 VALUES_MAX = 50_000_000
 """Rows times signals, of one file."""
 _TIME_MAX = 1e11
+_DIGEST_CHANGES = 8
+"""Many drives begin with the same values, so a digest covers this many changes of them."""
 
 Series = tuple[Samples, Samples]
 
@@ -33,7 +37,8 @@ Series = tuple[Samples, Samples]
 class Stretch(NamedTuple):
     """Rows without a gap."""
 
-    drive_start: float
+    part: int
+    """Its index in the result of ``parts_of``."""
     start: float
     num_rows: int
 
@@ -49,19 +54,58 @@ def resample(
     Raises:
         LogError: the rows would be over ``VALUES_MAX``, or the signals' clocks disagree.
     """
-    drives = [drive for run in _runs(signals) for drive in _drives(run, rate)]
-    if sum(len(ticks) for _, ticks, _ in drives) * len(signals) > VALUES_MAX:
+    drives = [
+        (range(first_row(began, rate), last_row(ended, rate) + 1), run)
+        for run in _runs(signals)
+        for began, ended in _spans(run)
+    ]
+    if sum(len(ticks) for ticks, _ in drives) * len(signals) > VALUES_MAX:
         raise LogError(f"at {rate:g} Hz it gives more than {VALUES_MAX:,} values: lower the rate")
     stretches, blocks = [], []
-    for began, ticks, run in drives:
+    for part, (ticks, run) in enumerate(drives):
         grid = np.arange(ticks.start, ticks.stop) / rate
         rows, is_known = _rows(run, grid, holds)
         edges = np.flatnonzero(np.diff(is_known, prepend=False, append=False)).tolist()
         for first, end in zip(edges[::2], edges[1::2], strict=True):
-            stretches.append(Stretch(began, float(grid[first]), end - first))
+            stretches.append(Stretch(part, float(grid[first]), end - first))
         blocks.append(rows if is_known.all() else rows[is_known])
     empty = np.empty((0, len(signals)), np.float32)
     return stretches, blocks[0] if len(blocks) == 1 else np.concatenate([empty, *blocks])
+
+
+def parts_of(signals: Sequence[Signal], clock_start: float) -> list[Part]:
+    """Describe the parts between long pauses and jumps back in time, for the split."""
+    parts = []
+    for run in _runs(signals):
+        for began, ended in _spans(run):
+            cuts = [slice(t.searchsorted(began), t.searchsorted(ended, "right")) for t, _ in run]
+            own = [
+                (times[cut], values[cut]) for (times, values), cut in zip(run, cuts, strict=True)
+            ]
+            period = (ended - began) / max(1, *(len(times) - 1 for times, _ in own))
+            parts.append(Part(began, ended, period, _digest(own, began), clock_start))
+    return parts
+
+
+def _digest(run: list[Series], began: float) -> str:
+    """Hash the first values and changes of the signals, in any order. It must never change."""
+    starts: list[tuple[int, str]] = []
+    changes: list[tuple[int, str]] = []
+    for times, values in (each for each in run if len(each[0])):
+        rows = _first_changes(values[:256])
+        rows = rows if len(rows) == _DIGEST_CHANGES else _first_changes(values)
+        first, *rest = ((round((times[n] - began) * 1000), f"{values[n]:.6g}") for n in (0, *rows))
+        starts.append(first)
+        changes += rest
+    moments = sorted({milliseconds for milliseconds, _ in changes})[:_DIGEST_CHANGES]
+    samples = sorted(starts + [each for each in changes if each[0] in moments])
+    text = " ".join(f"{milliseconds}:{value}" for milliseconds, value in samples)
+    return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+
+def _first_changes(values: Samples) -> list[int]:
+    is_new = (values[1:] != values[:-1]) & ~np.isnan(values[1:])
+    return [int(each) + 1 for each in np.flatnonzero(is_new)[:_DIGEST_CHANGES]]
 
 
 def _rows(run: list[Series], grid: Samples, holds: Sequence[float]) -> tuple[Rows, np.ndarray]:
@@ -119,8 +163,8 @@ def _parts(signal: Signal, cuts: list[int]) -> Iterator[Series]:
         yield times, values
 
 
-def _drives(run: list[Series], rate: float) -> Iterator[tuple[float, range, list[Series]]]:
-    """Yield each drive's first time and its rows' numbers; a long pause costs no memory."""
+def _spans(run: list[Series]) -> Iterator[tuple[float, float]]:
+    """Yield the first and last time between long pauses, so that a pause costs no memory."""
     spans: list[tuple[float, float]] = []
     for times in {id(times): times for times, _ in run}.values():
         # They are in order, so every 64th tells whether all of them need a look.
@@ -132,6 +176,6 @@ def _drives(run: list[Series], rate: float) -> Iterator[tuple[float, range, list
     began, ended = spans[0]
     for first, last in (*spans, (math.inf, math.inf)):
         if first - ended > PAUSE_SECONDS:
-            yield began, range(first_row(began, rate), last_row(ended, rate) + 1), run
+            yield began, ended
             began = first
         ended = max(ended, last)

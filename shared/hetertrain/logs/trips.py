@@ -27,7 +27,7 @@ class Trip:
 
     path: Path
     key: str
-    """Decides the split. Stretches of a file with only short gaps between them share it."""
+    """Decides the split. The trips of one drive share it, also across files."""
     start: float
     """The time of the first row in seconds, since 1970 if the file has a date."""
     rate: float
@@ -117,7 +117,7 @@ class Trips:
     def split(self, held_out: float = 0.2) -> tuple[Trips, Trips]:
         """Return the trips for training and the held-out ones, which are about this share.
 
-        A trip stays on its side when other files come and go, so with few trips one may be empty.
+        A drive's key decides its side, so with few drives one side may be empty.
         """
         held = {key for key in {trip.key for trip in self} if is_held_out(key, held_out)}
         return (
