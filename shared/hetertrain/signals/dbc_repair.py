@@ -26,7 +26,10 @@ _ATTRIBUTES = {
 _UNASSIGNED = "VECTOR__INDEPENDENT_SIG_MSG"
 """The pseudo-message in which Vector's editor keeps unused signals."""
 _VALID_NAME = re.compile(r"(?!(VERSION|FILTER)$)[A-Za-z_]\w*", re.ASCII)
-_MAY_BE_MESSAGE = re.compile(r"(?!CM_|BA_).*\bBO_|(?!SG_|CM_|BA_|VAL_|//|#)(?!.*@).*[\d:]")
+_MAY_BE_MESSAGE = re.compile(
+    r"(?!CM_|BA_).*BO_\s|.*:\s*\d+\s+\w+\s*$|(?!SG_|CM_|BA_|VAL_|//|#)(?!.*@).*[\d:]"
+)
+"""Matches a malformed line that has a message's keyword or ending, or may be a remnant of one."""
 _NUMBERS = ("scale", "offset", "low", "high")
 _SIGNAL = "{marker} : {start}|{length}@{order}{sign} ({scale},{offset}) [{low}|{high}] {unit}"
 

@@ -74,6 +74,7 @@ def read(text, encoding="utf-8"):
         ("0|16@1+", "0|16@", [8, 25], "Speed"),
         ("Cells: 8", "Cells", [10, 11, 12], "Page Volts"),
         ("BO_ 2566844926 C", "B0_ 2566844926 C", [10, 11, 12], "Page Volts"),
+        ("\nBO_ 3 N", "", [12, 13, 14, 15, 26, 27], "Volts Service Code Load"),
         ("2566844926", "1075054137", [10], "Page Volts"),
         ("Page M : 0|8", "Page M : 0|", [11, 12], "Page Volts"),
         ("Page M", "Page", [12], "Volts"),
