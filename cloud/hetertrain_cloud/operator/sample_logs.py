@@ -21,6 +21,8 @@ TRIPS, TRIP_SECONDS, PAUSE_SECONDS, FRAMES_PER_SECOND = 12, 10, 4, 20
 START, DAY_SECONDS = 1_772_352_000, 86_400
 SHIMMY = 2.0
 """The standard deviation of a loose wheel's vibration, in m/s²."""
+FAULT_SECONDS = 5
+"""The wheel comes loose this long after the start of the trip."""
 
 
 def sample_logs() -> dict[str, str]:
@@ -51,7 +53,8 @@ def trip(seed: int, usual_speed: float, start: float, vibration: float = 0.0) ->
         seconds = number / FRAMES_PER_SECOND
         speed = usual_speed + level + 2 * math.sin(seconds / 3 + 2 * phase)
         yaw_rate = 5 * math.sin(math.tau * seconds / period + phase)
-        lateral = speed * math.radians(yaw_rate) + chance.gauss(0, math.hypot(0.05, vibration))
+        noise = math.hypot(0.05, vibration * (seconds >= FAULT_SECONDS))
+        lateral = speed * math.radians(yaw_rate) + chance.gauss(0, noise)
         values = (speed, lateral, yaw_rate + chance.gauss(0, 0.1))
         data = struct.pack("<3h", *(round(100 * each) for each in values))
         lines.append(f"({start + seconds:.6f}) can0 100#{data.hex().upper()}\n")

@@ -66,10 +66,14 @@ class Bench:
 @contextmanager
 def running(directory: Path, command: str, *switches: str, **settings: object) -> Iterator[int]:
     """Run ``hetertrain COMMAND`` with these settings for the time of a ``with`` block; yield its
-    process's number. It keeps state and log in the directory.
+    process's number. It keeps state and log in the directory. A setting of None is left out.
     """
     settings = {"state_directory": directory / "state", **settings}
-    flags = [f"--{name.replace('_', '-')}={value}" for name, value in settings.items()]
+    flags = [
+        f"--{name.replace('_', '-')}={value}"
+        for name, value in settings.items()
+        if value is not None
+    ]
     program = Path(sys.executable).with_name("hetertrain")
     with (directory / f"{command}.log").open("ab") as log:
         process = subprocess.Popen([program, command, *switches, *flags], stdout=log, stderr=log)  # noqa: S603  # ours

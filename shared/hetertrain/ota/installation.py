@@ -32,7 +32,7 @@ from pydantic import BaseModel
 
 from hetertrain.core.messages import ReleaseState
 from hetertrain.ota.probation import Trial
-from hetertrain.ota.release import FAILED, RECALLED, Manifest, WatchRule
+from hetertrain.ota.release import FAILED, LACKS_SIGNAL, RECALLED, Manifest, WatchRule
 from hetertrain.ota.ways import choose_ways, span_name
 
 SAVE_SECONDS = 30.0
@@ -376,7 +376,7 @@ class Installation:
 
     def _to_install(self) -> Offer | None:
         if not self._hides_verdicts:
-            offer = self._wanted()
+            offer = None if self.signal_note.startswith(LACKS_SIGNAL) else self._wanted()
             return None if offer is None or offer.name in self.disk.whole else offer
         offer = None if self._order is None else self._order.offer
         if offer is None or offer.refusal or offer.name in self.progress.recalled:
@@ -448,5 +448,5 @@ class Installation:
         if self.progress.fetching:
             return "downloading", failure or download
         if self._waits_for or self.awaits_signals:
-            return "waiting", self._waits_for or failure
+            return "waiting", "" if self.awaits_signals else self._waits_for
         return "ready", failure

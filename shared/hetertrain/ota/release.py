@@ -33,6 +33,8 @@ SILENT, FAILED, RECALLED = "no reports lately: ", "failed: ", "the control plane
 field of its own."""
 DECLINED = "its owner accepts "
 """Protocol: how ``why`` begins where the owner's settings, and no fault, refuse a release."""
+LACKS_SIGNAL = "it lacks a signal: "
+"""Protocol: how ``why`` begins where a vehicle has found that it cannot feed a release."""
 _OLDER_RULE = re.compile(
     r"[A-Za-z]\w{0,63}\s*(<=|>=|<|>)\s*(\d+(\.\d+)?\s*\*\s*)?(current|-?\d+(\.\d+)?(e-?\d+)?)"
     r"\s+for\s+\d+(\.\d+)?\s*[smhd]"

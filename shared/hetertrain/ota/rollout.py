@@ -23,7 +23,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from hetertrain.core.messages import ReleaseState
-from hetertrain.ota.release import DECLINED, FAILED, RECALLED, SILENT
+from hetertrain.ota.release import DECLINED, FAILED, LACKS_SIGNAL, RECALLED, SILENT
 
 WORSE_SHARE_MAX = 0.2
 """Of the vehicles that have judged a release; with more, it goes back everywhere."""
@@ -101,8 +101,10 @@ class Record:
 
     @property
     def is_declined(self) -> bool:
-        """Whether its owner does not want the release, of which it has no verdict."""
-        return self.state == "refused" and self.why.startswith(DECLINED) and self.is_good is None
+        """Whether it will give no verdict, since its owner refuses or it lacks a signal."""
+        is_unwanted = self.state == "refused" and self.why.startswith(DECLINED)
+        is_unable = self.state == "waiting" and self.why.startswith(LACKS_SIGNAL)
+        return (is_unwanted or is_unable) and self.is_good is None
 
     @property
     def is_failing(self) -> bool:
@@ -196,7 +198,7 @@ def _merged(old: Record | None, said: ReleaseState, now: float) -> Record:
 
 def gist(record: Record) -> tuple[object, ...]:
     """Return all of a record that decisions depend on."""
-    return record.state, record.is_good, record.is_recalled, record.is_failing
+    return record.state, record.is_good, record.is_recalled, record.is_failing, record.is_declined
 
 
 def fill_stage(rollout: Rollout, fleet: Fleet, declining: Collection[str] = ()) -> Rollout:
@@ -243,7 +245,7 @@ def step(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: flo
     if not rollout.num_vehicles:
         return Step(rollout, reason="no active vehicle has its labels", is_stalled=True)
     if not num_willing:
-        return Step(rollout, reason="the owners of all its vehicles decline it", is_stalled=True)
+        return Step(rollout, reason=_why_none_takes_part(records), is_stalled=True)
     willing = replace(rollout, num_vehicles=num_willing)
     needed = _good_needed(willing, records, quorum, len(against)) - num_good
     if needed > 0:
@@ -254,11 +256,22 @@ def step(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: flo
     return Step(fill_stage(replace(rollout, stage=rollout.stage + 1), fleet, declining), True)
 
 
+def _why_none_takes_part(records: Mapping[str, Record]) -> str:
+    for node, record in sorted(records.items()):
+        if record.why.startswith(LACKS_SIGNAL):
+            return f"none of its vehicles can run it ({node}: {record.why})"
+    return "the owners of all its vehicles decline it"
+
+
 def _good_needed(rollout: Rollout, records: Mapping[str, Record], quorum: int, against: int) -> int:
     """Return how many good verdicts end a stage: a share of its vehicles that disclose theirs.
     Those not heard yet are taken to disclose as often as the others.
     """
-    states = [record.state for record in records.values() if record.state != "refused"]
+    states = [
+        record.state
+        for record in records.values()
+        if record.state != "refused" and not record.is_declined
+    ]
     num_open, needed = len(states) - states.count(UNDISCLOSED), GOOD_SHARE * rollout.num_vehicles
     if num_open < len(states):
         # The last stage guards no further vehicles, and would only block the job's next release.
@@ -281,7 +294,7 @@ def _wait(
             kind = "failing" if record.is_failing else record.state.replace("_", " ")
             counts[kind] += 1
             examples.setdefault(kind, f" ({node}: {record.why or kind})")
-            num_able += kind not in ("failing", "refused", UNDISCLOSED)
+            num_able += kind not in ("failing", "refused", UNDISCLOSED) and not record.is_declined
     others = ", ".join(f"{n} {kind}{examples.get(kind, '')}" for kind, n in counts.most_common())
     if UNDISCLOSED in counts and num_able < needed and rollout.stage + 1 < len(rollout.shares):
         others += f"; {UNSTAGE}"

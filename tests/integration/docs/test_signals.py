@@ -38,6 +38,8 @@ def test_the_example_is_the_template_with_other_signals_in_50_lines():
     assert len(template) <= 50
     detect = (TEMPLATE / "signals" / "detect.py").read_text().replace("{name}", "anomaly")
     assert (EXAMPLE / "detect.py").read_text() == detect
+    assert len(detect.splitlines()) <= 10
+    assert detect.replace("anomaly", "wheels") in (ROOT / "docs" / "signals.md").read_text("utf-8")
 
 
 @pytest.mark.slow
@@ -109,15 +111,19 @@ def test_three_empty_vehicles_record_survive_a_kill_train_and_detect_a_fault(tmp
             return json.loads(terminal.run(f"{status} --json"))["recording"]
 
         wait_until(lambda: recording() == {"enough": 3}, "the cars' reports")
-        assert "finished" in terminal.run(inspect)
-        *_, detected = map(terminal.run, finish)
+        shown = terminal.run(inspect)
+        assert ("finished" in shown, "nothing" in shown, "lacks" in shown) == (True, False, False)
+        *_, detected, replayed = map(terminal.run, finish)
         model = hetertrain.release("wheels", config=tmp_path / "car-1" / "hetertrain.toml")
 
     assert not [path for folder in folders.values() for path in folder.glob("data/*")]
-    found = re.findall(r"(\w+)\.log: (\d+) of (\d+)", detected)
-    flagged = {name: int(count) / int(total) for name, count, total in found}
-    assert flagged["shimmy"] >= 0.95
-    assert flagged["sound"] < 0.5
+    fault_at = sample_logs.START + sample_logs.FAULT_SECONDS
+    flagged = [float(each) for each in re.findall(r"fault at ([\d.]+)", detected)]
+    scores = {e["time"]: e["outputs"]["score"] for e in map(json.loads, replayed.splitlines())}
+    faulty = [time for time, score in scores.items() if score > 2 * model.figure("threshold")]
+    assert fault_at <= faulty[0] <= fault_at + 1
+    assert all(time in faulty for time in scores if time > fault_at + 1)
+    assert (set(flagged) <= set(faulty), flagged[-1]) == (True, faulty[-1])
 
     import onnxruntime
 

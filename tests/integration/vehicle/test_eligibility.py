@@ -94,7 +94,9 @@ def kuksa_source(
     class Databroker(val_pb2_grpc.VALServicer):  # type: ignore[misc]  # it has no types
         def ListMetadata(self, request: Any, context: Any) -> Any:  # noqa: N802
             self.find([request.root], context)
-            return val_pb2.ListMetadataResponse(metadata=[types_pb2.Metadata(path=request.root)])
+            return val_pb2.ListMetadataResponse(
+                metadata=[types_pb2.Metadata(path=request.root, unit="km/h")]
+            )
 
         def find(self, names: Iterable[str], context: Any) -> None:
             given = dict(context.invocation_metadata()).get("authorization")
@@ -242,7 +244,9 @@ def test_a_signal_that_a_databroker_does_not_know_keeps_no_other_from_being_hear
         say(PARKED)
         signals = open_source(url, None, heard.put)
         signals.want(frozenset({*PARKED, "Vehicle.Unknown"}))
-        assert heard.get(timeout=WAIT_SECONDS).values == PARKED
+        said = heard.get(timeout=WAIT_SECONDS)
+        assert (said.values, list(said.problems)) == (PARKED, ["Vehicle.Unknown"])
+        assert said.units["Vehicle.Speed"] == "km/h"
         signals.stop()
 
 

@@ -15,22 +15,29 @@ from tests.support.nodes.publishers import ANNA, LIST
 
 
 def make_release(
-    store: Path, number: int, watch: str = "", num_bytes: int = 5_000, job: str = "slope"
+    store: Path,
+    number: int,
+    watch: str = "",
+    num_bytes: int = 5_000,
+    job: str = "slope",
+    graph: bytes = b"",
+    **more,
 ) -> tuple[str, Release, Manifest]:
     """Return a release's name, itself and its manifest; its files are in ``store`` afterwards."""
     store.mkdir(parents=True, exist_ok=True)
     files, packed = {}, []
     for name, chance in (("model.onnx", 0), ("model.safetensors", number)):
         content = random.Random(chance).randbytes(num_bytes)  # The graph stays as it is.
+        content = graph if graph and name == "model.onnx" else content
         plain = store / digest_of(content)
         plain.write_bytes(content)
         pack_file(plain, None, store / "work")
         way = digest_of((store / "work").read_bytes())
         (store / "work").rename(store / way)
-        files[name] = ReleaseFile(sha256=plain.name, bytes=num_bytes)
+        files[name] = ReleaseFile(sha256=plain.name, bytes=len(content))
         packed.append((plain.name, None, way))
     manifest = Manifest(
-        job=job, number=number, version=10 * number, files=files, watch=watch, reports=3
+        job=job, number=number, version=10 * number, files=files, watch=watch, reports=3, **more
     )
     text = manifest.model_dump_json().encode()
     signed = sign_release(text, "anna", ANNA, LIST)

@@ -22,6 +22,7 @@ from hetertrain.core.messages import Assignment, Begin, NodeState, WantedJob
 from hetertrain.core.private import PRIVATE_NEED
 from hetertrain.core.rules.recording import RecordPlan, RecordPlans, Status
 from hetertrain.errors import SettingsError
+from hetertrain.live import table as table_module
 from hetertrain.live.table import SignalsHeard
 from hetertrain.logging import silent_logger
 from hetertrain_vehicle.recording import orders as orders_module
@@ -31,6 +32,7 @@ from hetertrain_vehicle.recording.archive import DAY_SECONDS, num_expired
 from hetertrain_vehicle.recording.orders import RecordOrders
 from hetertrain_vehicle.recording.recorder import Recorder
 from hetertrain_vehicle.rules.budgets import Ledger, Limits
+from hetertrain_vehicle.running_settings import publish_settings
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer_process import node_of
 from tests.support.nodes.virtual_agent import JOB, Data, Run
@@ -142,9 +144,24 @@ def test_a_stale_file_of_signals_is_no_trip(tmp_path):
     assert not Car(tmp_path).drive(0.1).park(30).files()
 
 
-def test_a_sender_that_leaves_the_bus_becomes_unknown(tmp_path):
-    car = Car(tmp_path, signals="can://virtual/x").drive(1).drive(10, lambda _: {"Speed": 1.0})
-    assert rows(car.park().files()[0])[-1][1:] == ["1", ""]
+@pytest.mark.parametrize(("holds", "last"), [(None, 10.9), ({}, 3.4), ({"Rpm": 6}, 6.9)])
+def test_a_signal_that_is_no_longer_reported_expires_as_the_job_declares(tmp_path, holds, last):
+    car = Car(tmp_path, {"job": replace(PLAN, hold_seconds=holds)})
+    (file,) = car.drive(1).drive(10, lambda _: {"Speed": 1.0}).park().files()
+    assert max(float(time) for time, _, rpm in rows(file)[1:] if rpm) == last
+
+
+def test_inspect_shows_the_consent_of_the_running_agent(tmp_path, capsys):
+    def shown():
+        words = f"vehicle inspect --node car --state-directory {tmp_path} --recordings --json"
+        assert main(words.split()) == 0
+        report = json.loads(capsys.readouterr().out)["recordings"]
+        return [report[key] for key in ("is_of_agent", "record_signals", "predict_signals")]
+
+    with publish_settings(settings_in(tmp_path, broker_password="hush"), silent_logger()):
+        assert shown() == [True, ["*"], ["*"]]
+    assert shown() == [False, [], []]
+    assert not any("password" in path.read_text() for path in tmp_path.rglob("*.json"))
 
 
 def test_a_car_with_a_broken_sensor_never_has_enough(tmp_path):
@@ -326,7 +343,7 @@ def test_recording_goes_on_after_a_restart_without_the_cloud_and_ignores_old_ord
     orders().on_order(order(5, job=PLAN))
     car = orders()
     car.on_order(Assignment(node="car", number=4))
-    assert (car.poll(), car.rate) == ({"job": "signals_missing"}, 10)
+    assert (car.poll(), car.rates) == ({"job": "signals_missing"}, {10})
     car.on_order(Assignment(node="car", number=6))
     assert orders().poll() == car.poll() == {}
 
@@ -499,7 +516,7 @@ def test_a_trip_ends_while_the_computer_is_suspended(tmp_path, orders, monkeypat
         clock_gettime=lambda _: awake[0] + asleep[0],
         time=lambda: WALL,
     )
-    for module in (orders_module, recorder_module):
+    for module in (orders_module, recorder_module, table_module):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(orders_module, "DISK_SECONDS", WAIT_SECONDS)
     car = orders()

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from hetertrain.errors import SignalError, StoreError
 from hetertrain.live.table import SignalsHeard, as_number
+from hetertrain.ota.release import LACKS_SIGNAL
 from hetertrain.signals.declaration import SignalInput
 from hetertrain.signals.units import conversion
 from hetertrain.storage.files import write_whole
@@ -66,14 +67,21 @@ class SignalCheck:
             write_whole(self._path, (json.dumps(self._saved).encode(),))
 
     def lack(self, declared: SignalInput) -> str:
-        """Say why a model with this input cannot run in the vehicle; empty if it can."""
+        """Say why a model with this input cannot run in the vehicle; empty if it can.
+
+        The text begins with ``LACKS_SIGNAL`` only if that is certain, since a stage then takes
+        another vehicle. Doing so for each parked car would widen it to the whole fleet.
+        """
         for name, unit in zip(declared.signals, declared.units, strict=True):
             if name in self._problems:
                 # The full text lists other signals of the car, which only the agent's log shows.
-                return f"the signal {name} is unknown or ambiguous here; see the agent's log"
+                return f"{LACKS_SIGNAL}{name} is unknown or ambiguous here; see the agent's log"
             try:
                 conversion(name, self._stated_units.get(name) or self._units.get(name, ""), unit)
             except SignalError as error:
-                return f"the signal {error}"
+                return f"{LACKS_SIGNAL}{error}"
+            patience = max(ABSENT_SECONDS, declared.hold_seconds.get(name, 0.0))
+            if self._missed.get(name, 0.0) > patience:
+                return f"{LACKS_SIGNAL}{name} has no valid value"
         missing = [name for name in declared.signals if name not in self._units]
-        return f"the source has not delivered {', '.join(missing)}" if missing else ""
+        return f"the source has not delivered {', '.join(missing)} yet" if missing else ""

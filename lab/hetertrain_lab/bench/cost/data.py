@@ -1,4 +1,4 @@
-"""What do reading logs and recording signals cost?
+"""What do reading logs, recording signals and running a model on them cost?
 
 Each format's log has four messages of four signals at 100 Hz, of which two messages are read at
 10 Hz. The library alone decodes only those, in its quickest way, and numpy then picks the rows. It
@@ -31,7 +31,7 @@ from pyarrow import csv, parquet
 
 from hetertrain import read_trips
 from hetertrain.logs import cache_files
-from hetertrain_lab.bench.cost import recording
+from hetertrain_lab.bench.cost import inference, recording
 from hetertrain_lab.bench.cost.log_files import START, Table, write_frames, write_mcap, write_mdf
 from hetertrain_lab.bench.harness import Bench, Results
 
@@ -48,7 +48,7 @@ Series = list[tuple[Any, list[Any]]]
 
 
 def run(bench: Bench) -> Results:
-    """Measure each format, then ten times the logs, then the recorder."""
+    """Measure each format, then ten times the logs, then the recorder and inference."""
     directory, formats = bench.new_directory(), []
     # The library gets a database of the wanted messages only, so that it decodes no others.
     dbc, wanted = _write_dbc(directory / "all.dbc", MESSAGES), _write_dbc(directory / "2.dbc", READ)
@@ -74,8 +74,10 @@ def run(bench: Bench) -> Results:
         "tenfold_memory_ratio": round(many[1] / few[1], 2),
         "formats": formats,
     }
-    rest = replace(bench, on_progress=lambda share: bench.on_progress(0.6 + 0.4 * share))
+    rest = replace(bench, on_progress=lambda share: bench.on_progress(0.6 + 0.2 * share))
     results |= recording.run(rest)
+    rest = replace(bench, on_progress=lambda share: bench.on_progress(0.8 + 0.2 * share))
+    results |= inference.run(rest)
     return results | {"failures": failures(results)}
 
 
@@ -96,6 +98,9 @@ def failures(results: Results) -> list[Results]:
                 "written_per_kept": recording.WRITTEN_PER_KEPT_MAX,
             }
         checks += [(f"recording {row['source']}: {k}", row[k], most) for k, most in limits.items()]
+    for row in results["inference"]:
+        limits = inference.LIMITS
+        checks += [(f"inference {row['source']}: {k}", row[k], most) for k, most in limits.items()]
     return [
         {"target": target, "measured": value, "limit": limit}
         for target, value, limit in checks

@@ -34,33 +34,41 @@ START_SECONDS_MAX = 90.0
 CPU_PERCENT_MAX, WRITTEN_PER_KEPT_MAX, IDLE_MIB_MAX = 3.0, 2.0, 60.0
 
 
+class Sources:
+    """A file of signals and a CAN log of five minutes, with a vehicle's ``settings`` for each."""
+
+    def __init__(self, directory: Path) -> None:
+        steps = np.random.default_rng(0).integers(-3, 4, (BUS_RATE * 300, len(NAMES)))
+        raw = 10_000 + steps.cumsum(axis=0)
+        self._file, log, dbc = (directory / n for n in ("signals.json", "trip.log", "car.dbc"))
+        _write_bus(log, dbc, raw)
+        self._rows = iter(np.tile(raw[:: BUS_RATE // RATE], (4, 1)))
+        self.settings = {
+            "file": {"signals": f"file:{self._file}"},
+            "can": {"signals": f"can:{log}", "signals_dbc_file": str(dbc)},
+        }
+
+    def update_file(self) -> None:
+        """Write the next values, and wait for one row's time."""
+        temporary = self._file.with_suffix(".tmp")
+        temporary.write_text(json.dumps(dict(zip(NAMES, next(self._rows) / 100, strict=True))))
+        temporary.rename(self._file)
+        time.sleep(1 / RATE)
+
+
 def run(bench: Bench) -> Results:
     """Measure from each recorder's first flush on."""
     directory = bench.new_directory()
     seconds = FLUSH_SECONDS * bench.choose(FLUSHES, FLUSHES_QUICK)
-    steps = np.random.default_rng(0).integers(-3, 4, (BUS_RATE * 300, len(NAMES)))
-    raw = 10_000 + steps.cumsum(axis=0)
-    file, log, dbc = (directory / name for name in ("signals.json", "trip.log", "car.dbc"))
-    _write_bus(log, dbc, raw)
-    sources: dict[str, dict[str, object]] = {
-        "file": {"signals": f"file:{file}", "record_signals": "*"},
-        "can": {"signals": f"can:{log}", "signals_dbc_file": dbc, "record_signals": "*"},
-        "none": {"train_when": "Vehicle.Speed < 1"},  # So that it starts no trainer either.
-    }
-    rows = iter(np.tile(raw[:: BUS_RATE // RATE], (4, 1)))
-
-    def report() -> None:
-        file.with_suffix(".tmp").write_text(
-            json.dumps(dict(zip(NAMES, next(rows) / 100, strict=True)))
-        )
-        file.with_suffix(".tmp").rename(file)
-        time.sleep(1 / RATE)
+    given = Sources(directory)
+    sources = {node: each | {"record_signals": "*"} for node, each in given.settings.items()}
+    sources["none"] = {"train_when": "Vehicle.Speed < 1"}  # So that it starts no trainer either.
 
     def kept(node: str) -> int:
         return sum(path.stat().st_size for path in (directory / "state" / node).rglob("*.csv.gz"))
 
     def have_begun() -> bool:
-        report()
+        given.update_file()
         return bool(kept("file") and kept("can"))
 
     with ExitStack() as stack:
@@ -78,7 +86,7 @@ def run(bench: Bench) -> Results:
 
         before, began = counts(), time.monotonic()
         while (elapsed := time.monotonic() - began) < seconds:
-            report()
+            given.update_file()
             bench.on_progress(elapsed / seconds)
         used = {node: each - before[node] for node, each in counts().items()}
         memory = {node: memory_mib(pid) for node, pid in pids.items()}

@@ -23,9 +23,13 @@ def test_a_figure_that_is_too_large_or_missing_is_a_failure():
             {"source": "can", "cpu_percent": 1.0, "written_per_kept": None},
             {"source": "none", "rss_mib": 59.0},
         ],
+        "inference": [
+            {"source": "can", "overhead_ms": 1, "cpu_percent": 1, "peak_mib": 99, "growth_mib": 2}
+        ],
     }
     assert [each["target"] for each in data.failures(results)] == [
         "ten times the logs: memory",
         "a.mf4: first read",
         "recording can: written_per_kept",
+        "inference can: growth_mib",
     ]

@@ -12,6 +12,7 @@ import pytest
 from hetertrain.errors import SettingsError
 from hetertrain.live import can_bus
 from hetertrain.live.sources import open_source
+from hetertrain.live.table import SignalTable
 from tests.support.logs.can_bus import DBC, frame
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -46,7 +47,8 @@ def test_a_bus_gives_the_wanted_signals_with_units_and_is_never_written_to(liste
         while not heard.empty():
             values.update((said := heard.get()).values)
             units.update(said.units)
-        return values == {"Speed": 50, "First": 3, "Second": 4, "Drive.Counter": 7} | expected
+        usual = {"Speed": 50, "First": 3, "Second": 4, "Drive.Counter": 7, "Counter": None}
+        return values == usual | expected
 
     with can.Bus(tmp_path.name, "virtual", ignore_config=True) as bus:
         wait_until(lambda: hears({"EngineSpeed": 1000}, frame(EEC1_OF_ENGINE, "000000401f")), "all")
@@ -54,6 +56,54 @@ def test_a_bus_gives_the_wanted_signals_with_units_and_is_never_written_to(liste
         wait_until(lambda: hears({"EngineSpeed": None}, not_available), "an unknown value")
         assert bus.recv(0) is None
     assert (units["Speed"], units["EngineSpeed"]) == ("km/h", "rpm")
+
+
+@pytest.fixture
+def adapter(monkeypatch, tmp_path):
+    """Put a virtual bus in place of any interface; give its other end, and the options."""
+    opened, make = queue.Queue(), can.Bus
+
+    def open_bus(_channel, _interface, ignore_config, **options):
+        bus = make(tmp_path.name, "virtual", ignore_config=ignore_config)
+        bus.set_filters = lambda _: None  # The kernel's filters let error frames pass.
+        opened.put(options)
+        return bus
+
+    monkeypatch.setattr(can, "Bus", open_bus)
+    with make(tmp_path.name, "virtual", ignore_config=True) as bus:
+        yield bus, lambda: opened.get(timeout=WAIT_SECONDS)
+
+
+@pytest.mark.parametrize(
+    ("url", "options"),
+    [
+        ("can://socketcan/can0", {"fd": True}),
+        ("can://kvaser/0?data_bitrate=2000000", {"fd": True, "data_bitrate": 2_000_000}),
+        ("can://kvaser/0?fd=1&bitrate=500000", {"fd": True, "bitrate": 500_000}),
+        ("can://kvaser/0", {}),
+    ],
+)
+def test_a_bus_is_opened_for_fd_frames(adapter, listen, url, options):
+    listen(url, "Speed")
+    assert adapter[1]() == options
+
+
+def test_values_of_a_silent_bus_expire_by_default_and_those_of_a_failed_one_at_once(
+    adapter, listen
+):
+    (bus, await_open), heard = adapter, listen("can://socketcan/can0", "Speed")
+    await_open()
+    bus.send(frame(256, "8813" * 32, is_fd=True))
+    reports = iter(lambda: heard.get(timeout=WAIT_SECONDS), None)
+    said = next(each for each in reports if each.values)
+    usual, patient, at = SignalTable(None), SignalTable(3600), said.times["Speed"]
+    for table in (usual, patient):
+        table.take(said, said.until)
+    assert (usual.known(at + 2.4), usual.known(at + 2.6)) == ({"Speed": 50}, {})
+    assert patient.known(at + 60) == {"Speed": 50}
+    bus.send(frame(0x40, "", is_error_frame=True))
+    patient.take(next(each for each in reports if "bus-off" in each.failure), at)
+    assert not patient.known(at)
 
 
 def test_a_log_is_replayed_to_its_last_frame_and_then_nothing_is_known(listen, tmp_path):
@@ -94,7 +144,8 @@ def test_a_replay_keeps_its_pauses_through_a_stall_and_a_frame_out_of_order(
     ("url", "text"),
     [
         ("can://sockets/can0", "no interface"),
-        ("can://virtual/a?fd=1", "only"),
+        ("can://virtual/a?fd=maybe", "only"),
+        ("can://socketcan/a?data_bitrate=2000000", "ip link"),
         ("can://virtual", "none of"),
     ],
 )

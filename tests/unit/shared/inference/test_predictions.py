@@ -1,0 +1,243 @@
+"""``hetertrain.predictions`` with real releases and onnxruntime, mostly in virtual time."""
+
+import fcntl
+import json
+import math
+import subprocess
+import sys
+import termios
+from types import SimpleNamespace
+
+import can
+import numpy as np
+import pytest
+
+import hetertrain
+from hetertrain.cli import main
+from hetertrain.errors import LogError, SettingsError
+from hetertrain.inference import stream as stream_module
+from hetertrain.live.table import SignalsHeard
+from hetertrain.logging import silent_logger
+from hetertrain.signals.declaration import SignalInput, Target
+from hetertrain_lab.bench.cost.inference import linear_graph
+from hetertrain_vehicle.running_settings import publish_settings
+from tests.support.logs.can_bus import DBC, frame
+from tests.support.nodes.car import Car
+from tests.support.nodes.releases import make_release
+from tests.support.waiting import WAIT_SECONDS, wait_until
+
+SPEED = SignalInput(signals=["Speed"], units=["m/s"], rate=10, window=3)
+FORECAST = SPEED.model_copy(update={"target": Target(signal="Speed", horizon_seconds=0.5)})
+SENSOR = SPEED.model_copy(update={"target": Target(signal="First")})
+
+
+class App(Car):
+    """A vehicle and its application. In virtual time, its speed rises by 1 m/s with each row."""
+
+    def __init__(self, directory):
+        super().__init__(directory)
+        self.config, self.dbc = directory / "hetertrain.toml", directory / "car.dbc"
+        self.dbc.write_text(DBC)
+        self.configure(signals="file:none", predict_signals=["*"])
+        self.rows, self.wanted, self.unit = 0, set(), "km/h"
+        self.values = lambda: {"Speed": 3.6 * self.rows, "First": 7.0}
+
+    def configure(self, **settings):
+        settings |= {"node": "car", "state_directory": str(self.config.parent)}
+        lines = (f"{name} = {json.dumps(value)}" for name, value in settings.items())
+        self.config.write_text("\n".join(["[vehicle]", *lines]))
+
+    def install(self, declared=SPEED, factor=1.0, watch="", graph=None):
+        """Activate a release that returns the last row's first value times a factor."""
+        weights = np.zeros(((declared or SPEED).window, 1))
+        weights[-1] = factor
+        graph = graph or linear_graph(weights)
+        name, release, _ = make_release(
+            self.store, self.number + 1, watch, graph=graph, input=declared
+        )
+        self.order(release)
+        assert self.look()[name].state == "in_use"
+        return name
+
+    def predictions(self, **options):
+        return hetertrain.predictions("slope", config=self.config, **options)
+
+    def open_source(self, _settings, on_signals):
+        self.on_signals = on_signals
+        return SimpleNamespace(want=lambda n, *_: self.wanted.update(n), stop=self.wanted.clear)
+
+    def tick(self, rows=1):
+        for _ in range(rows):
+            self.rows += 1
+            assert self.rows < 5000, "the application would wait for ever"
+            if self.wanted and (values := self.values()):
+                self.on_signals(SignalsHeard(values, False, units={"Speed": self.unit}))
+
+    def write_log(self, seconds):
+        log = self.config.parent / "trip.log"
+        with can.Logger(log) as write:
+            for number in range(round(seconds * 10)):
+                speed = (360 * (number % 80)).to_bytes(2, "little").hex()
+                write(frame(256, speed, timestamp=1e9 + number / 10))
+                write(frame(257, "0007", timestamp=1e9 + number / 10))
+        return log
+
+
+@pytest.fixture
+def real(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    return App(tmp_path)
+
+
+@pytest.fixture
+def app(real, monkeypatch):
+    monkeypatch.setattr(stream_module, "source_of", real.open_source)
+    monkeypatch.setattr(stream_module, "uptime", lambda: real.rows / 10 - 0.05)
+    monkeypatch.setattr(stream_module.LiveStream, "_wait", lambda _: real.tick())
+    return real
+
+
+def until(stream, status):
+    return next(each for each in stream if each.status == status)
+
+
+def test_it_follows_releases_and_a_rollback_without_losing_a_window(app):
+    stream = app.predictions()
+    assert [(each.status, each.outputs) for each in (next(stream), next(stream))] == [
+        ("no_model", {})
+    ] * 2
+    good = app.install(FORECAST, watch="mae <= 6 for 3s")
+    assert next(stream).status == "warming_up"
+    seen = [until(stream, "ok")]
+
+    def drive():
+        for _ in range(60):
+            seen.append(next(stream))
+            states = app.look(0.1)
+        return states
+
+    state = drive()[good]
+    assert (state.is_good, state.metrics) == (True, {"mae": 5, "mse": 25})
+    assert seen[5].outcomes == ((seen[0].time, seen[0].outputs["y"], seen[5].outputs["y"]),)
+    bad = app.install(FORECAST, factor=2, watch="mae <= 6 for 3s")
+    states = drive()
+    assert (states[bad].state, states[good].metrics["mae"]) == ("taken_back", 5)
+    assert [seen[n].release.version for n in (60, 61, -1)] == [10, 20, 10]
+    assert set(np.diff([each.window[-1, 0] for each in seen])) == {1}
+    assert all(each.outputs["y"] == each.window[-1, 0] * each.release.version / 10 for each in seen)
+
+
+@pytest.mark.parametrize("fault", [{"factor": math.inf}, {"graph": b"no graph"}])
+def test_a_failing_model_gives_no_outputs_and_fails_its_trial(app, fault):
+    name, stream = app.install(FORECAST, watch="mae <= 6 for 1h", **fault), app.predictions()
+    assert not until(stream, "model_failed").outputs
+    assert app.look()[name].state == "taken_back"
+    assert (next(stream).status, app.wanted) == ("no_model", set())
+
+
+def test_a_release_with_another_input_or_with_none(app):
+    app.install()
+    until(stream := app.predictions(), "ok")
+    app.install(SignalInput(signals=["First"], units=[""], rate=2, window=2))
+    assert (until(stream, "ok").window.tolist(), app.wanted) == ([[7], [7]], {"First"})
+    app.install(None)
+    assert "SignalTask" in next(stream).reason
+
+
+def test_a_slow_consumer_gets_the_newest_window_and_its_truth(app):
+    app.install(FORECAST)
+    first = until(stream := app.predictions(), "ok").outputs["y"]
+    app.tick(1000)
+    later = next(stream)
+    assert later.outputs["y"] == first + 1000
+    assert [each[1:] for each in later.outcomes] == [(first, first + 5)]
+
+
+@pytest.mark.parametrize("values", [{}, {"Speed": None}, {"Speed": "fast"}, {"Speed": 1e300}])
+def test_a_silent_or_invalid_signal_is_told_and_no_window_or_truth_crosses_the_gap(app, values):
+    app.install(FORECAST)
+    until(stream := app.predictions(), "ok")
+    usual, app.values, lost_at = app.values, lambda: values, app.rows
+    assert "Speed" in until(stream, "no_signal").reason
+    assert app.rows - lost_at == (2 if values else 26)
+    app.values, back_at = usual, app.rows
+    after = [until(stream, "ok") for _ in range(6)]
+    assert after[0].window.ravel().tolist() == [back_at + 1, back_at + 2, back_at + 3]
+    assert [len(each.outcomes) for each in after] == [0, 0, 0, 0, 0, 1]
+
+
+def test_a_wrong_unit_is_no_signal(app):
+    app.install()
+    app.unit = "V"
+    assert "cannot be converted" in until(app.predictions(), "no_signal").reason
+
+
+def test_only_what_the_running_agent_allows_is_read(app):
+    def agent(**consent):
+        settings = app.settings.model_copy(update={"signals": "file:none", **consent})
+        return publish_settings(settings, silent_logger())
+
+    app.install(SENSOR)
+    with agent():
+        stream = app.predictions()
+        assert (next(stream).status, app.wanted) == ("not_allowed", set())
+    with agent(record_signals=("Sp*",)):
+        assert (until(stream, "ok").outcomes, app.wanted) == ((), {"Speed"})
+    assert {next(stream).status for _ in range(30)} == {"ok"}, "while the agent restarts"
+    with agent(predict_signals=("*",)):
+        assert next(each for each in stream if each.outcomes).outcomes[0].actual == 7
+    app.configure(signals="file:none", record_signals=["*"], predict_signals=[])
+    assert "Speed" in until(stream, "not_allowed").reason
+    assert not app.wanted
+
+
+@pytest.mark.parametrize(("declared", "truths"), [(FORECAST, [7, 8, 9]), (SENSOR, [7] * 8)])
+def test_a_log_is_replayed_at_once_or_in_real_time_and_reports_nothing(
+    real, capsys, declared, truths
+):
+    real.install(declared)
+    log = real.write_log(1)
+    words = f"vehicle predict slope --config {real.config} --replay {log} --dbc {real.dbc}".split()
+    assert main([*words, "--json"]) == 0
+    lines = list(map(json.loads, capsys.readouterr().out.splitlines()))
+    outputs = {each["time"]: each["outputs"]["y"] for each in lines}
+    assert outputs == {1e9 + number / 10: number for number in range(2, 10)}
+    assert [o["actual"] for each in lines for o in each["outcomes"]] == truths
+    assert main(words) == 0
+    assert "version 10  y 9" in capsys.readouterr().out
+    stream = real.predictions(signals=f"can:{log}", dbc=real.dbc)
+    live = {each.time: each.outputs["y"] for each in stream if each.outputs}
+    assert live.items() <= outputs.items()
+    assert max(live) == max(outputs)
+    assert not (real.folder / "reports").read_bytes()
+
+
+def test_wrong_arguments_are_refused(real):
+    for options, text in (
+        ({"replay": "a.log"}, "no active release"),
+        ({"replay": "a.log", "signals": "can:a.log"}, "either"),
+        ({"signals": "bus"}, "none of"),
+        ({"signals": "can:a.log"}, "signals_dbc_file"),
+    ):
+        with pytest.raises(SettingsError, match=text):
+            real.predictions(**options)
+    real.install()
+    with pytest.raises(LogError, match="no such file"):
+        list(real.predictions(signals="can:a.log", dbc=real.dbc))
+
+
+@pytest.mark.slow
+def test_the_command_needs_no_torch_and_leaves_no_backlog_in_a_pipe(real):
+    real.install()
+    code = "import sys; sys.modules['torch'] = None; from hetertrain.cli import main; exit(main())"
+    words = ["vehicle", "predict", "slope", "--json", "--config", real.config, "--dbc", real.dbc]
+    source = f"can:{real.write_log(WAIT_SECONDS)}"
+    command = [sys.executable, "-c", code, *words, "--signals", source]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, bufsize=0) as process:
+        wait_until(lambda: json.loads(process.stdout.readline())["outputs"], "a prediction")
+        wait_until(lambda: any(fcntl.ioctl(process.stdout, termios.FIONREAD, bytes(4))), "another")
+        with pytest.raises(subprocess.TimeoutExpired):
+            process.wait(0.5)
+        assert process.stdout.read(1 << 16).count(b"\n") == 1
+        process.stdout.close()
+        assert process.wait(WAIT_SECONDS) == 141

@@ -1,0 +1,77 @@
+"""A vehicle activates a release only if it has the declared signals."""
+
+import pytest
+
+from hetertrain.live.table import SignalsHeard
+from hetertrain.ota.release import DECLINED, LACKS_SIGNAL
+from hetertrain.signals.declaration import SignalInput, Target
+from tests.support.nodes.car import Car
+from tests.support.nodes.releases import make_release, whole_number
+
+DECLARED = SignalInput(
+    signals=["Speed", "Heat"], units=["m/s", ""], rate=10, window=3, target=Target(signal="Wear")
+)
+BOTH = {"Speed": 1.0, "Heat": 2.0}
+
+
+class SensingCar(Car):
+    """It uses a first release, and is offered a second that declares its input."""
+
+    def __init__(self, directory, **more):
+        super().__init__(directory)
+        usual = {"signals": "file:none", "record_signals": ("*",)}
+        self.settings = self.settings.model_copy(update=usual | more)
+        self.start()
+        self.order(make_release(self.store, 1)[1])
+        self.look()
+        self.name, self.offer, _ = make_release(self.store, 2, input=DECLARED)
+        self.order(self.offer)
+        self.look()
+
+    def hear(self, values, seconds=1, refusal="", **more):
+        for _ in range(seconds):
+            self.releases.signal_check.on_signals(SignalsHeard(values, False, **more))
+            self.releases.signal_check.poll(self.releases.signals, values, self.now)
+            state = self.look(refusal=refusal)[self.name]
+        return state.state, state.why
+
+
+def test_a_broken_sensor_keeps_the_previous_release_until_it_is_repaired(tmp_path):
+    car = SensingCar(tmp_path)
+    assert car.hear({}, 100) == ("waiting", "the source has not delivered Speed, Heat yet")
+    assert car.hear({"Speed": 1.0}, 70) == ("waiting", f"{LACKS_SIGNAL}Heat has no valid value")
+    assert whole_number(car.folder) == 1
+    assert car.hear(BOTH) == ("in_use", "")
+    assert car.hear({"Speed": 1.0}, 70) == ("in_use", f"{LACKS_SIGNAL}Heat has no valid value")
+
+
+def test_a_parked_car_remembers_the_signals_of_its_last_drive_over_a_restart(tmp_path):
+    car = SensingCar(tmp_path)
+    assert car.hear(BOTH, refusal="it drives") == ("waiting", "it drives")
+    car.start()
+    car.order(car.offer)
+    car.hear({}, 100, refusal="it charges")
+    assert car.hear({}) == ("in_use", "")
+
+
+@pytest.mark.parametrize("fault", [{"units": {"Speed": "V"}}, {"problems": {"Speed": "Secret"}}])
+def test_a_wrong_unit_or_name_is_said_at_once_and_saves_the_next_download(tmp_path, fault):
+    car = SensingCar(tmp_path)
+    state, why = car.hear(BOTH, **fault)
+    assert (state, why.startswith(LACKS_SIGNAL)) == ("waiting", True)
+    assert ("Speed" in why, "Secret" in why) == (True, False)
+    car.order(make_release(tmp_path / "cloud", 3, input=DECLARED)[1])
+    car.look()
+    assert not car.releases.lacks
+
+
+def test_an_owner_who_forbids_a_signal_declines_the_release(tmp_path):
+    car = SensingCar(tmp_path, predict_signals=("Speed",))
+    state, why = car.hear(BOTH)
+    assert (state, why.startswith(DECLINED), why.endswith("Heat")) == ("refused", True, True)
+    assert not car.releases.signals
+
+
+def test_a_vehicle_without_a_source_says_that_it_cannot_check(tmp_path):
+    state, why = SensingCar(tmp_path, signals=None, record_signals=()).hear({})
+    assert (state, "unchecked" in why) == ("in_use", True)
