@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+import re
+from collections.abc import Mapping, Sequence
 from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
 from hetertrain.core.messages import RECORDING_JOBS_MAX, Rules
+from hetertrain.core.rules.eligibility import names_in, parse_rules
 from hetertrain.core.rules.recording import (
+    GAP_SECONDS_MAX,
+    RATE_MAX,
+    RATE_MIN,
+    SIGNAL_PATTERN,
     SIGNALS_MAX,
     Amount,
     Gap,
+    Holds,
     Margin,
     Rate,
     RecordPlan,
@@ -19,7 +27,10 @@ from hetertrain.core.rules.recording import (
     Status,
     Trips,
 )
+from hetertrain.signals.declaration import SignalInput
+from hetertrain.signals.timing import GAP_SECONDS
 
+DEFAULT_RATE = 10.0
 TOO_OLD, NOT_TOLD, UNDISCLOSED, NOT_HEARD = "too_old", "not_told", "undisclosed", "not_heard"
 """The codes that the control plane adds to a vehicle's ``Status``."""
 MEANINGS: dict[str, str] = {
@@ -37,6 +48,7 @@ MEANINGS: dict[str, str] = {
     NOT_HEARD: "not heard since the control plane started",
 }
 NONE_READY = "no vehicle is ready to train yet"
+NONE_RECORDED = "no vehicle has recorded enough yet; those with logs train on their logs"
 
 
 class RecordOptions(BaseModel):
@@ -47,10 +59,11 @@ class RecordOptions(BaseModel):
     signals: tuple[SignalName, ...] = Field(
         (),
         max_length=SIGNALS_MAX,
-        description="the signals to record, as the vehicle's source names them",
+        description="the signals to record, as the vehicle's source names them; unset: "
+        "those that the task declares",
         examples=[["Vehicle.Speed", "Vehicle.Acceleration.Longitudinal"]],
     )
-    rate: Rate = Field(10.0, description="rows a second")
+    rate: Rate | None = Field(None, description="rows a second; unset: the task's rate, or 10")
     when: Rules = Field(
         (),
         description="record only while all of these rules hold; they may use recorded signals only",
@@ -62,8 +75,16 @@ class RecordOptions(BaseModel):
     after_seconds: Margin = Field(
         0.0, description="also record this many seconds after `when` becomes false"
     )
-    gap_seconds: Gap = Field(
-        30.0, description="a trip ends when none of the signals is reported for this long"
+    gap_seconds: Gap | None = Field(
+        None,
+        description="a trip ends when none of the signals is reported for this long; unset: "
+        "30, or longer if the task holds all of its signals for longer",
+    )
+    hold_seconds: Holds | None = Field(
+        None,
+        description="how long a value stays valid, by signal; with it, the other signals expire "
+        "as they do in a log; unset: as the task declares",
+        examples=[{"Vehicle.Speed": 10}],
     )
     min_seconds: Amount = Field(
         600.0, description="seconds of all signals that a vehicle needs before it trains"
@@ -74,14 +95,84 @@ class RecordOptions(BaseModel):
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        if not self.signals:
-            raise ValueError("signals must name at least one signal")
-        self.plan()
+        if self.signals:
+            self._plan(rate=self.rate or RATE_MIN)
         return self
+
+    def completed(
+        self, declared: SignalInput | None = None, also: Sequence[str] = ()
+    ) -> RecordOptions:
+        """Fill in the unset keys, from a task's ``declared`` input or else with their defaults.
+        ``also`` names further signals that the task needs.
+
+        Raises:
+            ValueError: there is no signal, a key contradicts the declaration, or that cannot be
+                recorded.
+        """
+        keys: dict[str, Any] = {"rate": self.rate or DEFAULT_RATE}
+        gap_seconds = GAP_SECONDS
+        if declared is not None:
+            gap_seconds = min(declared.gap_seconds, float(GAP_SECONDS_MAX))
+            keys = {
+                "signals": self._signals([*declared.columns, *also]),
+                "rate": self._rate(declared.rate),
+                "hold_seconds": self._holds(declared),
+            }
+        elif not self.signals:
+            raise ValueError(
+                "signals must name at least one signal, unless the task is a SignalTask that is "
+                "sent with --task or installed in the cloud"
+            )
+        whole = self.model_copy(update=keys | {"gap_seconds": self.gap_seconds or gap_seconds})
+        whole._plan()
+        return whole
+
+    def _signals(self, needed: Sequence[str]) -> tuple[str, ...]:
+        in_rules = sorted(names_in(parse_rules(self.when)))
+        signals = self.signals or tuple(dict.fromkeys((*needed, *in_rules)))
+        for name in (*needed, *signals):
+            if not re.fullmatch(SIGNAL_PATTERN, name):
+                raise ValueError(
+                    f"{name!r} cannot be recorded: a name begins with a letter, and has only "
+                    "letters, digits and _ . -"
+                )
+            if name not in signals:
+                raise ValueError(f"signals lacks {name}, which the task reads: leave signals out")
+        if len(signals) > SIGNALS_MAX:
+            raise ValueError(f"{SIGNALS_MAX} signals can be recorded, not {len(signals)}")
+        return signals
+
+    def _rate(self, declared: float) -> float:
+        """Return a rate at which each of the task's rows is a row of the recording."""
+        if declared > RATE_MAX:
+            raise ValueError(f"up to {RATE_MAX} Hz can be recorded, not the task's {declared:g} Hz")
+        if self.rate is None:
+            multiple = math.ceil(round(RATE_MIN / declared, 9))
+            return max(float(RATE_MIN), multiple * declared)
+        if not math.isclose(self.rate, round(self.rate / declared) * declared):
+            raise ValueError(
+                f"rate is {self.rate:g}, which is not a multiple of the task's {declared:g} Hz: "
+                "leave rate out"
+            )
+        return self.rate
+
+    def _holds(self, declared: SignalInput) -> dict[str, float]:
+        given = self.hold_seconds or {}
+        for name in declared.columns:
+            if name in given and given[name] != declared.hold_seconds.get(name):
+                raise ValueError(
+                    f"hold_seconds of {name} differs from the task's: set it only there"
+                )
+        return declared.hold_seconds | given
+
+    def _plan(self, **more: Any) -> RecordPlan:
+        if unknown := set(self.hold_seconds or ()).difference(self.signals):
+            raise ValueError(f"hold_seconds names {min(unknown)}, which is not recorded")
+        return RecordPlan(**{key: value for key, value in self if value is not None} | more)
 
     def plan(self, *, is_active: bool = True, instance: int = 0) -> RecordPlan:
         """Return it as vehicles get it."""
-        return RecordPlan(**dict(self), is_active=is_active, instance=instance)
+        return self.completed()._plan(is_active=is_active, instance=instance)
 
 
 def recording_rows(job: Mapping[str, Any]) -> list[tuple[int, str, str]]:
@@ -93,5 +184,6 @@ def recording_rows(job: Mapping[str, Any]) -> list[tuple[int, str, str]]:
         return []
     counts = counts if set(counts) == {UNDISCLOSED} else {Status.ENOUGH.value: 0} | counts
     codes = sorted(counts, key=lambda code: (code != Status.ENOUGH, -counts[code], code))
-    meanings = MEANINGS | ({} if counts.get(Status.ENOUGH) else {Status.ENOUGH: NONE_READY})
+    none = NONE_RECORDED if job.get("input") and not job["specification"]["record"] else NONE_READY
+    meanings = MEANINGS | ({} if counts.get(Status.ENOUGH) else {Status.ENOUGH: none})
     return [(counts[code], code, meanings.get(code, code)) for code in codes]

@@ -3,10 +3,10 @@
 import torch
 from torch import nn
 
-from hetertrain import Task, metrics, read_trips
+from hetertrain import SignalTask, metrics
 
-SIGNALS = {"AccelerationY": (0, 0.5), "AccelerationZ": (0.8, 0.4), "AngularRateX": (0, 2.7)}
-RATE, LENGTH = 10, 20  # rows a second, and rows in a window
+SIGNALS = {"AccelerationY": "m/s^2", "AccelerationZ": "m/s^2", "AngularRateX": "deg/s"}
+MEANS, DEVIATIONS = (0, 0.8, 0), (0.5, 0.4, 2.7)
 
 
 class Scorer(nn.Module):
@@ -14,30 +14,18 @@ class Scorer(nn.Module):
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(size, 12), nn.SiLU(), nn.Linear(12, size))
 
-    def forward(self, windows):  # (windows, LENGTH, signals) in their own units, to (windows,)
-        mean, deviation = windows.new_tensor(list(SIGNALS.values())).T
-        scaled = ((windows - mean) / deviation).flatten(1)
+    def forward(self, windows):  # (batch, window, signals) in the declared units, to (batch,)
+        scaled = ((windows - windows.new_tensor(MEANS)) / windows.new_tensor(DEVIATIONS)).flatten(1)
         return (self.layers(scaled) - scaled).square().mean(1)
 
 
-class Anomaly(Task):
+class Anomaly(SignalTask):
+    signals = SIGNALS  # Vehicles record these, and a release names them as its input.
+    rate, window, window_step = 10, 20, 2  # rows a second, in a window, and between two windows
     headline_metric, headline_direction, onnx_outputs = "error", "min", ("score",)
 
-    def windows(self, node, *, held_out=False):  # of its recordings, and of any logs that it has
-        trips = read_trips(node, list(SIGNALS), rate=RATE, dbc=node.data_directory.glob("*.dbc"))
-        return trips.split()[held_out].windows(LENGTH, step=2)
-
     def model(self):
-        return Scorer(LENGTH * len(SIGNALS))
-
-    def inputs(self):
-        return torch.zeros(2, LENGTH, len(SIGNALS))
-
-    def train_batches(self, node):
-        return torch.utils.data.DataLoader(self.windows(node), batch_size=64, shuffle=True)
-
-    def examples(self, node):
-        return len(self.windows(node))
+        return Scorer(self.window * len(self.signals))
 
     def loss(self, model, batch):
         return model(batch).mean()

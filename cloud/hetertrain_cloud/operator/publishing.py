@@ -14,7 +14,7 @@ import math
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -32,6 +32,7 @@ from hetertrain.errors import (
     install_advice,
 )
 from hetertrain.identity.security import load_or_make_key, read_key
+from hetertrain.logs.signal_task import dbc_files_in
 from hetertrain.ota.hub_files import check_no_token
 from hetertrain.ota.package_outline import FORMAT_NEED, OLDER_BYTES_MAX
 from hetertrain.ota.packages import (
@@ -48,6 +49,7 @@ from hetertrain.ota.packages import (
 from hetertrain.ota.packages import sign_release as signed_release
 from hetertrain.ota.rehearsal import Rehearsal, fetch_hub_files, rehearse
 from hetertrain.ota.release import Manifest, portable_watch
+from hetertrain.ota.task_bases import is_signal_task
 from hetertrain.ota.task_imports import needed_libraries
 from hetertrain.ota.task_process import INITIAL_MODEL
 from hetertrain.storage.files import sha256_of, write_whole
@@ -205,7 +207,11 @@ def prepare(
             plan = replace(plan, private_origin=origin_of(sha256_of(package), parameters))
         found = rehearse(plan)
         sys.stderr.writelines(f"warning: {printable(text)}\n" for text in found.warnings)
-        if found.failure and found.trains and sample is None:  # Released scripts send such tasks.
+        declares = found.trains and is_signal_task(found.task, package)
+        if declares:
+            _warn_of_dbc_files(source)
+        # Released scripts send tasks whose export fails.
+        if found.failure and found.trains and sample is None and not declares:
             sys.stderr.write(f"warning: no release will work: {printable(found.failure)}\n")
         elif found.failure:
             way_out = ". To train it although it cannot be released, give --skip-export"
@@ -214,6 +220,15 @@ def prepare(
             sys.stderr.write("warning: the export was not checked, so a release may fail\n")
         suits_older = not fetched and package.stat().st_size <= OLDER_BYTES_MAX
         yield Prepared(found.task, package, scratch / INITIAL_MODEL, found.metrics, suits_older)
+
+
+def _warn_of_dbc_files(source: Path) -> None:
+    """A DBC file may be confidential, so it is sent only as part of a folder."""
+    if source.is_file() and (found := dbc_files_in(source.parent)):
+        sys.stderr.write(
+            f"warning: {printable(found[0].name)} is not sent with {source.name}: give its folder "
+            "as --task, unless vehicles with CAN logs have it in their data directory\n"
+        )
 
 
 def _check_folder(
@@ -300,7 +315,8 @@ def _plain(text: str) -> bool | int | float | str:
 def create_job(client: Any, a: argparse.Namespace) -> Any:
     """Create a job from a file of options and the command line, with the code of its task."""
     specification = _specification(a)
-    if a.start and specification.get("record") and specification.get("privacy") is not None:
+    starts_privately = a.start and specification.get("privacy") is not None
+    if starts_privately and specification.get("record") is not None:
         raise SettingsError(
             "a private job would spend its budget on vehicles that have recorded nothing yet. "
             "Leave out --start: vehicles record from now on. When they have driven enough, run "
@@ -309,6 +325,12 @@ def create_job(client: Any, a: argparse.Namespace) -> Any:
     _add_code(client, a, specification)
     job = client.post("/jobs", {"name": a.name, "specification": specification})
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.get("model_warnings", ()))
+    if starts_privately and job.get("record") and job["wanted"] != "running":
+        raise SettingsError(
+            f"{a.name} was created but not started: a private job would spend its budget on "
+            "vehicles that have recorded nothing yet. If they have logs, or when they have driven "
+            f"enough, run hetertrain job start {a.name}"
+        )
     return client.post(f"/jobs/{a.name}/start") if a.start else job
 
 
@@ -488,7 +510,7 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
         _wait_for_end(client, a.job, a.wait_seconds)
     release = _create_when_evaluated(client, body, give_up_at)
     sys.stderr.write(f"{release['name']}: version {release['version']} is being exported …\n")
-    _warn_of(release)
+    said = _warn_of(release)
     give_up_at = time.monotonic() + EXPORT_SECONDS_MAX
     while release["state"] == "exporting":
         if time.monotonic() > give_up_at:
@@ -500,6 +522,7 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
         release = client.get(f"/releases/{release['name']}")
     if release["state"] == "failed":
         raise TaskError(f"{release['name']} cannot be exported: {release['reason']}")
+    _warn_of(release, said)  # Only the export shows the task's input.
     asked = {name: body[name] for name in ("job", "version", "watch", "reports")}
     asked["watch"] = a.watch and portable_watch(a.watch)  # As the cloud writes it for vehicles.
     return _sign(client, release, keys, asked)
@@ -558,10 +581,12 @@ def sign_release(client: Any, a: argparse.Namespace) -> Any:
     return _sign(client, release, Keys.here().signer(a.publisher), asked)
 
 
-def _warn_of(release: Any) -> None:
-    """Say what a publisher should know before signing."""
-    for warning in filter(None, (release["origin"].get("caveat"), *release.get("warnings", ()))):
-        sys.stderr.write(f"warning: {printable(warning)}\n")
+def _warn_of(release: Any, said: Collection[str] = ()) -> list[str]:
+    """Print and return what a publisher should know before signing, unless it was ``said``."""
+    warnings = (release["origin"].get("caveat"), *release.get("warnings", ()))
+    new = [each for each in warnings if each and each not in said]
+    sys.stderr.writelines(f"warning: {printable(each)}\n" for each in new)
+    return new
 
 
 def _sign(client: Any, release: Any, keys: Signer, asked: Mapping[str, Any]) -> Any:

@@ -11,6 +11,7 @@ from hetertrain.text import printable
 from hetertrain_cloud.operator.calls import Row, print_json, show
 from hetertrain_cloud.record_options import recording_rows
 from hetertrain_cloud.text import figure_text
+from hetertrain_cloud.text.input_text import input_facts
 
 Line = tuple[str, str]
 """A label and its text; an empty text is not printed."""
@@ -39,6 +40,7 @@ def _job_lines(job: Row) -> Iterator[Line]:
         yield "Waiting for" if waits["code"] in ("updates", "flush") else "Status", waits["text"]
     yield "Nodes", f"{job['nodes_online']:,} online, {job['nodes_eligible']:,} eligible"
     yield "Activity", _counts(job["nodes_by_doing"])
+    yield from input_facts(job.get("input")).items()
     for place, (num, code, meaning) in enumerate(recording_rows(job)):
         yield "" if place else "Recording", f"{num:,} {code}: {meaning}"
     if job.get("recording") and job["specification"].get("privacy") and not job["version"]:
@@ -200,6 +202,7 @@ def _release_lines(release: Row) -> Iterator[Line]:
     for warning in release.get("warnings", ()):
         yield "Warning", warning
     yield "Model", f"{release['job']}, version {release['version']}"
+    yield from input_facts(release.get("input")).items()
     if headline:
         yield "Headline", f"{headline['name']}, {figure_text.direction(headline)}"
     yield "Metrics", figure_text.figures(origin["metrics"], evaluation, headline) or "none"

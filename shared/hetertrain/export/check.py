@@ -6,6 +6,7 @@ which it returns NaN. Every output must be compared at least once without any Na
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from itertools import combinations
@@ -116,12 +117,7 @@ def verify(
     Raises:
         TaskError: the file fails or differs, or the model only returns NaN.
     """
-    import onnxruntime
-
-    onnxruntime.disable_telemetry_events()
-    options = onnxruntime.SessionOptions()
-    options.log_severity_level = _LOG_FATAL  # Its errors are raised as well.
-    session = onnxruntime.InferenceSession(path, options, providers=["CPUExecutionProvider"])
+    session = open_session(path)
     if any(t.dtype == torch.float16 for t in (*model.parameters(), *example.tensors)):
         tolerance = (HALF_TOLERANCE, HALF_TOLERANCE)
     unverified = {each.name for each in session.get_outputs()}
@@ -137,6 +133,17 @@ def verify(
             f"output {min(unverified)!r} contains NaN for every input tried, so it cannot be "
             "verified: check the weights, and return realistic values from inputs()"
         )
+
+
+def open_session(path: Path) -> Any:
+    """Load an ONNX file for the CPU, without telemetry or log output."""
+    os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
+    import onnxruntime
+
+    onnxruntime.disable_telemetry_events()
+    options = onnxruntime.SessionOptions()
+    options.log_severity_level = _LOG_FATAL  # Its errors are raised as well.
+    return onnxruntime.InferenceSession(path, options, providers=["CPUExecutionProvider"])
 
 
 def _compare(

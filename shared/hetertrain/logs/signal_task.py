@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     import torch
     from torch import nn
 
+    from hetertrain.core.results.evaluation import Direction
+
 _EXAMPLE = 'signals, rate, window = {"Speed": "km/h"}, 10, 20'
 _NO_LOSS = "the task has nothing to learn: declare a target, or implement loss"
 _ATTRIBUTES = {
@@ -34,13 +36,25 @@ _ATTRIBUTES = {
 }
 
 
+def _evaluates_by_default(kind: type[SignalTask]) -> bool:
+    # ``Task`` asks while ``SignalTask`` is still being defined, so this cannot use that name.
+    return getattr(kind.evaluate, "__module__", None) == __name__
+
+
 class _DefaultHeadline:
     """Names the first metric of the default ``evaluate``, which a private job needs in advance."""
 
     def __get__(self, task: SignalTask | None, kind: type[SignalTask]) -> str | None:
-        if kind.evaluate is not SignalTask.evaluate:
+        if not _evaluates_by_default(kind):
             return None
         return "loss" if (kind if task is None else task).target is None else TARGET_METRICS[0]
+
+
+class _DefaultDirection:
+    """Says that all metrics of the default ``evaluate`` are minimised."""
+
+    def __get__(self, task: SignalTask | None, kind: type[SignalTask]) -> Direction | None:
+        return "min" if _evaluates_by_default(kind) else None
 
 
 class SignalTask(Task):
@@ -72,6 +86,9 @@ class SignalTask(Task):
     batch_size: int = 64
     """The number of windows in a batch."""
     headline_metric = cast("str | None", _DefaultHeadline())
+    """With the default ``evaluate`` it is ``mae``, or ``loss`` without a target."""
+    headline_direction = cast("Direction | None", _DefaultDirection())
+    """With the default ``evaluate`` it is ``"min"``."""
 
     @property
     def signal_input(self) -> SignalInput:
@@ -233,9 +250,7 @@ def declared_input(task: Task) -> SignalInput | None:
     if not isinstance(task, SignalTask):
         return None
     declared, kind = task.signal_input, type(task)
-    has_own_methods = kind.local_step is not Task.local_step and (
-        kind.evaluate is not SignalTask.evaluate
-    )
+    has_own_methods = kind.local_step is not Task.local_step and not _evaluates_by_default(kind)
     if declared.target is None and kind.loss is SignalTask.loss and not has_own_methods:
         raise TaskError(_NO_LOSS)
     return declared

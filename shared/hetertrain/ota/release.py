@@ -7,8 +7,11 @@ mean under the release before. ``error <= 0.2 for 1d`` compares with a number.
 
 from __future__ import annotations
 
+import base64
+import json
 import re
-from collections.abc import Collection
+import zlib
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -16,7 +19,7 @@ from math import inf, sqrt
 from typing import Annotated
 
 import numpy as np
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
 
 from hetertrain.core.messages import NAME_PATTERN, Metrics, Name, ShortText
 from hetertrain.core.rules.comparison import ORDERS, Comparison, holds, split_ending
@@ -24,6 +27,9 @@ from hetertrain.signals.declaration import SignalInput
 
 MANIFEST_BYTES_MAX = 8192
 """Of a manifest as JSON: it goes to vehicles in a retained message."""
+INPUT_BYTES_MAX = MANIFEST_BYTES_MAX // 2
+"""Of a compressed ``input``, which leaves the rest to files and metrics."""
+_UNPACKED_BYTES_MAX = 1 << 20
 FILES_MAX = 32
 WATCH_CHARACTERS_MAX = 128
 SURE_ERRORS = 4.0
@@ -173,6 +179,21 @@ def files_of(formats: Collection[str], names: Collection[str]) -> set[str]:
     return found | ({_ONNX_WEIGHTS}.intersection(names) if has_graph else set())
 
 
+def pack_input(declared: SignalInput) -> str:
+    """Return a manifest's ``input`` in its short form: the JSON, compressed by zlib, in Base64."""
+    return base64.b64encode(zlib.compress(declared.model_dump_json().encode(), 9)).decode()
+
+
+def _unpack_input(value: object) -> object:
+    if not isinstance(value, str):
+        return value
+    try:
+        text = zlib.decompressobj().decompress(base64.b64decode(value), _UNPACKED_BYTES_MAX)
+    except zlib.error as error:
+        raise ValueError(f"it cannot be decompressed: {error}") from error
+    return SignalInput.model_validate_json(text)
+
+
 class ReleaseFile(BaseModel):
     """One file of a release."""
 
@@ -227,7 +248,9 @@ class Manifest(BaseModel):
     parameters: dict[str, bool | int | float | str] = Field(
         default_factory=dict, description="the job's, with which the model was built"
     )
-    input: SignalInput | None = Field(None, description="the signals that the task declares")
+    input: Annotated[SignalInput | None, BeforeValidator(_unpack_input)] = Field(
+        None, description="the signals that the task declares"
+    )
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -244,13 +267,24 @@ class Manifest(BaseModel):
 
     def text(self) -> str:
         """Return the JSON to sign. Where it would be too long for vehicles, it leaves out details
-        that the control plane keeps too.
+        that the control plane keeps too, and compresses ``input``.
 
         Raises:
             ValueError: it is too long even so.
         """
-        for left_out in (set(), {"basis"}, {"basis", "parameters"}):
-            text = self.model_dump_json(indent=1, exclude=left_out)
+        for text in self._texts():
             if len(text.encode()) <= MANIFEST_BYTES_MAX:
                 return text
         raise ValueError(f"the manifest is longer than {MANIFEST_BYTES_MAX} bytes")
+
+    def _texts(self) -> Iterator[str]:
+        """Yield the forms of the JSON, the most readable first."""
+        if self.input is not None:
+            yield self.model_dump_json(indent=1)
+            yield self.model_dump_json()
+        for left_out in ({"input"}, {"input", "basis"}, {"input", "basis", "parameters"}):
+            text = self.model_dump_json(indent=1, exclude=left_out)
+            if self.input is not None:
+                fields = json.loads(text) | {"input": pack_input(self.input)}
+                text = json.dumps(fields, separators=(",", ":"), ensure_ascii=False)
+            yield text

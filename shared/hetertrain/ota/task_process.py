@@ -8,17 +8,23 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
 
 from hetertrain.arrays import HEADLINE_KEY, write_initial
 from hetertrain.core.description import are_alike, fingerprint
 from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.errors import TaskError
+from hetertrain.export import GRAPH
+from hetertrain.logs.signal_task import declared_input
 from hetertrain.ota.sandbox import Sandbox
 from hetertrain.ota.stages import Stages, run, serve
+from hetertrain.ota.task_declaration import Declaration, check_declaration
+from hetertrain.signals.declaration import SignalInput
 from hetertrain.startup import preload
 from hetertrain.task import (
     FROZEN_KEY,
@@ -53,6 +59,25 @@ class Tried:
     """As module:Class."""
     parameters: dict[str, Any] | None
     """JSON Schema of its ``Parameters``; None: it has none."""
+
+
+def read_declaration(
+    sandbox: Sandbox | None, task: str, parameters: Mapping[str, Any]
+) -> Declaration | str | None:
+    """Return a task's declaration, the text of its fault, or None if it is not a ``SignalTask``.
+    Without a ``sandbox``, the task is installed, and trusted.
+
+    Raises:
+        TaskError: the task cannot be loaded here.
+    """
+    path = sys.path if sandbox is None else []
+    answer = _ask(sandbox, task=task, declares=True, path=path, parameters=dict(parameters))
+    try:
+        return TypeAdapter[Declaration | str | None](Declaration | str | None).validate_python(
+            answer
+        )
+    except ValidationError:
+        raise TaskError("its process gave a malformed reply") from None
 
 
 def try_task(code: Path, scratch: Path, task: str, parameters: Mapping[str, Any]) -> Tried:
@@ -91,15 +116,17 @@ def export_task(
     weights: Path,
     *,
     refuses_personal: bool = False,
+    on_input: Callable[[SignalInput], object] = lambda _: None,
 ) -> Path:
     """Have a task export its model, with the ``weights`` of a version; return the folder with what
     it wrote. ``code``: where the task's code is; None: it is installed, and trusted.
     ``refuses_personal``: fail if nodes train tensors of their own, which the files cannot have.
+    ``on_input`` is called with the input that a ``SignalTask`` declares for these files.
 
     Raises:
         TaskError: it does not work; the message says why.
     """
-    _ask(
+    answer = _ask(
         None if code is None else Sandbox(code=code, reads=(weights,), scratch=scratch),
         scratch=str(scratch.absolute()),
         task=task,
@@ -107,6 +134,8 @@ def export_task(
         refuses_personal=refuses_personal,
         parameters=dict(parameters),
     )
+    if answer is not None:
+        on_input(SignalInput.model_validate(answer))
     return scratch / EXPORTED
 
 
@@ -124,12 +153,22 @@ def _answer(stages: Stages) -> None:
     if "examines" in asked:
         sys.path[:0] = asked["path"]
         stages.answer(asdict(examine(load_task(asked["task"], asked["parameters"]))))
+    elif "declares" in asked:
+        sys.path[:0] = asked["path"]
+        task = load_task(asked["task"], asked["parameters"])
+        try:
+            found = check_declaration(task, type(task)())
+            stages.answer(found and found.model_dump())
+        except TaskError as error:
+            stages.answer(str(error))
     elif "weights" in asked:
         task = load_task(asked["task"], asked["parameters"])
         model = load_model(task, Path(asked["weights"]), {})
         if asked["refuses_personal"] and (text := personal_warning(task, model)):
             raise TaskError(f"{text}. To release it anyway, give --without-metrics")
         export(stages, task, model)
+        if (declared := declared_input(task)) is not None:
+            stages.answer(declared.model_dump())
     else:
         built = Built.of(find_task(asked["task"]), asked["parameters"])
         built.write(Path(asked["scratch"]) / INITIAL_MODEL)
@@ -144,6 +183,11 @@ def export(stages: Stages, task: Task, model: Any) -> Path:
     if type(task).export is Task.export and type(task).inputs is not Task.inputs:
         preload("torch._dynamo", "torch.onnx", "onnxscript")
     task.export(model, folder)
+    if (declared := declared_input(task)) is not None and (folder / GRAPH).exists():
+        from hetertrain.export.windows import check_windows
+
+        shape = declared.window, len(declared.signals)
+        check_windows(folder / GRAPH, shape, has_target=declared.target is not None)
     return folder
 
 
@@ -175,8 +219,10 @@ class Built:
                 task's own exceptions pass.
         """
         task = make_task(task_class, parameters)
+        declared_input(task)  # A faulty declaration would fail less clearly in ``model``.
         model = build_model(task, None)
         layout, usual = layout_of(task, model), task_class()
+        check_declaration(task, usual)
         check_tensors(layout, layout_of(usual, build_model(usual, None)))
         return cls(task, model, layout)
 

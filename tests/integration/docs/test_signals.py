@@ -34,7 +34,7 @@ def test_the_example_is_the_template_with_other_signals_in_50_lines():
         (f / "task.py").read_text().splitlines() for f in (TEMPLATE / "signals", EXAMPLE)
     )
     differing = [line for line, other in zip(template, example, strict=True) if line != other]
-    assert [line.partition(" ")[0] for line in differing] == ["SIGNALS"]
+    assert [line.partition(" ")[0] for line in differing] == ["SIGNALS", "MEANS,"]
     assert len(template) <= 50
     detect = (TEMPLATE / "signals" / "detect.py").read_text().replace("{name}", "anomaly")
     assert (EXAMPLE / "detect.py").read_text() == detect
@@ -43,7 +43,7 @@ def test_the_example_is_the_template_with_other_signals_in_50_lines():
 @pytest.mark.slow
 def test_the_example_learns_from_mdf_frames_to_tell_a_vibration(tmp_path):
     dbc = sample_logs.DBC.replace("Speed", "AccelerationZ").replace("RateZ", "RateX")
-    (tmp_path / "car.dbc").write_text(dbc)
+    (tmp_path / "car.dbc").write_text(dbc.replace('"m/s"', '"m/s^2"'))
     seconds = np.arange(300) / 10
     for trip in range(12):
         wave = np.sin(seconds * (0.5 + trip / 20) + trip)

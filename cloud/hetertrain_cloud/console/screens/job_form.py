@@ -39,6 +39,7 @@ KINDS = {
 }
 FORM, TOML = "Form", "TOML"
 ABOUT = {
+    "record_invalid": "record",
     "task_fixed": "initial_model",
     "task_invalid": "task",
     "model_unfit": "task",

@@ -29,6 +29,7 @@ from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.screens.versions import GROUPS, privacy_facts, show_quality
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 from hetertrain_cloud.text import figure_text
+from hetertrain_cloud.text.input_text import input_facts
 
 Release = Mapping[str, Any]
 SECONDS = 5.0
@@ -241,6 +242,7 @@ def show_facts(release: Release) -> None:
     facts(
         {
             "Model": lambda: link(f"{job}, version {version:,}", address),
+            **input_facts(release.get("input")),
             "For": labels,
             "Download": "; ".join(map(figure_text.download, origin.get("downloads", ()))),
             "Rule": release["watch"] or "none: vehicles keep it",
@@ -326,6 +328,6 @@ async def build_one(view: View) -> None:
 NEWS = ("name", "state", "reason", "created_by", "waiting_for", "is_stalled", "warnings")
 FACTS = (
     *("job", "version", "origin", "labels", "watch", "created_at", "created_by"),
-    *("publisher", "approved_by"),
+    *("publisher", "approved_by", "input"),
 )
 ONE = Screen("/releases/{name}", "Release", build_one, "releases:read", "Releases")

@@ -8,6 +8,7 @@ from typing import Any, Literal
 from pydantic import Field
 
 from hetertrain.core.results.evaluation import NAMED_MAX
+from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.control.api.convention import (
     Page,
 )
@@ -19,6 +20,7 @@ from hetertrain_cloud.control.api.evaluations import (
 )
 from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.training import jobs as rules
+from hetertrain_cloud.record_options import RecordOptions
 
 
 class JobForm(Body):
@@ -187,6 +189,10 @@ class JobShown(Body):
         description="active nodes on the job by what they do, as `/fleet?job=NAME` counts them",
         examples=[{"training": 120, "not_eligible": 31, "offline": 4}],
     )
+    input: SignalInput | None = Field(None, description="what the task declares; null: nothing")
+    record: RecordOptions | None = Field(
+        None, description="what vehicles record: the specification's table, completed from `input`"
+    )
     recording: dict[str, int] | None = Field(
         None,
         description="eligible vehicles, online or not, by how their recording stands; null: the "
@@ -210,8 +216,8 @@ class JobShown(Body):
     warnings: list[str] = Field(description="why the job's figures or its end may mislead")
     model_warnings: list[str] = Field(
         [],
-        description="only in an answer that gives a private job its code: what may not "
-        "train privately",
+        description="only in an answer that gives a job its code or parameters: what may not "
+        "train privately, or cannot be recorded",
     )
     outliers: list[OutlierShown] = Field(
         [], description=f"the first {NAMED_MAX} nodes whose results differ from the fleet's"

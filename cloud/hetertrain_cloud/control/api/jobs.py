@@ -54,6 +54,12 @@ from hetertrain_cloud.control.training import job_code
 from hetertrain_cloud.control.training import jobs as rules
 from hetertrain_cloud.control.training.divergence import diverging
 from hetertrain_cloud.control.training.doubts import dominated, far_behind
+from hetertrain_cloud.control.training.job_input import (
+    check_record,
+    declaration_of,
+    find_declaration,
+    record_of,
+)
 from hetertrain_cloud.control.training.job_state import job_state
 from hetertrain_cloud.control.training.outliers import outliers
 from hetertrain_cloud.control.training.parameters import check_parameters, schema_of
@@ -127,10 +133,12 @@ def create_job(body: rules.NewJob, caller: Caller, plane: Plane) -> JobShown:
     """
     _check(plane, body.specification)
     with plane.database.read() as transaction:
-        is_new = transaction.get(Job, body.name) is None
-    warnings = _check_model(plane, body.specification, is_new=is_new)
+        known = transaction.get(Job, body.name)
+    wanted = body.specification
+    declared, warnings = find_declaration(wanted, known, lambda: _package(plane, wanted.package))
+    warnings += _check_model(plane, wanted, is_new=known is None)
     with plane.change(caller.name) as change:
-        job = rules.create(change, body)
+        job = rules.create(change, body, declared)
     plane.access_changed.set()
     return job_shown(plane, job).model_copy(update={"model_warnings": warnings})
 
@@ -195,17 +203,19 @@ def change_job(
         seen = find(transaction, Job, name)
     check_revision(if_match, seen.revision)
     job_code.check_metrics(plane, seen, body)
-    warnings, trained, has_begun = list[str](), None, job_code.has_begun(plane, seen)
+    declared, warnings = find_declaration(body, seen, lambda: _package(plane, body.package))
+    check_record(body, declared)  # Before a model is kept for the change.
+    trained, has_begun = None, job_code.has_begun(plane, seen)
     if rules.changes_code(seen, body):
         job_code.check_change(plane, seen, body)
-        warnings = _check_model(plane, body, is_new=True)
+        warnings += _check_model(plane, body, is_new=True)
         trained = job_code.keep_trained(plane, name)
     with plane.change(caller.name) as change:
         job = change.find(Job, name)
         check_revision(if_match, job.revision)
         if job.codes != seen.codes:
             raise conflict("code_changing", f"the code of {name} has changed meanwhile: try again")
-        rules.reconfigure(change, job, body, has_begun=has_begun or job.trains)
+        rules.reconfigure(change, job, body, has_begun=has_begun or job.trains, declared=declared)
         if trained is not None:
             rules.promote(change, name, trained)
     plane.access_changed.set()
@@ -350,6 +360,8 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         nodes_eligible=num_eligible,
         nodes_online=nodes.online,
         nodes_by_doing=most(nodes.by_doing),
+        input=declared.input if (declared := declaration_of(job)) else None,
+        record=record_of(job),
         recording=census.recording(job),
         newest=newest,
         on_nodes=[

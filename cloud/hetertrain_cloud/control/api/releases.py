@@ -17,6 +17,7 @@ from hetertrain.ota.messages import Publishers
 from hetertrain.ota.messages import Release as SignedRelease
 from hetertrain.ota.packages import check_release, digest_of
 from hetertrain.ota.rollout import OFFERED
+from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.control.api.convention import (
     Caller,
     Limit,
@@ -121,8 +122,8 @@ class ReleaseShown(Body):
     stage: int = Field(description="the current stage; 0: the first")
     num_vehicles: int = Field(description="in the current stage")
     vehicles: dict[str, int] = Field(
-        description="by what they say: downloading, ready, waiting for their rule, in_use, "
-        "damaged, replaced, taken_back, refused, undisclosed; offered: nothing yet",
+        description="by what they say: downloading, ready, waiting for a rule or a signal, "
+        "in_use, damaged, replaced, taken_back, refused, undisclosed; offered: nothing yet",
         examples=[{"in_use": 3, "waiting": 2}],
     )
     good: int = Field(description="vehicles on which it passed its rule")
@@ -141,6 +142,7 @@ class ReleaseStory(ReleaseShown):
 
     manifest: str = Field(description="what a publisher signs; empty: it is not exported yet")
     publisher: str | None = Field(description="who signed it")
+    input: SignalInput | None = Field(None, description="as in the manifest; null: it has none")
     origin: Origin
     stages: list[StageEnded]
     waiting_for: str = Field(description="why its stage has not ended; empty: none is under way")
@@ -350,6 +352,7 @@ def _story(plane: ControlPlane, release: Release) -> ReleaseStory:
         return ReleaseStory.of(
             release,
             publisher=None if signed is None else signed.publisher,
+            input=rules.input_of(release),
             waiting_for="" if step is None or step.ends_stage else step.reason,
             is_stalled=step is not None and step.is_stalled,
             warnings=[*release.origin.get("doubts", ()), *rules.warnings(transaction, release)],

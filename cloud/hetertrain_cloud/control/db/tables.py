@@ -345,6 +345,8 @@ class Job(Table):
     """Which of ``codes`` vehicles get: the present one once the aggregator has it."""
     code_failure: Mapped[str] = mapped_column(Text, default="", server_default="")
     """Why the aggregator does not have the present code; empty: it has not failed."""
+    declaration: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
+    """The ``Declaration`` of its present code and parameters; None: its task has none."""
 
     @property
     def trains(self) -> bool:

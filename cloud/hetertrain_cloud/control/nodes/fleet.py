@@ -29,6 +29,7 @@ from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.nodes.events import LINK_CLOSED, OFFLINE
 from hetertrain_cloud.control.nodes.live import LiveFleet, Seen
+from hetertrain_cloud.control.training.job_input import record_of
 from hetertrain_cloud.record_options import NOT_HEARD, NOT_TOLD, TOO_OLD, UNDISCLOSED
 
 EnrolmentState = Literal["pending", "active", "revoked", "decommissioned"]
@@ -271,7 +272,7 @@ class Census:
 
     def recording(self, job: Job) -> dict[str, int] | None:
         """Count a job's eligible vehicles by how their recording stands; None: it wants none."""
-        if not job.specification.get("record"):
+        if record_of(job) is None:
             return None
         is_eligible = cache(lambda labels: not job.missing(json.loads(labels)))
         found = Counter[str]()

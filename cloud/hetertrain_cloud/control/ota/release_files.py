@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from sqlalchemy import select
@@ -16,6 +16,7 @@ from hetertrain.logging import get_logger
 from hetertrain.ota.release import Basis, Manifest, NoisyBasis, ReleaseFile
 from hetertrain.ota.task_process import export_task
 from hetertrain.ota.ways import Way
+from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.control.db.tables import Job, Json, Release, number_after
 from hetertrain_cloud.control.ota.packing import Packing
 from hetertrain_cloud.control.ota.releases import end_export
@@ -99,8 +100,9 @@ def _attempt(
         if job is None:
             raise TaskError(f"the job {release.job} was deleted")
         known = [Manifest.model_validate_json(each.manifest).files for each in before]
+        declared: list[SignalInput] = []
         with tempfile.TemporaryDirectory(prefix="hetertrain-release-") as folder:
-            exported = _export(plane, job, release, Path(folder))
+            exported = _export(plane, job, release, Path(folder), declared.append)
             packing = Packing(exported, plane.files, known, Path(folder) / CODE)
         packed, downloads = packing.ways, packing.downloads(before[0].name if before else "")
         serial = Manifest.model_validate_json(last).serial if last else 0
@@ -122,6 +124,7 @@ def _attempt(
             headline=release.origin.get("headline"),
             caveat=release.origin.get("caveat", ""),
             parameters=release.origin["parameters"],
+            input=declared[0] if declared else None,
         ).text()
     except (NotLeaderError, SQLAlchemyError):
         raise
@@ -160,7 +163,13 @@ def _basis(figure: Json) -> Basis:
     )
 
 
-def _export(plane: ControlPlane, job: Job, release: Release, folder: Path) -> Path:
+def _export(
+    plane: ControlPlane,
+    job: Job,
+    release: Release,
+    folder: Path,
+    on_input: Callable[[SignalInput], object],
+) -> Path:
     """Let the task write its model; return the folder with its files. Without a task there are the
     weights alone.
     """
@@ -185,7 +194,13 @@ def _export(plane: ControlPlane, job: Job, release: Release, folder: Path) -> Pa
     is_private = bool((origin.get("evaluation") or {}).get("question"))
     refuses = is_on_nodes and not is_private and not origin.get("without_metrics")
     return export_task(
-        code, folder / "scratch", task, origin["parameters"], weights, refuses_personal=refuses
+        code,
+        folder / "scratch",
+        task,
+        origin["parameters"],
+        weights,
+        refuses_personal=refuses,
+        on_input=on_input,
     )
 
 

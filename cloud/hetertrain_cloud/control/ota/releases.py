@@ -22,9 +22,17 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.frames import pack
+from hetertrain.export import GRAPH
 from hetertrain.ota.messages import Release as SignedRelease
-from hetertrain.ota.release import WATCH_CHARACTERS_MAX, is_portable_watch, portable_watch
+from hetertrain.ota.release import (
+    WATCH_CHARACTERS_MAX,
+    Manifest,
+    WatchRule,
+    is_portable_watch,
+    portable_watch,
+)
 from hetertrain.ota.rollout import OFFERED, UNDISCLOSED, Fleet, Rollout, Step, fill_stage, step
+from hetertrain.signals.declaration import TARGET_METRICS, SignalInput
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.fields import Body, Labels, Name
 from hetertrain_cloud.control.db.problems import conflict, many
@@ -33,6 +41,7 @@ from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.training.groups import valid_worst
 
 LATER_SHARES = (0.25, 1.0)
+REASONS_SHOWN = 3
 UNDER_WAY = ("exporting", "unsigned", "waiting_for_approval", "rolling_out")
 IS_VEHICLE = (Node.state == "active") & (Node.role == "vehicle")
 UNWATCHED = "it has no --watch rule, so nothing will roll it back automatically"
@@ -271,6 +280,8 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
     found = [UNWATCHED] if not release.watch and release.state in (*UNDER_WAY, *OFFERED) else []
     if release.state in (*UNDER_WAY, *OFFERED) and release.tally is None:
         found += _beyond_job(transaction, release)
+        if (declared := input_of(release)) is not None:
+            found += _beyond_predictions(release, declared) + _held_back(transaction, release)
     if release.state in UNDER_WAY:
         found += [] if is_portable_watch(release.watch) else [UNREADABLE]
         fits = rollout_of(release).fits
@@ -289,6 +300,41 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
                 "release without --share"
             )
     return found
+
+
+def input_of(release: Release) -> SignalInput | None:
+    """Return the input that a release's manifest declares, once it is exported."""
+    has_input = '"input"' in release.manifest
+    return Manifest.model_validate_json(release.manifest).input if has_input else None
+
+
+def _beyond_predictions(release: Release, declared: SignalInput) -> list[str]:
+    """Warn of what ``hetertrain.predictions`` does not do for a release."""
+    if GRAPH not in Manifest.model_validate_json(release.manifest).files:
+        return [f"it has no {GRAPH}, so hetertrain.predictions cannot run it"]
+    reported = () if declared.target is None else TARGET_METRICS
+    if not release.watch or (metric := WatchRule.parse(release.watch).metric) in reported:
+        return []
+    own = f"only {' and '.join(reported)}" if reported else "no metric without a target"
+    return [
+        f"its --watch rule needs {metric}, but hetertrain.predictions reports {own}: vehicles give "
+        f"no verdict unless the application reports {metric}"
+    ]
+
+
+def _held_back(transaction: Transaction, release: Release) -> list[str]:
+    """Give the most frequent reasons why vehicles do not use a release, as a missing signal."""
+    why, count = ReleaseVerdict.why, func.count()
+    query = select(why, count, func.min(ReleaseVerdict.node)).where(
+        ReleaseVerdict.release == release.name,
+        ReleaseVerdict.state.in_(("waiting", "refused")),
+        why != "",
+    )
+    rows = transaction.execute(query.group_by(why).order_by(count.desc(), why).limit(REASONS_SHOWN))
+    return [
+        f"it is held back on {node}{f' and {num - 1:,} more' * (num > 1)}: {text}"
+        for text, num, node in rows
+    ]
 
 
 def _beyond_job(transaction: Transaction, release: Release) -> list[str]:

@@ -30,6 +30,7 @@ from hetertrain.core.private import PRIVATE_NEED
 from hetertrain.core.rules.eligibility import parse_rules
 from hetertrain.core.rules.recording import RecordPlans
 from hetertrain.core.strategies import FEDAVG
+from hetertrain.ota.task_declaration import Declaration
 from hetertrain.wire import topics
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.fields import Body, Labels, Name, expected
@@ -39,11 +40,11 @@ from hetertrain_cloud.control.nodes.fleet import Census, Counts
 from hetertrain_cloud.control.nodes.live import STATUS_SECONDS_MAX, LiveFleet
 from hetertrain_cloud.control.questions.rules import detach
 from hetertrain_cloud.control.shared import placement
+from hetertrain_cloud.control.training.job_input import check_record, record_of
 from hetertrain_cloud.control.training.job_specification import JobSpecification as JobSpecification
 from hetertrain_cloud.control.training.private_jobs import check_unchanged, completed
 from hetertrain_cloud.option_kinds import Applies, names_of
 from hetertrain_cloud.options import PRESET_OPTIONS
-from hetertrain_cloud.record_options import RecordOptions
 
 FILE_OPTIONS = ("package", "initial_model")
 """Options that name a file."""
@@ -101,16 +102,18 @@ def _check_labels(labels: Mapping[str, str]) -> None:
         raise ProblemError(422, "label_invalid", text) from None
 
 
-def create(change: Change, wanted: NewJob) -> Job:
+def create(change: Change, wanted: NewJob, declared: Declaration | None = None) -> Job:
     """Add a job, which does not run yet. One with the same name and options is returned as it is.
+    ``declared`` is the input that its task declares.
 
     Raises:
-        ProblemError: 409, a job with other options has this name.
+        ProblemError: 409, a job with other options has this name; 422, ``[record]`` is faulty.
     """
     if wanted.name == topics.NO_JOB:
         raise conflict("name_reserved", f'{wanted.name} is reserved for "no job": use another name')
     check_portable(wanted.specification)
     specification = completed(change.transaction, wanted.name, wanted.specification)
+    specification = check_record(specification, declared)
     known = change.transaction.get(Job, wanted.name)
     if known is not None:
         stored = JobSpecification(**known.specification)
@@ -125,6 +128,7 @@ def create(change: Change, wanted: NewJob) -> Job:
     job = Job(
         name=wanted.name,
         specification=specification.model_dump(mode="json"),
+        declaration=declared and declared.model_dump(mode="json"),
         wanted="stopped",
         promoted=[],
         state="stopped",
@@ -152,15 +156,21 @@ def _with_generation(job: Job, wanted: JobSpecification) -> JobSpecification:
 
 
 def reconfigure(
-    change: Change, job: Job, specification: JobSpecification, *, has_begun: bool = True
+    change: Change,
+    job: Job,
+    specification: JobSpecification,
+    *,
+    has_begun: bool = True,
+    declared: Declaration | None = None,
 ) -> None:
     """Give a job other options; each takes effect as it is declared. Other code must have passed
     ``job_code.check_change``. Unless the job ``has_begun``, vehicles get that code at once.
+    ``declared`` is the input that its task declares from now on.
 
     Raises:
         ProblemError: 409, the privacy options cannot change; 422, a rule is not portable.
     """
-    specification = _with_generation(job, specification)
+    specification = check_record(_with_generation(job, specification), declared)
     check_portable(specification)
     if specification.eligible_labels != job.specification.get("eligible_labels"):
         _check_labels(specification.eligible_labels)
@@ -172,6 +182,7 @@ def reconfigure(
             if not has_begun:
                 job.assigned_code = len(job.earlier_code)
         job.specification = specification.model_dump(mode="json")
+        job.declaration = None if declared is None else declared.model_dump(mode="json")
         job.yields = job.yields_at = None
         note_change(job, change.now)
 
@@ -340,14 +351,15 @@ def wanted_jobs(labels: Mapping[str, str], jobs: Sequence[Job]) -> tuple[WantedJ
 
 def record_frames(wanted: Sequence[WantedJob], jobs: Sequence[Job]) -> tuple[bytes, ...]:
     """Return the frame that says what a vehicle's first jobs want recorded, if any does."""
-    by_name = {job.name: job for job in jobs if job.specification.get("record")}
-    first = [by_name[each.job] for each in wanted if each.job in by_name][:RECORDING_JOBS_MAX]
+    by_name = {job.name: job for job in jobs}
+    own = (by_name[each.job] for each in wanted if each.job in by_name)
+    first = [(job, record) for job in own if (record := record_of(job))][:RECORDING_JOBS_MAX]
     plans = {
-        job.name: RecordOptions(**job.specification["record"]).plan(
+        job.name: record.plan(
             is_active=_is_new(job) or (job.wanted != "stopped" and job.state != "completed"),
             instance=int(1000 * job.created_at.timestamp()),
         )
-        for job in first
+        for job, record in first
     }
     return (pack(RecordPlans(plans=plans)),) if plans else ()
 

@@ -16,6 +16,7 @@ from hetertrain.core.rules.eligibility import CELL, NETWORK, TIME, names_in, par
 SIGNALS_MAX = 128
 RATE_MIN, RATE_MAX = 1, 100
 VALUES_PER_SECOND_MAX = 2000
+GAP_SECONDS_MAX = 600
 AWAITED = Coded.of(Code.RECORDINGS, "enough recordings")
 """What a vehicle waits for that has nothing to train on yet."""
 
@@ -23,7 +24,7 @@ SIGNAL_PATTERN = r"^[A-Za-z_][A-Za-z0-9_.-]{0,127}$"
 SignalName = Annotated[str, Field(pattern=SIGNAL_PATTERN)]
 Rate = Annotated[float, Field(ge=RATE_MIN, le=RATE_MAX)]
 Margin = Annotated[float, Field(ge=0, le=120)]
-Gap = Annotated[float, Field(ge=2, le=600)]
+Gap = Annotated[float, Field(ge=2, le=GAP_SECONDS_MAX)]
 Amount = Annotated[float, Field(ge=1, le=1_000_000)]
 Holds = Annotated[dict[SignalName, Annotated[float, Field(gt=0)]], Field(max_length=SIGNALS_MAX)]
 Trips = Annotated[int, Field(ge=1, le=1000)]

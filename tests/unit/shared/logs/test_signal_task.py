@@ -87,6 +87,7 @@ def test_the_headline_is_that_of_the_default_evaluation_only(node):
     assert evaluate(task, nn.Flatten(), node) == ({"loss": pytest.approx(9.5)}, ROWS - 3)
     tasks = Forecast, task, task_with(evaluate=lambda *_: {}), task_with(headline_metric="mse")
     assert [each.headline_metric for each in tasks] == ["mae", "loss", None, "mse"]
+    assert [each.headline_direction for each in tasks] == ["min", "min", None, "min"]
 
 
 def test_it_suits_a_private_job(node):

@@ -161,7 +161,7 @@ def test_a_release_waits_for_the_evaluation_and_has_its_metric(fleet, monkeypatc
     fleet.client.post(f"/api/v1/questions/{fleet.job()['candidate']['question']}/close")
     fleet.run()
 
-    def export(_code, scratch, *_, refuses_personal):
+    def export(_code, scratch, *_, refuses_personal, **_others):
         assert not refuses_personal
         scratch.mkdir()
         (scratch / "model").write_text("weights")
