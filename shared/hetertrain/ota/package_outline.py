@@ -28,7 +28,8 @@ OLDER_BYTES_MAX = 64 << 20
 class Outline(BaseModel, frozen=True):
     """The content of the entry ``OUTLINE``. A package without it has the defaults."""
 
-    libraries: tuple[Annotated[str, Field(pattern=r"^\w{1,128}$")], ...] = ()
+    # A counted repetition of Unicode's \w would compile to 12 MiB in every agent.
+    libraries: tuple[Annotated[str, Field(pattern=r"^\w+$", max_length=128)], ...] = ()
     """The top-level modules without which the task cannot train."""
     large_files: dict[FileName, NonNegativeInt] = Field(default_factory=dict)
     """The sizes, by SHA-256, of the files that a vehicle may have from another package."""

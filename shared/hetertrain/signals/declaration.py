@@ -21,7 +21,7 @@ _Unit = Annotated[str, Field(max_length=32)]
 
 
 class _Declared(BaseModel):
-    model_config = ConfigDict(frozen=True, allow_inf_nan=False)
+    model_config = ConfigDict(frozen=True, allow_inf_nan=False, defer_build=True)
 
 
 class Target(_Declared):

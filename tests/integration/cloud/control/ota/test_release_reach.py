@@ -86,3 +86,13 @@ def test_a_release_that_all_owners_decline_says_so_and_is_not_complete(bench):
     shown = cloud.show(1)
     assert (shown["state"], shown["is_stalled"]) == ("rolling_out", True)
     assert shown["waiting_for"] == "the owners of all its vehicles decline it"
+
+
+def test_a_release_whose_vehicles_all_lack_a_signal_names_it(bench):
+    cloud = Cloud(bench, 2)
+    cloud.release()
+    cloud.say(1, 0, 1, state="waiting", why="the source has not delivered Heat yet")
+    assert not cloud.show(1)["is_stalled"], "they may only be parked"
+    cloud.say(1, 0, 1, state="waiting", why="it lacks a signal: Heat has no valid value")
+    shown = cloud.show(1)
+    assert (shown["is_stalled"], "Heat has no valid" in shown["waiting_for"]) == (True, True)
