@@ -1,4 +1,4 @@
-"""What readers of tables and logs left out, for whoever runs the task to show.
+"""What readers of tables and logs left out or doubt, for whoever runs the task to show.
 
 It depends on the data, so it stays on the machine that read it.
 """
@@ -6,16 +6,19 @@ It depends on the data, so it stays on the machine that read it.
 from __future__ import annotations
 
 import warnings
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from hetertrain.text import printable
+
+WARNINGS_SHOWN = 5
 
 
 @dataclass(frozen=True, slots=True)
 class Skipped:
-    """What was left out of one file."""
+    """What was left out of one file, and what may be wrong with the rest."""
 
     path: str
     rows: int = 0
@@ -24,16 +27,23 @@ class Skipped:
     """Values that are not numbers, or are marked as invalid."""
     reason: str = ""
     """Why the whole file was skipped; empty: it was read."""
+    warnings: tuple[str, ...] = ()
+    """Sentences about what can harm training unnoticed, such as a doubtful unit of time."""
 
     def __bool__(self) -> bool:
-        return bool(self.rows or self.cells or self.reason)
+        return bool(self.rows or self.cells or self.reason or self.warnings)
 
     def __str__(self) -> str:
         if self.reason:
             return printable(f"{self.path}: skipped the file: {self.reason}")
         counts = ((self.rows, "row"), (self.cells, "cell"))
         what = " and ".join(f"{n:,} {noun}{'s' * (n != 1)}" for n, noun in counts if n)
-        return printable(f"{self.path}: skipped {what or 'nothing'}")
+        if not self.warnings:
+            return printable(f"{self.path}: skipped {what or 'nothing'}")
+        sentences = [f"skipped {what}."] * bool(what) + list(self.warnings[:WARNINGS_SHOWN])
+        if (more := len(self.warnings) - WARNINGS_SHOWN) > 0:
+            sentences.append(f"'hetertrain data show' lists {more:,} more.")
+        return printable(f"{self.path}: {' '.join(sentences)}")
 
 
 _listeners: list[Callable[[Skipped], None]] = []
@@ -57,9 +67,18 @@ def listening(listener: Callable[[Skipped], None]) -> Iterator[None]:
         _listeners.remove(listener)
 
 
+def without_repeats(files: Sequence[Skipped]) -> Iterator[Skipped]:
+    """Keep each warning for the first file that has it, and add the number of such files."""
+    counts = Counter(warning for each in files for warning in each.warnings)
+    for each in files:
+        firsts = [(text, counts.pop(text)) for text in each.warnings if text in counts]
+        texts = tuple(text + f" This concerns {n:,} files." * (n > 1) for text, n in firsts)
+        yield replace(each, warnings=texts) if each.warnings else each
+
+
 def summary(files: Sequence[Skipped], shown: int = 5) -> list[str]:
-    """Describe the first files, whole ones first, and count the rest."""
-    files = sorted(filter(None, files), key=lambda each: not each.reason)
+    """Describe the first files, whole ones and warnings first, and count the rest."""
+    files = sorted(filter(None, files), key=lambda each: (not each.reason, not each.warnings))
     lines, rest = [str(each) for each in files[:shown]], files[shown:]
     if rest:
         rows, cells = sum(each.rows for each in rest), sum(each.cells for each in rest)

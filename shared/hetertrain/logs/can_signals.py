@@ -67,7 +67,7 @@ class Decoder:
                 signals.append(Signal(each.name, each.unit, origin=origin, **facts, **samples))
             skipped_rows += int(is_short.sum())
         faults = tuple(fault for _, catalog in self._catalogs for fault in catalog.faults)
-        return Log(signals, skipped_rows, num_invalid, faults)
+        return Log(signals, skipped_rows, num_invalid, faults, warnings=faults)
 
 
 def decode_messages(messages: Iterable[Any], selection: Selection) -> Log:

@@ -81,6 +81,8 @@ class Log:
     """What the reader assumed or repaired, as sentences for people."""
     clock_start: float = 0.0
     """The date of time 0 in seconds since 1970, if only the file's header has one; else 0."""
+    warnings: tuple[str, ...] = ()
+    """Those of the assumptions that can harm training, which ``read_trips`` reports."""
 
     def find(self, name: str) -> Signal | None:
         """Return the signal of this name, which may begin with parts of its origin.

@@ -20,7 +20,7 @@ from hetertrain.logs.trips import Rows, Trip, Trips
 from hetertrain.signals.names import SIGNALS_MAX
 from hetertrain.signals.timing import PAUSE_SECONDS, RATE_MAX, RATE_MIN
 from hetertrain.signals.units import conversion
-from hetertrain.skipped import Skipped, report
+from hetertrain.skipped import Skipped, report, without_repeats
 
 if TYPE_CHECKING:
     from hetertrain.task import Node
@@ -64,8 +64,8 @@ def read_trips(
             facts, rows = cache.get(path, request.decode)
         except OSError as error:
             facts, rows = _failure(f"it cannot be read ({error.strerror})")
-        skipped.append(Skipped(str(path), *facts["skipped"]))
-        report(skipped[-1])
+        num_rows, num_cells, reason, *warnings = facts["skipped"]
+        skipped.append(Skipped(str(path), num_rows, num_cells, reason, tuple(warnings)))
         if facts.get("lacks_signal"):
             wrong_signals.append(f"{path}: {skipped[-1].reason}")
         if facts["stretches"]:
@@ -73,6 +73,8 @@ def read_trips(
             decoded.append((path, len(parts), facts["stretches"], rows))
         parts += [(name, Part(*each)) for each in facts.get("parts", ())]
     keys = drive_keys(parts)
+    for each in (skipped := list(without_repeats(skipped))):
+        report(each)
     trips = [trip for each in decoded for trip in request.trips(keys, *each)]
     if not trips:
         if wrong_signals and all(each.reason for each in skipped):
@@ -146,7 +148,7 @@ class _Request:
                 if isinstance(cause, OSError) and cause.errno:
                     raise cause from None
             return _failure(str(error).removeprefix(str(path)).lstrip(":, "))
-        skipped = (log.skipped_rows, log.skipped_cells)
+        skipped = (log.skipped_rows, log.skipped_cells, "", *log.warnings)
         return {
             "stretches": stretches,
             "parts": parts_of([log[name] for name in self.names], log.clock_start),

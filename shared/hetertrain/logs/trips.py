@@ -97,7 +97,7 @@ class Trips:
     """One for each signal; empty: no file states it."""
     rate: float
     skipped: tuple[Skipped, ...] = ()
-    """The files that were skipped, or of which rows or cells were."""
+    """The files that were skipped, of which rows or cells were, or that have warnings."""
     is_held_out: bool = False
 
     def __len__(self) -> int:

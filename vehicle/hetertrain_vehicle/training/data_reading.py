@@ -50,7 +50,7 @@ def reading_data(folder: Path, bytes_max: int) -> Iterator[None]:
             is_full = record.exists() and record.stat().st_size > RECORD_BYTES_MAX / 2
             with record.open("w" if is_full else "a", encoding="utf-8") as file:
                 for each in known.values() if is_full else [skipped]:
-                    file.write(json.dumps(astuple(each)) + "\n")
+                    file.write(json.dumps([*astuple(each)[:-1], *each.warnings]) + "\n")
 
     with cache_files.using(folder, bytes_max), listening(note):
         yield
@@ -65,6 +65,6 @@ def last_skipped(settings: VehicleSettings) -> list[Skipped]:
         for line in (file.read(RECORD_BYTES_MAX) or b"").splitlines():
             with suppress(ValueError, RecursionError):
                 match json.loads(line):
-                    case [str(path), int(rows), int(cells), str(reason)]:
-                        found[path] = Skipped(path, rows, cells, reason)
+                    case [str(path), int(rows), int(cells), str(reason), *warnings]:
+                        found[path] = Skipped(path, rows, cells, reason, tuple(map(str, warnings)))
     return [each for each in found.values() if each and os.path.lexists(each.path)]

@@ -135,6 +135,7 @@ def _read(mdf: Any, selection: Selection, num_cut: int) -> Log:
         num_cut + frames.skipped_rows,
         num_invalid + frames.skipped_cells,
         (*_start(mdf)[1], *frames.assumptions),
+        warnings=frames.warnings,
     )
 
 
