@@ -149,6 +149,7 @@ def test_a_signal_that_is_no_longer_reported_expires_as_the_job_declares(tmp_pat
     car = Car(tmp_path, {"job": replace(PLAN, hold_seconds=holds)})
     (file,) = car.drive(1).drive(10, lambda _: {"Speed": 1.0}).park().files()
     assert max(float(time) for time, _, rpm in rows(file)[1:] if rpm) == last
+    assert car.status(replace(PLAN, hold_seconds=holds)) is Status.COLLECTING
 
 
 def test_inspect_shows_the_consent_of_the_running_agent(tmp_path, capsys):

@@ -60,7 +60,7 @@ class RecordPlan(Message):
     """False: the job is stopped or completed, and keeps what was recorded."""
     instance: Count = 0
     """Tells the job from an earlier one of its name."""
-    hold_seconds: Holds | None = None
+    hold_seconds: Holds | None = field(default=None, hash=False)
     """Hold times by signal. If it is given, the other signals expire as they do in a log, also with
     a file or MQTT as the source."""
 
