@@ -109,7 +109,7 @@ class SignalTask(Task):
 
         Args:
             node: the node whose data is read.
-            **arguments: further arguments of ``read_trips``, which an override can pass.
+            arguments: further arguments of ``read_trips``, which an override can pass.
         """
         declared = self.signal_input
         if "dbc" not in arguments:
@@ -180,7 +180,7 @@ class SignalTask(Task):
         if self.target is None:
             raise TaskError(_NO_LOSS)
         windows, truths = batch
-        return (predict_target(model, windows) - truths).square().mean()
+        return predict_target(model, windows).sub(truths).square().mean()
 
     def evaluate(self, model: nn.Module, node: Node | None) -> Mapping[str, SupportsFloat]:
         """Return ``mae`` and ``mse`` on the held-out windows, or without a target their ``loss``.

@@ -276,11 +276,20 @@ async def build_edit(view: View) -> None:
             refuse(view, written, errors)
             return
         try:
-            await view.api.send("PUT", path, specification, if_match=job["revision"])
+            saved = await view.api.send("PUT", path, specification, if_match=job["revision"])
         except ProblemAnswer as problem:
             refuse(view, written, errors_of(problem, form), problem)
             return
-        view.go(path)
+
+        async def go_on() -> None:
+            view.go(path)
+
+        if warnings := saved["model_warnings"]:
+            job["revision"] = saved["revision"]  # The form stays open if the dialog is cancelled.
+            text = " ".join(map(words.sentence, warnings))
+            view.confirm(f"{name} is saved, but check its task", text, "Go to the job", go_on)
+        else:
+            await go_on()
 
     with tag("div", "", "row"):
         button("Save", save, "button-primary")

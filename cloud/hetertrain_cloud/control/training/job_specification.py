@@ -104,7 +104,8 @@ class JobSpecification(JobOptions):
         None,
         Section.RECORD,
         Applies.LIVE,
-        description="signals that vehicles record for the task, if their owners allow it",
+        description="signals that vehicles record for the task, if their owners allow it; "
+        "unset: those that the task declares, if any",
         examples=[{"signals": ["Vehicle.Speed"], "rate": 10}],
     )
     headline_bounds: Bounds | None = option(
