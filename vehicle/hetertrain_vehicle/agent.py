@@ -472,11 +472,9 @@ class Agent:
     def _want_signals(self, now: float) -> None:
         if self._source is not None:
             position = POSITION if self._settings.share_position else frozenset()
-            inputs, rates = self._recording.names | self._releases.signals, self._recording.rates
-            self._source.want(
-                self._permissions.names | position | inputs, poll_seconds(rates), rates
-            )
-            self._releases.signal_check.poll(inputs, self._table.known(now, inputs), now)
+            inputs = self._releases.poll_signals(self._table, self._recording.names, now)
+            names, rates = self._permissions.names | position | inputs, self._recording.rates
+            self._source.want(names, poll_seconds(rates), rates)
 
     def _permit(self, refusal: str, now: float) -> None:
         """Also wait for the job's recordings. In a private job that must not show."""

@@ -300,6 +300,15 @@ class VehicleSettings(SignalSettings, BrokerSettings):
     def _has_budget(self) -> bool:
         return (self.max_epsilon, self.max_epsilon_per_year) != (None, None)
 
+    @property
+    def allowed_for_models(self) -> tuple[str, ...]:
+        """The patterns of the signals that released models may run on. A model's errors can reveal
+        a signal, so a pinned vehicle that shares them does not inherit ``record_signals``.
+        """
+        if self.is_pinned and self.shares_verdicts:
+            return self.predict_signals or ()
+        return super().allowed_for_models
+
     def assigned(self, wanted: WantedJob) -> Self:
         """Return the settings for a job that the control plane names; the owner's task stays."""
         made = self.model_copy(update={"job": wanted.job, "task": self.task or wanted.task})

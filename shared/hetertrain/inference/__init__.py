@@ -31,7 +31,7 @@ def predictions(
     The iterator follows new releases and rollbacks. It gives a slow consumer the newest window.
     While it cannot predict, it yields the reason once a second, with empty ``outputs``. It ends
     only with a replayed log. If the task declares a target, it reports ``mae`` and ``mse`` to the
-    agent, unless an argument names a log.
+    agent, unless ``signals``, ``replay`` or ``dbc`` is given.
 
     Args:
         job: the name of a job whose task is a ``SignalTask``.

@@ -6,38 +6,51 @@ import math
 
 from hetertrain.inference.prediction import Prediction, Status
 from hetertrain.logging import get_logger
+from hetertrain.ota.probation import QUIET_SECONDS_MIN
 from hetertrain.ota.released import Released
 
 REPORT_SECONDS = 1.0
 """Errors are averaged over this time, which spares the flash a line for each window."""
+IDLE_SECONDS = QUIET_SECONDS_MIN / 3
+"""How often an empty report says that there is nothing to measure. Silence would fail a trial."""
 
 
 class ErrorReports:
     """Collects the errors of one release."""
 
-    def __init__(self, release: Released) -> None:
-        self._release = release
+    def __init__(self, release: Released, *, has_target: bool) -> None:
+        self._release, self._has_target = release, has_target
         self._errors: list[float] = []
-        self._report_at = -math.inf
+        self._reported_at = self._idle_at = -math.inf
         self._has_warned = False
 
     def add(self, prediction: Prediction, now: float) -> None:
         """Count a prediction's outcomes. A model's failure counts as NaN, which fails a trial."""
         self._errors += [each.predicted - each.actual for each in prediction.outcomes]
-        if prediction.status is Status.MODEL_FAILED:
+        if prediction.status is Status.MODEL_FAILED and self._has_target:
             self._errors.append(math.nan)
-        if self._errors and now >= self._report_at:
-            self._report_at = now + REPORT_SECONDS
+        # Without a target, measuring a model that runs is the application's business.
+        is_idle = self._has_target or prediction.window is None
+        if self._errors and now >= self._reported_at + REPORT_SECONDS:
+            self._reported_at = self._idle_at = now
             self.flush()
+        elif (
+            is_idle and now >= self._idle_at + IDLE_SECONDS and self._release.manifest.get("watch")
+        ):
+            self._idle_at = now
+            self._report()
 
     def flush(self) -> None:
-        """Report what was collected. A full disk loses the report, and ends no application."""
+        """Report the errors that were collected."""
         errors, self._errors = self._errors, []
-        if not errors:
-            return
-        mae, mse = sum(map(abs, errors)), sum(each * each for each in errors)
+        if errors:
+            mae, mse = sum(map(abs, errors)), sum(each * each for each in errors)
+            self._report(mae=mae / len(errors), mse=mse / len(errors))
+
+    def _report(self, **metrics: float) -> None:
+        """A full disk loses the report, and ends no application."""
         try:
-            self._release.report(mae=mae / len(errors), mse=mse / len(errors))
+            self._release.report(**metrics)
         except OSError as error:
             if not self._has_warned:
                 get_logger(part="predictions").warning("error_not_reported", error=str(error))

@@ -24,8 +24,8 @@ class OwnerSettings:
         given = {"signals": signals, "signals_dbc_file": dbc}
         self._replaced = {name: str(value) for name, value in given.items() if value is not None}
         self._in_force = self._of_file = load(SignalSettings, {}, config).settings
-        self.is_rehearsal = SignalSettings(signals=signals).is_replay
-        """Whether the application replays a log, whose errors say nothing about this vehicle."""
+        self.is_rehearsal = bool(self._replaced)
+        """Whether the application has replaced the source, so that its errors must not count."""
 
     def current(self) -> SignalSettings:
         """Return the settings that apply now."""

@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from hetertrain.errors import HetertrainError, LogError, SettingsError
+from hetertrain.errors import HetertrainError, LogError, SettingsError, SignalError
 from hetertrain.inference.error_reports import ErrorReports
 from hetertrain.inference.model import Model
 from hetertrain.inference.owner import OwnerSettings
@@ -39,7 +39,8 @@ class LiveStream:
     def __init__(self, folder: Path, owner: OwnerSettings) -> None:
         self._folder, self._owner = folder, owner
         self._settings = owner.current()
-        source_of(self._settings, lambda _: None)  # A wrong source is refused before any release.
+        if owner.is_rehearsal:  # A wrong argument is refused before there is any release.
+            source_of(self._settings, lambda _: None)
         self._link: Path | None = None
         self._model: Model | None = None
         self._reports: ErrorReports | None = None
@@ -89,7 +90,13 @@ class LiveStream:
             if (settings := self._owner.current()) != self._settings:
                 self._settings = settings
                 self._close_source()
-            self._connect()
+            try:
+                self._connect()
+            except SettingsError as error:  # The owner may yet correct the settings.
+                if self._owner.is_rehearsal:
+                    raise
+                self._close_source()
+                self._obstacle = Status.NO_SIGNAL, str(error)
 
     def _load(self, now: float) -> None:
         if self._reports is not None:
@@ -106,8 +113,8 @@ class LiveStream:
             self._obstacle, self._reload_at = (Status.NO_MODEL, str(error)), now + RELOAD_SECONDS
             return
         self._reload_at = now + RELOAD_SECONDS if model.failure else math.inf
-        if model.declared.target is not None and not self._owner.is_rehearsal:
-            self._reports = ErrorReports(release)
+        if not self._owner.is_rehearsal:
+            self._reports = ErrorReports(release, has_target=model.declared.target is not None)
 
     def _connect(self) -> None:
         """Read the signals of the model, as far as the owner allows them."""
@@ -132,6 +139,8 @@ class LiveStream:
             self._source = source_of(settings, partial(self._on_signals, self._source_number))
         assert self._source is not None, "the settings name one"
         self._source.want(self._windows.names, poll_seconds([declared.rate]), [declared.rate])
+        if settings.is_replay and self._windows.names <= self._windows.problems.keys():
+            raise SignalError(self._windows.problems[declared.signals[0]])  # It would never end.
 
     def _close_source(self) -> None:
         with self._changed:

@@ -16,7 +16,7 @@ from hetertrain.inference.prediction import Outcome, Prediction, Status
 from hetertrain.live.grid import Grid
 from hetertrain.live.table import SignalsHeard, SignalTable, as_number
 from hetertrain.signals.declaration import SignalInput
-from hetertrain.signals.timing import HOLD_SECONDS
+from hetertrain.signals.timing import HOLD_SECONDS, PAUSE_SECONDS
 from hetertrain.signals.units import conversion
 
 _FLOAT32_MAX = float(np.finfo(np.float32).max)
@@ -110,12 +110,18 @@ class LiveWindows:
         self.declared, self.names, self.buffer = declared, names, WindowBuffer(declared)
         table = SignalTable(seconds_max, declared.hold_seconds)
         self.grid = Grid(
-            names, declared.rate, declared.gap_seconds, table, self._add_row, self._interrupt
+            names,
+            declared.rate,
+            max(declared.gap_seconds, PAUSE_SECONDS),
+            table,
+            self._add_row,
+            self._interrupt,
         )
         self._stated_units: dict[str, str] | None = None
         self._conversions: dict[str, tuple[float, float]] = {}
         self._unit_problems: dict[str, str] = {}
-        self._problems: Mapping[str, str] = {}
+        self.problems: Mapping[str, str] = {}
+        """The names that the source cannot deliver, each with the reason."""
         self._failure = ""
         self._missing = list(declared.signals)
         self._heard_at = self._began_at = now
@@ -123,7 +129,7 @@ class LiveWindows:
     def add(self, heard: SignalsHeard, now: float) -> None:
         """Take a report."""
         self._heard_at = now
-        self._problems = self._problems if heard.is_whole else heard.problems
+        self.problems = self.problems if heard.is_whole else heard.problems
         self._failure = "" if heard.values else heard.failure or self._failure
         self.grid.add(heard, now)
         self.grid.advance(now)
@@ -138,7 +144,7 @@ class LiveWindows:
 
     def status(self, now: float) -> tuple[Status, str]:
         """Tell whether there is a full window, and else why not."""
-        declared, problems = self.declared, {**self._problems, **self._unit_problems}
+        declared, problems = self.declared, {**self.problems, **self._unit_problems}
         if self.buffer.num_rows >= declared.window:
             return Status.OK, ""
         if self._failure:

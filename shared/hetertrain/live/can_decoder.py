@@ -55,7 +55,7 @@ class CanDecoder:
         self._units: dict[str, str] = {}
         self._holds: dict[str, float] = {}
         self._problems: dict[str, str] = {}
-        self._clock = self._due = -math.inf
+        self._clock = self._due = self._decoded_at = -math.inf
 
     def want(self, names: frozenset[str], rates: Collection[float]) -> None:
         """Decode these signals from now on, with a report after each row of these rates in Hz."""
@@ -106,6 +106,8 @@ class CanDecoder:
             self._report(time)
             self._due = min(first_row(time, rate) / rate for rate in self._rates) + ROUNDING_SECONDS
         self._clock = max(self._clock, time)
+        if self._newest and abs(self._clock - self._decoded_at) >= POLL_SECONDS:
+            self._report(self._clock)  # The owner's rules should not wait for the next row.
 
     def close(self, failure: str = "", *, is_last: bool = False) -> None:
         """Report the last frames, and then that no signal is known, as in ``SignalsHeard``."""
@@ -130,6 +132,7 @@ class CanDecoder:
         values: dict[str, Value | None] = {}
         times: dict[str, float] = {}
         frames, self._newest = self._newest, {}
+        self._decoded_at = until if frames else self._decoded_at
         for (route, _), (time, data) in frames.items():
             for name, full_name, signal in route.signals:
                 if (value := signal.decode(data)) is None:

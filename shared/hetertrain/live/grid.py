@@ -6,12 +6,12 @@ Rows lie on the source's own clock if it has one, and otherwise on that of the r
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from hetertrain.core.rules.eligibility import Value
 from hetertrain.live.table import SignalsHeard, SignalTable
-from hetertrain.signals.timing import JITTER_SECONDS, first_row, last_row
+from hetertrain.signals.timing import HOLD_SECONDS, JITTER_SECONDS, first_row, last_row
 
 
 class Grid:
@@ -36,12 +36,18 @@ class Grid:
         on_end: Callable[[], None],
     ) -> None:
         self._names, self._rate, self._gap_seconds = frozenset(names), rate, gap_seconds
-        self._table, self._on_row, self._on_end = table, on_row, on_end
+        self._table, self._on_row, self._on_end = (
+            replace(table, uses_source_clock=True),
+            on_row,
+            on_end,
+        )
         self.units: dict[str, str] = {}
         """By name, where the source states them."""
         self.clock_offset = 0.0
         """The clock of the rows, less ``uptime``."""
         self.has_own_clock = False
+        self._holds: Mapping[str, float] = {}
+        self._cycle_seconds = 0.0
         self._clock = self._heard_at = -math.inf
         self._next: int | None = None
         """The number of the next row; None between trips."""
@@ -51,6 +57,11 @@ class Grid:
     def add(self, heard: SignalsHeard, now: float) -> None:
         """Take a report, and make the rows that lie before its samples."""
         self.units.update(heard.units)
+        if heard.holds and heard.holds is not self._holds:
+            self._holds = heard.holds
+            shortest = min(heard.holds.get(name, math.inf) for name in self._names)
+            # The silence between the frames of slow messages is no gap.
+            self._cycle_seconds = shortest if HOLD_SECONDS < shortest < math.inf else 0.0
         if heard.until is not None:
             self.has_own_clock, self.clock_offset = True, heard.until - now
         until = now + self.clock_offset if heard.until is None else heard.until
@@ -75,6 +86,7 @@ class Grid:
         """Make the rows up to the present, without waiting for the next samples."""
         self._clock = self._clock if self.has_own_clock else now
         if self._next is not None:
+            self._is_confirmed |= bool(self._holds)  # The source vouches for its first report.
             self._end_if_silent(self._clock)
             self._make_rows(first_row(self._clock, self._rate))
 
@@ -91,8 +103,8 @@ class Grid:
         return first_row(time, self._rate) if self.has_own_clock else last_row(time, self._rate) + 1
 
     def _end_if_silent(self, time: float) -> None:
-        if time > self._heard_at + self._gap_seconds:
-            self._end(self._heard_at + self._gap_seconds)
+        if time > (end := self._heard_at + max(self._gap_seconds, self._cycle_seconds)):
+            self._end(end)
 
     def _end(self, time: float) -> None:
         """Close the trip with the rows in which its values run out, as a log has them. Values that

@@ -53,7 +53,7 @@ class SignalSettings(Settings):
     predict_signals: tuple[str, ...] | None = Field(
         None,
         description="signals that released models may run on, as patterns with * and ?; unset: "
-        "those of record_signals",
+        "those of record_signals, or none with key_holder_fingerprint and share_verdicts",
     )
 
     @property
@@ -87,7 +87,7 @@ class SignalSettings(Settings):
                 values[name] = str(Path(value).absolute())
         if (parts := urlsplit(self.signals or "")).path and not parts.netloc:
             values["signals"] = f"{parts.scheme}:{Path(parts.path).absolute()}"
-        return values
+        return values | {"predict_signals": self.allowed_for_models}
 
 
 def _unmatched(signals: Iterable[str], patterns: tuple[str, ...]) -> list[str]:

@@ -69,8 +69,11 @@ class SignalTable:
     declared_holds: Mapping[str, float] | None = None
     """A task's hold times by name. If they are given, the other signals expire as in a log, or
     sooner if the owner says so."""
-    _values: dict[str, tuple[Value, float, float, str]] = field(default_factory=dict)
-    """Each value with its time, its hold time, and the topic that reported it."""
+    uses_source_clock: bool = False
+    """Whether a value ages from its own timestamp. Otherwise it ages from its arrival, which is
+    right for a reader that asks about the present, while the next value may be on its way."""
+    _values: dict[str, tuple[Value, float, float | None, str]] = field(default_factory=dict)
+    """Each value with its time, its source's hold time, and the topic that reported it."""
 
     def take(self, heard: SignalsHeard, now: float, wanted: frozenset[str] = frozenset()) -> None:
         """Note a report that arrives at ``now``, in seconds. The ``wanted`` signals are always
@@ -82,29 +85,32 @@ class SignalTable:
                 for name, said in self._values.items()
                 if heard.topic and said[-1] != heard.topic
             }
-        until = now if heard.until is None else heard.until
         for name, value in heard.values.items():
             if value is None:
                 self._values.pop(name, None)
             elif name in wanted or name in self._values or len(self._values) < SIGNALS_MAX:
-                sampled_at = heard.times.get(name, until) + (now - until)
-                self._values[name] = (value, sampled_at, self._hold(name, heard), heard.topic)
+                sampled_at = heard.times.get(name, now) if self.uses_source_clock else now
+                self._values[name] = (value, sampled_at, heard.holds.get(name), heard.topic)
 
-    def _hold(self, name: str, heard: SignalsHeard) -> float:
+    def _hold(self, name: str, of_source: float | None) -> float:
         if self.declared_holds is None:
-            return self.seconds_max or heard.holds.get(name, math.inf)
-        usual = min(heard.holds.get(name, HOLD_SECONDS), self.seconds_max or math.inf)
+            return self.seconds_max or of_source or math.inf
+        usual = min(of_source or HOLD_SECONDS, self.seconds_max or math.inf)
         return self.declared_holds.get(name, usual)
 
     def known(self, now: float, names: Iterable[str] | None = None) -> dict[str, Value]:
         """Return what is known at ``now``, of ``names`` or of all signals."""
         values = self._values
         chosen = values if names is None else {n: values[n] for n in names if n in values}
-        return {n: value for n, (value, at, hold, _) in chosen.items() if is_fresh(now - at, hold)}
+        return {
+            name: value
+            for name, (value, at, hold, _) in chosen.items()
+            if is_fresh(now - at, self._hold(name, hold))
+        }
 
     def expiry_times(self) -> list[float]:
         """Return the time at which each value expires, or has expired."""
-        return [at + hold for _, at, hold, _ in self._values.values()]
+        return [at + self._hold(name, hold) for name, (_, at, hold, _) in self._values.items()]
 
 
 def uptime() -> float:

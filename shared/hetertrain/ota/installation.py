@@ -195,10 +195,10 @@ class Installation:
         """Take what the vehicle's program has measured."""
         current, trials, trial = self.disk.current, self.progress.trials, self._running()
         for name, metrics in reports:
-            if trial is not None and self._watched(current) in metrics:
+            if trial is not None and (not metrics or self._watched(current) in metrics):
                 trial.dead_seconds = 0.0
             # What damaged files answer says nothing about their release.
-            if name in self.disk.whole:
+            if metrics and name in self.disk.whole:
                 # The program may be faster than the ``Verify`` that follows a switch.
                 verdict = trials.setdefault(name, Trial()).is_good
                 trials[name].add(metrics, self._watched(name))
@@ -376,7 +376,8 @@ class Installation:
 
     def _to_install(self) -> Offer | None:
         if not self._hides_verdicts:
-            offer = None if self.signal_note.startswith(LACKS_SIGNAL) else self._wanted()
+            is_useless = self.awaits_signals and self.signal_note.startswith(LACKS_SIGNAL)
+            offer = None if is_useless else self._wanted()
             return None if offer is None or offer.name in self.disk.whole else offer
         offer = None if self._order is None else self._order.offer
         if offer is None or offer.refusal or offer.name in self.progress.recalled:
@@ -447,6 +448,6 @@ class Installation:
             return "refused", refusal
         if self.progress.fetching:
             return "downloading", failure or download
-        if self._waits_for or self.awaits_signals:
+        if self._waits_for or (self.awaits_signals and self.signal_note):
             return "waiting", "" if self.awaits_signals else self._waits_for
         return "ready", failure

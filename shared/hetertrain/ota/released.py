@@ -88,7 +88,8 @@ class Released:
         the watched metric fails a release that is on trial.
 
         Args:
-            metrics: numbers by name, such as ``mae=0.4``.
+            metrics: numbers by name, such as ``mae=0.4``. None at all means that the application
+                runs but has nothing to measure, which prevents a rollback for silence.
 
         Raises:
             TrainError: a value is no number.

@@ -222,7 +222,7 @@ def step(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: flo
     is_open = rollout.state == "rolling_out"
     declining = {node for node, record in records.items() if record.is_declined}
     if is_open:
-        rollout = fill_stage(rollout, fleet, declining)
+        rollout = fill_stage(rollout, fleet, _replaced(rollout, fleet, records))
         # A vehicle that has left ends no stage. What it found against the release stays true.
         records = {
             node: record
@@ -254,6 +254,19 @@ def step(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: flo
     if rollout.stage + 1 == len(rollout.shares):
         return Step(replace(rollout, state="complete"), True)
     return Step(fill_stage(replace(rollout, stage=rollout.stage + 1), fleet, declining), True)
+
+
+def _replaced(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record]) -> set[str]:
+    """Return the vehicles whose places in the stage go to others.
+
+    A signal can return, as after charging, and its vehicle then activates the release. So vehicles
+    that lack one can at most double the stage.
+    """
+    declining = {node for node, record in records.items() if record.is_declined}
+    if not (lacking := sorted(node for node in declining if records[node].state == "waiting")):
+        return declining
+    size = math.ceil(rollout.shares[rollout.stage] * sum(map(rollout.fits, fleet.values())))
+    return declining.difference(lacking[max(size, rollout.vehicles_min) :])
 
 
 def _why_none_takes_part(records: Mapping[str, Record]) -> str:

@@ -7,7 +7,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatch
 from functools import partial
 from itertools import chain, zip_longest
@@ -18,6 +18,7 @@ from hetertrain.core.frames import carries, unpack_as
 from hetertrain.core.messages import RELEASES_MAX, Assignment, ReleaseState
 from hetertrain.core.rules.recording import RecordPlans
 from hetertrain.errors import HetertrainError, PayloadError, StoreError
+from hetertrain.live.table import SignalTable
 from hetertrain.logging import Logger
 from hetertrain.ota.downloads import Downloads
 from hetertrain.ota.installation import (
@@ -111,11 +112,15 @@ class Releases:
         """The files that are to be fetched."""
         return [file for each in self._models.values() for file in each.machine.progress.fetching]
 
-    @property
-    def signals(self) -> frozenset[str]:
-        """The signals that the accepted offers declare, which ``signal_check`` must learn about."""
-        inputs = (offer.manifest.input for offer in self._offers if not offer.refusal)
-        return frozenset(name for each in inputs if each is not None for name in each.signals)
+    def poll_signals(
+        self, table: SignalTable, recorded: frozenset[str], now: float
+    ) -> frozenset[str]:
+        """Note which of the offers' signals and the ``recorded`` ones are known; return all."""
+        inputs = [o.manifest.input for o in self._offers if o.manifest.input and not o.refusal]
+        names = recorded.union(*(each.signals for each in inputs))
+        holds = dict(sorted(pair for each in inputs for pair in each.hold_seconds.items()))
+        self.signal_check.poll(names, replace(table, declared_holds=holds).known(now, names), now)
+        return names
 
     def take(self, order: Assignment) -> None:
         """Take an order for the next look, unless a newer one is known."""
@@ -160,13 +165,14 @@ class Releases:
         since its application must then feed the model itself.
         """
         offers = (each for each in self._offers if each.manifest.job == job and not each.refusal)
-        declared, lack = next((each.manifest.input for each in offers), None), ""
-        has_source = self._settings.signals is not None
-        if declared is not None:
-            lack = self.signal_check.lack(declared) if has_source else NO_SOURCE
-        if lack and lack != machine.signal_note:
-            self._log.warning("release_lacks_signals", job=job, reason=lack)
-        machine.signal_note, machine.awaits_signals = lack, bool(lack) and has_source
+        note, must_wait = "", False
+        if (offer := next(offers, None)) and (declared := offer.manifest.input):
+            note = NO_SOURCE
+            if self._settings.signals is not None:
+                note, must_wait = self.signal_check.check(offer.name, declared)
+        if note and note != machine.signal_note:
+            self._log.warning("release_lacks_signals", job=job, reason=note)
+        machine.signal_note, machine.awaits_signals = note, must_wait
 
     def _open(self, job: str) -> None:
         folder = self._folder / job

@@ -6,10 +6,12 @@ restarts, which signals were present when the source was last active.
 
 from __future__ import annotations
 
-import json
+import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
+
+from pydantic import BaseModel
 
 from hetertrain.errors import SignalError, StoreError
 from hetertrain.live.table import SignalsHeard, as_number
@@ -19,10 +21,22 @@ from hetertrain.signals.units import conversion
 from hetertrain.storage.files import write_whole
 
 FILE = "delivered.json"
-ABSENT_SECONDS = 60.0
-"""A signal is absent after the source has reported others for this long without it."""
+SETTLE_SECONDS = 3.0
+"""A source gets this long to deliver a signal that it was just asked for."""
+FORGET_SECONDS, ABSENT_SECONDS = 10.0, 60.0
+"""After this much activity of the source without it, a signal is in doubt, and then absent."""
+UNHEARD_SECONDS = 1800.0
+"""A signal is also absent after this long: the kernel's filter can hide a bus's activity."""
+PASSED_MAX = 16
 _STEP_SECONDS_MAX = 2.0
 """The most that one report adds to the source's active time, so that a silence adds little."""
+
+
+class _Memory(BaseModel, defer_build=True):
+    units: dict[str, str] = {}
+    """The signals that are present, with their units."""
+    passed: list[str] = []
+    """The releases whose signals were all present at some time since their offer."""
 
 
 class SignalCheck:
@@ -30,16 +44,16 @@ class SignalCheck:
 
     def __init__(self, directory: Path, run_on_disk: Callable[[Callable[[], None]], None]) -> None:
         self._path, self._run_on_disk = directory / FILE, run_on_disk
-        self._units: dict[str, str] = {}
-        """The signals that are present, with their units."""
-        with suppress(OSError, ValueError, AttributeError):
-            self._units = {n: str(unit) for n, unit in json.loads(self._path.read_bytes()).items()}
-        self._saved = dict(self._units)
+        self._memory = _Memory()
+        with suppress(OSError, ValueError):
+            self._memory = _Memory.model_validate_json(self._path.read_bytes())
+        self._saved = self._memory.model_dump_json()
         self._stated_units: Mapping[str, str] = {}
         self._problems: Mapping[str, str] = {}
         self._missed: dict[str, float] = {}
         """By name, the source's active seconds since the signal was last known."""
-        self._is_active, self._polled_at = False, 0.0
+        self._wanted_at: dict[str, float] = {}
+        self._is_active, self._active_at, self._now = False, -math.inf, 0.0
 
     def on_signals(self, heard: SignalsHeard) -> None:
         """Take a source's report."""
@@ -49,39 +63,62 @@ class SignalCheck:
 
     def poll(self, wanted: frozenset[str], known: Mapping[str, object], now: float) -> None:
         """Note which of the ``wanted`` signals are ``known``; call it about once a second."""
-        seconds = min(now - self._polled_at, _STEP_SECONDS_MAX) * self._is_active
-        self._is_active, self._polled_at = False, now
+        seconds = min(now - self._now, _STEP_SECONDS_MAX) * self._is_active
+        self._active_at = now if self._is_active else self._active_at
+        self._is_active, self._now, units = False, now, self._memory.units
+        self._wanted_at = {name: self._wanted_at.get(name, now) for name in wanted}
         for name in wanted:
             if as_number(known.get(name)) is not None:
-                self._units[name], self._missed[name] = self._stated_units.get(name, ""), 0.0
+                units[name], self._missed[name] = self._stated_units.get(name, ""), 0.0
             else:
                 self._missed[name] = self._missed.get(name, 0.0) + seconds
-                if self._missed[name] > ABSENT_SECONDS or name in self._problems:
-                    self._units.pop(name, None)
-        if self._units != self._saved:
-            self._saved = dict(self._units)
+                if self._missed[name] > FORGET_SECONDS or name in self._problems:
+                    units.pop(name, None)
+        if (text := self._memory.model_dump_json()) != self._saved:
+            self._saved = text
             self._run_on_disk(self._save)
 
     def _save(self) -> None:
         with suppress(StoreError):  # The next drive tells the same.
-            write_whole(self._path, (json.dumps(self._saved).encode(),))
+            write_whole(self._path, (self._saved.encode(),))
 
-    def lack(self, declared: SignalInput) -> str:
-        """Say why a model with this input cannot run in the vehicle; empty if it can.
+    def check(self, release: str, declared: SignalInput) -> tuple[str, bool]:
+        """Return what is wrong with a release's signals, if anything, and whether it must wait.
 
-        The text begins with ``LACKS_SIGNAL`` only if that is certain, since a stage then takes
-        another vehicle. Doing so for each parked car would widen it to the whole fleet.
+        A release passes once for all: its owner may allow the switch only while the car charges,
+        when some signals are missing. The text begins with ``LACKS_SIGNAL`` only for a lasting
+        fault, since a rollout then takes another vehicle.
         """
+        fault, memory = self._fault(declared), self._memory
+        if fault or release in memory.passed:
+            return fault and LACKS_SIGNAL + fault, release not in memory.passed
+        if min(map(self._wanted_seconds, declared.signals)) < SETTLE_SECONDS:
+            return "", True
+        is_active = self._now - self._active_at < SETTLE_SECONDS
+        if missing := [
+            name
+            for name in declared.signals
+            if name not in memory.units or (is_active and self._missed[name])
+        ]:
+            return f"the source has not delivered {', '.join(missing)} yet", True
+        memory.passed = [*memory.passed, release][-PASSED_MAX:]
+        return "", False
+
+    def _wanted_seconds(self, name: str) -> float:
+        return self._now - self._wanted_at.get(name, self._now)
+
+    def _fault(self, declared: SignalInput) -> str:
+        units = self._memory.units
         for name, unit in zip(declared.signals, declared.units, strict=True):
             if name in self._problems:
                 # The full text lists other signals of the car, which only the agent's log shows.
-                return f"{LACKS_SIGNAL}{name} is unknown or ambiguous here; see the agent's log"
+                return f"{name} is unknown or ambiguous here; see the agent's log"
             try:
-                conversion(name, self._stated_units.get(name) or self._units.get(name, ""), unit)
+                conversion(name, self._stated_units.get(name) or units.get(name, ""), unit)
             except SignalError as error:
-                return f"{LACKS_SIGNAL}{error}"
+                return str(error)
             patience = max(ABSENT_SECONDS, declared.hold_seconds.get(name, 0.0))
-            if self._missed.get(name, 0.0) > patience:
-                return f"{LACKS_SIGNAL}{name} has no valid value"
-        missing = [name for name in declared.signals if name not in self._units]
-        return f"the source has not delivered {', '.join(missing)} yet" if missing else ""
+            is_unheard = name not in units and self._wanted_seconds(name) > UNHEARD_SECONDS
+            if is_unheard or self._missed.get(name, 0.0) > patience:
+                return f"{name} has no valid value"
+        return ""

@@ -166,6 +166,35 @@ def test_a_silent_or_invalid_signal_is_told_and_no_window_or_truth_crosses_the_g
     assert [len(each.outcomes) for each in after] == [0, 0, 0, 0, 0, 1]
 
 
+@pytest.mark.parametrize("values", [{}, {"Speed": 1.0}])
+def test_a_release_is_not_rolled_back_while_there_is_nothing_to_measure(app, values):
+    def run(seconds):
+        for _ in range(seconds):
+            app.tick(10)
+            next(stream)
+            states = app.look()
+        return states
+
+    first, stream = app.install(SENSOR, watch="mae < 1000 for 3s"), app.predictions()
+    assert run(10)[first].is_good
+    app.values = lambda: values
+    run(5)
+    second = app.install(SENSOR, watch="mae < 1000 for 3s")
+    state = run(150)[second]
+    assert (state.state, state.is_good, state.reports) == ("in_use", None, 0)
+    assert app.look(100)[second].state == "taken_back", "once the application has died"
+
+
+@pytest.mark.parametrize("hold", [150, math.inf])
+def test_a_source_that_states_a_long_hold_time_need_not_repeat_its_values(app, hold):
+    app.install()
+    app.values = dict
+    next(stream := app.predictions())
+    app.on_signals(SignalsHeard({"Speed": 4.0}, False, holds={"Speed": hold}))
+    app.tick(1000)
+    assert next(stream).outputs == {"y": 4}
+
+
 def test_a_wrong_unit_is_no_signal(app):
     app.install()
     app.unit = "V"
@@ -224,6 +253,11 @@ def test_wrong_arguments_are_refused(real):
     real.install()
     with pytest.raises(LogError, match="no such file"):
         list(real.predictions(signals="can:a.log", dbc=real.dbc))
+    real.dbc.write_text(DBC.replace("Speed", "Pace"))
+    with pytest.raises(SettingsError, match="no signal 'Speed'"):
+        list(real.predictions(signals="can:a.log", dbc=real.dbc))
+    real.configure(signals="can:a.log", signals_dbc_file="gone.dbc", predict_signals=["*"])
+    assert "gone.dbc" in until(real.predictions(), "no_signal").reason
 
 
 @pytest.mark.slow

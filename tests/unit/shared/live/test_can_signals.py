@@ -1,6 +1,7 @@
 """CAN signals have the same names and values in a log and live."""
 
 import math
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ from hetertrain.live.can_decoder import CanDecoder
 from hetertrain.logs.files import read_frames
 from hetertrain.signals.can import load_catalog
 from hetertrain.signals.validity import is_invalid_choice
+from tests.support.logs.can_bus import frame
 
 DBC = """VERSION ""
 BU_: X
@@ -35,7 +37,7 @@ SENDERS, DESTINATIONS = "0CF00400#0019 0CF00401#0032", "0C000003#CD 0C000F03#4B"
 
 
 def both(folder, frames, name, cycle=1):
-    """Return the log, and the last live report, of frames that are sent four times."""
+    """Return the log, and the last live values, of frames that are sent four times."""
     log, dbc, reports = folder / "trip.log", folder / "car.dbc", []
     dbc.write_text(DBC)
     log.write_text("".join(f"({n * cycle}.0) can0 {f}\n" for n in range(4) for f in frames.split()))
@@ -44,7 +46,8 @@ def both(folder, frames, name, cycle=1):
     for frame in read_frames(log):
         decoder.add(frame)
     decoder.close()
-    return read_log(log, dbc=dbc), reports[-2]
+    values = {name: value for each in reports for name, value in each.values.items()}
+    return read_log(log, dbc=dbc), replace(reports[-2], values=values)
 
 
 @pytest.mark.parametrize(
@@ -105,3 +108,13 @@ def test_a_misspelt_name_and_a_cycle_beyond_the_hold_time_are_named(tmp_path):
 def test_labels_of_invalid_values(label, is_in_range, of_measurement, of_enumeration):
     for kind, expected in ((True, of_measurement), (False, of_enumeration)):
         assert is_invalid_choice(label, is_in_range=is_in_range, is_measurement=kind) == expected
+
+
+def test_a_rare_frame_is_reported_as_soon_as_the_bus_is_quiet(tmp_path):
+    (tmp_path / "car.dbc").write_text(DBC)
+    decoder = CanDecoder(load_catalog(tmp_path / "car.dbc"), (reports := []).append)
+    decoder.want(frozenset(["Speed"]), [])
+    for time in (0.01, 2.01):
+        decoder.add(frame(256, "8813", timestamp=time))
+        decoder.advance(time - 0.05)
+        assert reports[-1].times == {"Speed": time}

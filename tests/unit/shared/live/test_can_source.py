@@ -96,9 +96,9 @@ def test_values_of_a_silent_bus_expire_by_default_and_those_of_a_failed_one_at_o
     bus.send(frame(256, "8813" * 32, is_fd=True))
     reports = iter(lambda: heard.get(timeout=WAIT_SECONDS), None)
     said = next(each for each in reports if each.values)
-    usual, patient, at = SignalTable(None), SignalTable(3600), said.times["Speed"]
+    usual, patient, at = SignalTable(None), SignalTable(3600), 0
     for table in (usual, patient):
-        table.take(said, said.until)
+        table.take(said, at)
     assert (usual.known(at + 2.4), usual.known(at + 2.6)) == ({"Speed": 50}, {})
     assert patient.known(at + 60) == {"Speed": 50}
     bus.send(frame(0x40, "", is_error_frame=True))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hetertrain.live.table import SignalsHeard
+from hetertrain.live.table import SignalsHeard, SignalTable
 from hetertrain.ota.release import DECLINED, LACKS_SIGNAL
 from hetertrain.signals.declaration import SignalInput, Target
 from tests.support.nodes.car import Car
@@ -19,6 +19,7 @@ class SensingCar(Car):
 
     def __init__(self, directory, **more):
         super().__init__(directory)
+        self.table = SignalTable(None)
         usual = {"signals": "file:none", "record_signals": ("*",)}
         self.settings = self.settings.model_copy(update=usual | more)
         self.start()
@@ -28,12 +29,13 @@ class SensingCar(Car):
         self.order(self.offer)
         self.look()
 
-    def hear(self, values, seconds=1, refusal="", **more):
+    def hear(self, values, seconds=5, refusal="", recorded=frozenset(), **more):
         for _ in range(seconds):
-            self.releases.signal_check.on_signals(SignalsHeard(values, False, **more))
-            self.releases.signal_check.poll(self.releases.signals, values, self.now)
-            state = self.look(refusal=refusal)[self.name]
-        return state.state, state.why
+            self.releases.signal_check.on_signals(heard := SignalsHeard(values, False, **more))
+            self.table.take(heard, self.now)
+            self.wanted = self.releases.poll_signals(self.table, recorded, self.now)
+            state = self.look(refusal=refusal).get(self.name)
+        return state and (state.state, state.why)
 
 
 def test_a_broken_sensor_keeps_the_previous_release_until_it_is_repaired(tmp_path):
@@ -45,13 +47,36 @@ def test_a_broken_sensor_keeps_the_previous_release_until_it_is_repaired(tmp_pat
     assert car.hear({"Speed": 1.0}, 70) == ("in_use", f"{LACKS_SIGNAL}Heat has no valid value")
 
 
-def test_a_parked_car_remembers_the_signals_of_its_last_drive_over_a_restart(tmp_path):
+def test_a_charging_car_remembers_the_signals_of_its_last_drive_over_a_restart(tmp_path):
     car = SensingCar(tmp_path)
     assert car.hear(BOTH, refusal="it drives") == ("waiting", "it drives")
     car.start()
     car.order(car.offer)
-    car.hear({}, 100, refusal="it charges")
-    assert car.hear({}) == ("in_use", "")
+    car.hear({"Heat": 2.0}, 100, refusal="it is not night")
+    assert car.hear({"Heat": 2.0})[0] == "in_use"
+
+
+@pytest.mark.parametrize(("since", "state"), [({}, "in_use"), ({"Speed": 1.0}, "waiting")])
+def test_recorded_signals_count_unless_the_source_now_runs_without_them(tmp_path, since, state):
+    car = SensingCar(tmp_path)
+    car.order()
+    car.hear(BOTH, recorded=frozenset(BOTH))
+    car.start()
+    car.order(car.offer)
+    assert car.hear(since, 8)[0] == state
+
+
+def test_a_signal_that_never_comes_is_lacking_even_if_no_other_is_read(tmp_path):
+    car = SensingCar(tmp_path)
+    car.hear({})
+    car.now += 1800
+    assert car.hear({})[1].startswith(LACKS_SIGNAL)
+
+
+def test_a_pinned_vehicle_that_shares_errors_needs_explicit_consent(tmp_path):
+    car = SensingCar(tmp_path, key_holder_fingerprint="0" * 64, share_verdicts=True)
+    assert car.hear(BOTH)[0] == "refused"
+    assert car.settings.for_applications()["predict_signals"] == ()
 
 
 @pytest.mark.parametrize("fault", [{"units": {"Speed": "V"}}, {"problems": {"Speed": "Secret"}}])
@@ -69,7 +94,7 @@ def test_an_owner_who_forbids_a_signal_declines_the_release(tmp_path):
     car = SensingCar(tmp_path, predict_signals=("Speed",))
     state, why = car.hear(BOTH)
     assert (state, why.startswith(DECLINED), why.endswith("Heat")) == ("refused", True, True)
-    assert not car.releases.signals
+    assert not car.wanted
 
 
 def test_a_vehicle_without_a_source_says_that_it_cannot_check(tmp_path):
