@@ -21,6 +21,8 @@ from hetertrain_lab.trial_data import (
 from hetertrain_lab.trial_settings import TrialSettings
 from hetertrain_lab.trial_timing import time_step
 
+NONE_HELD_OUT = "no held-out examples (add trips or drives, or hold out a larger share)"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Probe:
@@ -57,7 +59,7 @@ def probe_task(settings: TrialSettings, data: TrialData) -> Probe:
     """Make one step and one evaluation on each vehicle.
 
     Raises:
-        TaskError, TrainError: the task fails, no vehicle can train, or ``evaluate`` raises on all.
+        TaskError, TrainError: the task fails, no vehicle can train, or none can evaluate.
     """
     learning, names = _learning(settings, data), data.names
     nodes = learning.nodes(data.num_vehicles, settings.seed)
@@ -79,7 +81,9 @@ def probe_task(settings: TrialSettings, data: TrialData) -> Probe:
             else:
                 raise
         else:
-            failures[node.id] = fleet.result(trainer.model, trainer).failure
+            result = fleet.result(trainer.model, trainer)
+            is_empty = result.is_held_out and not result.examples
+            failures[node.id] = result.failure or NONE_HELD_OUT * is_empty
     if not failures:
         raise TaskError(f"no vehicle can train: {by_reason(left_out, names)}")
     if all(failures.values()):

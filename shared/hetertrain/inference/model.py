@@ -7,14 +7,13 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from pydantic import ValidationError
 
 from hetertrain.errors import SettingsError, install_advice
+from hetertrain.export import GRAPH
 from hetertrain.inference.prediction import Prediction, Status
+from hetertrain.ota.release import unpack_input
 from hetertrain.ota.released import Released
 from hetertrain.signals.declaration import SignalInput
-
-GRAPH = "model.onnx"
 
 
 def import_runtime() -> Any:
@@ -36,8 +35,8 @@ class Model:
         if release.manifest.get("input") is None:
             raise SettingsError(f"{what} declares no input: make its task a hetertrain.SignalTask")
         try:
-            self.declared = SignalInput.model_validate(release.manifest["input"])
-        except ValidationError as error:
+            self.declared = SignalInput.model_validate(unpack_input(release.manifest["input"]))
+        except ValueError as error:
             raise SettingsError(f"{what} declares an input that needs newer software") from error
         if not (release.path / GRAPH).exists():
             raise SettingsError(f"{what} has no {GRAPH} in this vehicle: see model_formats")

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from math import nan
+from dataclasses import replace
+from math import inf, nan
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, SupportsFloat, SupportsIndex, cast
 
@@ -17,6 +18,7 @@ from pydantic import ValidationError
 from hetertrain.core.results.metrics import EXAMPLES
 from hetertrain.errors import TaskError
 from hetertrain.logs.reading import read_trips
+from hetertrain.logs.split import DATED_SECONDS, recording_date
 from hetertrain.logs.trips import Rows, Trip, Trips, Windows
 from hetertrain.signals.declaration import TARGET_METRICS, SignalInput
 from hetertrain.task.interface import Batch, Node, Task
@@ -138,7 +140,7 @@ class SignalTask(Task):
                 f"trips() must return the declared {', '.join(declared.columns)} at "
                 f"{declared.rate:g} Hz, not {', '.join(trips.signals)} at {trips.rate:g} Hz"
             )
-        side = trips.split()[held_out]
+        side = _split(trips)[held_out]
         spans = side.windows(declared.window + declared.horizon_rows, self.window_step)
         return spans if declared.target is None else TargetWindows(spans, declared)
 
@@ -272,6 +274,28 @@ def predict_target(model: nn.Module, windows: torch.Tensor) -> torch.Tensor:
             f"has shape {list(first.shape)} for an input of shape {list(windows.shape)}"
         )
     return first.reshape(-1)
+
+
+def _split(trips: Trips) -> tuple[Trips, Trips]:
+    """Split by key, and hold out the second logged drive for as long as that holds out none.
+
+    That drive is held out from its arrival, and can later move to the training side. The keys
+    of recordings already hold out the second.
+    """
+    training, held_out = trips.split()
+    logged = (trip for trip in trips if recording_date(trip.path.name) is None)
+    keys = list(dict.fromkeys(trip.key for trip in sorted(logged, key=_date)))
+    if len(held_out) or len(keys) < 2:
+        return training, held_out
+    return (
+        replace(training, trips=tuple(trip for trip in trips if trip.key != keys[1])),
+        replace(held_out, trips=tuple(trip for trip in trips if trip.key == keys[1])),
+    )
+
+
+def _date(trip: Trip) -> float:
+    """Undated trips keep the order of their files, after the dated ones."""
+    return trip.start if trip.start >= DATED_SECONDS else inf
 
 
 def _declaration(task: SignalTask) -> dict[str, Any]:

@@ -186,7 +186,8 @@ def pack_input(declared: SignalInput) -> str:
     return base64.b64encode(zlib.compress(declared.model_dump_json().encode(), 9)).decode()
 
 
-def _unpack_input(value: object) -> object:
+def unpack_input(value: object) -> object:
+    """Undo ``pack_input``, and return any other form as it is; raises ``ValueError``."""
     if not isinstance(value, str):
         return value
     try:
@@ -250,7 +251,7 @@ class Manifest(BaseModel):
     parameters: dict[str, bool | int | float | str] = Field(
         default_factory=dict, description="the job's, with which the model was built"
     )
-    input: Annotated[SignalInput | None, BeforeValidator(_unpack_input)] = Field(
+    input: Annotated[SignalInput | None, BeforeValidator(unpack_input)] = Field(
         None, description="the signals that the task declares"
     )
 

@@ -155,4 +155,5 @@ class RecordOrders:
         """Tell whether a job waits for recordings, and the data folder has nothing instead."""
         if self._statuses.get(job, Status.ENOUGH) is Status.ENOUGH:
             return False
-        return not any((self._settings.directory / "data").glob("*"))
+        files = (self._settings.directory / "data").glob("*")
+        return all(path.suffix.lower() == ".dbc" for path in files)

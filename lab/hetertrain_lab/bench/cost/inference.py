@@ -17,7 +17,8 @@ import numpy as np
 import tomlkit
 from onnx import TensorProto, helper, numpy_helper
 
-from hetertrain.inference.model import GRAPH, import_runtime
+from hetertrain.export import GRAPH
+from hetertrain.inference.model import import_runtime
 from hetertrain.ota.released import CURRENT, FOLDER, MANIFEST
 from hetertrain.signals.declaration import SignalInput, Target
 from hetertrain_lab.bench.cost.recording import JOB, NAMES, RATE, START_SECONDS_MAX, Sources

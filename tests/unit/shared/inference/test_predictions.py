@@ -144,6 +144,15 @@ def test_a_release_with_another_input_or_with_none(app):
     assert "SignalTask" in next(stream).reason
 
 
+def test_a_declaration_that_the_manifest_compresses(app):
+    names = [f"{'Vehicle.' * 10}Cell{number}" for number in range(128)]
+    app.values = lambda: dict.fromkeys(names, 1.0)
+    declared = SignalInput(signals=names, units=[""] * 128, rate=10, window=1)
+    app.install(declared, graph=linear_graph(np.ones((1, 128))))
+    found = until(app.predictions(), "ok")
+    assert (found.outputs, type(found.release.manifest["input"])) == ({"y": 128}, str)
+
+
 def test_a_slow_consumer_gets_the_newest_window_and_its_truth(app):
     app.install(FORECAST)
     first = until(stream := app.predictions(), "ok").outputs["y"]

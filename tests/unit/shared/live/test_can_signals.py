@@ -43,8 +43,8 @@ def both(folder, frames, name, cycle=1):
     log.write_text("".join(f"({n * cycle}.0) can0 {f}\n" for n in range(4) for f in frames.split()))
     decoder = CanDecoder(load_catalog(dbc), reports.append)
     decoder.want(frozenset([name]), [10])
-    for frame in read_frames(log):
-        decoder.add(frame)
+    for each in read_frames(log):
+        decoder.add(each)
     decoder.close()
     values = {name: value for each in reports for name, value in each.values.items()}
     return read_log(log, dbc=dbc), replace(reports[-2], values=values)

@@ -11,7 +11,7 @@ import torch
 from pydantic import BaseModel
 from torch import nn
 
-from hetertrain import Node, SignalTask, Task
+from hetertrain import Node, SignalTask, Task, is_held_out
 from hetertrain.errors import TaskError
 from hetertrain.logs.signal_task import declared_input
 from hetertrain.task import evaluate, make_task
@@ -50,6 +50,17 @@ def test_the_truth_lies_a_horizon_after_the_window_within_its_trip(node):
     windows, truths = Forecast().windows(node)[:]
     assert windows.shape == (Forecast().examples(node), 4, 1) == (2 * (ROWS - 6), 4, 1)
     np.testing.assert_allclose(truths, 103 + windows[:, -1, 0])
+
+
+@pytest.mark.parametrize(("drives", "held_out"), [(1, set()), (2, {1}), (3, {1})])
+def test_a_few_logged_drives_still_have_a_held_out_one(tmp_path, drives, held_out):
+    starts = (each for each in range(10**9, 2 * 10**9, 86_400) if not is_held_out(each))
+    for number, start in zip(range(drives), starts, strict=False):
+        rows = "".join(f"{start + n / 2},{number},0\n" for n in range(ROWS))
+        (tmp_path / f"{9 - number}.csv").write_text(f"time,Speed,Heat\n{rows}")
+    node = Node(id="car", data_directory=tmp_path)
+    sides = [set(Forecast().windows(node, side)[:][0].ravel()) for side in (False, True)]
+    assert sides == [set(range(drives)) - held_out, held_out]
 
 
 def test_a_target_may_be_an_input_and_has_its_unit_and_offset(node):

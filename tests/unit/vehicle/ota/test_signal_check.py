@@ -49,7 +49,7 @@ def test_a_broken_sensor_keeps_the_previous_release_until_it_is_repaired(tmp_pat
 
 def test_a_charging_car_remembers_the_signals_of_its_last_drive_over_a_restart(tmp_path):
     car = SensingCar(tmp_path)
-    assert car.hear(BOTH, refusal="it drives") == ("waiting", "it drives")
+    assert car.hear(BOTH, 10, refusal="it drives") == ("waiting", "it drives")
     car.start()
     car.order(car.offer)
     car.hear({"Heat": 2.0}, 100, refusal="it is not night")

@@ -96,3 +96,13 @@ def test_a_release_whose_vehicles_all_lack_a_signal_names_it(bench):
     cloud.say(1, 0, 1, state="waiting", why="it lacks a signal: Heat has no valid value")
     shown = cloud.show(1)
     assert (shown["is_stalled"], "Heat has no valid" in shown["waiting_for"]) == (True, True)
+
+
+def test_vehicles_that_lack_a_signal_are_replaced_but_at_most_double_the_stage(bench):
+    cloud = Cloud(bench, 10)
+    frame, sizes = cloud.release(share=0.2), []
+    for _ in range(4):
+        offered = [car for car in range(10) if frame in cloud.frames(car)]
+        cloud.say(1, *offered, state="waiting", why="it lacks a signal: Heat has no valid value")
+        sizes.append(len(offered))
+    assert sizes[0] < sizes[-1] <= 2 * sizes[0]
