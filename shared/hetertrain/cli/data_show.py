@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 import sys
 from collections.abc import Iterable
 from datetime import UTC, datetime
@@ -18,11 +19,15 @@ from hetertrain.log_formats import suffixes
 from hetertrain.text import duration, many, printable
 
 if TYPE_CHECKING:
+    from hetertrain.logs.log import Log, Signal
     from hetertrain.logs.survey import Survey
 
 FILES_SHOWN, POINTS = 20, 1500
 DATED_SECONDS = (1e8, 1e11)
 """Other times count from the start of a trip, or are nonsense."""
+_ARGUMENT = re.compile(
+    r"(?<!\S)(time_(column|unit|format)|source_column|(?<=pass )dbc)(?![\w/]|\.\w)"
+)
 
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -37,6 +42,23 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--signal", action="append", metavar="NAME", help="only this signal; may be repeated"
     )
+    parser.add_argument("--time-column", metavar="NAME", help="column of a table that has its time")
+    parser.add_argument(
+        "--time-unit",
+        metavar="UNIT",
+        help="unit of a time column that states none: s, ms, us, ns, min, h or days",
+    )
+    parser.add_argument(
+        "--time-format",
+        metavar="FORMAT",
+        help="order in a table's dates (dmy, mdy or ymd), or a pattern of strptime",
+    )
+    parser.add_argument(
+        "--source-column",
+        action="append",
+        metavar="NAME",
+        help="column that tells vehicles, trips or sensors apart, or '' for none; may be repeated",
+    )
     parser.add_argument(
         "--plot", type=Path, metavar="FILE.png", help="plot the signals to this file"
     )
@@ -46,7 +68,11 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 def _run(arguments: argparse.Namespace) -> int:
     if arguments.plot is not None:
         _check_plot(arguments.plot)
-    survey, skipped = _survey(arguments)
+    try:
+        survey, skipped = _survey(arguments)
+    except SettingsError as error:
+        error.args = (_with_flags(str(error)),)
+        raise
     count, seconds = len(survey.files), duration(survey.seconds)
     title = f"{arguments.path}: {many(count, 'file')}, {seconds}"
     title += f", {many(len(survey.signals), 'signal')}"
@@ -55,6 +81,10 @@ def _run(arguments: argparse.Namespace) -> int:
         "signals": [each.figures() for _, each in sorted(survey.signals.items())],
         "files": survey.files,
         "skipped_files": skipped,
+        "assumptions": [
+            each | {"text": _with_flags(each["text"])}
+            for each in sorted(survey.assumptions.values(), key=lambda each: not each["is_warning"])
+        ],
     }
     if arguments.json:
         strict = json.loads(json.dumps(found), parse_constant=lambda _: None)
@@ -71,36 +101,51 @@ def _survey(arguments: argparse.Namespace) -> tuple[Survey, dict[str, str]]:
     from hetertrain.cli.progress import track
     from hetertrain.logs.files import dbc_paths, read_log
     from hetertrain.logs.survey import Survey
+    from hetertrain.logs.table_options import TableOptions
     from hetertrain.signals.names import unknown_signal
 
     root, wanted, dbc = arguments.path, arguments.signal, dbc_paths(arguments.dbc)
-    paths = _logs(root)
+    table = TableOptions.of(
+        arguments.time_column, arguments.time_unit, arguments.time_format, arguments.source_column
+    )
+    table.check_effect(paths := _logs(root))
+    missing = list(wanted or ())
     survey = Survey(points=0 if arguments.plot is None else max(POINTS // len(paths), 2))
     skipped, names, errors = {}, set[str](), []
     with track("reads logs", len(paths)) as on_progress:
         for done, path in enumerate(paths, 1):
             name = path.name if path == root else path.relative_to(root).as_posix()
             try:
-                log = read_log(path, wanted, dbc=dbc)
+                log = read_log(path, wanted, dbc=dbc, **table.arguments_for(path))
             except SignalError:
                 raise
             except (TableError, SettingsError) as error:
                 errors.append(error)
-                skipped[name] = str(error).removeprefix(f"{path}").lstrip(",: ")
+                skipped[name] = _with_flags(str(error).removeprefix(f"{path}").lstrip(",: "))
             else:
-                signals = dict(zip(log.names(), log.signals, strict=True))
-                names.update(signals)
-                if wanted:
-                    signals = {n: each for n in wanted if (each := log.find(n)) is not None}
-                survey.add(name, log, signals)
+                names.update(log.names())
+                missing = [each for each in missing if not log.matches(each)]
+                survey.add(name, log, _shown_signals(log, wanted))
             if len(paths) > 1:
                 on_progress(done)
     if not survey.files:
         raise errors[0]
-    for name in wanted or ():
-        if all(name != each for each, _ in survey.signals):
-            raise SignalError(unknown_signal(name, names))
+    if missing:
+        raise SignalError(unknown_signal(missing[0], names))
     return survey, skipped
+
+
+def _shown_signals(log: Log, wanted: list[str] | None) -> dict[str, Signal]:
+    if wanted and not log.sources:
+        return {name: each for name in wanted if (each := log.find(name)) is not None}
+    chosen = {each for name in wanted or () for each in log.matches(name)}
+    pairs = zip(log.names(), log.signals, strict=True)
+    return {name: each for name, each in pairs if not wanted or each in chosen}
+
+
+def _with_flags(text: str) -> str:
+    """Write the arguments that a reader's message names as this command's flags."""
+    return _ARGUMENT.sub(lambda found: f"--{found[0].replace('_', '-')}", text)
 
 
 def _logs(root: Path) -> list[Path]:
@@ -148,6 +193,7 @@ def _show(title: str, found: dict[str, Any]) -> None:
     print_table(("file", "start (UTC)", "length", "signals"), map(_file_row, files[:FILES_SHOWN]))
     if len(files) > FILES_SHOWN:
         _say([f"and {many(len(files) - FILES_SHOWN, 'more file')}; --json lists all"])
+    _show_assumptions(found["assumptions"], len(files))
     parts = [Skipped(each["file"], each["skipped_rows"], each["skipped_cells"]) for each in files]
     notes = [str(Skipped(name, reason=why)) for name, why in skipped.items()]
     notes += map(str, filter(None, parts))
@@ -159,6 +205,19 @@ def _show(title: str, found: dict[str, Any]) -> None:
     _say(["", "skipped: {}, {} and {}".format(*counts), *notes[:FILES_SHOWN]])
     if len(notes) > FILES_SHOWN:
         _say([f"and {len(notes) - FILES_SHOWN:,} more; --json lists all"])
+
+
+def _show_assumptions(assumptions: list[dict[str, Any]], num_files: int) -> None:
+    for title, is_warning in (("warnings:", True), ("assumed:", False)):
+        lines = []
+        for each in (each for each in assumptions if each["is_warning"] == is_warning):
+            first, *others = each["files"]
+            where = first + f" and {many(len(others), 'more file')}" * bool(others)
+            lines.append(f"  {where}: {each['text']}" if num_files > 1 else f"  {each['text']}")
+        if lines:
+            _say(["", title, *lines[:FILES_SHOWN]])
+        if len(lines) > FILES_SHOWN:
+            _say([f"  and {len(lines) - FILES_SHOWN:,} more; --json lists all"])
 
 
 def _signal_row(signal: dict[str, Any]) -> list[str]:

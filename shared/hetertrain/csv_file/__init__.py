@@ -35,7 +35,7 @@ COMMA_NUMBER = re.compile(rf"[+-]?(?:\d*|{_GROUPED}),\d+(?:[eE][+-]?\d+)?")
 POINT_NUMBER = re.compile(r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?")
 AMBIGUOUS_NUMBER = re.compile(r"[+-]?[1-9]\d{0,2}[.,]\d{3}")
 """Its mark may separate decimals or thousands."""
-_TIME = re.compile(r"\d+(?::|[./-]\d+[./-])\d")
+_TIME = re.compile(r"\d+(?::|[./-]\d+[./-])\d|.{,30} \d\d?:\d\d:\d\d")
 _TAIL_BYTES = 1 << 17
 _SEPARATOR_LINE = re.compile(r'"?sep=([^"\r\n])"?[,;\t]*\s*', re.IGNORECASE)
 _TO_POINT = str.maketrans(",", ".", ". \xa0\u202f")
@@ -59,7 +59,7 @@ class CsvFile:
     """A table's columns and rows.
 
     With ``is_streamed``, a large plain file is not held in memory. Reading it then raises
-    ``OSError`` if it was replaced meanwhile.
+    ``OSError`` if it was replaced meanwhile. ``content`` is read in place of the file.
 
     Raises:
         TableError: the file is unreadable, can be read in more than one way, or unpacks to more
@@ -67,11 +67,16 @@ class CsvFile:
     """
 
     def __init__(
-        self, path: Path, bytes_max: int | None = None, *, is_streamed: bool = False
+        self,
+        path: Path,
+        bytes_max: int | None = None,
+        *,
+        is_streamed: bool = False,
+        content: Content | None = None,
     ) -> None:
         self._path = path
         plain = plain_file(path) if is_streamed else None
-        self.content: Content | PlainFile = plain or read_content(path, bytes_max)
+        self.content: Content | PlainFile = content or plain or read_content(path, bytes_max)
         csv.field_size_limit(max(csv.field_size_limit(), min(len(self.content), 2**31 - 1)))
         self._header = self._find_header()
         self.columns = tuple(cell.strip() for cell in self._header.cells)
@@ -226,7 +231,7 @@ def with_decimal_point(number: str) -> str:
 def is_units_row(cells: list[str]) -> bool:
     """Tell whether a first row has neither a time nor a number, other than 1 for "no unit"."""
     units = [cell.strip() for cell in cells[:1] + [each for each in cells[1:] if each != "1"]]
-    return not any(
+    return not re.match(r"\d\d", units[0]) and not any(
         _TIME.match(unit) or (unit.lower() not in MISSING and _kind(unit) != "text")
         for unit in units
     )

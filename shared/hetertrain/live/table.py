@@ -120,7 +120,7 @@ def poll_seconds(rates: Iterable[float]) -> float:
 def as_number(value: object) -> float | None:
     """Return a signal's value as ``read_trips`` finds it in a recording; None if not a number."""
     if isinstance(value, str):
-        from hetertrain.logs.tabular import number_in  # Few sources send numbers as text.
+        from hetertrain.logs.table_columns import number_in  # Few sources send text.
 
         with suppress(ValueError):
             value = number_in(value)

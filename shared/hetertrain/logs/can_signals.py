@@ -10,11 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain.errors import LogError
-from hetertrain.logs.log import Log, Samples, Selection, Signal, check_size
+from hetertrain.logs.log import NEEDS_DBC, Log, Samples, Selection, Signal, check_size
 from hetertrain.signals.can import EXTENDED, CanMessage, CanSignal, bus_name, load_catalog
 from hetertrain.signals.names import Origin
-
-NEEDS_DBC = "it holds raw CAN frames: give the DBC file that describes them"
 
 
 class Frames(NamedTuple):

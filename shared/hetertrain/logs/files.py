@@ -14,6 +14,7 @@ from hetertrain.lean_imports import hidden
 from hetertrain.log_formats import FORMATS, format_of, suffixes
 from hetertrain.logs.cache_files import temporary_folder
 from hetertrain.logs.log import Log, Selection, check_size
+from hetertrain.logs.table_options import TableOptions
 from hetertrain.logs.text_lines import blocks_of
 
 if TYPE_CHECKING:
@@ -57,20 +58,36 @@ def dbc_paths(dbc: Paths) -> tuple[Path, ...]:
     return paths
 
 
-def read_log(path: Path | str, signals: Iterable[str] | None = None, *, dbc: Paths = None) -> Log:
+def read_log(
+    path: Path | str,
+    signals: Iterable[str] | None = None,
+    *,
+    dbc: Paths = None,
+    time_column: str | None = None,
+    time_unit: str | None = None,
+    time_format: str | None = None,
+    source_column: str | Iterable[str] | None = None,
+) -> Log:
     """Decode one file into raw samples: ``read_log(path)["Speed"].values``.
 
     Args:
         path: a file in one of the formats, which its suffix selects.
         signals: those whose samples are needed; None: all. The others are only listed.
         dbc: one or more DBC files, for raw CAN frames.
+        time_column: the column of a table that has its time.
+        time_unit: the unit of a time column that states none: s, ms, us, ns, min, h or days.
+        time_format: the order in a table's dates (dmy, mdy or ymd), or a pattern of ``strptime``.
+        source_column: one or more columns that tell a table's vehicles, trips or sensors apart.
+            An empty text says that all rows have one source.
 
     Raises:
-        LogError: the file is damaged or too large; ``TableError`` for a table.
-        SettingsError: a library or a DBC file is missing or unusable.
+        LogError: the file is damaged, ambiguous or too large; ``TableError`` for a table.
+        SettingsError: an argument is invalid, or a library or a DBC file is missing or unusable.
     """
     path, names = Path(path), [signals] if isinstance(signals, str) else signals
-    selection = Selection(None if names is None else frozenset(names), dbc_paths(dbc))
+    table = TableOptions.of(time_column, time_unit, time_format, source_column)
+    table.check_effect([path])
+    selection = Selection(None if names is None else frozenset(names), dbc_paths(dbc), table)
     with _typed_errors(path):
         if (name := format_of(path)) is None:
             raise LogError(f"a log's name ends in one of {', '.join(suffixes())}")

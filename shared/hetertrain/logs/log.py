@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from hetertrain.csv_file.content import EXPANDED_BYTES_FREE, EXPANSION_MAX
 from hetertrain.errors import LogError, SignalError
+from hetertrain.logs.table_options import NO_OPTIONS, TableOptions
 from hetertrain.signals.names import choose, spellings, unknown_signal
 from hetertrain.signals.timing import HOLD_SECONDS
 
@@ -19,6 +20,7 @@ BYTES_MAX = 2 << 30
 SAMPLES_MAX = 50_000_000
 """Of the selected signals of one file."""
 NO_TIME_ZONE = "Its date has no time zone, and is read as UTC."
+NEEDS_DBC = "it holds raw CAN frames: give the DBC file that describes them"
 _PADDING = bytes(64)
 
 Samples = NDArray[np.float64]
@@ -42,6 +44,8 @@ class Signal:
     """Each sample's place in the file, if known. It tells a rare signal where time jumped back."""
     hold_seconds: float = HOLD_SECONDS
     """Its default hold time, which is longer if a DBC file gives it a slow cycle."""
+    alias: str = ""
+    """Another name that selects it: a table's heading with or without its brackets."""
 
     @property
     def places(self) -> NDArray[np.int64] | None:
@@ -62,6 +66,7 @@ class Selection:
     names: frozenset[str] | None = None
     """None: all signals. Empty: only list them."""
     dbc: tuple[Path, ...] = ()
+    table: TableOptions = NO_OPTIONS
 
     def wants(self, name: str, origin: tuple[str, ...] = ()) -> bool:
         """Tell whether a signal's samples are needed."""
@@ -83,6 +88,17 @@ class Log:
     """The date of time 0 in seconds since 1970, if only the file's header has one; else 0."""
     warnings: tuple[str, ...] = ()
     """Those of the assumptions that can harm training, which ``read_trips`` reports."""
+    sources: Mapping[str, Log] = field(default_factory=dict)
+    """The signals of each vehicle or trip by its label, if a table has several."""
+    first_midnight: float = 0.0
+    """The first date of a table that has dates and times of day in two columns; else 0. Its split
+    keys count from there, so they are the same whether or not the dates can be read."""
+
+    def matches(self, name: str) -> list[Signal]:
+        """Return all signals that a name fits."""
+        return [
+            s for s in self.signals if name.endswith(s.name) and name in spellings(s.name, s.origin)
+        ] or [s for s in self.signals if s.alias and name in spellings(s.alias, s.origin)]
 
     def find(self, name: str) -> Signal | None:
         """Return the signal of this name, which may begin with parts of its origin.
@@ -90,15 +106,25 @@ class Log:
         Raises:
             SignalError: the name fits several.
         """
-        found = [each for each in self.signals if name in spellings(each.name, each.origin)]
-        if not found:
-            return None
+        if len(found := self.matches(name)) < 2:
+            return found[0] if found else None
         full_names = [each.full_name for each in found]
-        return found[choose(name, full_names, lambda n: not np.isnan(found[n].values).all())]
+        try:
+            return found[choose(name, full_names, lambda n: not np.isnan(found[n].values).all())]
+        except SignalError:
+            if not self.sources:
+                raise
+        # A source's label may be a VIN, and a task's errors reach the operator.
+        count = sum(each.find(name) is not None for each in self.sources.values()) or len(found)
+        raise SignalError(
+            f"{count} vehicles, trips or other sources have a signal {name!r}: choose one from "
+            "Log.sources, or use read_trips, which keeps them apart"
+        )
 
     def __getitem__(self, name: str) -> Signal:
         if (found := self.find(name)) is None:
-            raise SignalError(unknown_signal(name, self.names()))
+            names = (n for each in self.sources.values() or [self] for n in each.names())
+            raise SignalError(unknown_signal(name, names))
         return found
 
     def names(self) -> list[str]:

@@ -11,15 +11,18 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hetertrain.errors import NoDataError, SettingsError, SignalError, TableError
+from hetertrain.errors import LogError, NoDataError, SettingsError, SignalError, TableError
 from hetertrain.logs.cache import Cache, Decoded
 from hetertrain.logs.drives import Part, drive_keys
 from hetertrain.logs.files import Paths, dbc_paths, find_logs, read_log
-from hetertrain.logs.resampling import parts_of, resample
+from hetertrain.logs.log import Log, Signal
+from hetertrain.logs.precision import precision_warnings
+from hetertrain.logs.resampling import VALUES_MAX, Stretch, parts_of, resample
+from hetertrain.logs.table_options import TableOptions
 from hetertrain.logs.trips import Rows, Trip, Trips
 from hetertrain.signals.names import SIGNALS_MAX
 from hetertrain.signals.timing import PAUSE_SECONDS, RATE_MAX, RATE_MIN
-from hetertrain.signals.units import conversion
+from hetertrain.signals.units import conversion, is_same_unit
 from hetertrain.skipped import Skipped, report, without_repeats
 
 if TYPE_CHECKING:
@@ -34,6 +37,10 @@ def read_trips(
     dbc: Paths = None,
     hold_seconds: float | Mapping[str, float] | None = None,
     offsets: Mapping[str, float] | None = None,
+    time_column: str | None = None,
+    time_unit: str | None = None,
+    time_format: str | None = None,
+    source_column: str | Iterable[str] | None = None,
 ) -> Trips:
     """Read logs and recordings as trips. Each file is decoded once; a damaged one is skipped.
 
@@ -47,14 +54,22 @@ def read_trips(
             that a DBC file describes as slower than 1 Hz.
         offsets: numbers to subtract by name, after the unit conversion. They keep the precision of
             a position or an odometer, since rows are float32.
+        time_column: the column of a table that has its time.
+        time_unit: the unit of a time column that states none: s, ms, us, ns, min, h or days.
+        time_format: the order in a table's dates (dmy, mdy or ymd), or a pattern of ``strptime``.
+        source_column: one or more columns that tell a table's vehicles, trips or sensors apart.
+            An empty text says that all rows have one source.
 
     Raises:
         NoDataError: there is no trip yet; a vehicle then tries again later.
         SignalError: no file has these signals, or their units differ between files.
         SettingsError: an argument is out of range, or a library or a DBC file is missing.
     """
-    request = _Request.of(signals, rate, dbc_paths(dbc), hold_seconds, offsets or {})
+    table = TableOptions.of(time_column, time_unit, time_format, source_column)
+    request = _Request.of(signals, rate, dbc_paths(dbc), hold_seconds, offsets or {}, table)
     files = _files(source)
+    if files and isinstance(source, Path | str):  # In a fleet, only some nodes may have tables.
+        table.check_effect(files)
     cache = Cache(request.identity(), list(files), is_of_node=not isinstance(source, Path | str))
     parts: list[tuple[str, Part]] = []
     decoded = []
@@ -92,6 +107,7 @@ class _Request:
     offsets: tuple[float, ...]
     rate: float
     dbc: tuple[Path, ...]
+    table: TableOptions
 
     @classmethod
     def of(
@@ -101,6 +117,7 @@ class _Request:
         dbc: tuple[Path, ...],
         hold: float | Mapping[str, float] | None,
         offsets: Mapping[str, float],
+        table: TableOptions,
     ) -> _Request:
         if isinstance(signals, set | frozenset):
             raise SettingsError("give the signals as a list: a set has no order")
@@ -118,28 +135,27 @@ class _Request:
         if not all(name in names and math.isfinite(each) for name, each in offsets.items()):
             raise SettingsError(f"offsets takes numbers for signals that are read, not {offsets}")
         shifts = tuple(float(offsets.get(name, 0)) for name in names)
-        return cls(names, units, holds, shifts, float(rate), dbc)
+        return cls(names, units, holds, shifts, float(rate), dbc, table)
 
     def identity(self) -> object:
         databases = [
             (each.stem, hashlib.sha256(each.read_bytes()).hexdigest()) for each in self.dbc
         ]
-        return self.names, self.units, self.holds, self.offsets, self.rate, databases
+        return (
+            self.names,
+            self.units,
+            self.holds,
+            self.offsets,
+            self.rate,
+            databases,
+            repr(self.table),
+        )
 
     def decode(self, path: Path) -> Decoded:
         """Return a file's rows, or why it has none; raises ``OSError``, which may not last."""
         try:
-            log = read_log(path, self.names, dbc=self.dbc)
-            signals = []
-            for name, unit, shift in zip(self.names, self.units, self.offsets, strict=True):
-                signal = log[name]
-                factor, offset = conversion(name, signal.unit, unit)
-                if (factor, offset := offset - shift) != (1, 0):
-                    signal = replace(signal, values=signal.values * factor + offset)
-                signals.append(replace(signal, unit=unit or signal.unit))
-            pairs = zip(signals, self.holds, strict=True)
-            holds = [each.hold_seconds if hold is None else hold for each, hold in pairs]
-            stretches, rows = resample(signals, self.rate, holds)
+            arguments = self.table.arguments_for(path)
+            return self._resampled(read_log(path, self.names, dbc=self.dbc, **arguments))
         except SignalError as error:
             return _failure(str(error), lacks_signal=True)
         except TableError as error:
@@ -148,13 +164,40 @@ class _Request:
                 if isinstance(cause, OSError) and cause.errno:
                     raise cause from None
             return _failure(str(error).removeprefix(str(path)).lstrip(":, "))
-        skipped = (log.skipped_rows, log.skipped_cells, "", *log.warnings)
-        return {
-            "stretches": stretches,
-            "parts": parts_of([log[name] for name in self.names], log.clock_start),
-            "units": [s.unit for s in signals],
-            "skipped": skipped,
-        }, rows
+
+    def _resampled(self, log: Log) -> Decoded:
+        stretches: list[Stretch] = []
+        parts: list[Part] = []
+        blocks, size, warnings = [], 0, list(log.warnings)
+        units = self.units
+        for raw in self._by_source(log, warnings):
+            units = tuple(unit or each.unit for unit, each in zip(units, raw, strict=True))
+            signals = list(map(_converted, raw, self.names, units, self.offsets))
+            pairs = zip(signals, self.holds, strict=True)
+            holds = [each.hold_seconds if hold is None else hold for each, hold in pairs]
+            own, rows = resample(signals, self.rate, holds)
+            if (size := size + rows.size) > VALUES_MAX:
+                raise LogError(f"its sources give more than {VALUES_MAX:,} values: lower the rate")
+            first = _append_parts(parts, parts_of(raw, log.clock_start))
+            stretches += [each._replace(part=first + each.part) for each in own]
+            blocks.append(rows)
+            warnings += precision_warnings(
+                zip(self.names, (s.values for s in signals), strict=True)
+            )
+        if day := log.first_midnight:
+            parts = [
+                p._replace(began=p.began - day, ended=p.ended - day, clock_start=day) for p in parts
+            ]
+        skipped = (log.skipped_rows, log.skipped_cells, "", *dict.fromkeys(warnings))
+        facts = {"stretches": stretches, "parts": parts, "units": units, "skipped": skipped}
+        return facts, blocks[0] if len(blocks) == 1 else np.concatenate(blocks)
+
+    def _by_source(self, log: Log, warnings: list[str]) -> list[list[Signal]]:
+        """Return the signals of each source that has all of them, or else those of the file."""
+        complete = [each for each in log.sources.values() if all(map(each.find, self.names))]
+        if 0 < len(complete) < len(log.sources):
+            warnings.append("Some of its vehicles or trips lack a signal, and are left out.")
+        return [[each[name] for name in self.names] for each in complete or [log]]
 
     def trips(
         self, keys: list[str], path: Path, first_part: int, stretches: list[Any], rows: Rows
@@ -164,6 +207,21 @@ class _Request:
             key = keys[first_part + part]
             yield Trip(path, key, start, self.rate, self.names, rows[first : first + size])
             first += size
+
+
+def _converted(signal: Signal, name: str, unit: str, shift: float) -> Signal:
+    factor, offset = conversion(name, signal.unit, unit)
+    if (factor, offset := offset - shift) == (1, 0):
+        return signal
+    return replace(signal, values=signal.values * factor + offset)
+
+
+def _append_parts(parts: list[Part], more: list[Part]) -> int:
+    """Append a source's parts, and return the index of its first. A short pause joins two."""
+    if parts and more and 0 <= more[0].began - parts[-1].ended <= PAUSE_SECONDS:
+        more[0] = parts.pop()._replace(ended=more[0].ended)
+    parts += more
+    return len(parts) - len(more)
 
 
 def _failure(reason: str, *, lacks_signal: bool = False) -> Decoded:
@@ -186,11 +244,7 @@ def _files(source: Node | Path | str) -> dict[Path, str]:
 
 def _merge_units(units: list[str], found: list[str], names: tuple[str, ...], path: Path) -> None:
     for index, (name, before, unit) in enumerate(zip(names, units, found, strict=True)):
-        try:
-            is_same = conversion(name, unit, before) == (1, 0)
-        except SignalError:
-            is_same = False
-        if not is_same:
+        if not is_same_unit(unit, before):
             raise SignalError(
                 f"{name!r} is in {unit!r} in {path}, and in {before!r} in other files: give the "
                 f"signals with their units, as {{{name!r}: {before!r}}}"

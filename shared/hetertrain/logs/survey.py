@@ -10,10 +10,11 @@ from typing import Any
 import numpy as np
 
 from hetertrain.logs.log import Log, Samples, Signal
-from hetertrain.signals.timing import JITTER_SECONDS, PAUSE_SECONDS
+from hetertrain.logs.precision import precision_warnings
+from hetertrain.signals.timing import JITTER_SECONDS, PAUSE_SECONDS, is_fresh
 
-GAP_SECONDS, GAP_PERIODS = 2.5, 3.0
-"""A gap is a silence that is longer than both: these seconds, and so many usual periods."""
+PERIODS_MAX = 3.0
+"""A gap of more than this many usual periods is left out of the rate, and interrupts the plot."""
 PLOTTED_MAX = 36
 
 
@@ -29,9 +30,10 @@ class SignalSurvey:
     high: float = -math.inf
     total: float = 0.0
     periods: int = 0
-    """Steps between two samples that are no gap; they took ``seconds``."""
+    """The usual steps between two samples; they took ``seconds``."""
     seconds: float = 0.0
     num_gaps: int = 0
+    """Silences that exceed the signal's default hold time, and so end a trip."""
     longest_gap_seconds: float = 0.0
     outline: list[Samples] = field(default_factory=list)
     """For each file, rows of time, lowest and highest value; NaN interrupts the line."""
@@ -85,9 +87,17 @@ class Survey:
     seconds: float = 0.0
     plotted: list[SignalSurvey] = field(default_factory=list)
     """The first ``PLOTTED_MAX`` signals with samples."""
+    assumptions: dict[str, dict[str, Any]] = field(default_factory=dict)
+    """Each sentence about the files, as JSON with the files that it concerns."""
 
     def add(self, name: str, log: Log, signals: dict[str, Signal]) -> None:
         """Add a file, with those of its signals that are to be shown, by name."""
+        lost = precision_warnings(
+            (s.name if log.sources else key, s.values) for key, s in signals.items()
+        )
+        for text in dict.fromkeys((*log.assumptions, *log.warnings, *lost)):
+            new = {"text": text, "is_warning": text in log.warnings or text in lost, "files": []}
+            self.assumptions.setdefault(text, new)["files"].append(name)
         known = {key: _known(each) for key, each in signals.items()}
         times = [each for each, _ in known.values() if len(each)]
         axis = _Axis(times, self.seconds) if times else None
@@ -95,7 +105,7 @@ class Survey:
             unit = signals[key].unit
             found = self.signals.setdefault((key, unit), SignalSurvey(key, unit))
             if axis is not None and len(own):
-                self._add_signal(found, own, values, axis)
+                self._add_signal(found, own, values, axis, signals[key].hold_seconds)
         self.files.append(
             {
                 "file": name,
@@ -110,7 +120,7 @@ class Survey:
         self.seconds += axis.seconds if axis else 0.0
 
     def _add_signal(
-        self, found: SignalSurvey, times: Samples, values: Samples, axis: _Axis
+        self, found: SignalSurvey, times: Samples, values: Samples, axis: _Axis, hold: float
     ) -> None:
         if not found.samples and self.points and len(self.plotted) < PLOTTED_MAX:
             self.plotted.append(found)
@@ -121,8 +131,8 @@ class Survey:
         found.total += float(values.sum())
         steps = np.diff(times)
         usual = float(np.median(steps[steps > 0])) if (steps > 0).any() else 0.0
-        is_gap = steps > max(GAP_SECONDS, GAP_PERIODS * usual)
-        is_period = ~is_gap & (steps >= -JITTER_SECONDS)
+        is_gap = ~is_fresh(steps, hold)
+        is_period = (~is_gap | (steps <= PERIODS_MAX * usual)) & (steps >= -JITTER_SECONDS)
         found.periods += int(is_period.sum())
         found.seconds += float(steps[is_period].sum())
         found.num_gaps += int(is_gap.sum())

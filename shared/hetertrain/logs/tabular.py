@@ -2,265 +2,232 @@
 
 from __future__ import annotations
 
-import math
-import re
-from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
 
 import numpy as np
-from numpy.typing import NDArray
 
-from hetertrain.csv_file import MISSING
 from hetertrain.errors import LogError
-from hetertrain.logs.log import Log, Samples, Selection, Signal, check_size
-from hetertrain.logs.time_column import find_time, fold, parse_time, per_second
-from hetertrain.tables import AmbiguousNumberError, parse_number
-from hetertrain.text import printable
+from hetertrain.logs.log import NEEDS_DBC, Log, Samples, Selection, Signal
+from hetertrain.logs.table_columns import Column, Numbers, Texts, as_numbers
+from hetertrain.logs.table_frames import FrameColumns
+from hetertrain.logs.table_head import Head, Name, signal_names, split_unit
+from hetertrain.logs.table_sources import Grouping, Rows, groups
+from hetertrain.logs.table_times import TableTimes
+from hetertrain.signals.names import Origin
+from hetertrain.signals.units import is_same_unit, is_unit
 
 _NAME_COLUMNS = ("signal", "signalname", "name", "path", "pid", "variable", "parameter", "channel")
 _VALUE_COLUMNS = ("physicalvalue", "value", "signalvalue", "val")
-_WITH_UNIT = re.compile(r"(.*\S)\s*(?:\[(?!\d+\])([^\[\]]*)\]|\((?!\d+\))([^()]*)\))|(.*) \[1\]")
-_TRUTH = {"true": 1.0, "false": 0.0}
-
-Mask = NDArray[np.bool_]
-
-
-@dataclass(frozen=True, slots=True)
-class Numbers:
-    """A column of numbers. Empty and invalid cells are NaN; a mask is None if it marks none."""
-
-    values: Samples
-    is_empty: Mask | None = None
-    is_invalid: Mask | None = None
-    unit: str = ""
-    """That its type implies."""
-
-
-@dataclass(frozen=True, slots=True)
-class Texts:
-    """A column of text: the distinct cells, and which of them each row has."""
-
-    distinct: Sequence[str]
-    codes: NDArray[np.integer[Any]]
-
-
-Column = Numbers | Texts
-
-
-def split_unit(heading: str) -> tuple[str, str]:
-    """Return name and unit of ``Speed [km/h]`` or ``Speed (km/h)``; ``Cell[3]`` has no unit."""
-    if not (match := _WITH_UNIT.fullmatch(heading := heading.strip())):
-        return heading, ""
-    return (match[4], "1") if match[4] else (match[1], (match[2] or match[3] or "").strip())
-
-
-def number_in(cell: str) -> float | None:
-    """Return a cell's value: None if it is empty, and infinity if it is no finite number.
-
-    Raises:
-        AmbiguousNumberError: as ``parse_number``.
-    """
-    if (text := cell.strip().lower()) in MISSING:
-        return math.nan if text == "nan" else None
-    try:
-        return _TRUTH[text] if text in _TRUTH else parse_number(text)
-    except AmbiguousNumberError:
-        raise
-    except ValueError:
-        return math.inf
-
-
-def from_arrow(column: Any, *, may_be_infinite: bool = True) -> Column:
-    """Convert a ``pyarrow.ChunkedArray`` of numbers, booleans, times or text."""
-    import pyarrow as pa
-
-    kind, unit = column.type, ""
-    if pa.types.is_dictionary(kind) and not pa.types.is_string(kind.value_type):
-        return from_arrow(column.cast(kind.value_type))
-    if pa.types.is_dictionary(kind) or "string" in str(kind):
-        coded = column.dictionary_encode().combine_chunks()
-        distinct = [*coded.dictionary.to_pylist(), ""]
-        codes = coded.indices
-        codes = codes.cast("int32").fill_null(len(distinct) - 1) if codes.null_count else codes
-        return Texts(distinct, codes.to_numpy())
-    if pa.types.is_temporal(kind):
-        column, unit = column.cast(f"int{kind.bit_width}"), kind.unit
-    if column.type != pa.float64():
-        column = column.cast(pa.float64(), safe=False)
-    is_empty = column.is_null().to_numpy() if column.null_count else None
-    if may_be_infinite and pa.types.is_floating(kind):
-        return _numbers(column.to_numpy(), is_empty)
-    return Numbers(column.to_numpy(), is_empty, None, unit)
-
-
-def _numbers(values: Samples, is_empty: Mask | None) -> Numbers:
-    if not (is_invalid := np.isinf(values)).any():
-        return Numbers(values, is_empty)
-    return Numbers(np.where(is_invalid, np.nan, values), is_empty, is_invalid)
 
 
 class Layout:
-    """What a table's columns mean.
-
-    Args:
-        headings: the columns' names, which may end in units.
-        units: from a row of units or from metadata; empty where there is none.
-        dated: the columns that hold dates. The first is the time if no name says otherwise.
+    """What a table's columns mean. ``is_recording``: a vehicle's recorder wrote the table.
 
     Raises:
-        LogError: no column, or more than one, could be the time.
+        LogError: the time is not found, or the table holds raw frames and there is no DBC file.
     """
 
-    def __init__(self, headings: Sequence[str], units: Sequence[str], dated: Sequence[int]) -> None:
-        pairs = [split_unit(heading) for heading in headings]
-        counts = Counter(name for name, _ in pairs)
-        # In "Door (left)" and "Door (right)", the brackets belong to the names.
-        self._names = [
-            name if counts[name] == 1 else heading.strip()
-            for heading, (name, _) in zip(headings, pairs, strict=True)
-        ]
-        self._units = [
-            unit or own * (counts[name] == 1)
-            for (name, own), unit in zip(pairs, units, strict=True)
-        ]
-        found = find_time([name for name, _ in pairs]) or ((dated[0], "") if dated else None)
-        if found is None:
-            some = printable(", ".join(self._names[:12]))
-            raise LogError(f"it has no column named time or timestamp, only {some}")
-        self.time, suffix = found
-        self._time_unit = self._units[self.time] or pairs[self.time][1] or suffix
-        folded = {fold(name): index for index, name in enumerate(self._names)}
-        self.name, self._value, self._unit = (
-            next((folded[each] for each in choices if each in folded), None)
-            for choices in (_NAME_COLUMNS, _VALUE_COLUMNS, ("unit", "units"))
+    def __init__(self, head: Head, selection: Selection, *, is_recording: bool = False) -> None:
+        self._head, self._selection, self._is_recording = head, selection, is_recording
+        self._times = TableTimes(head, selection.table)
+        self.time = self._times.position
+        named = selection.table.source_column
+        if is_recording and not named:
+            named = ()
+        chosen = None if named is None else [head.chosen(each, "source_column") for each in named]
+        self._name, self._value, self._unit = (
+            head.first_of([n for n in names if n not in [head.folded[c] for c in chosen or ()]])
+            for names in (_NAME_COLUMNS, _VALUE_COLUMNS, ("unit", "units"))
         )
-        if self._value is None:
-            self.name = None
+        if self._value is None or self._name is None:
+            self._name = self._value = self._unit = None
+        self._taken = {n for n in (self._name, self._value, self._unit) if n is not None}
+        self._taken |= self._times.positions
+        self._frames = self._find_frames() if self._name is None and not is_recording else None
+        if self._taken.intersection(chosen or ()):
+            raise LogError("source_column names a column of its time or of its CAN frames")
+        self._grouping = Grouping(head, self._taken, chosen, self._name is not None)
+
+    def _find_frames(self) -> FrameColumns | None:
+        if not (frames := FrameColumns(self._head, self._selection)).positions:
+            return None
+        self._taken |= frames.positions
+        has_others = frames.has_other_numbers(self._times)
+        if frames.are_expected or (self._selection.dbc and not has_others):
+            return frames
+        if not has_others:
+            raise LogError(NEEDS_DBC)
+        sentence = "Its raw CAN frames are left out, and only its other columns are read"
+        advice = "." if self._selection.dbc else ": pass dbc to decode the frames."
+        self._head.assume(sentence + advice)
+        return None
 
     def labels(self) -> set[int]:
         """Return the columns that must be read as text."""
-        named = () if self.name is None else (self.name, self._unit)
-        return {index for index in named if index is not None}
+        named = {index for index in (self._name, self._unit) if index is not None}
+        frames = self._frames.positions - {self.time} if self._frames else set()
+        return named | frames | self._times.labels() | set(self._grouping.positions)
 
-    def needed(self, selection: Selection) -> list[int]:
+    def needed(self) -> list[int]:
         """Return the columns that ``log`` needs."""
-        if self.name is not None and self._value is not None:
-            return sorted({self.time, self._value, *self.labels()})
-        wanted = (n for n, name in enumerate(self._names) if selection.wants(name, self._origin(n)))
-        return sorted({self.time, *wanted})
+        needed = self.labels() | {self.time}
+        if self._value is not None:
+            needed.add(self._value)
+        elif not self._frames:
+            needed |= {n for n in self._signal_columns() if self._wants(self._head.signals[n])}
+        return sorted(needed)
 
-    def log(
-        self,
-        columns: Mapping[int, Column],
-        numeric: set[int],
-        selection: Selection,
-        rows_skipped: int = 0,
-        *,
-        is_recording: bool = False,
-    ) -> Log:
+    def log(self, columns: Mapping[int, Column], numeric: set[int], rows_skipped: int = 0) -> Log:
         """Return the signals of the ``needed`` columns, and list the other ``numeric`` ones.
 
         An empty cell is no sample, except in a recording, where the signal is unknown.
 
         Raises:
-            LogError: the time or a number can be read in more than one way.
+            LogError: the time, a number or a row's source can be read in more than one way.
         """
-        if self.name is not None and self._value is not None:
-            return self._long(columns, self.name, self._value, selection, rows_skipped)
-        times = self._times(columns[self.time], slice(None), "s" * is_recording)
+        if self._frames:
+            log = self._frames.log(columns, self._times, self._selection, self._grouping)
+            log = replace(log, signals=[s for each in log.signals for s in self._by_origin(each)])
+        elif self._name is not None and self._value is not None:
+            log = self._long(columns, self._name, self._value)
+        else:
+            log = self._wide(columns, numeric)
+        if self._grouping.sources:
+            log = self._by_source(log)
+        self._grouping.check(s for each in log.sources.values() or [log] for s in each.signals)
+        skipped, midnight = log.skipped_rows + rows_skipped, self._times.first_midnight
+        return self._head.annotate(replace(log, skipped_rows=skipped, first_midnight=midnight))
+
+    def _signal_columns(self) -> Iterator[int]:
+        for index, name in enumerate(self._head.names):
+            if name and index not in self._taken and not name.startswith("__index_level_"):
+                yield index
+
+    def _wants(self, name: Name) -> bool:
+        """Tell whether a signal may be selected; its origin is known only from the rows."""
+        if (wanted := self._selection.names) is None or name.name in wanted or name.alias in wanted:
+            return True
+        endings = (f".{name.name}", f".{name.alias or name.name}")
+        return any(each.endswith(endings) for each in wanted)
+
+    def _wide(self, columns: Mapping[int, Column], numeric: set[int]) -> Log:
+        head, grouping = self._head, self._grouping
+        times = self._times.seconds(columns, slice(None), "s" * self._is_recording)
+        grouping.classify(columns, times)
         num_undated = np.count_nonzero(undated := np.isnan(times))
         dated = np.flatnonzero(~undated) if num_undated else range(len(times))
         dated_times = times[dated] if len(dated) < len(times) else times
         signals, cells = [], 0
-        for index, name in enumerate(self._names):
-            unit, origin = self._units[index], self._origin(index)
-            if index == self.time or not name or name.startswith("__index_level_"):
+        for index in (each for each in self._signal_columns() if each not in grouping.origins):
+            name, unit, alias = head.signals[index]
+            origin = (f"column{index + 1}",) if head.names.count(name) > 1 else ()
+            if index not in columns or not self._wants(head.signals[index]):
+                if index in numeric:
+                    signals.append(Signal(name, unit, origin=origin, alias=alias))
                 continue
-            if index not in columns:
-                signals += [Signal(name, unit, origin=origin)] * (index in numeric)
-                continue
-            column = self._as_numbers(columns[index], index)
+            column = as_numbers(columns[index], name)
             invalid = 0 if column.is_invalid is None else int(column.is_invalid.sum())
             if invalid and index not in numeric and np.isnan(column.values).all():
                 continue
             rows, own_times = dated, dated_times
-            if column.is_empty is not None and not is_recording:
+            if column.is_empty is not None and not self._is_recording:
                 own_times = times[rows := np.flatnonzero(~(column.is_empty | undated))]
             values = column.values[rows] if len(rows) < len(times) else column.values
-            signals.append(Signal(name, unit, own_times, values, origin, rows=rows))
+            signal = Signal(name, unit, own_times, values, origin, rows=rows, alias=alias)
+            signals += self._by_origin(signal)
             cells += invalid
-        return Log(signals, rows_skipped + int(num_undated), cells)
+        return Log(signals, int(num_undated), cells)
 
-    def _long(
-        self, columns: Mapping[int, Column], name: int, value: int, selection: Selection, skips: int
-    ) -> Log:
-        names, column = columns[name], self._as_numbers(columns[value], value)
+    def _long(self, columns: Mapping[int, Column], name: int, value: int) -> Log:
+        names, column = columns[name], as_numbers(columns[value], self._head.names[value])
         if not isinstance(names, Texts):
-            raise LogError(f"its column {self._names[name]!r} must have the signals' names as text")
+            heading = self._head.names[name]
+            raise LogError(f"its column {heading!r} must have the signals' names as text")
         stripped = {each: n for n, each in enumerate(dict.fromkeys(map(str.strip, names.distinct)))}
         small = np.min_scalar_type(len(stripped))  # Sorts in linear time.
         codes = np.array([stripped[each.strip()] for each in names.distinct], small)[names.codes]
         order = np.argsort(codes, kind="stable")
-        groups = np.split(order, np.bincount(codes, minlength=len(stripped)).cumsum()[:-1])
-        times = self._times(columns[self.time], max(groups, key=len))
+        by_name = np.split(order, np.bincount(codes, minlength=len(stripped)).cumsum()[:-1])
+        times = self._times.seconds(columns, max(by_name, key=len))
+        self._grouping.classify(columns, times)
         is_skipped = np.isnan(times)
         if "" in stripped:
-            is_skipped[groups[stripped[""]]] = True
+            is_skipped[by_name[stripped[""]]] = True
         is_omitted = is_skipped if column.is_empty is None else is_skipped | column.is_empty
-        signals, cells, omits = [], 0, is_omitted.any()
-        for heading, group in zip(stripped, groups, strict=False):
+        found, omits = {}, is_omitted.any()
+        for heading, group in zip(stripped, by_name, strict=False):
             rows = group[~is_omitted[group]] if omits else group
-            invalid = 0 if column.is_invalid is None else int(column.is_invalid[rows].sum())
-            if invalid == len(rows):  # A signal of text.
-                continue
-            signal, unit = split_unit(heading)
-            unit = self._unit_of(columns, rows, signal) or unit or self._units[value]
-            if selection.wants(signal):
-                signals.append(Signal(signal, unit, times[rows], column.values[rows], rows=rows))
-                cells += invalid
-            else:
-                signals.append(Signal(signal, unit))
-        return Log(signals, skips + int(is_skipped.sum()), cells)
+            if _count_invalid(column, rows) < len(rows):  # Otherwise it is a signal of text.
+                found[heading] = rows
+        signals = list(self._long_signals(columns, found, times, column.values))
+        cells = sum(_count_invalid(column, s.places) for s in signals if s.places is not None)
+        return Log(signals, int(is_skipped.sum()), cells)
 
-    def _unit_of(self, columns: Mapping[int, Column], rows: NDArray[np.intp], signal: str) -> str:
-        if self._unit is None or not isinstance(units := columns[self._unit], Texts):
+    def _long_signals(
+        self, columns: Mapping[int, Column], found: dict[str, Rows], times: Samples, values: Samples
+    ) -> Iterator[Signal]:
+        names = signal_names(list(found), list(map(split_unit, found)), [""] * len(found))
+        common = "" if self._value is None else self._head.signals[self._value].unit
+        for each, all_rows in zip(names, found.values(), strict=True):
+            for origin, rows in self._origins(all_rows).items():
+                name, own, alias = each
+                unit = self._unit_of(columns, rows, each)
+                if unit and alias.endswith(")") and own != unit and not is_unit(own):
+                    name, alias = alias, name  # As in "Altitude (GPS)", which is in metres.
+                signal = Signal(name, unit or own or common, origin=origin, alias=alias)
+                if self._wants(each):
+                    signal = replace(signal, times=times[rows], values=values[rows], rows=rows)
+                yield signal
+
+    def _unit_of(self, columns: Mapping[int, Column], rows: Rows, name: Name) -> str:
+        if self._unit is None or not isinstance(units := columns.get(self._unit), Texts):
             return ""
         used = np.flatnonzero(np.bincount(units.codes[rows])).tolist()
-        if len(found := {units.distinct[code].strip() for code in used} - {""}) > 1:
-            raise LogError(f"the signal {signal!r} has {len(found)} units: convert them to one")
-        return found.pop() if found else ""
+        found = sorted({units.distinct[code].strip() for code in used} - {""})
+        if self._wants(name) and not all(is_same_unit(found[0], each) for each in found):
+            raise LogError(f"the signal {name.name!r} has {len(found)} units: convert them to one")
+        return found[0] if found else ""
 
-    def _origin(self, index: int) -> tuple[str, ...]:
-        return (f"column{index + 1}",) if self._names.count(self._names[index]) > 1 else ()
+    def _origins(self, rows: Rows) -> dict[Origin, Rows]:
+        if not self._grouping.origins:
+            return {(): rows}
+        if len(found := groups(self._grouping.origins.values(), rows)) > 1:
+            self._grouping.note_origins()
+        return found
 
-    def _as_numbers(self, column: Column, index: int) -> Numbers:
-        if isinstance(column, Numbers):
-            return column
-        try:
-            values = [number_in(cell) for cell in column.distinct]
-        except AmbiguousNumberError as error:
-            raise LogError(
-                f"a comma in {self._names[index]!r} may separate decimals or thousands: save the "
-                "file with decimal points"
-            ) from error
-        is_empty = np.array([value is None for value in values], bool)[column.codes]
-        return _numbers(np.array(values, float)[column.codes], is_empty if is_empty.any() else None)
+    def _by_origin(self, signal: Signal) -> list[Signal]:
+        if not self._grouping.origins or (places := signal.places) is None or not len(places):
+            return [signal]
+        return [
+            replace(_part(signal, places, rows), origin=(*origin, *signal.origin))
+            for origin, rows in self._origins(places).items()
+        ]
 
-    def _times(self, column: Column, of_one: slice | NDArray[np.intp], unit: str = "") -> Samples:
-        """Return seconds, NaN for a row without a time; ``of_one`` are the rows of one signal."""
-        name = self._names[self.time] or "time"
-        numbers = self._as_numbers(column, self.time)
-        check_size(num_samples=len(times := numbers.values))
-        if isinstance(column, Texts) and np.count_nonzero(np.isnan(times)) > len(times) / 2:
-            times = np.array([parse_time(each.strip()) for each in column.distinct])[column.codes]
-        elif (
-            factor := per_second(times[of_one], numbers.unit or self._time_unit or unit, name)
-        ) != 1:
-            times = times / factor
-        if np.count_nonzero(np.isnan(times)) > max(1, len(times) / 2):
-            raise LogError(
-                f"its column {name!r} has no times: write seconds, or dates as 2026-01-31 14:05:09"
-            )
-        return times
+    def _by_source(self, log: Log) -> Log:
+        """Give each source a log. Sources that follow one another also remain one series."""
+        labels = self._grouping.sources.values()
+        all_rows = groups(labels)
+        unread = [each for each in log.signals if not len(each.times)]
+        signals: dict[Origin, list[Signal]] = {source: [] for source in all_rows}
+        for signal in log.signals:
+            if (places := signal.places) is not None:
+                for source, rows in groups(labels, places).items():
+                    signals[source].append(_part(signal, places, rows))
+        sources = {".".join(source): Log(own + unread) for source, own in signals.items()}
+        are_blocks = all(rows[-1] - rows[0] < len(rows) for rows in all_rows.values())
+        if are_blocks and not self._selection.table.source_column:
+            return replace(log, sources=sources)
+        named = [replace(s, origin=(*key, *s.origin)) for key, own in signals.items() for s in own]
+        return replace(log, signals=named + unread, sources=sources)
+
+
+def _count_invalid(column: Numbers, rows: Rows) -> int:
+    return 0 if column.is_invalid is None else int(column.is_invalid[rows].sum())
+
+
+def _part(signal: Signal, places: Rows, rows: Rows) -> Signal:
+    """Return the samples in some of a signal's ``places``, without a copy if they are adjacent."""
+    own = places.searchsorted(rows)
+    cut = slice(own[0], own[-1] + 1) if own[-1] - own[0] < len(own) else own
+    return replace(signal, times=signal.times[cut], values=signal.values[cut], rows=rows)

@@ -1,112 +1,201 @@
-"""A table's time column: which one it is, and its values as seconds."""
+"""Decides which column of a table is its time, and which one has the date for a time of day."""
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
-from datetime import UTC, datetime
+from contextlib import suppress
+from typing import Literal, NamedTuple
 
 import numpy as np
 
+from hetertrain.csv_file import POINT_NUMBER
 from hetertrain.errors import LogError
+from hetertrain.logs.dates import DAY_SECONDS, parse_moment
 from hetertrain.logs.log import Samples
+from hetertrain.logs.table_head import Head
+from hetertrain.logs.table_options import PER_SECOND, TableOptions
+from hetertrain.signals.units import is_unit
 
-PER_SECOND = {
-    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1.0),
-    **dict.fromkeys(("ms", "msec", "millis", "milliseconds"), 1e3),
-    **dict.fromkeys(("us", "usec", "\N{GREEK SMALL LETTER MU}s", "micros", "microseconds"), 1e6),
-    **dict.fromkeys(("ns", "nsec", "nanos", "nanoseconds"), 1e9),
-    **dict.fromkeys(("min", "minutes"), 1 / 60),
-    **dict.fromkeys(("h", "hours"), 1 / 3600),
-}
-_UNITS = "|".join(PER_SECOND)
-_NAMES = (
-    re.compile(
-        r"(?:(?:unix|epoch|utc|elapsed|relative|abs)?(?:timestamp|time)|datetime|zeit(?:stempel)?)"
-        rf"(?:utc|epoch|unix)?(?P<unit>{_UNITS})?"
-    ),
-    re.compile(rf"(?:ts|t|epoch|utc|elapsed|date)(?P<unit>{_UNITS})?"),
-    re.compile(r"(?P<unit>seconds|millis|milliseconds)"),
+_EPOCH = re.compile(r"1\d{9}(\d{3}){0,3}([.,]\d+)?")
+_UNIT = f"(?P<unit>{'|'.join(PER_SECOND)})?"
+_PLAIN = re.compile(
+    r"(?:(?:unix|epoch|utc|elapsed|relative|abs)?(?:timestamp|time)|datetime|zeit(?:stempel)?)"
+    rf"(?:utc|epoch|unix)?{_UNIT}"
 )
-"""Without case, spaces and underscores; the likeliest first."""
-_EPOCH_SECONDS = (946_684_800, 4_102_444_800)
-"""The years 2000 to 2099."""
-_STEP_SECONDS_MAX = 300
-_CLOCK = re.compile(r"(\d+):([0-5]\d):([0-5]\d(?:[.,]\d+)?)")
-_DATE = re.compile(r"(?P<y>\d{4})[-/](?P<m>\d\d?)[-/](?P<d>\d\d?)")
-_DOTTED_DATE = re.compile(r"(?P<d>\d\d?)\.(?P<m>\d\d?)\.(?P<y>\d{4})")
+_SHORT = re.compile(rf"(?:ts|t|epoch|utc|elapsed|date){_UNIT}")
+_ONLY_UNIT = re.compile(r"(?P<unit>seconds|millis|milliseconds)")
+_LOOSE = re.compile(
+    r"(?:(?:device|system|log|logger|local|gps|sample|session|record|up)time(?:stamp)?|stamp"
+    rf"|(?:recorded|logged|measured|created)at|timeoffset|uhrzeit|tiempo){_UNIT}"
+)
+"""These four match folded names. The likeliest is first."""
+_DATE_NAME = re.compile(r"(?:utc|gps|local|log)?(?:date|datum|day|tag|fecha)(?:utc|local)?")
+
+Kind = Literal["date", "clock", "both"]
 
 
-def fold(name: str) -> str:
-    """Return a column's name without case, spaces and punctuation."""
-    return re.sub(r"[\W_]", "", name.casefold())
+class TimeColumn(NamedTuple):
+    """Where a table has its time."""
+
+    position: int
+    unit: str
+    """The unit that the table states, if any."""
+    date: int | None
+    """The position of a separate column of dates."""
 
 
-def find_time(names: Sequence[str]) -> tuple[int, str] | None:
-    """Return the time column's position, and the unit that its name ends in, if any.
-
-    Raises:
-        LogError: several columns could be it, and none of them is the first.
-    """
-    for pattern in _NAMES:
-        found = [(n, m) for n, name in enumerate(names) if (m := pattern.fullmatch(fold(name)))]
-        if len(found) > 1 and found[0][0]:
-            both = " or ".join(repr(names[index]) for index, _ in found)
-            raise LogError(f"the time may be {both}: make the right one the first column")
-        if found:
-            index, match = found[0]
-            return index, "" if match[0] in ("timestamps", "times") else match["unit"] or ""
-    return None
-
-
-def per_second(times: Samples, unit: str, column: str) -> float:
-    """Return how many of a numeric time column's units make a second.
-
-    Args:
-        times: those of one signal, in the order of the file.
-        unit: as the file states it; if it does not, size and spacing must leave no doubt.
-        column: its name, for the error.
+def find_time(head: Head, options: TableOptions) -> TimeColumn:
+    """Find the time by the columns' names and first cells.
 
     Raises:
-        LogError: they do.
+        LogError: no column, or more than one, could be the time.
     """
-    if (stated := unit.casefold()) in PER_SECOND:
-        return PER_SECOND[stated]
-    middle = times[max(0, len(times) // 2 - 500) :][:1000]
-    middle = middle[np.isfinite(middle)]
-    steps = np.diff(np.unique(middle))
-    if not len(middle):
-        return 1.0
-    size, step = float(np.median(middle)), float(np.median(steps)) if len(steps) else 0.0
-    for factor in (1.0, 1e3, 1e6, 1e9):
-        is_date = _EPOCH_SECONDS[0] <= size / factor < _EPOCH_SECONDS[1]
-        if is_date and step / factor <= _STEP_SECONDS_MAX:
-            return factor
-    if (middle == np.round(middle)).all():
-        is_seconds = 3 * (steps == 1).sum() >= 2 * len(steps)
-    else:  # Spreadsheets count days since 1900.
-        is_seconds = step < 5 and not (36_000 < size < 73_000 and step < 5e-4)
-    if is_seconds and size < _EPOCH_SECONDS[0] and stated in ("", "-"):
-        return 1.0
-    raise LogError(
-        f"the unit of its time is unclear: name the column '{column} [s]' or '{column} [ms]' "
-        "(or us, ns, min, h)"
+    others = (n for n in range(len(head.names)) if n not in head.unsampled)
+    kinds = {n: kind for n in others if (kind := _kind(head, n, options.pattern))}
+    if options.time_column is None:
+        index = _choose(head, kinds)
+    else:
+        index = head.chosen(options.time_column, "time_column")
+    date = _date_column(head, kinds, index)
+    if date is not None:
+        dates, times = (repr(head.names[each]) for each in (date, index))
+        if kinds.get(index) == "clock" or options.pattern:
+            head.assume(f"The dates in {dates} are added to the times in {times}.")
+        else:
+            if options.source_column is None and not (_seconds(head, index) > 1e9).any():
+                head.assume(
+                    f"The dates in {dates} are not added to the numbers in {times}; "
+                    f"source_column={dates} gives each day its own trips.",
+                    is_harmful=len(set(head.cells(date))) > 1,
+                )
+            date = None
+    return TimeColumn(index, head.units[index] or _suffix(head, index), date)
+
+
+def numeric_date(cell: str) -> str:
+    """Rewrite 20260601 or a spreadsheet's day number as an ISO date; other cells give no text."""
+    if re.fullmatch(r"[45]\d{4}", cell):
+        return str(np.datetime64("1899-12-30") + int(cell))
+    compact = re.fullmatch(r"(20\d\d)([01]\d)([0-3]\d)", cell)
+    return "-".join(compact.groups()) if compact else ""
+
+
+def _choose(head: Head, kinds: dict[int, Kind]) -> int:
+    timed = [n for n, kind in kinds.items() if kind != "date"]
+    # Torque's other clock, GPS Time, has whole seconds and stops without reception.
+    timed.sort(key=lambda n: (head.folded[n] != "devicetime", len(set(head.cells(n))) < 2))
+    plain = [n for n in _named(head, _PLAIN) if kinds.get(n) != "date"]
+    if plain := [n for n in plain if n in kinds or not timed or _rises(head, n)]:
+        return _only(head, plain)
+    short = [n for n in _named(head, _SHORT) if kinds.get(n) != "date"]
+    capital = [n for n in short if n not in kinds and re.fullmatch("T[sh]?", head.names[n])]
+    capital = [n for n in capital if head.units[n] not in PER_SECOND]
+    if not timed and short and all(head.folded[n] == "t" for n in short):
+        others = (n for n in (*_named(head, _LOOSE), 0) if n not in short and _rises(head, n))
+        timed = [n for n in others if any(map(_EPOCH.fullmatch, head.cells(n)[:1]))]
+    groups = ([n for n in short if n not in capital], _named(head, _ONLY_UNIT))
+    starts_at_zero = [n for n in capital if np.abs(_seconds(head, n)[:1]).sum() < 1]
+    candidates = (
+        *([n for n in each if _fits(head, n, timed)] for each in (*groups, starts_at_zero)),
+        timed[:1],
+        [n for n in _named(head, _LOOSE) if n not in kinds and _rises(head, n)],
+        [n for n in capital if _rises(head, n)],
+        [n for n in kinds if not n or n in _named(head, _PLAIN) + _named(head, _SHORT)][:1],
     )
+    if not (found := next(filter(None, candidates), None)):
+        raise LogError(
+            f"it has no column named time or timestamp, {head.listing()}: pass time_column"
+        )
+    index = _only(head, found)
+    sentence = f"The column {head.names[index]!r} is read as the time; time_column chooses another."
+    head.assume(sentence, is_harmful=index in capital and index > 0)
+    return index
 
 
-def parse_time(text: str) -> float:
-    """Return a date and time as seconds since 1970, or a time of day as seconds; else NaN.
+def _named(head: Head, pattern: re.Pattern[str]) -> list[int]:
+    """Return the columns with such a name, except those in a unit of another quantity."""
+    return [
+        index
+        for index, (name, unit) in enumerate(zip(head.folded, head.units, strict=True))
+        if pattern.fullmatch(name)
+        and (pattern is _PLAIN or unit.casefold() in PER_SECOND or not is_unit(unit))
+    ]
 
-    A time without a zone is in UTC, so that every machine reads the same.
-    """
-    if clock := _CLOCK.fullmatch(text):
-        return 3600 * int(clock[1]) + 60 * int(clock[2]) + float(clock[3].replace(",", "."))
-    if not (date := _DATE.match(text) or _DOTTED_DATE.match(text)):
-        return math.nan
-    rest = re.sub(r"^ (?=\d:)", " 0", text[date.end() :].removesuffix(" UTC"))
-    try:
-        moment = datetime.fromisoformat(f"{date['y']}-{date['m']:0>2}-{date['d']:0>2}{rest}")
-    except ValueError:
-        return math.nan
-    return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+
+def _only(head: Head, found: list[int]) -> int:
+    if len(found) > 1:
+        both = " or ".join(repr(head.names[index]) for index in found)
+        if found[0]:
+            raise LogError(f"the time may be {both}: pass time_column")
+        head.assume(f"The time may be {both}. The first is read; time_column chooses another.")
+    return found[0]
+
+
+def _suffix(head: Head, index: int) -> str:
+    """Return the unit that a column's name ends in. The s of a plural is none."""
+    last = re.split(r"[_ /]", head.names[index].casefold())[-1]
+    if last in PER_SECOND:
+        return last
+    for pattern in (_PLAIN, _SHORT, _LOOSE):
+        if match := pattern.fullmatch(head.folded[index]):
+            return "" if match[0] in ("timestamps", "times") else match["unit"] or ""
+    return ""
+
+
+def _date_column(head: Head, kinds: dict[int, Kind], time: int) -> int | None:
+    if kinds.get(time) in ("date", "both"):
+        return None
+    dates = [n for n, kind in kinds.items() if kind == "date"]
+    named = [n for n in dates if _DATE_NAME.fullmatch(head.folded[n])]
+    return next(iter(named + [n for n in dates if abs(n - time) == 1]), None)
+
+
+def _kind(head: Head, index: int, pattern: str) -> Kind | None:
+    cells = head.cells(index)
+    cells = cells[:: len(cells) // 5 + 1] + cells[-1:]
+    if cells and _DATE_NAME.fullmatch(head.folded[index]) and all(map(numeric_date, cells)):
+        return "date"
+    texts = [cell for cell in cells if not POINT_NUMBER.fullmatch(cell)]
+    moments = [m for cell in texts if (m := parse_moment(cell, pattern) or parse_moment(cell))]
+    if 2 * len(moments) <= len(cells):
+        return None
+    if not any(each.days for each in moments):
+        return "clock"
+    # Spreadsheets write a date with a time of 00:00:00.
+    is_stamp = ":" in texts[0] and not _DATE_NAME.fullmatch(head.folded[index])
+    return "both" if is_stamp or any(each.seconds for each in moments) else "date"
+
+
+def _seconds(head: Head, index: int) -> Samples:
+    """Return a column's first numbers, or its times of day."""
+    found = []
+    for cell in head.cells(index):
+        with suppress(ValueError):
+            moment = parse_moment(cell) if ":" in cell else None
+            found.append(moment.seconds if moment else float(cell.replace(",", ".")))
+    return np.array([each for each in found if math.isfinite(each)])
+
+
+def _rises(head: Head, index: int) -> bool:
+    steps = np.diff(_seconds(head, index))
+    return not len(steps) or bool((steps > 0).sum() > 4 * (steps < 0).sum())
+
+
+def _fits(head: Head, index: int, timed: list[int]) -> bool:
+    """Tell whether a column with a short name advances like the dates, if there are any."""
+    if index in timed:
+        return True
+    if not timed or len(set(head.cells(timed[0]))) < 2:
+        return (not timed and (not index or head.folded[index] != "t")) or _rises(head, index)
+    own, dates = _seconds(head, index), _seconds(head, timed[0])
+    if not len(own) or not len(dates) or not _rises(head, index):
+        return False
+    end = min(len(own), len(dates), *(np.flatnonzero(np.diff(own) < 0)[:1] + 1)) - 1
+    while dates[0] > 1e11:  # Since 1970, in a fraction of a second.
+        dates = dates / 1e3
+    span = (dates[end] - dates[0]) % DAY_SECONDS
+    tolerance = 0.05 * span + (1 if (dates % 60).any() else 60)
+    stated = PER_SECOND.get(head.units[index].casefold() or _suffix(head, index))
+    factors = [stated] if stated else [1, 1e3, 1e6, 1e9] if own[0] > 1e9 else [1]
+    return any(abs((own[end] - own[0]) / each - span) <= tolerance for each in factors)

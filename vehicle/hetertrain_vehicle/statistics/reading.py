@@ -213,13 +213,19 @@ def _read_file(path: Path, names: Sequence[str] | None, dbc: Sequence[Path]) -> 
 
 
 def _read_log(path: Path, names: Sequence[str] | None, dbc: Sequence[Path] = ()) -> Numbers:
-    """Return each signal's finite samples as they were logged, without resampling."""
+    """Return each signal's finite samples as they were logged, without resampling.
+
+    The trips or vehicles of one table are pooled, like those of several files.
+    """
     log = read_log(path, names, dbc=dbc)
     found = Numbers(skipped_rows=log.skipped_rows, skipped_cells=log.skipped_cells)
-    for name in log.names() if names is None else names:
+    sources = list(log.sources.values()) or [log]
+    if names is None:
+        names = list(dict.fromkeys(name for each in sources for name in each.names()))
+    for name in names:
         with suppress(SignalError):  # The name fits several signals.
-            if (each := log.find(name)) is not None:
-                values = np.asarray(each.values, np.float64)
+            if signals := [one for each in sources if (one := each.find(name)) is not None]:
+                values = np.concatenate([each.values for each in signals], dtype=np.float64)
                 found.columns[name] = array("d", values[np.isfinite(values)].tobytes())
     return found
 

@@ -12,6 +12,7 @@ import re
 from array import array
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -19,11 +20,14 @@ from typing import Any
 import numpy as np
 
 from hetertrain.csv_file import AMBIGUOUS_NUMBER, COMMA_NUMBER, POINT_NUMBER, CsvFile, is_units_row
+from hetertrain.csv_file.body import SAMPLE_ROWS
 from hetertrain.csv_file.content import Content, PlainFile
+from hetertrain.csv_file.sections import join_sections
 from hetertrain.errors import TableError
 from hetertrain.logs.log import BYTES_MAX, Log, Selection, check_size
-from hetertrain.logs.tabular import Column, Layout, Numbers, Texts, from_arrow, number_in
-from hetertrain.logs.time_column import parse_time
+from hetertrain.logs.table_columns import Column, Numbers, Texts, from_arrow, number_in
+from hetertrain.logs.table_head import Head
+from hetertrain.logs.tabular import Layout
 from hetertrain.tables import AmbiguousNumberError
 
 _RECORDING = re.compile(r"\d{8}-.*\.csv\.gz")
@@ -34,24 +38,45 @@ _BATCH_ROWS = 4096
 def read(path: Path, selection: Selection) -> Log:
     """Read the selected columns. Units stand in the header or in the row below it."""
     file = CsvFile(path, BYTES_MAX, is_streamed=True)
-    first, units, after = file.first_rows(), [""] * len(file.columns), file.header_line
-    if first and is_units_row(first[0][1]):
-        after, cells = first.pop(0)
-        units = [re.sub(r"^[\[(](.*)[\])]$|^-$", r"\1", cell.strip()) for cell in cells]
-    sample = [[row[n].strip() for _, row in first if row[n]] for n in range(len(units))]
-    is_dated = bool(sample[0]) and not math.isnan(parse_time(sample[0][0]))
-    layout = Layout(file.columns, units, [0] * is_dated)
-    needed = layout.needed(selection)
-    numeric = {n for n, cells in enumerate(sample) if not cells or any(map(_is_number, cells))}
-    is_recording = bool(_RECORDING.fullmatch(path.name)) and file.columns[0] == "time"
+    if not (joined := join_sections(file, 2 * SAMPLE_ROWS)):
+        table = _Table(path, file, selection)
+        if log := table.read_regular():
+            return log
+        if not (joined := join_sections(file)):
+            return table.read_any()
+    table = _Table(path, CsvFile(path, content=joined[0]), selection)
+    table.head.assume("Its columns change at a repeated header, and are matched by name.")
+    log = table.read_regular() or table.read_any()
+    return replace(log, skipped_rows=log.skipped_rows + joined[1])
 
-    def log(columns: dict[int, Column]) -> Log:
-        return layout.log(columns, numeric, selection, file.rows_skipped, is_recording=is_recording)
 
-    with suppress(ImportError, TableError):  # The other way reads it, or names the cause.
-        if columns := _parse_regular(file, after, sample, needed, layout):
-            return log(columns)
-    return log(_parse_any(file, after, needed))
+class _Table:
+    """A file whose layout has been found from its first rows."""
+
+    def __init__(self, path: Path, file: CsvFile, selection: Selection) -> None:
+        self._file, self._after = file, file.header_line
+        first, units = file.first_rows(), [""] * len(file.columns)
+        if first and is_units_row(first[0][1]):
+            self._after, cells = first.pop(0)
+            units = [re.sub(r"^[\[(](.*)[\])]$|^-$", r"\1", cell.strip()) for cell in cells]
+        sample = [[row[n].strip() for _, row in first if row[n]] for n in range(len(units))]
+        self.head = Head(file.columns, units, sample.__getitem__)
+        self._sample = [self.head.cells(n) or cells for n, cells in enumerate(sample)]
+        self._numeric = {n for n, c in enumerate(sample) if not c or any(map(_is_number, c))}
+        is_recording = bool(_RECORDING.fullmatch(path.name)) and file.columns[0] == "time"
+        self._layout = Layout(self.head, selection, is_recording=is_recording)
+
+    def read_regular(self) -> Log | None:
+        """Parse with pyarrow. After None, ``read_any`` reads the file or names the cause."""
+        with suppress(ImportError, TableError):
+            if columns := _parse_regular(self._file, self._after, self._sample, self._layout):
+                return self._layout.log(columns, self._numeric, self._file.rows_skipped)
+        return None
+
+    def read_any(self) -> Log:
+        """Parse in Python."""
+        columns = _parse_any(self._file, self._after, self._layout)
+        return self._layout.log(columns, self._numeric, self._file.rows_skipped)
 
 
 def _is_number(cell: str) -> bool:
@@ -62,9 +87,9 @@ def _is_number(cell: str) -> bool:
 
 
 def _parse_regular(
-    file: CsvFile, after: int, sample: list[list[str]], needed: list[int], layout: Layout
+    file: CsvFile, after: int, sample: list[list[str]], layout: Layout
 ) -> dict[int, Column] | None:
-    """Return these columns; None if a row or a cell is unlike those of the sample."""
+    """Return the needed columns; None if a row or a cell is unlike those of the sample."""
     import pyarrow as pa
     from pyarrow import csv
 
@@ -78,11 +103,12 @@ def _parse_regular(
     if file.may_have_decimal_commas and not has_commas:
         return None  # Only the whole file tells what 1.234 means.
     kinds: dict[str, Any] = {}
+    needed, labels = layout.needed(), layout.labels()
     for index in needed:
         kind, cell = pa.dictionary(pa.int32(), pa.string()), next(iter(sample[index]), "0")
-        if index == layout.time and (iso := _ISO.fullmatch(cell)):
+        if index == layout.time and index not in labels and (iso := _ISO.fullmatch(cell)):
             kind = pa.timestamp("ns", "UTC" if iso[1] else None)
-        elif POINT_NUMBER.fullmatch(cell.replace(",", ".")) and index not in layout.labels():
+        elif POINT_NUMBER.fullmatch(cell.replace(",", ".")) and index not in labels:
             kind = pa.float64()
         elif has_commas and any(map(AMBIGUOUS_NUMBER.fullmatch, sample[index])):
             return None
@@ -96,13 +122,13 @@ def _parse_regular(
                 csv.ConvertOptions(
                     column_types=kinds,
                     include_columns=list(kinds),
-                    null_values=["", "NA", "null"],
+                    null_values=["", "-", "NA", "null"],
                     decimal_point="," if has_commas else ".",
                 ),
             )
     except pa.ArrowInvalid:
         return None
-    check_size(num_samples=len(table) * max(1, len(kinds) - 1 - len(layout.labels())))
+    check_size(num_samples=len(table) * max(1, len(kinds) - 1 - len(labels)))
     columns = {index: from_arrow(table.column(str(index))) for index in needed}
     return None if _is_suspect(columns[layout.time]) else columns
 
@@ -130,12 +156,14 @@ def _is_suspect(time: Column) -> bool:
     return time.is_empty is not None or bool(is_spike.any())
 
 
-def _parse_any(file: CsvFile, after: int, needed: list[int]) -> dict[int, Column]:
+def _parse_any(file: CsvFile, after: int, layout: Layout) -> dict[int, Column]:
+    needed = layout.needed()
+    num_signals = max(1, len(needed) - 1 - len(layout.labels()))
     distinct: dict[int, dict[str, int]] = {index: {} for index in needed}
     codes = {index: array("i") for index in needed}
     rows = (cells for line, cells in file.rows() if line > after)
     while batch := list(islice(rows, _BATCH_ROWS)):
         for index, seen in distinct.items():
             codes[index].extend([seen.setdefault(row[index], len(seen)) for row in batch])
-        check_size(num_samples=len(codes[needed[0]]) * max(1, len(needed) - 1))
+        check_size(num_samples=len(codes[needed[0]]) * num_signals)
     return {index: Texts(list(distinct[index]), np.asarray(codes[index])) for index in needed}

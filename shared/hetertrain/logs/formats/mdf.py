@@ -17,8 +17,16 @@ from asammdf import MDF
 
 from hetertrain.errors import LogError
 from hetertrain.logs import cache_files
-from hetertrain.logs.can_signals import NEEDS_DBC, Decoder, Frames
-from hetertrain.logs.log import NO_TIME_ZONE, Log, Selection, Signal, check_size, without_padding
+from hetertrain.logs.can_signals import Decoder, Frames
+from hetertrain.logs.log import (
+    NEEDS_DBC,
+    NO_TIME_ZONE,
+    Log,
+    Selection,
+    Signal,
+    check_size,
+    without_padding,
+)
 from hetertrain.logs.mdf_values import choices_of, unit_of, values_of
 from hetertrain.signals.can import EXTENDED
 

@@ -91,3 +91,30 @@ def test_recordings_are_shown_without_the_libraries_of_the_extras(tmp_path):
     )
     assert "Speed km/h 2 2 1 2 3 0" in " ".join(done.stdout.split()), done.stderr
     assert "--plot needs matplotlib" in done.stderr
+
+
+def test_each_assumption_is_stated_once_and_names_the_flag_that_settles_it(tmp_path, capsys):
+    rows = "".join(f"{n // 2},{'ab'[n % 2]},{150_000_000 + n}\n" for n in range(40))
+    for name in "abc":
+        (tmp_path / f"{name}.csv").write_text(f"time,corner,Odometer\n{rows}")
+    words = ["data", "show", str(tmp_path), "--signal=Odometer"]
+    assert main(words) != 0
+    assert "pass --source-column='corner'" in capsys.readouterr().err
+    assert main([*words, "--source-column=corner"]) == 0
+    text = capsys.readouterr().out
+    assert (text.count("--time-unit"), "a.csv and 2 more files" in text) == (1, True)
+    assert main([*words, "--source-column=corner", "--time-unit=ms", "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)
+    assert [each["rate_hz"] for each in found["signals"]] == pytest.approx([1000, 1000])
+    notes = [
+        (n["is_warning"], "offsets" in n["text"], len(n["files"])) for n in found["assumptions"]
+    ]
+    assert notes == [(True, True, 3), (False, False, 3)]
+
+
+@pytest.mark.parametrize(("hold", "gaps"), [(2.5, 4), (25, 1), (30, 0)])
+def test_a_gap_is_a_silence_beyond_the_hold_time(hold, gaps):
+    signal = Signal("x", "", np.array([0.0, 10, 20, 30, 56]), np.zeros(5), hold_seconds=hold)
+    (survey := Survey()).add("trip", Log([signal]), {"x": signal})
+    figures = survey.signals["x", ""].figures()
+    assert (figures["gaps"], figures["rate_hz"]) == (gaps, 4 / 56)

@@ -1,6 +1,7 @@
 import pytest
 
 from hetertrain import skipped
+from tests.support.logs.tables import PARSERS, writer
 
 
 @pytest.fixture(autouse=True)
@@ -10,3 +11,9 @@ def reports(tmp_path_factory, monkeypatch):
     found = []
     with skipped.listening(found.append):
         yield found
+
+
+@pytest.fixture(params=PARSERS)
+def table(request, tmp_path, monkeypatch):
+    """Return a function that writes a header and rows, as CSV for each parser and as Parquet."""
+    return writer(request.param, tmp_path, monkeypatch)

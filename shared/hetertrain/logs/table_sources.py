@@ -1,0 +1,272 @@
+"""Finds the columns that tell apart what a table would otherwise merge into one signal.
+
+A column of *sources*, such as ``vehicle`` or ``trip``, divides the table into logs of their own. A
+column of *origins*, such as ``message`` or ``bus``, becomes a part of the signals' names. Both are
+known by name. Any other column of labels is a suspect: the table is refused if its labels take
+turns, and each has a series of values of its own.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import islice, pairwise
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hetertrain.csv_file import MISSING, POINT_NUMBER
+from hetertrain.errors import LogError
+from hetertrain.logs.dates import parse_moment
+from hetertrain.logs.log import Samples, Signal
+from hetertrain.logs.table_columns import Column, Texts, as_texts
+from hetertrain.logs.table_head import Head
+from hetertrain.signals.names import Origin
+from hetertrain.signals.timing import PAUSE_SECONDS
+
+GROUPS_MAX = 10_000
+"""The most sources, or origins, in one table."""
+_ID = "(?:id|uuid|name|no|nr|num|number|index|key)"
+_VEHICLE = re.compile(rf"(?:vehicle|veh|car|truck|fahrzeug|asset|device|logger|vin|imei)({_ID})?")
+_TRIP = re.compile(rf"(?:trip|journey|session|fahrt|(?:drive|run|ride|recording)(?=.))({_ID})?")
+_ORIGIN = re.compile(
+    r"(?:(?:can)?(?:message|msg|bus|channel)|buschannel|(?:can|frame|arbitration)(?=id)|pgn|ecu|node"
+    rf"|source|src|sourceaddress|sender|topic|sensor|module|interface|metric|measurement)({_ID})?"
+)
+_IDENTIFIER = re.compile(rf"(?i:(?:^|[\W_])(?:{_ID}|serial|address))$|[a-z](?:Id|ID|No)$")
+_WHOLE = re.compile(r"-?\d+(?:\.0)?")
+_STATES = frozenset(("true", "false", "on", "off", "yes", "no"))
+_BLANK = "unknown"
+_ORIGINS_MAX, _SUSPECTS_MAX, _CHECKED_SIGNALS_MAX, _WINDOW_ROWS = 4, 16, 200, 1000
+_CHANGES_MIN = 4
+"""Fewer changes of a label show no pattern."""
+_FREQUENT = 0.15
+"""A label that returns in a larger share of the rows is hardly a state."""
+_JUMP_RATIO = 4
+"""Values jump if they differ this many times more between two labels than within one."""
+
+Codes = NDArray[np.integer[Any]]
+Rows = NDArray[np.intp]
+
+
+class Grouping:
+    """The columns of labels in one table.
+
+    Args:
+        head: the table.
+        taken: the columns that have another role.
+        chosen: the columns that ``source_column`` names, or None to find them.
+        is_long: whether rows have a name and a value, so that no other column is a signal.
+    """
+
+    def __init__(
+        self, head: Head, taken: Collection[int], chosen: Sequence[int] | None, is_long: bool
+    ) -> None:
+        self._head, self._chosen, self._is_long = head, chosen, is_long
+        self._known: dict[int, re.Match[str]] = {}
+        free = [n for n in range(len(head.names)) if n not in taken and n not in (chosen or ())]
+        free = [n for n in free if head.units[n] in ("", "-")] if chosen is None or chosen else []
+        for pattern in (_VEHICLE, _TRIP, _ORIGIN):
+            self._known |= {n: match for n in free if (match := pattern.fullmatch(head.folded[n]))}
+        suspects = [n for n in free if n not in self._known and self._may_have_labels(n)]
+        suspects.sort(key=lambda n: (not self._is_identifier(n), _are_numbers(head.cells(n)[:1])))
+        self.positions = [*(chosen or ()), *self._known, *suspects[:_SUSPECTS_MAX]]
+        self.sources: dict[int, Texts] = {}
+        self.origins: dict[int, Texts] = {}
+        self._suspects: dict[int, Texts] = {}
+
+    def _is_identifier(self, index: int) -> bool:
+        return index in self._known or bool(_IDENTIFIER.search(self._head.names[index]))
+
+    def _may_have_labels(self, index: int) -> bool:
+        if self._is_identifier(index):
+            return True
+        if index in self._head.unsampled or not (cells := self._head.cells(index)):
+            return False
+        if not _are_numbers(cells[:1]):
+            return len(set(cells)) < len(cells) and not parse_moment(cells[0])
+        if not all(map(_WHOLE.fullmatch, cells)):
+            return False
+        changes = sum(one != two for one, two in pairwise(cells))
+        return self._is_long or (2 * len(set(cells)) <= len(cells) and changes > len(set(cells)))
+
+    def classify(self, columns: Mapping[int, Column], times: Samples) -> None:
+        """Fill ``sources`` and ``origins``."""
+        rows: Any = slice(None)
+        for index in (each for each in self.positions if each in columns and len(times)):
+            is_chosen = index in (self._chosen or ())
+            if (labels := _labels(columns[index], is_chosen=is_chosen)) is None:
+                continue
+            role = self.sources if is_chosen else self._role(index, labels, times, rows)
+            if len(labels.distinct) > 1 or role is self.origins or is_chosen:
+                role[index] = labels
+            if index in self.sources:  # Further columns are judged within one source.
+                rows = max(groups(self.sources.values()).values(), key=len)
+        if self.sources:
+            self._head.assume(f"Each value of {self._list(self.sources)} has trips of its own.")
+
+    def note_origins(self) -> None:
+        """State that origins have told signals of one name apart."""
+        varying = (n for n, each in self.origins.items() if len(each.distinct) > 1)
+        self._head.assume(f"Signals of the same name are told apart by {self._list(varying)}.")
+
+    def _list(self, positions: Iterable[int]) -> str:
+        return " and ".join(repr(self._head.names[each]) for each in positions)
+
+    def _role(self, index: int, labels: Texts, times: Samples, rows: Any) -> dict[int, Texts]:
+        """Check a known name against the rows: ``Bus`` or ``Vin`` may as well be a voltage."""
+        if (match := self._known.get(index)) is None:
+            return self._suspects
+        codes, is_text = labels.codes[rows], not _are_numbers(labels.distinct)
+        turns = _Turns(times[rows], codes)
+        is_sure = self._is_long or turns.overlap or turns.share_times or turns.are_periodic
+        if match.re is _ORIGIN:
+            has_names = is_text and not any(" " in each for each in labels.distinct)
+            # One stream may change its source now and then, and a message may be a status.
+            may_be_state = (
+                match[0] in ("source", "src", "message", "msg") and len(labels.distinct) > 1
+            )
+            fits = is_sure or (has_names and not may_be_state)
+            fits = fits or (bool(has_names or match[1]) and turns.share > _FREQUENT)
+            return self.origins if fits and len(self.origins) < _ORIGINS_MAX else self._suspects
+        fits = is_sure or is_text or bool(match[1]) or (match[0] != "vin" and are_blocks(codes))
+        fits = fits or match[0] == "vehicle"
+        return self.sources if fits else self._suspects
+
+    def check(self, signals: Iterable[Signal]) -> None:
+        """Look for signals that still mix several sources, and warn if that is in doubt.
+
+        Raises:
+            LogError: the labels of a suspect take turns.
+        """
+        if self._chosen is not None and not self._chosen:
+            return
+        sampled = list(islice((s for s in signals if len(s.times) > 1), _CHECKED_SIGNALS_MAX))
+        for index, labels in self._suspects.items():
+            for signal in (each for each in sampled if each.name != self._head.names[index]):
+                self._check_signal(signal, index, labels)
+        repeats: dict[int, Rows] = {}
+        for signal in sampled:
+            times, values = signal.times[-_WINDOW_ROWS:], signal.values[-_WINDOW_ROWS:]
+            if (rows := repeats.get(id(signal.times))) is None:
+                rows = repeats[id(signal.times)] = np.flatnonzero(times[1:] == times[:-1])
+            if len(rows) and 4 * (np.abs(values[rows + 1] - values[rows]) > 0).sum() > len(times):
+                self._head.assume(
+                    "Many rows with different values share a time, and a trip uses only the last "
+                    "of them: pass source_column, or a finer time_column.",
+                    is_harmful=True,
+                )
+
+    def _check_signal(self, signal: Signal, index: int, labels: Texts) -> None:
+        name, is_whole = self._head.names[index], len(signal.times) == len(labels.codes)
+        turns = _Turns(signal.times, labels.codes if is_whole else labels.codes[signal.places])
+        is_text = not _are_numbers(labels.distinct)
+        is_label = is_text or self._is_long or self._is_identifier(index)
+        jumps, is_frequent = turns.explain(signal.values), turns.share > _FREQUENT
+        if (turns.share_times and (jumps or is_text)) or (
+            jumps and is_label and turns.are_periodic
+        ):
+            names = [self._head.names[each] for each in (*(self._chosen or ()), index)]
+            raise LogError(
+                f"the column {name!r} seems to tell apart several sources of {signal.name!r}: pass "
+                f"source_column={names if self._chosen else name!r}, or source_column='' if all "
+                "rows have one source"
+            )
+        if (jumps and is_label and is_frequent) or (turns.are_periodic and (jumps or is_text)):
+            self._head.assume(
+                f"The values of {name!r} take turns, but all rows are read as one source: pass "
+                f"source_column={name!r} to separate them, or source_column='' to confirm it.",
+                is_harmful=True,
+            )
+
+
+class _Turns:
+    """How labels follow one another, judged by a window of rows in which they change."""
+
+    def __init__(self, times: Samples, codes: Codes) -> None:
+        self.share = 0.0
+        """The share of rows at which a label returns."""
+        self.share_times = False
+        """Whether times repeat between labels, but not within one."""
+        self.are_periodic = False
+        """Whether each label has an even rate of its own, which a state such as a gear has not."""
+        changes = np.flatnonzero(codes[1:] != codes[:-1])
+        self.overlap = bool(2 * (times[changes + 1] < times[changes]).sum() > len(changes))
+        """Whether the time mostly goes back where the label changes."""
+        if len(changes) < _CHANGES_MIN:
+            return
+        size = max(_WINDOW_ROWS, 8 * int(codes.max()))
+        first = max(0, int(changes[len(changes) // 2]) - size // 2)
+        self._window = slice(first, first + size)
+        times, codes = times[self._window], codes[self._window]
+        self._is_change, self._order = codes[1:] != codes[:-1], np.argsort(codes, kind="stable")
+        self._is_within = codes[self._order][1:] == codes[self._order][:-1]
+        returns = np.diff(self._order)[self._is_within] > 1
+        if returns.sum() < max(_CHANGES_MIN - 1, len(codes) / 100):
+            return
+        self.share = float(returns.mean())
+        between, within = self._steps(times)
+        self.share_times = bool((between <= 0).mean() > 0.3 and (within <= 0).mean() < 0.05)
+        is_step = (within > 0) & (within <= max(PAUSE_SECONDS, 3 * np.median(within)))
+        owners = codes[self._order][1:][self._is_within][is_step]
+        series = np.split(within[is_step], np.flatnonzero(owners[1:] != owners[:-1]) + 1)
+        even = [s[s < 1.6 * np.median(s)].sum() / s.sum() for s in series[:16] if len(s) > 1]
+        self.are_periodic = len(even) > 1 and bool(np.mean(even) > 0.8 and is_step.mean() > 0.9)
+
+    def explain(self, values: Samples) -> bool:
+        """Tell whether values jump where the label changes, and go on smoothly within each."""
+        if not self.share:
+            return False
+        between, within = (np.abs(s[np.isfinite(s)]) for s in self._steps(values[self._window]))
+        return bool(len(between) and len(within) and between.mean() > _JUMP_RATIO * within.mean())
+
+    def _steps(self, values: Samples) -> tuple[Samples, Samples]:
+        return np.diff(values)[self._is_change], np.diff(values[self._order])[self._is_within]
+
+
+def groups(columns: Iterable[Texts], rows: Rows | None = None) -> dict[Origin, Rows]:
+    """Group some or all rows by their labels in one or more columns, in order of appearance.
+
+    Raises:
+        LogError: there are more than ``GROUPS_MAX`` groups.
+    """
+    columns = list(columns)
+    keys = [each.codes if rows is None else each.codes[rows] for each in columns]
+    order = np.lexsort(keys)
+    cuts = np.flatnonzero(np.any([np.diff(each[order]) != 0 for each in keys], axis=0)) + 1
+    if len(cuts) >= GROUPS_MAX:
+        raise LogError(f"it has more than {GROUPS_MAX:,} sources: split it, or pass source_column")
+    parts = np.split(order if rows is None else rows[order], cuts) if len(order) else []
+    parts.sort(key=lambda part: part[0])
+    return {tuple(each.distinct[each.codes[part[0]]] for each in columns): part for part in parts}
+
+
+def are_blocks(codes: Codes) -> bool:
+    """Tell whether the rows of each label are consecutive."""
+    return bool(np.count_nonzero(codes[1:] != codes[:-1]) < np.count_nonzero(np.bincount(codes)))
+
+
+def _are_numbers(cells: Iterable[str]) -> bool:
+    return all(each == _BLANK or POINT_NUMBER.fullmatch(each.replace(",", ".")) for each in cells)
+
+
+def _labels(column: Column, *, is_chosen: bool) -> Texts | None:
+    """Return a column's labels, or None if it has measurements, flags, notes or row numbers."""
+    texts = as_texts(column)
+    counts = np.bincount(texts.codes, minlength=len(texts.distinct))
+    numbers: dict[str, int] = {}
+    codes = np.zeros(len(counts), np.min_scalar_type(len(counts)))
+    if not is_chosen and np.count_nonzero(counts) > max(2, len(texts.codes) / 2):
+        return None
+    for code in np.flatnonzero(counts).tolist():
+        text = texts.distinct[code].strip()
+        label = text.removesuffix(".0") if _WHOLE.fullmatch(text) else text
+        codes[code] = numbers.setdefault(_BLANK if text.lower() in MISSING else label, len(numbers))
+    written = numbers.keys() - {_BLANK}
+    is_other = (
+        (_BLANK in numbers and 2 * counts[codes == numbers[_BLANK]].sum() > len(texts.codes))
+        or {each.lower() for each in written} <= _STATES
+        or (_are_numbers(written) and any("." in each or "," in each for each in written))
+    )
+    return None if is_other and not is_chosen else Texts(list(numbers), codes[texts.codes])

@@ -1,0 +1,243 @@
+"""Converts a table's time column to seconds, and notes what that assumes."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from hetertrain.errors import LogError
+from hetertrain.logs.dates import DAY_SECONDS, ORDERS, parse_moment
+from hetertrain.logs.log import NO_TIME_ZONE, Samples, check_size
+from hetertrain.logs.table_columns import Column, Numbers, Texts, as_numbers, as_texts
+from hetertrain.logs.table_head import Head
+from hetertrain.logs.table_options import PER_SECOND, TIME_UNITS, TableOptions
+from hetertrain.logs.time_column import find_time, numeric_date
+from hetertrain.signals.timing import PAUSE_SECONDS
+
+_EPOCH_SECONDS = (946_684_800, 4_102_444_800)
+"""The years 2000 to 2099."""
+_EPOCH_UNITS = ("seconds", "milliseconds", "microseconds", "nanoseconds")
+_SLOW_MINUTES = (10, 15, 20, 30, 60, 120, 180, 240, 360, 720, 1440)
+"""The usual periods of slow logs. Other large steps may be microseconds since a start."""
+_STEP_SECONDS_MAX = 950
+_SPREADSHEET_DAYS, _DAYS_UNTIL_1970 = (36_000, 73_000), 25_569
+_DOUBTFUL_STEP = 0.9
+"""Smaller steps are hardly milliseconds: few tables have more than 1,000 rows a second."""
+_SETTLE_ORDER = "pass time_format as dmy, mdy or ymd"
+
+
+class TableTimes:
+    """The time of a table. Finding it raises ``LogError`` as ``find_time`` does."""
+
+    def __init__(self, head: Head, options: TableOptions) -> None:
+        self._head, self._options = head, options
+        self.position, self._unit, self._date = find_time(head, options)
+        self.positions = {self.position} | ({self._date} if self._date is not None else set())
+        self._name = head.names[self.position] or "time"
+        self.first_midnight = 0.0
+        """The value of ``Log.first_midnight``, once ``seconds`` has run."""
+
+    def labels(self) -> set[int]:
+        """Return the columns that must be read as text."""
+        return self.positions if self._options.pattern else self.positions - {self.position}
+
+    def seconds(self, columns: Mapping[int, Column], of_one: Any, unit: str = "") -> Samples:
+        """Return each row's time, or NaN if it has none.
+
+        Args:
+            columns: at least those at ``positions``.
+            of_one: selects the rows of one signal, whose spacing may show the unit.
+            unit: the unit that the file's layout implies, if any.
+
+        Raises:
+            LogError: the column has no times, or they can be read in more than one way.
+        """
+        column = columns[self.position]
+        numbers = as_numbers(column, self._name)
+        check_size(num_samples=len(numbers.values))
+        is_text = (
+            isinstance(column, Texts) and np.isnan(numbers.values).sum() > len(column.codes) / 2
+        )
+        if is_text or (self._options.pattern and not numbers.unit):
+            times = self._from_text(as_texts(column))
+        else:
+            times = self._from_numbers(numbers, of_one, unit)
+        if self._date is not None:
+            times = self._with_dates(times, columns[self._date])
+        elif len(times) and (is_text or self._name == "SECONDS" or not times[0] <= times[-1]):
+            times = self._over_midnight(times)
+        if _is_mostly_unknown(times):
+            advice = "that fit time_format" if self._options.time_format else "in a known format"
+            raise LogError(
+                f"its column {self._name!r} has no times {advice}: pass time_column, or "
+                "time_format as a pattern such as '%d/%m/%Y %H:%M:%S'"
+            )
+        return times
+
+    def _from_numbers(self, numbers: Numbers, of_one: Any, implied: str) -> Samples:
+        times, given = numbers.values, self._options.time_unit
+        unit = (numbers.unit or self._unit).casefold()
+        if unit not in PER_SECOND:
+            unit = given or implied or self._infer_unit(times[of_one], unit)
+        elif given and (numbers.unit or PER_SECOND[given] != PER_SECOND[unit]):
+            self._ignore("time_unit", "states its own unit")
+        if self._options.time_format and self._date is None:
+            self._ignore("time_format", "needs none")
+        if numbers.lacks_zone:
+            self._head.assume(NO_TIME_ZONE)
+        if unit == "days" and (times > _SPREADSHEET_DAYS[0]).any():
+            self._head.assume("Its days are read as a spreadsheet's dates, in UTC.")
+            return np.round((times - _DAYS_UNTIL_1970) * DAY_SECONDS, 4)
+        return times if PER_SECOND[unit] == 1 else times / PER_SECOND[unit]
+
+    def _ignore(self, argument: str, reason: str) -> None:
+        sentence = f"{argument} is not applied: the column {self._name!r} {reason}."
+        self._head.assume(sentence, is_harmful=True)
+
+    def _infer_unit(self, times: Samples, stated: str) -> str:
+        """Infer the unit from the size and the spacing of one signal's times."""
+        middle = times[max(0, len(times) // 2 - 500) :][:1000]
+        if not len(middle := np.sort(middle[np.isfinite(middle)])):
+            return "s"
+        steps = middle[1:] - middle[:-1]
+        steps = np.sort(steps[steps > 0])
+        size, step = _median(middle), _median(steps)
+        sentence = f"The column {self._name!r} states no unit, and is read as "
+        for unit in _EPOCH_UNITS:
+            date, period = size / PER_SECOND[unit], step / PER_SECOND[unit]
+            is_usual = period <= PAUSE_SECONDS or any(
+                math.isclose(period, 60 * each, rel_tol=0.02) for each in _SLOW_MINUTES
+            )
+            is_date = _EPOCH_SECONDS[0] <= date < _EPOCH_SECONDS[1]
+            if is_date and (is_usual or period < _STEP_SECONDS_MAX):
+                sentence += f"{unit} since 1970; time_unit sets another."
+                self._head.assume(sentence, is_harmful=not is_usual)
+                return unit
+        if (middle == np.round(middle)).all():
+            is_seconds = 3 * (steps == 1).sum() >= 2 * len(steps)
+        else:
+            is_days = _SPREADSHEET_DAYS[0] < size < _SPREADSHEET_DAYS[1] and (
+                step < 5e-4 or math.isclose(step, 60 / DAY_SECONDS, rel_tol=0.01)
+            )
+            is_seconds = step < 5 and not is_days
+        if is_seconds and size < _EPOCH_SECONDS[0] and stated in ("", "-"):
+            is_doubtful = step > _DOUBTFUL_STEP
+            doubt = ", although it may be milliseconds" * is_doubtful
+            self._head.assume(
+                f"{sentence}seconds{doubt}; time_unit settles it.", is_harmful=is_doubtful
+            )
+            return "s"
+        raise LogError(
+            f"the unit of its time is unclear: pass time_unit ({TIME_UNITS}), or name the column "
+            f"'{self._name} [s]' or '{self._name} [ms]'"
+        )
+
+    def _from_text(self, column: Texts) -> Samples:
+        if self._options.time_unit:
+            self._ignore("time_unit", "has no numbers")
+        days, seconds, lacks_zone = self._parse(column)
+        has_date = np.asarray(~np.isnan(days).all(1))
+        if 2 * has_date[column.codes].sum() <= np.isfinite(seconds)[column.codes].sum():
+            return np.where(has_date, np.nan, seconds).take(column.codes)
+        if lacks_zone:
+            self._head.assume(NO_TIME_ZONE)
+        readings = self._readings(column, days, seconds[column.codes])
+        if len(readings) > 1:
+            raise LogError(
+                f"its column {self._name!r} has no times that tell the day from the month: "
+                f"{_SETTLE_ORDER}"
+            )
+        return readings[0]
+
+    def _parse(self, column: Texts, part: int = 1) -> tuple[Samples, Samples, bool]:
+        """Return the days and seconds of the distinct cells, and whether any lacks a zone.
+
+        A pattern may describe two columns; ``part`` is then 0 for the date and 1 for the time.
+        """
+        pattern, lacks_zone = self._options.pattern, False
+        if self._date is not None:
+            pattern = [*re.split("[ T]?(?=%[HIM])", pattern, maxsplit=1), ""][part]
+        days = np.full((len(column.distinct), len(ORDERS)), np.nan)
+        seconds = np.full(len(column.distinct), np.nan)
+        for index, cell in enumerate(column.distinct):
+            text = cell if part or pattern else numeric_date(cell.strip()) or cell
+            if moment := parse_moment(text, pattern):
+                days[index], seconds[index] = moment.days or np.nan, moment.seconds
+                lacks_zone = lacks_zone or not moment.has_zone
+        return days, seconds, lacks_zone
+
+    def _readings(self, column: Texts, days: Samples, seconds: Samples) -> list[Samples]:
+        """Return the rows' times for each order of day, month and year that remains possible."""
+        by_order = dict(zip(ORDERS, days.T, strict=True))
+        if (given := self._options.time_format) in by_order:
+            return [by_order[given][column.codes] + seconds]
+        if np.array_equal(days[:, 1:], days[:, :-1], equal_nan=True):
+            return [days[column.codes, 0] + seconds]
+        example = column.distinct[int(np.isnan(days).all(1).argmin())]
+        if not re.search(r"\d-\d+-\d", example):
+            del by_order["ymd"]
+        times = {order: each[column.codes] + seconds for order, each in by_order.items()}
+        # The right order leaves fewer dates invalid, and keeps a drive over midnight together.
+        faults = {
+            order: (np.isnan(each).sum(), (np.abs(np.diff(each)) > PAUSE_SECONDS).sum())
+            for order, each in times.items()
+        }
+        best, *others = (order for order in times if faults[order] == min(faults.values()))
+        others = [n for n in others if not np.array_equal(times[n], times[best], equal_nan=True)]
+        if others and not re.match(r"\D*\d+\. ?\d+\.", example):  # Dots put the day first.
+            return [times[order] for order in (best, *others)]
+        self._head.assume(f"Its dates are read as {ORDERS[best]}; time_format sets another order.")
+        return [times[best]]
+
+    def _with_dates(self, clock: Samples, dates: Column) -> Samples:
+        if isinstance(dates, Numbers) and dates.unit:
+            readings = [dates.values / PER_SECOND[dates.unit] + clock]
+        else:
+            texts = as_texts(dates)
+            readings = self._readings(texts, self._parse(texts, part=0)[0], clock)
+        if not len(known := np.flatnonzero(~np.isnan(readings[0]))):
+            return readings[0]
+        days = np.round(min(readings, key=lambda t: np.nanmax(t) - np.nanmin(t)) - clock)
+        days[: known[0]] = days[known[0]]  # Some tables write a date only where it changes.
+        days = days[np.maximum.accumulate(np.where(np.isnan(days), 0, np.arange(len(days))))]
+        if is_one_day := bool((days == days[0]).all()):
+            clock = self._over_midnight(clock)
+        if len(readings) > 1:
+            self._head.assume(
+                "Its dates do not tell the day from the month, so its times count from its first "
+                f"midnight: {_SETTLE_ORDER}.",
+                is_harmful=not is_one_day,
+            )
+            days -= days[0]
+        else:
+            self._head.assume(NO_TIME_ZONE)
+        self.first_midnight = float(days[0])
+        return np.asarray(days + clock)
+
+    def _over_midnight(self, times: Samples) -> Samples:
+        """Let times of day go on counting if a drive passes midnight."""
+        rows = np.flatnonzero(~np.isnan(times))
+        steps = np.diff(times[rows])
+        if not (steps <= PAUSE_SECONDS - DAY_SECONDS).any() or times[rows].max() > DAY_SECONDS:
+            return times
+        self._head.assume("Its times of day pass midnight, and go on counting from there.")
+        days = np.cumsum(np.round(-steps / DAY_SECONDS))
+        days -= np.minimum.accumulate(np.minimum(days, 0))  # A long pause is not a day back.
+        times = times.copy()
+        times[rows[1:]] += DAY_SECONDS * days
+        return times
+
+
+def _is_mostly_unknown(times: Samples) -> bool:
+    if not np.isnan(times[:: len(times) // 64 + 1]).any():
+        return False
+    return bool(np.count_nonzero(np.isnan(times)) > max(1, len(times) / 2))
+
+
+def _median(ordered: Samples) -> float:
+    size = len(ordered)
+    return float(ordered[size // 2] + ordered[(size - 1) // 2]) / 2 if size else 0.0

@@ -1,0 +1,30 @@
+"""Writes one table in each of the ways in which tables are parsed."""
+
+import io
+import sys
+
+import pandas as pd
+
+JUNE = 1_780_272_000
+"""Midnight at the start of 1 June 2026."""
+ROWS = range(20)
+PARSERS = ("pyarrow", "python", "parquet")
+
+
+def write(path, header, rows):
+    path.write_text("".join(f"{each}\n" for each in (header, *rows)), encoding="utf-8")
+    return path
+
+
+def writer(parser, folder, monkeypatch):
+    def table(header, rows, **options):
+        if parser != "parquet":
+            return write(folder / "log.csv", header, rows)
+        text = io.StringIO("\n".join((header, *rows)))
+        frame = pd.read_csv(text, sep=";" if ";" in header else ",", **options)
+        frame.to_parquet(folder / "log.parquet")
+        return folder / "log.parquet"
+
+    if parser == "python":
+        monkeypatch.setitem(sys.modules, "pyarrow", None)
+    return table
