@@ -16,13 +16,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hetertrain.cli import Command
+from hetertrain.cli.data_show import add_table_arguments
+from hetertrain.logs.split import DATED_SECONDS
 from hetertrain.text import printable
 
 if TYPE_CHECKING:
     from hetertrain.inference import Prediction
 
 VALUES_SHOWN = 8
-_DATED_SECONDS = 1e9
 
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -34,12 +35,14 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--signals", metavar="SOURCE", help="another source; can:PATH replays a log in real time")
     add("--replay", type=Path, metavar="LOG", help="predict all windows of a log or folder at once")
     add("--dbc", type=Path, metavar="FILE", help="a DBC file in place of the vehicle's")
+    add_table_arguments(parser)
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from hetertrain.inference import predictions
+    from hetertrain.inference import TABLE_OPTIONS, predictions
 
-    options = {n: getattr(arguments, n) for n in ("config", "folder", "signals", "replay", "dbc")}
+    names = ("config", "folder", "signals", "replay", "dbc", *TABLE_OPTIONS)
+    options = {name: value for name in names if (value := getattr(arguments, name)) is not None}
     await_reader, reason = None if arguments.replay else _reader_of_pipe(), ""
     with closing(predictions(arguments.job, **options)) as stream:
         for each in stream:
@@ -91,7 +94,7 @@ def _as_json(prediction: Prediction) -> dict[str, Any]:
 
 def _as_text(prediction: Prediction) -> str:
     parts = [f"{prediction.time:12.3f}"]
-    if prediction.time > _DATED_SECONDS:
+    if prediction.time > DATED_SECONDS:
         local = datetime.fromtimestamp(round(prediction.time, 3), UTC).astimezone()
         parts = [local.time().isoformat("milliseconds")]
     if prediction.release is None or not prediction.outputs:

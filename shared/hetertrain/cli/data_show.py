@@ -42,23 +42,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--signal", action="append", metavar="NAME", help="only this signal; may be repeated"
     )
-    parser.add_argument("--time-column", metavar="NAME", help="column of a table that has its time")
-    parser.add_argument(
-        "--time-unit",
-        metavar="UNIT",
-        help="unit of a time column that states none: s, ms, us, ns, min, h or days",
-    )
-    parser.add_argument(
-        "--time-format",
-        metavar="FORMAT",
-        help="order in a table's dates (dmy, mdy or ymd), or a pattern of strptime",
-    )
-    parser.add_argument(
-        "--source-column",
-        action="append",
-        metavar="NAME",
-        help="column that tells vehicles, trips or sensors apart, or '' for none; may be repeated",
-    )
+    add_table_arguments(parser)
     parser.add_argument(
         "--plot", type=Path, metavar="FILE.png", help="plot the signals to this file"
     )
@@ -141,6 +125,27 @@ def _shown_signals(log: Log, wanted: list[str] | None) -> dict[str, Signal]:
     chosen = {each for name in wanted or () for each in log.matches(name)}
     pairs = zip(log.names(), log.signals, strict=True)
     return {name: each for name, each in pairs if not wanted or each in chosen}
+
+
+def add_table_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the flags that settle how an ambiguous table is read."""
+    parser.add_argument("--time-column", metavar="NAME", help="column of a table that has its time")
+    parser.add_argument(
+        "--time-unit",
+        metavar="UNIT",
+        help="unit of a time column that states none: s, ms, us, ns, min, h or days",
+    )
+    parser.add_argument(
+        "--time-format",
+        metavar="FORMAT",
+        help="order in a table's dates (dmy, mdy or ymd), or a pattern of strptime",
+    )
+    parser.add_argument(
+        "--source-column",
+        action="append",
+        metavar="NAME",
+        help="column that tells vehicles, trips or sensors apart, or '' for none; may be repeated",
+    )
 
 
 def _with_flags(text: str) -> str:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Generator
+from dataclasses import fields
 from pathlib import Path
+from typing import Any
 
 from hetertrain.errors import SettingsError
 from hetertrain.inference.model import import_runtime
@@ -11,10 +13,12 @@ from hetertrain.inference.owner import OwnerSettings
 from hetertrain.inference.prediction import Outcome, Prediction, Status
 from hetertrain.inference.stream import LiveStream
 from hetertrain.logging import configure_once
+from hetertrain.logs.table_options import TableOptions
 from hetertrain.ota.released import releases_folder
 from hetertrain.wire.topics import check_name
 
 __all__ = ["Outcome", "Prediction", "Status", "predictions"]
+TABLE_OPTIONS = tuple(each.name for each in fields(TableOptions))
 
 
 def predictions(
@@ -25,6 +29,7 @@ def predictions(
     signals: str | None = None,
     replay: Path | str | None = None,
     dbc: Path | str | None = None,
+    **table: Any,
 ) -> Generator[Prediction, None, None]:
     """Run a job's active release on the vehicle's signals, and yield a ``Prediction`` per window.
 
@@ -42,6 +47,7 @@ def predictions(
         replay: a log or recording in any format, or a folder of them. All of its windows are
             predicted, without waiting.
         dbc: a DBC file in place of the vehicle's ``signals_dbc_file``.
+        table: with ``replay``, the arguments of ``read_log`` for tables, such as ``time_unit``.
 
     Raises:
         SettingsError: an argument or a setting is wrong, a library is missing, or there is no
@@ -50,6 +56,10 @@ def predictions(
     check_name("job", job)
     if signals is not None and replay is not None:
         raise SettingsError("give either signals or replay: each replaces the vehicle's source")
+    if unknown := table.keys() - TABLE_OPTIONS:
+        raise SettingsError(f"predictions has no argument {min(unknown)}")
+    if table and replay is None:
+        raise SettingsError(f"{min(table)} needs replay")
     import_runtime()
     configure_once("warning")
     releases = releases_folder(job, config, "predictions") if folder is None else Path(folder)
@@ -58,4 +68,4 @@ def predictions(
         return LiveStream(releases / job, owner).run()
     from hetertrain.inference.replay import replay_logs
 
-    return replay_logs(releases / job, Path(replay), owner.current().signals_dbc_file)
+    return replay_logs(releases / job, Path(replay), dbc=owner.current().signals_dbc_file, **table)

@@ -6,6 +6,7 @@ from collections.abc import Generator, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -21,8 +22,9 @@ from hetertrain.ota.released import find_release
 from hetertrain.signals.declaration import SignalInput
 
 
-def replay_logs(folder: Path, logs: Path, dbc: str | None) -> Generator[Prediction, None, None]:
+def replay_logs(folder: Path, logs: Path, **reader: Any) -> Generator[Prediction, None, None]:
     """Read the ``logs``, and return the predictions of the release that is active in ``folder``.
+    ``reader`` has further arguments of ``read_trips``.
 
     Raises:
         SettingsError: there is no usable release, or no such log.
@@ -34,25 +36,25 @@ def replay_logs(folder: Path, logs: Path, dbc: str | None) -> Generator[Predicti
         raise SettingsError(f"there is no log {logs}")
     model = Model(release)
     declared = model.declared
-    trips = with_target = _read(logs, declared, declared.signals, dbc)
+    trips = with_target = _read(logs, declared, declared.signals, **reader)
     for skipped in trips.skipped:
         get_logger(part="predictions").warning("data_skipped", detail=str(skipped))
     if all(len(trip) < declared.window for trip in trips):
         raise NoDataError(f"{logs} has no {declared.window / declared.rate:g} s with all signals")
     if len(declared.columns) > len(declared.signals):
         with suppress(SignalError, NoDataError):  # A log without the target has no outcomes.
-            with_target = _read(logs, declared, list(declared.columns), dbc)
+            with_target = _read(logs, declared, list(declared.columns), **reader)
     return _predict(model, trips, with_target)
 
 
-def _read(logs: Path, declared: SignalInput, names: Sequence[str], dbc: str | None) -> Trips:
+def _read(logs: Path, declared: SignalInput, names: Sequence[str], **reader: Any) -> Trips:
     return read_trips(
         logs,
         {name: unit for name, unit in declared.columns.items() if name in names},
         rate=declared.rate,
-        dbc=dbc,
         hold_seconds={name: each for name, each in declared.hold_seconds.items() if name in names},
         offsets={name: each for name, each in declared.offsets.items() if name in names},
+        **reader,
     )
 
 

@@ -250,10 +250,21 @@ def test_a_log_is_replayed_at_once_or_in_real_time_and_reports_nothing(
     assert not (real.folder / "reports").read_bytes()
 
 
+def test_the_flag_that_an_ambiguous_table_asks_for_settles_it(real, tmp_path, capsys):
+    real.install()
+    (log := tmp_path / "trip.csv").write_text("time,Speed (km/h)\n0,0\n100,0\n200,36\n")
+    words = f"vehicle predict slope --json --config {real.config} --replay {log}".split()
+    assert main(words) != 0
+    assert "time_unit" in capsys.readouterr().err
+    assert main([*words, "--time-unit", "ms"]) == 0
+    assert json.loads(capsys.readouterr().out)["outputs"] == {"y": 10}
+
+
 def test_wrong_arguments_are_refused(real):
     for options, text in (
         ({"replay": "a.log"}, "no active release"),
         ({"replay": "a.log", "signals": "can:a.log"}, "either"),
+        ({"time_unit": "ms"}, "needs replay"),
         ({"signals": "bus"}, "none of"),
         ({"signals": "can:a.log"}, "signals_dbc_file"),
     ):
