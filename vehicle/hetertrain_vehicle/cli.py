@@ -227,6 +227,10 @@ def _use_running_settings(arguments: argparse.Namespace) -> None:
     arguments.is_of_agent = not differing
     but = f", except for {', '.join(differing)}" if differing else ""
     sys.stderr.write(f"Using the settings of the running agent{but}.\n")
+    for name in ("record_signals", "predict_signals", "statistics_signals"):
+        is_in_file = name in given.model_fields_set and name not in flags
+        if is_in_file and getattr(given, name) != getattr(running, name):
+            sys.stderr.write(f"warning: your {name} differs: restart the agent to apply it\n")
 
 
 def _skipped(settings: VehicleSettings) -> dict[str, Any]:

@@ -461,6 +461,8 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         if self.reserve_share != RESERVE_SHARE and not self.megabytes_per_month:
             raise SettingsError("reserve_share needs megabytes_per_month: set a budget")
         self._check_link_types()
+        joined = (each for each in (*self.record_signals, *self.allowed_for_models) if "," in each)
+        warn(f"{each!r} as a list of signals: give each its own flag or entry" for each in joined)
         for cell, address in self.cells.items():
             topics.check_name("cell", cell)
             read_address(address)

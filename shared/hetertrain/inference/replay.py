@@ -15,7 +15,6 @@ from hetertrain.inference.model import Model
 from hetertrain.inference.prediction import Prediction, Status
 from hetertrain.inference.stream import NO_RELEASE
 from hetertrain.inference.windows import WindowBuffer
-from hetertrain.logging import get_logger
 from hetertrain.logs.reading import read_trips
 from hetertrain.logs.trips import Trip, Trips
 from hetertrain.ota.released import find_release
@@ -37,8 +36,6 @@ def replay_logs(folder: Path, logs: Path, **reader: Any) -> Generator[Prediction
     model = Model(release)
     declared = model.declared
     trips = with_target = _read(logs, declared, declared.signals, **reader)
-    for skipped in trips.skipped:
-        get_logger(part="predictions").warning("data_skipped", detail=str(skipped))
     if all(len(trip) < declared.window for trip in trips):
         raise NoDataError(f"{logs} has no {declared.window / declared.rate:g} s with all signals")
     if len(declared.columns) > len(declared.signals):

@@ -30,6 +30,7 @@ STATUS_SECONDS = 1.0
 RELOAD_SECONDS = 10.0
 """How often a release that could not be loaded is tried again, since the agent may repair it."""
 NO_RELEASE = "the vehicle has no active release of {job}"
+NOT_ALLOWED = "the owner's predict_signals (by default, record_signals) lacks {names}"
 NO_SOURCE = "neither a running agent nor the settings name a source of signals"
 
 
@@ -122,7 +123,7 @@ class LiveStream:
         if declared is not None and settings.signals is None:
             self._obstacle, declared = (Status.NO_SIGNAL, NO_SOURCE), None
         if declared is not None and (forbidden := settings.forbidden_for_models(declared.signals)):
-            reason = f"the owner's predict_signals lacks {', '.join(forbidden)}"
+            reason = NOT_ALLOWED.format(names=", ".join(forbidden))
             self._obstacle, declared = (Status.NOT_ALLOWED, reason), None
         if self._windows is not None and self._windows.declared != declared:
             with self._changed:

@@ -416,7 +416,10 @@ class Installation:
             trial = progress.trials.get(name) or Trial()
             state, why = self._state(name, trial, download)
             if offer is not None and name == offer.name and state in _NOTED:
-                why = "; ".join(filter(None, (why, self.signal_note)))
+                # The cloud reads the beginning, and a missing signal also explains a silence.
+                note = self.signal_note
+                is_cause = state == "in_use" and note.startswith(LACKS_SIGNAL)
+                why = "; ".join(filter(None, (note, why) if is_cause else (why, note)))
             means = trial.means if name in names[:3] else {}
             states.append(
                 ReleaseState(

@@ -100,10 +100,15 @@ class Record:
         return self.is_good is False or self.is_recalled
 
     @property
+    def lacks_signal(self) -> bool:
+        """Whether the vehicle has found that it cannot feed the release."""
+        return self.why.startswith(LACKS_SIGNAL)
+
+    @property
     def is_declined(self) -> bool:
         """Whether it will give no verdict, since its owner refuses or it lacks a signal."""
         is_unwanted = self.state == "refused" and self.why.startswith(DECLINED)
-        is_unable = self.state == "waiting" and self.why.startswith(LACKS_SIGNAL)
+        is_unable = self.state == "waiting" and self.lacks_signal
         return (is_unwanted or is_unable) and self.is_good is None
 
     @property
@@ -190,6 +195,7 @@ def _merged(old: Record | None, said: ReleaseState, now: float) -> Record:
     elif said.is_good is None or old.is_good is False:
         new = replace(new, is_good=old.is_good)
     is_on_trial = new.state == "in_use" and new.is_good is None and not new.is_failing
+    is_on_trial = is_on_trial and not new.lacks_signal
     if new.is_good == old.is_good and not (is_on_trial and new.why != old.why):
         new = replace(new, progress_at=old.progress_at)
     is_early = 0 <= now - old.heard_at < REFRESH_SECONDS and gist(new) == gist(old)
@@ -198,7 +204,7 @@ def _merged(old: Record | None, said: ReleaseState, now: float) -> Record:
 
 def gist(record: Record) -> tuple[object, ...]:
     """Return all of a record that decisions depend on."""
-    return record.state, record.is_good, record.is_recalled, record.is_failing, record.is_declined
+    return record.state, record.is_good, record.is_recalled, record.is_failing, record.lacks_signal
 
 
 def fill_stage(rollout: Rollout, fleet: Fleet, declining: Collection[str] = ()) -> Rollout:
@@ -271,7 +277,7 @@ def _replaced(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record]) -> 
 
 def _why_none_takes_part(records: Mapping[str, Record]) -> str:
     for node, record in sorted(records.items()):
-        if record.why.startswith(LACKS_SIGNAL):
+        if record.lacks_signal:
             return f"none of its vehicles can run it ({node}: {record.why})"
     return "the owners of all its vehicles decline it"
 

@@ -153,14 +153,18 @@ def test_a_signal_that_is_no_longer_reported_expires_as_the_job_declares(tmp_pat
 
 
 def test_inspect_shows_the_consent_of_the_running_agent(tmp_path, capsys):
+    words = f"vehicle inspect --node car --state-directory {tmp_path} --recordings --json"
+
     def shown():
-        words = f"vehicle inspect --node car --state-directory {tmp_path} --recordings --json"
         assert main(words.split()) == 0
         report = json.loads(capsys.readouterr().out)["recordings"]
         return [report[key] for key in ("is_of_agent", "record_signals", "predict_signals")]
 
     with publish_settings(settings_in(tmp_path, broker_password="hush"), silent_logger()):
         assert shown() == [True, ["*"], ["*"]]
+        (config := tmp_path / "car.toml").write_text("[vehicle]\nrecord_signals = []")
+        main([*words.split(), "--config", str(config)])
+        assert "record_signals differs: restart" in capsys.readouterr().err
     assert shown() == [False, [], []]
     assert not any("password" in path.read_text() for path in tmp_path.rglob("*.json"))
 

@@ -172,7 +172,7 @@ CATALOGUE = {
         "A vehicle has damaged model files, cannot install a release, or gets no reports from its "
         "application.",
         "Check the disks of these vehicles, and that their application is running and reporting. "
-        "They retry and repair files automatically.",
+        "A parked vehicle has nothing to report. They retry and repair files automatically.",
     ),
     "release_returned": Entry(
         "release",

@@ -25,6 +25,7 @@ from hetertrain.core.frames import pack
 from hetertrain.export import GRAPH
 from hetertrain.ota.messages import Release as SignedRelease
 from hetertrain.ota.release import (
+    LACKS_SIGNAL,
     WATCH_CHARACTERS_MAX,
     Manifest,
     WatchRule,
@@ -327,12 +328,13 @@ def _held_back(transaction: Transaction, release: Release) -> list[str]:
     why, count = ReleaseVerdict.why, func.count()
     query = select(why, count, func.min(ReleaseVerdict.node)).where(
         ReleaseVerdict.release == release.name,
-        ReleaseVerdict.state.in_(("waiting", "refused")),
+        ReleaseVerdict.state.in_(("waiting", "refused"))
+        | ((ReleaseVerdict.state == "in_use") & why.startswith(LACKS_SIGNAL)),
         why != "",
     )
     rows = transaction.execute(query.group_by(why).order_by(count.desc(), why).limit(REASONS_SHOWN))
     return [
-        f"it is held back on {node}{f' and {num - 1:,} more' * (num > 1)}: {text}"
+        f"it does not run on {node}{f' and {num - 1:,} more' * (num > 1)}: {text}"
         for text, num, node in rows
     ]
 

@@ -106,10 +106,11 @@ def test_recording_follows_the_job_and_a_manifest_its_version(bench, create, mon
     assert "also need Heat" in warning
     assert (plan(bench).signals, plan(bench).min_trips) == (("Speed", "Oil", "Heat"), 9)
 
-    enrol(bench, client, ["van", "bus"])
+    enrol(bench, client, ["van", "bus", "cab"])
     releases.create(client, watch="error <= 1 for 1h")
     release_files.export_next(bench.plane)
     said = {"van": ("waiting", "it lacks Speed"), "bus": ("refused", f"{DECLINED}no use of Speed")}
+    said["cab"] = "in_use", "it lacks a signal: Speed has no valid value"
     usual = {"is_good": None, "reports": 0, "metrics": {}, "heard_at": 0, "progress_at": 0}
     records = {("fleet-1", n): Record(state=s, why=why, **usual) for n, (s, why) in said.items()}
     with bench.plane.database.begin() as transaction:
@@ -118,6 +119,7 @@ def test_recording_follows_the_job_and_a_manifest_its_version(bench, create, mon
     assert json.loads(release["manifest"])["input"] == release["input"]
     show_release(Namespace(json=False, url=""), release)
     shown = capsys.readouterr().out
+    assert f"it does not run on cab: {said['cab'][1]}" in release["warnings"]
     texts = ["Speed (km/h)", "Heat, 2 s after", "reports only mae and mse"]
     assert [t for t in texts + [f"{n}: {s[1]}" for n, s in said.items()] if t not in shown] == []
 
