@@ -13,6 +13,7 @@ from hetertrain.errors import LogError
 from hetertrain.logs.can_signals import decode_messages
 from hetertrain.logs.log import Log, Selection
 from hetertrain.logs.text_lines import CUT, lines_of
+from hetertrain.signals.can import bus_name
 
 HEAD_LINES = 200
 """A parser infers the layout of a text log from this many lines."""
@@ -41,8 +42,9 @@ def with_bus_names(messages: Messages) -> Messages:
             num_damaged += 1
         else:
             has_frame = True
-            if isinstance(channel := message.channel or 0, int):
-                message.channel = f"CAN{channel + 1}"
+            channel = message.channel or 0
+            if isinstance(channel, int):
+                message.channel = bus_name(channel)
         yield message
     if num_damaged > 1 and not has_frame:
         raise LogError("it has no CAN frame in the format that its suffix names")

@@ -130,8 +130,9 @@ def _candidates(links: list[_Link]) -> set[tuple[_Link, _Link]]:
 def _rank(first: _Link, second: _Link) -> tuple[float, ...]:
     """Rate ``second`` as the continuation of ``first``: lower is better, and empty is no match."""
     one, two, distance = first.part, second.part, second.place - first.place
-    shifts = {0.0, two.clock_start - one.clock_start if one.clock_start and two.clock_start else 0}
-    gap = min((two.began + shift - one.ended for shift in shifts), key=abs)
+    gap = two.began - one.ended
+    if one.clock_start and two.clock_start:  # Each file may count from its own start.
+        gap = min(gap, gap + (two.clock_start - one.clock_start), key=abs)
     is_seamless = abs(gap) <= min(default_hold(max(one.period, two.period)), PAUSE_SECONDS)
     is_beside = dirname(first.name) == dirname(second.name)
     is_series = is_beside and _series(first.name) == _series(second.name)
@@ -143,7 +144,8 @@ def _rank(first: _Link, second: _Link) -> tuple[float, ...]:
     elif min(one.clock_start + one.began, two.clock_start + two.began) >= DATED_SECONDS:
         fits = is_seamless or (is_next and gap <= PAUSE_SECONDS)
     else:  # Clocks without a date meet by chance far more often.
-        fits = (is_seamless and is_beside) or (is_next and gap <= GAP_SECONDS)
+        is_neighbour = is_beside and abs(distance) == 1
+        fits = (is_neighbour and is_seamless) or (is_next and gap <= GAP_SECONDS)
     rank = (not is_series, not is_seamless, abs(distance), distance < 0, first.place)
     return rank if fits else ()
 
@@ -177,7 +179,7 @@ def _drives(first: _Link) -> Iterator[list[_Link]]:
 
 
 def _separate(firsts: list[_Link]) -> None:
-    """Extend the keys that drives share because their clock or their file's name starts anew."""
+    """Extend the keys that drives share because their clock or their file's name restarts."""
     by_key, folder_keys = defaultdict(list), defaultdict(set)
     for each in firsts:
         if recording_date(each.name) is None:

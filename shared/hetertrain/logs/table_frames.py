@@ -67,6 +67,11 @@ class FrameColumns:
         ranked = sorted(matches, key=lambda n: (head.folded[n] != "id", -n))
         self._roles = {matches[n].lastgroup: n for n in ranked}
         places = {int(m["place"]): n for n, m in matches.items() if m["place"]}
+        message = head.first_of(["message"])
+        if message is not None and not places:
+            cells = head.cells(message)
+            if cells and all(cell.startswith("0x") for cell in cells):
+                self._roles.setdefault("data", message)
         self._is_joined = "data" in self._roles
         self._data = (
             [self._roles["data"]] if self._is_joined else [places[n] for n in sorted(places)]

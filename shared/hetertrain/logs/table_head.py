@@ -16,6 +16,7 @@ from hetertrain.signals.units import is_unit
 from hetertrain.text import printable
 
 _WITH_UNIT = re.compile(r"(.*\S)\s*(?:\[(?!\d+\])([^\[\]]*)\]|\((?!\d+\))([^()]*)\))|(.*) \[1\]")
+_ASCII_BRACKETS = str.maketrans("（）［］【】", "()[][]")  # noqa: RUF001
 _PUNCTUATION = re.compile(r"[\W_]")
 
 
@@ -94,9 +95,41 @@ def fold(name: str) -> str:
 
 def split_unit(heading: str) -> tuple[str, str]:
     """Return name and unit of ``Speed [km/h]`` or ``Speed (km/h)``; ``Cell[3]`` has no unit."""
-    if not (match := _WITH_UNIT.fullmatch(heading := heading.strip())):
+    heading = heading.strip()
+    match = _WITH_UNIT.fullmatch(heading.translate(_ASCII_BRACKETS))
+    if not match:
         return heading, ""
-    return (match[4], "1") if match[4] else (match[1], (match[2] or match[3] or "").strip())
+    if match[4]:
+        return heading[: match.end(4)], "1"
+    unit = match[2] or match[3] or ""
+    return heading[: match.end(1)], unit.strip()
+
+
+def unit_in(cell: str) -> str:
+    """Return a cell of a row of units without its brackets. A dash means no unit."""
+    unit = cell.strip().translate(_ASCII_BRACKETS)
+    if unit.startswith(("(", "[")) and unit.endswith((")", "]")):
+        return unit[1:-1]
+    return "" if unit == "-" else unit
+
+
+def grouped_headings(groups: Sequence[str], names: Sequence[str]) -> list[str] | None:
+    """Join two header rows into headings such as ``Motor.Temp``.
+
+    Returns:
+        None unless a group spans several columns that only the second row tells apart.
+    """
+    headings, group, has_span = [], "", False
+    for index, (upper, lower) in enumerate(zip(groups, names, strict=True)):
+        name = lower.strip()
+        if name and (not upper or upper in groups[:index]):
+            has_span = True
+        group = upper or group
+        if group and name and name != group:
+            headings.append(f"{group}.{name}")
+        else:
+            headings.append(name or upper)
+    return headings if has_span and len(set(headings)) == len(headings) else None
 
 
 def signal_names(

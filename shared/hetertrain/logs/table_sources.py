@@ -37,6 +37,8 @@ _ORIGIN = re.compile(
 _IDENTIFIER = re.compile(rf"(?i:(?:^|[\W_])(?:{_ID}|serial|address))$|[a-z](?:Id|ID|No)$")
 _WHOLE = re.compile(r"-?\d+(?:\.0)?")
 _STATES = frozenset(("true", "false", "on", "off", "yes", "no"))
+_MAY_BE_STATES = ("trip", "device", "logger", "session")
+"""These may also name a distance, an operating state or a diagnostic session."""
 _BLANK = "unknown"
 _ORIGINS_MAX, _SUSPECTS_MAX, _CHECKED_SIGNALS_MAX, _WINDOW_ROWS = 4, 16, 200, 1000
 _CHANGES_MIN = 4
@@ -118,21 +120,40 @@ class Grouping:
         """Check a known name against the rows: ``Bus`` or ``Vin`` may as well be a voltage."""
         if (match := self._known.get(index)) is None:
             return self._suspects
-        codes, is_text = labels.codes[rows], not _are_numbers(labels.distinct)
-        turns = _Turns(times[rows], codes)
-        is_sure = self._is_long or turns.overlap or turns.share_times or turns.are_periodic
         if match.re is _ORIGIN:
-            has_names = is_text and not any(" " in each for each in labels.distinct)
-            # One stream may change its source now and then, and a message may be a status.
-            may_be_state = (
-                match[0] in ("source", "src", "message", "msg") and len(labels.distinct) > 1
+            if len(self.origins) < _ORIGINS_MAX and self._is_origin(match, labels, times, rows):
+                return self.origins
+        elif self._is_source(match, labels, times, rows):
+            return self.sources
+        is_varying = len(labels.distinct) > 1
+        if is_varying and (not _are_numbers(labels.distinct) or are_blocks(labels.codes)):
+            name = self._head.names[index]
+            self._head.assume(
+                f"The column {name!r} is read as a state of one source; source_column={name!r} "
+                "gives each value its own trips."
             )
-            fits = is_sure or (has_names and not may_be_state)
-            fits = fits or (bool(has_names or match[1]) and turns.share > _FREQUENT)
-            return self.origins if fits and len(self.origins) < _ORIGINS_MAX else self._suspects
-        fits = is_sure or is_text or bool(match[1]) or (match[0] != "vin" and are_blocks(codes))
-        fits = fits or match[0] == "vehicle"
-        return self.sources if fits else self._suspects
+        return self._suspects
+
+    def _is_origin(self, name: re.Match[str], labels: Texts, times: Samples, rows: Any) -> bool:
+        turns = _Turns(times[rows], labels.codes[rows])
+        if self._is_long or turns.are_concurrent:
+            return True
+        ends_in_id, is_frequent = bool(name[1]), turns.share > _FREQUENT
+        if _are_numbers(labels.distinct) or any(" " in each for each in labels.distinct):
+            return ends_in_id and is_frequent
+        # A word that changes now and then is a state, such as a bus that sleeps.
+        return ends_in_id or is_frequent or len(labels.distinct) == 1
+
+    def _is_source(self, name: re.Match[str], labels: Texts, times: Samples, rows: Any) -> bool:
+        codes, is_text = labels.codes[rows], not _are_numbers(labels.distinct)
+        turns, ends_in_id = _Turns(times[rows], codes), bool(name[1])
+        if self._is_long or turns.are_concurrent or ends_in_id or name[0] == "vehicle":
+            return True
+        if name[0] == "vin":
+            return is_text
+        if name[0] in _MAY_BE_STATES and not _changes_at_pauses(times[rows], codes):
+            return is_text and turns.share > _FREQUENT
+        return is_text or are_blocks(codes)
 
     def check(self, signals: Iterable[Signal]) -> None:
         """Look for signals that still mix several sources, and warn if that is in doubt.
@@ -214,6 +235,11 @@ class _Turns:
         even = [s[s < 1.6 * np.median(s)].sum() / s.sum() for s in series[:16] if len(s) > 1]
         self.are_periodic = len(even) > 1 and bool(np.mean(even) > 0.8 and is_step.mean() > 0.9)
 
+    @property
+    def are_concurrent(self) -> bool:
+        """Whether the labels have rows during the same time."""
+        return self.overlap or self.share_times or self.are_periodic
+
     def explain(self, values: Samples) -> bool:
         """Tell whether values jump where the label changes, and go on smoothly within each."""
         if not self.share:
@@ -245,6 +271,16 @@ def groups(columns: Iterable[Texts], rows: Rows | None = None) -> dict[Origin, R
 def are_blocks(codes: Codes) -> bool:
     """Tell whether the rows of each label are consecutive."""
     return bool(np.count_nonzero(codes[1:] != codes[:-1]) < np.count_nonzero(np.bincount(codes)))
+
+
+def _changes_at_pauses(times: Samples, codes: Codes) -> bool:
+    """Tell whether most changes of a label come with an unusually large step in time."""
+    steps, is_change = np.abs(np.diff(times)), codes[1:] != codes[:-1]
+    within = steps[~is_change & (steps > 0)]
+    if not len(within):
+        return False
+    num_pauses = np.count_nonzero(steps[is_change] > _JUMP_RATIO * np.median(within))
+    return bool(2 * num_pauses > np.count_nonzero(is_change))
 
 
 def _are_numbers(cells: Iterable[str]) -> bool:

@@ -126,14 +126,15 @@ class TableTimes:
             is_seconds = step < 5 and not is_days
         if is_seconds and size < _EPOCH_SECONDS[0] and stated in ("", "-"):
             is_doubtful = step > _DOUBTFUL_STEP
-            doubt = ", although it may be milliseconds" * is_doubtful
+            doubt = ", although it may be milliseconds" if is_doubtful else ""
             self._head.assume(
                 f"{sentence}seconds{doubt}; time_unit settles it.", is_harmful=is_doubtful
             )
             return "s"
         raise LogError(
             f"the unit of its time is unclear: pass time_unit ({TIME_UNITS}), or name the column "
-            f"'{self._name} [s]' or '{self._name} [ms]'"
+            f"'{self._name} [s]' or '{self._name} [ms]'. If its digits spell a date, pass "
+            "time_format"
         )
 
     def _from_text(self, column: Texts) -> Samples:

@@ -173,7 +173,8 @@ class Layout:
             for origin, rows in self._origins(all_rows).items():
                 name, own, alias = each
                 unit = self._unit_of(columns, rows, each)
-                if unit and alias.endswith(")") and own != unit and not is_unit(own):
+                has_parentheses = alias.endswith((")", "\N{FULLWIDTH RIGHT PARENTHESIS}"))
+                if unit and has_parentheses and own != unit and not is_unit(own):
                     name, alias = alias, name  # As in "Altitude (GPS)", which is in metres.
                 signal = Signal(name, unit or own or common, origin=origin, alias=alias)
                 if self._wants(each):

@@ -10,7 +10,7 @@ import math
 import os
 import re
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import islice
@@ -20,18 +20,21 @@ from typing import Any
 import numpy as np
 
 from hetertrain.csv_file import AMBIGUOUS_NUMBER, COMMA_NUMBER, POINT_NUMBER, CsvFile, is_units_row
-from hetertrain.csv_file.body import SAMPLE_ROWS
+from hetertrain.csv_file.body import SAMPLE_ROWS, Record
 from hetertrain.csv_file.content import Content, PlainFile
 from hetertrain.csv_file.sections import join_sections
 from hetertrain.errors import TableError
 from hetertrain.logs.log import BYTES_MAX, Log, Selection, check_size
 from hetertrain.logs.table_columns import Column, Numbers, Texts, from_arrow, number_in
-from hetertrain.logs.table_head import Head
+from hetertrain.logs.table_head import Head, grouped_headings, unit_in
 from hetertrain.logs.tabular import Layout
+from hetertrain.signals.units import is_unit
 from hetertrain.tables import AmbiguousNumberError
 
 _RECORDING = re.compile(r"\d{8}-.*\.csv\.gz")
 _ISO = re.compile(r"\d{4}-\d\d-\d\d[T ][\d:.]+(Z|[+-][\d:]+)?")
+_NAME = re.compile(r"\s*[^\W\d]{4}")
+"""A cell that starts with a word this long is more likely a name than an unknown unit."""
 _BATCH_ROWS = 4096
 
 
@@ -55,16 +58,42 @@ class _Table:
 
     def __init__(self, path: Path, file: CsvFile, selection: Selection) -> None:
         self._file, self._after = file, file.header_line
-        first, units = file.first_rows(), [""] * len(file.columns)
-        if first and is_units_row(first[0][1]):
-            self._after, cells = first.pop(0)
-            units = [re.sub(r"^[\[(](.*)[\])]$|^-$", r"\1", cell.strip()) for cell in cells]
-        sample = [[row[n].strip() for _, row in first if row[n]] for n in range(len(units))]
-        self.head = Head(file.columns, units, sample.__getitem__)
+        first = file.first_rows()
+        headings, units, is_doubtful = self._read_header(first)
+        rows = [cells for line, cells in first if line > self._after]
+        sample = [[row[n].strip() for row in rows if row[n]] for n in range(len(units))]
+        self.head = Head(headings, units, sample.__getitem__)
+        if headings != file.columns:
+            self.head.assume("Its two header rows are joined into names of the form Group.Name.")
+        if is_doubtful:
+            self.head.assume(
+                "The row below its header seems to hold names, but only the header names the "
+                "signals: merge the two rows to use both.",
+                is_harmful=True,
+            )
         self._sample = [self.head.cells(n) or cells for n, cells in enumerate(sample)]
         self._numeric = {n for n, c in enumerate(sample) if not c or any(map(_is_number, c))}
         is_recording = bool(_RECORDING.fullmatch(path.name)) and file.columns[0] == "time"
         self._layout = Layout(self.head, selection, is_recording=is_recording)
+
+    def _read_header(self, first: list[Record]) -> tuple[Sequence[str], list[str], bool]:
+        """Pass the header. Return the headings, the units, and whether names may be left out."""
+        headings: Sequence[str] = self._file.columns
+        no_units = [""] * len(headings)
+        if not first or not is_units_row(first[0][1]):
+            return headings, no_units, False
+        self._after, second = first[0]
+        units = list(map(unit_in, second))
+        if any(map(is_unit, units)):
+            return headings, units, False
+        is_doubtful = any(map(_NAME.match, second))
+        if grouped := grouped_headings(headings, second):
+            headings, units, is_doubtful = grouped, no_units, False
+        if len(first) > 1:
+            line, third = first[1]
+            if is_units_row(third) and any(is_unit(unit_in(cell)) for cell in third):
+                self._after, units = line, list(map(unit_in, third))
+        return headings, units, is_doubtful
 
     def read_regular(self) -> Log | None:
         """Parse with pyarrow. After None, ``read_any`` reads the file or names the cause."""

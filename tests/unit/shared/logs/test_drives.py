@@ -132,3 +132,9 @@ def test_a_number_is_a_key_like_its_text():
     for key in (None, 0.5, float("nan"), ["a"]):
         with pytest.raises(SettingsError, match="a text or a whole number"):
             is_held_out(key)
+
+
+def test_times_of_day_that_meet_by_chance_do_not_join_drives(tmp_path):
+    for n, start in enumerate((36_000, 50_000, 36_020)):
+        write(tmp_path / f"day{n}.csv", start, n)
+    assert list(keys(tmp_path).values()) == ["day0.csv@600", "day1.csv@833", "day2.csv@600"]

@@ -185,3 +185,40 @@ def test_a_faulty_database_line_is_reported_once_for_all_files(tmp_path, dbc, re
     (skipped,) = read_trips(tmp_path, ["Speed"], rate=1, dbc=dbc).skipped
     assert ("car.dbc, line 6" in str(skipped), "3 files" in str(skipped)) == (True, True)
     assert list(filter(None, reports)) == [skipped]
+
+
+@pytest.mark.parametrize(
+    ("header", "units"),
+    [
+        ("time（s）,車速（km/h）,b［V］,c【℃】", {"車速": "km/h", "b": "V", "c": "℃"}),  # noqa: RUF001
+        ("time,a,b,c\n（s）,（km/h）,count,-", {"a": "km/h", "b": "count", "c": ""}),  # noqa: RUF001
+        ("time,M,M,B\n,Temp,Load [%],Temp", {"M.Temp": "", "M.Load": "%", "B.Temp": ""}),
+        (",M,,B\ntime,Temp,Load,Temp\ns,K,%,K", {"M.Temp": "K", "M.Load": "%", "B.Temp": "K"}),
+    ],
+)
+def test_wide_brackets_and_two_header_rows_give_names_and_units(tmp_path, header, units):
+    log = read_log(write(tmp_path / "log.csv", header, (f"{n / 2},1,2,3" for n in ROWS)))
+    assert {name: log[name].unit for name in log.names()} == units
+    assert [log[name].values.tolist() for name in units] == [[n] * 20 for n in (1, 2, 3)]
+    assert (log.warnings, log.skipped_rows) == ((), 0)
+
+
+def test_a_second_row_that_may_hold_names_gives_a_warning(tmp_path):
+    path = write(tmp_path / "log.csv", "time,Motor,Battery\n,Temp,Temp", ["0,9,2", "0.5,9,2"])
+    assert "seems to hold names" in read_log(path).warnings[0]
+
+
+def test_a_payload_in_a_column_named_message_is_decoded(tmp_path, dbc):
+    rows = (f"0,0x100,0x8813,2,{n / 10}" for n in ROWS)
+    path = write(tmp_path / "log.csv", "Bus,MessageID,Message,MessageLength,Time", rows)
+    assert read_log(path, dbc=dbc)["Speed"].values.tolist() == [50] * 20
+    with pytest.raises(LogError, match="raw CAN frames"):
+        read_log(path)
+
+
+@pytest.mark.parametrize(
+    ("spelling", "unit"),
+    [("M/S", "m/s"), ("oC", "degC"), ("mBar", "hPa"), ("mv", "mV"), ("VDC", "V"), ("lph", "l/h")],
+)
+def test_informal_spellings_are_the_same_unit(spelling, unit):
+    assert conversion("x", spelling, unit) == (1, 0)

@@ -54,8 +54,8 @@ def test_an_error_quotes_no_vehicle(table):
 
 
 def test_consecutive_trips_are_cut_and_keep_their_names_and_key(table):
-    path = table("time,trip,Temp", (f"{JUNE + n},{n // 10},{n // 10}" for n in ROWS))
-    assert (read_log(path).names(), values(path)) == (["trip", "Temp"], [{0}, {1}])
+    path = table("time,trip_id,Temp", (f"{JUNE + n},{n // 10},{n // 10}" for n in ROWS))
+    assert (read_log(path).names(), values(path)) == (["trip_id", "Temp"], [{0}, {1}])
     assert {trip.key for trip in read_trips(path, ["Temp"], rate=1)} == {str(JUNE)}
 
 
@@ -86,3 +86,17 @@ def test_states_counters_and_measurements_are_no_sources(table):
     log = read_log(table("time,gear,source,Bus,Vin,Trip,counter,id,x", rows))
     assert log.names() == ["Bus", "Vin", "Trip", "counter", "id", "x"]
     assert (log.sources, log.warnings) == ({}, ())
+
+
+@pytest.mark.parametrize("column", ["Trip", "Device", "Session", "Sensor", "Bus"])
+@pytest.mark.parametrize("states", [(1, 2, 3), ("ready", "busy", "ready")])
+def test_a_state_that_changes_during_a_drive_does_not_divide_it(table, column, states):
+    path = table(f"time,{column},Temp", (f"{JUNE + n},{states[n // 7]},{n // 7}" for n in ROWS))
+    log = read_log(path)
+    assert (values(path), log.warnings) == ([{0, 1, 2}], ())
+    assert any(f"source_column={column!r}" in each for each in log.assumptions)
+
+
+def test_trips_with_a_pause_between_them_are_cut_despite_a_long_hold(table):
+    path = table("time,trip,Temp", (f"{JUNE + n + n // 10 * 30},{n // 10},{n // 10}" for n in ROWS))
+    assert values(path, hold_seconds=100) == [{0}, {1}]
