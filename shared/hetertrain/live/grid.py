@@ -36,11 +36,8 @@ class Grid:
         on_end: Callable[[], None],
     ) -> None:
         self._names, self._rate, self._gap_seconds = frozenset(names), rate, gap_seconds
-        self._table, self._on_row, self._on_end = (
-            replace(table, uses_source_clock=True),
-            on_row,
-            on_end,
-        )
+        self._table = replace(table, uses_source_clock=True)
+        self._on_row, self._on_end = on_row, on_end
         self.units: dict[str, str] = {}
         """By name, where the source states them."""
         self.clock_offset = 0.0

@@ -17,7 +17,7 @@ _QUANTITIES: tuple[dict[str, float], ...] = (
     {"m": 1, "mm": 1e-3, "cm": 1e-2, "km": 1e3, "mi": 1609.344, "ft": 0.3048, "in": 0.0254},
     {"s": 1, "ms": 1e-3, "us": 1e-6, "ns": 1e-9, "min": 60, "h": 3600},
     {"rad": 1, "deg": _DEGREE},
-    {"rad/s": 1, "deg/s": _DEGREE, "rpm": math.tau / 60},
+    {"rad/s": 1, "deg/s": _DEGREE, "rpm": math.tau / 60, "rev/s": math.tau, "rps": math.tau},
     {"Pa": 1, "hPa": 100, "mbar": 100, "kPa": 1e3, "bar": 1e5, "MPa": 1e6, "psi": 6894.757}
     | {"inHg": 3386.389, "mmHg": 133.3224, "inH2O": 249.0889, "atm": 101_325},
     {"K": 1, "degC": 1, "C": 1, "degF": 5 / 9, "F": 5 / 9},
