@@ -20,8 +20,8 @@ from hetertrain.signals.can import load_catalog
 
 RETRY_SECONDS = 5.0
 STOP_SECONDS = 2.0
-BATCH_SECONDS = 0.02
-"""Frames gather for so long, since waking for each costs more than decoding."""
+BATCH_SECONDS = 0.04
+"""Frames gather for this long, or until the next row: waking for each costs more than decoding."""
 DELIVERY_SECONDS = 0.05
 """On a quiet bus, a row waits this long for frames that an adapter has yet to deliver."""
 STALL_SECONDS = 0.25
@@ -99,6 +99,9 @@ class CanSource:
             for message in self._decoder.messages
         ]
 
+    def _batch_seconds(self, frame_time: float) -> float:
+        return min(BATCH_SECONDS, self._seconds, self._decoder.seconds_until_row(frame_time))
+
     def _watch(self) -> None:
         problem, is_bus = "", bool(self._parts.netloc)
         while not self._stopping.is_set():
@@ -127,8 +130,8 @@ class CanSource:
                 polled_at = uptime()
                 if (frame := bus.recv(0)) is None:
                     self._decoder.advance(polled_at + offset - DELIVERY_SECONDS)
-                    time.sleep(min(BATCH_SECONDS, self._seconds / 2))
-                    frame = bus.recv(self._seconds)
+                    time.sleep(pause := self._batch_seconds(polled_at + offset))
+                    frame = bus.recv(self._seconds - pause)
                 if frame is not None:
                     frame.timestamp = frame.timestamp or time.time()  # Some adapters state none.
                     offset = frame.timestamp - uptime()
@@ -149,7 +152,8 @@ class CanSource:
             while (seconds := newest + offset - time.monotonic()) > 0:
                 self._decoder.advance(newest - seconds)
                 yield None
-                if self._stopping.wait(min(max(seconds, BATCH_SECONDS), self._seconds)):
+                pause = max(seconds, self._batch_seconds(newest - seconds))
+                if self._stopping.wait(min(pause, self._seconds)):
                     return
             yield frame
 

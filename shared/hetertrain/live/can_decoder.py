@@ -109,6 +109,10 @@ class CanDecoder:
         if self._newest and abs(self._clock - self._decoded_at) >= POLL_SECONDS:
             self._report(self._clock)  # The owner's rules should not wait for the next row.
 
+    def seconds_until_row(self, time: float) -> float:
+        """Return how long after ``time`` the next report is due, or 0 if it is overdue."""
+        return self._due - time if self._due > time else 0.0
+
     def close(self, failure: str = "", *, is_last: bool = False) -> None:
         """Report the last frames, and then that no signal is known, as in ``SignalsHeard``."""
         until = self._clock + 2 * ROUNDING_SECONDS if math.isfinite(self._clock) else None

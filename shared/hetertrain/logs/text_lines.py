@@ -15,7 +15,7 @@ from hetertrain.logs.log import check_expansion
 
 CUT = "\0"
 """Ends a line that has no line end, and so may be incomplete."""
-_BLOCK_BYTES, _LINE_CHARACTERS_MAX = 1 << 20, 1 << 16
+_BLOCK_BYTES, _LINE_CHARACTERS_MAX = 1 << 16, 1 << 16
 _PADDING = re.compile("\0+")
 
 
