@@ -7,6 +7,7 @@ next prediction, so no queue can grow behind a slow consumer.
 from __future__ import annotations
 
 import math
+import os
 import threading
 import time
 from collections.abc import Generator
@@ -42,7 +43,8 @@ class LiveStream:
         self._settings = owner.current()
         if owner.is_rehearsal:  # A wrong argument is refused before there is any release.
             source_of(self._settings, lambda _: None)
-        self._link: Path | None = None
+        self._current = str(folder / CURRENT)
+        self._link: str | None = None
         self._model: Model | None = None
         self._reports: ErrorReports | None = None
         self._obstacle = Status.NO_MODEL, ""
@@ -67,12 +69,11 @@ class LiveStream:
                     if self._reports is not None:
                         self._reports.add(prediction, uptime())
                     yield prediction
-                elif last is None:
-                    self._wait()
                 if last is not None and last.failure:
                     raise LogError(last.failure)
                 if last is not None:
                     return
+                self._wait()
         finally:
             self._close_source()
             if self._reports is not None:
@@ -82,7 +83,7 @@ class LiveStream:
         """Switch to the active release and to the owner's settings, between two windows."""
         link = None
         with suppress(OSError):
-            link = (self._folder / CURRENT).readlink()
+            link = os.readlink(self._current)  # noqa: PTH115  # a Path for each window is slow
         if link != self._link or now >= self._reload_at:
             self._link, self._check_at = link, now
             self._load(now)
@@ -160,14 +161,14 @@ class LiveStream:
                 self._changed.notify()
 
     def _wait(self) -> None:
+        """Wait for the next report or row, unless there is a new window already."""
         with self._changed:
             windows, seconds = self._windows, POLL_SECONDS
-            if windows is not None and windows.buffer.has_new_window:
-                return
             if windows is not None and not windows.grid.has_own_clock:
-                until_row = -uptime() % (1 / windows.declared.rate)
-                seconds = min(seconds, until_row + 1e-4)
-            self._changed.wait(seconds)
+                windows.advance(now := uptime())
+                seconds = min(seconds, -now % (1 / windows.declared.rate) + 1e-4)
+            if not (self._last_report or (windows is not None and windows.buffer.has_new_window)):
+                self._changed.wait(seconds)
 
     def _poll(self) -> Prediction | None:
         """Return the newest window's prediction, or a status that is due."""

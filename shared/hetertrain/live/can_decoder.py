@@ -18,7 +18,13 @@ from hetertrain.live.table import POLL_SECONDS, OnSignals, SignalsHeard
 from hetertrain.logging import get_logger
 from hetertrain.signals.can import EXTENDED, CanMessage, CanSignal, Catalog, bus_name
 from hetertrain.signals.names import choose, spellings, unknown_signal
-from hetertrain.signals.timing import JITTER_SECONDS, PAUSE_SECONDS, ROUNDING_SECONDS, first_row
+from hetertrain.signals.timing import (
+    HOLD_SECONDS,
+    JITTER_SECONDS,
+    PAUSE_SECONDS,
+    ROUNDING_SECONDS,
+    first_row,
+)
 
 FRAMES_MAX = 4096
 """The most identifiers that are remembered, and the most frames that wait for a report."""
@@ -143,7 +149,9 @@ class CanDecoder:
                     continue
                 senders, is_valid = self._senders.setdefault(name, {}), not math.isnan(value)
                 if is_valid:
-                    self._check_cycle(name, time - senders.get(full_name, time), signal)
+                    seconds = time - senders.get(full_name, time)
+                    if seconds > HOLD_SECONDS or name in self._num_late:
+                        self._check_cycle(name, seconds, signal)
                     is_new, senders[full_name] = full_name not in senders, time
                     if is_new or len(senders) > 1:
                         self._choose_sender(name, signal, time)

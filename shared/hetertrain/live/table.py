@@ -125,6 +125,8 @@ def poll_seconds(rates: Iterable[float]) -> float:
 
 def as_number(value: object) -> float | None:
     """Return a signal's value as ``read_trips`` finds it in a recording; None if not a number."""
+    if isinstance(value, float):  # Sources report only finite ones.
+        return value
     if isinstance(value, str):
         from hetertrain.logs.table_columns import number_in  # Few sources send text.
 

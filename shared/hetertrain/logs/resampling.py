@@ -94,7 +94,8 @@ def _digest(run: list[Series], began: float) -> str:
     for times, values in (each for each in run if len(each[0])):
         rows = _first_changes(values[:256])
         rows = rows if len(rows) == _DIGEST_CHANGES else _first_changes(values)
-        first, *rest = ((round((times[n] - began) * 1000), f"{values[n]:.6g}") for n in (0, *rows))
+        pairs = ((times.item(n), values.item(n)) for n in (0, *rows))
+        first, *rest = [(round((time - began) * 1000), f"{value:.6g}") for time, value in pairs]
         starts.append(first)
         changes += rest
     moments = sorted({milliseconds for milliseconds, _ in changes})[:_DIGEST_CHANGES]
@@ -105,7 +106,7 @@ def _digest(run: list[Series], began: float) -> str:
 
 def _first_changes(values: Samples) -> list[int]:
     is_new = (values[1:] != values[:-1]) & ~np.isnan(values[1:])
-    return [int(each) + 1 for each in np.flatnonzero(is_new)[:_DIGEST_CHANGES]]
+    return [each + 1 for each in is_new.nonzero()[0][:_DIGEST_CHANGES].tolist()]
 
 
 def _rows(run: list[Series], grid: Samples, holds: Sequence[float]) -> tuple[Rows, np.ndarray]:
@@ -114,11 +115,23 @@ def _rows(run: list[Series], grid: Samples, holds: Sequence[float]) -> tuple[Row
     before: tuple[Samples | None, float] = (None, 0.0)
     for column, ((times, values), hold) in enumerate(zip(run, holds, strict=True)):
         if times is not before[0] or hold != before[1]:  # Signals of one message share them.
-            latest, before = np.searchsorted(times, late, "right") - 1, (times, hold)
+            latest, before = _latest(times, late), (times, hold)
             is_known &= (latest >= 0) & is_fresh(grid - times[latest], hold)
         with np.errstate(over="ignore"):
             columns[column] = values.take(latest)
     return np.ascontiguousarray(columns.T), is_known & np.isfinite(columns).all(0)
+
+
+def _latest(times: Samples, moments: Samples) -> np.ndarray:
+    """Return the index of the last of the sorted ``times`` up to each moment, or -1.
+
+    Many tables are evenly spaced, and checking a guess is quicker than a search.
+    """
+    period = max((times[-1] - times[0]) / max(1, len(times) - 1), ROUNDING_SECONDS)
+    latest: np.ndarray = ((moments - times[0]) / period).clip(0, len(times) - 1).astype(np.intp)
+    is_wrong = (times.take(latest) > moments) | (times.take(latest + 1, mode="clip") <= moments)
+    latest[is_wrong] = np.searchsorted(times, moments[is_wrong], "right") - 1
+    return latest
 
 
 def _runs(signals: Sequence[Signal]) -> list[list[Series]]:

@@ -75,6 +75,7 @@ def run(bench: Bench) -> Results:
             {
                 "source": source,
                 "windows_per_second": round(windows / elapsed, 2),
+                "model_ms": round(model_ms, 2),
                 "overhead_ms": round(1e3 * cpu / windows - model_ms, 2) if windows else None,
                 "cpu_percent": round(100 * cpu / elapsed, 2),
                 "peak_mib": round(last[2], 1),
@@ -108,9 +109,13 @@ def _install(folder: Path, graph: bytes, settings: dict[str, str]) -> Path:
     return config
 
 
-def _model_ms(graph: bytes, runs: int = 1000) -> float:
-    session = import_runtime().InferenceSession(graph)
-    inputs, began = {"x": np.ones((1, DECLARED.window, len(NAMES)), np.float32)}, time.thread_time()
+def _model_ms(graph: bytes, runs: int = 30) -> float:
+    """Time the model at the windows' own pace, at which the processor's caches are cold."""
+    session, seconds = import_runtime().InferenceSession(graph), []
+    inputs = {"x": np.ones((1, DECLARED.window, len(NAMES)), np.float32)}
     for _ in range(runs):
+        time.sleep(1 / RATE)
+        began = time.thread_time()
         session.run(None, inputs)
-    return 1e3 * (time.thread_time() - began) / runs
+        seconds.append(time.thread_time() - began)
+    return 1e3 * float(np.median(seconds))

@@ -6,6 +6,7 @@ import math
 import subprocess
 import sys
 import termios
+import threading
 from types import SimpleNamespace
 
 import can
@@ -93,7 +94,9 @@ def real(tmp_path, monkeypatch):
 def app(real, monkeypatch):
     monkeypatch.setattr(stream_module, "source_of", real.open_source)
     monkeypatch.setattr(stream_module, "uptime", lambda: real.rows / 10 - 0.05)
-    monkeypatch.setattr(stream_module.LiveStream, "_wait", lambda _: real.tick())
+    changed = threading.Condition()
+    changed.wait = lambda _: real.tick()
+    monkeypatch.setattr(stream_module, "threading", SimpleNamespace(Condition=lambda: changed))
     return real
 
 
