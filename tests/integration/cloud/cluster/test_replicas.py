@@ -220,6 +220,6 @@ def make_old(database: Database) -> None:
         transaction.execute(text("ALTER TABLE claim DROP COLUMN cell_hosts"))
         transaction.execute(text("ALTER TABLE node DROP COLUMN software"))
         added = "earlier_code assigned_code code_failure excluded included yields yields_at"
-        for column in added.split():
+        for column in (*added.split(), "declaration"):
             transaction.execute(text(f"ALTER TABLE job DROP COLUMN {column}"))
         transaction.execute(text("UPDATE alembic_version SET version_num = '0008'"))
