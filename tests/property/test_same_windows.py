@@ -133,6 +133,7 @@ def drive(log, dbc, declared, chance):
     return settings.recordings_directory / "job", live.buffer
 
 
+@pytest.mark.filterwarnings("ignore:.*skipped")
 @pytest.mark.parametrize("seed", range(12))
 def test_a_log_its_recording_and_live_inference_have_the_same_windows(tmp_path, seed):
     chance, log, dbc = random.Random(seed), tmp_path / "trip.log", tmp_path / "car.dbc"

@@ -75,7 +75,8 @@ def converse(cases: SearchStrategy[Case], headers: dict[str, str]) -> None:
         # A wrong value that no address can carry makes a request that is right.
         assume(not any(map(vanishes, (case.query or {}).values())))
         # Of several values the last one counts, and that may be right.
-        assume(not any(isinstance(value, list) for value in (case.query or {}).values()))
+        # An object is sent as its keys, which are valid text.
+        assume(not any(isinstance(value, list | dict) for value in (case.query or {}).values()))
         # What is well formed may still be refused, as a certificate request that is none.
         answer = case.call(headers=authorization)
         if answer.status_code != TOO_LARGE:
