@@ -7,7 +7,7 @@ import schemathesis
 from hypothesis import HealthCheck, assume, given, settings
 from hypothesis.strategies import SearchStrategy
 from schemathesis import Case, GenerationMode
-from schemathesis.specs.openapi.checks import positive_data_acceptance
+from schemathesis.specs.openapi.checks import negative_data_rejection, positive_data_acceptance
 
 from tests.support.cloud.control import JOB, Bench
 
@@ -75,11 +75,13 @@ def converse(cases: SearchStrategy[Case], headers: dict[str, str]) -> None:
         # A wrong value that no address can carry makes a request that is right.
         assume(not any(map(vanishes, (case.query or {}).values())))
         # Of several values the last one counts, and that may be right.
-        # An object is sent as its keys, which are valid text.
-        assume(not any(isinstance(value, list | dict) for value in (case.query or {}).values()))
+        assume(not any(isinstance(value, list) for value in (case.query or {}).values()))
         # What is well formed may still be refused, as a certificate request that is none.
         answer = case.call(headers=authorization)
+        excluded = [positive_data_acceptance]
+        if any(isinstance(value, dict) for value in (case.query or {}).values()):
+            excluded.append(negative_data_rejection)  # An object is sent as its keys: valid text.
         if answer.status_code != TOO_LARGE:
-            case.validate_response(answer, excluded_checks=[positive_data_acceptance])
+            case.validate_response(answer, excluded_checks=excluded)
 
     check()
