@@ -1,0 +1,130 @@
+"""By how much one model beats another on the same held-out data, and whether that is enough for a
+release. These are pure functions of evaluation results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from math import fsum
+from statistics import median_low
+
+from hetertrain.core.results.evaluation import (
+    DOMINANCE_NODES_MIN,
+    Headline,
+    Result,
+    _bounded,
+    _perfect,
+    _pooled_scores,
+    _scores,
+)
+
+EXAMPLES_TOLERANCE = 0.1
+"""A node's data has changed between two evaluations if their examples differ by this share."""
+NODES_PER_TRIMMED = 50
+"""One node is left out at each end of the gains, and one more for each this many nodes."""
+ERROR_FLOOR = 0.1
+"""A node's error counts as at least this share of the median: near zero, noise is a large gain."""
+
+
+@dataclass(frozen=True, slots=True)
+class Gain:
+    """How much better one model is than another."""
+
+    share: float
+    """The share by which the error is smaller, from -1 to 1. The error of a score, such as
+    accuracy, is its distance from the perfect value."""
+    nodes: int
+    """How many nodes evaluated both models on the same data."""
+
+    def reaches(self, margin: float) -> bool:
+        """Tell whether the gain is at least ``margin``, a share. A tie never is."""
+        return self.share > 0 and self.share >= margin - 1e-12
+
+
+def has_same_data(one: Result, other: Result) -> bool:
+    """Tell whether a node's two results of one round can be of the same data.
+
+    A vehicle may be switched off between two evaluations, and record more trips before the second.
+    """
+    most = max(one.examples, other.examples)
+    return abs(one.examples - other.examples) <= EXAMPLES_TOLERANCE * most
+
+
+def gain_over(
+    headline: Headline, candidate: Mapping[str, Result], released: Mapping[str, Result]
+) -> Gain | None:
+    """Return how much better a candidate is than a released model.
+
+    Each node's gain is the relative decrease of its own error, so the size of a node's values gives
+    it no weight. Of three or more nodes, the highest and the lowest gain are left out, and the rest
+    are averaged by examples. One faulty node therefore cannot move the result outside the range of
+    the sound ones. Of two nodes the lower gain counts. Where only the candidate lacks a finite
+    value, the gain is -1.
+
+    Args:
+        headline: the metric to compare.
+        candidate: the new model's results, by node.
+        released: the released model's results from the same round, by node.
+
+    Returns:
+        The gain, or None if too few nodes have comparable results.
+    """
+    paired = {
+        node
+        for node in candidate.keys() & released.keys()
+        # An older agent evaluates only its own copy of the newest version.
+        if None not in (candidate[node].request, released[node].request)
+        and not released[node].failure
+        and (candidate[node].failure or has_same_data(candidate[node], released[node]))
+    }
+    ours, theirs = ({node: side[node] for node in paired} for side in (candidate, released))
+    new, old = _scores(headline, ours), _scores(headline, theirs)
+    pooled = _pooled_scores(headline, ours, theirs)
+    num_nodes = len(old) if pooled is None else len(paired)
+    num_with_data = sum(bool(each.examples) or not each.is_held_out for each in candidate.values())
+    least = 2 if len(candidate) >= DOMINANCE_NODES_MIN else 1
+    if num_nodes < max(least, num_with_data / 2):
+        return None
+    if pooled is not None:
+        return Gain(_gains(headline, {"": pooled[0]}, {"": pooled[1]})[""], num_nodes)
+    gains = _gains(headline, new, old)
+    if num_nodes < DOMINANCE_NODES_MIN:
+        return Gain(min(gains.values()), num_nodes)
+    trimmed = 1 + num_nodes // NODES_PER_TRIMMED
+    kept = sorted(gains, key=lambda node: (gains[node], node))[trimmed:-trimmed]
+    weights = _bounded({node: max(released[node].examples, 1) for node in kept})
+    total = fsum(weights[node] * gains[node] for node in kept)
+    return Gain(total / sum(weights.values()), num_nodes)
+
+
+def is_worth_releasing(
+    headline: Headline,
+    candidate: Mapping[str, Result],
+    released: Mapping[str, Result],
+    margin: float,
+) -> bool:
+    """Tell whether a candidate beats a released model by ``margin``, a share such as 0.03.
+
+    The other arguments are those of ``gain_over``. Without enough evidence the answer is no.
+    """
+    gain = gain_over(headline, candidate, released)
+    return gain is not None and gain.reaches(margin)
+
+
+def _gains(
+    headline: Headline, new: Mapping[str, float], old: Mapping[str, float]
+) -> dict[str, float]:
+    """Return the gain, from -1 to 1, of each node in ``old``. Higher scores are better."""
+    is_maximised = headline.direction == "max"
+    usual = median_low(old.values())
+    perfect = _perfect(headline.name, usual, is_maximised=True) if is_maximised else 0.0
+    # Halved, because the difference of the largest floats overflows.
+    errors = {node: abs(score / 2 - perfect / 2) for node, score in old.items()}
+    floor = ERROR_FLOOR * median_low(errors.values())
+    gains = dict.fromkeys(old, -1.0)
+    for node in old.keys() & new.keys():
+        change = new[node] / 2 - old[node] / 2
+        size = max(errors[node], floor, abs(change))
+        gains[node] = change / size if size else 0.0
+    return gains
