@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
+from statistics import median_low
 from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
@@ -31,7 +33,9 @@ from hetertrain.signals.declaration import SignalInput
 from hetertrain.signals.timing import GAP_SECONDS
 
 DEFAULT_RATE = 10.0
+YEAR_DAYS = 365
 TOO_OLD, NOT_TOLD, UNDISCLOSED, NOT_HEARD = "too_old", "not_told", "undisclosed", "not_heard"
+TOO_MANY_JOBS = "too_many_jobs"
 """The codes that the control plane adds to a vehicle's ``Status``."""
 MEANINGS: dict[str, str] = {
     Status.ENOUGH: "ready to train",
@@ -43,7 +47,8 @@ MEANINGS: dict[str, str] = {
     Status.DECLINED: "the vehicle does not take the job",
     Status.STOPPED: "the job has ended, or the owner has erased the recordings",
     TOO_OLD: "the agent or its gateway is too old to record",
-    NOT_TOLD: f"not asked yet; a vehicle records for its first {RECORDING_JOBS_MAX} jobs",
+    NOT_TOLD: "the vehicle has not confirmed the order yet",
+    TOO_MANY_JOBS: f"the vehicle records for {RECORDING_JOBS_MAX} other jobs, which is its limit",
     UNDISCLOSED: "not disclosed: the vehicle or the job is private",
     NOT_HEARD: "not heard since the control plane started",
 }
@@ -91,6 +96,11 @@ class RecordOptions(BaseModel):
     )
     min_trips: Trips = Field(
         2, description="trips that a vehicle needs before it trains, so that one can be held out"
+    )
+    thin: bool = Field(
+        False,
+        description="when a vehicle's space for recordings is full, thin its old trips evenly "
+        "instead of deleting the oldest, so that it keeps every season within its record_days",
     )
 
     @model_validator(mode="after")
@@ -173,6 +183,64 @@ class RecordOptions(BaseModel):
     def plan(self, *, is_active: bool = True, instance: int = 0) -> RecordPlan:
         """Return it as vehicles get it."""
         return self.completed()._plan(is_active=is_active, instance=instance)
+
+
+class RecordingSpan(BaseModel):
+    """The time that a job's recordings cover, over the eligible vehicles that report it."""
+
+    vehicles: int = Field(description="how many have reported")
+    days_min: int = Field(description="the shortest time from a vehicle's first trip to its last")
+    days_median: int
+    days_max: int
+    kept_days_median: int = Field(
+        description="the days that the median vehicle can keep: its owner's record_days, or fewer "
+        "if record_mib fills up sooner and the job does not thin"
+    )
+    vehicles_under_a_year: int = Field(description="how many can keep less than 365 days")
+
+    @classmethod
+    def of(cls, spans: Counter[tuple[int, int]]) -> RecordingSpan:
+        """Summarise vehicles that are counted by their days covered and kept; at least one."""
+        covered, kept = zip(*spans.elements(), strict=True)
+        return cls(
+            vehicles=len(covered),
+            days_min=min(covered),
+            days_median=median_low(covered),
+            days_max=max(covered),
+            kept_days_median=median_low(kept),
+            vehicles_under_a_year=sum(days < YEAR_DAYS for days in kept),
+        )
+
+
+def season_warnings(record: RecordOptions | None, span: RecordingSpan | None) -> list[str]:
+    """Warn if a job thins its trips to keep all seasons, and owners' limits will defeat that."""
+    if record is None or not record.thin or span is None or not span.vehicles_under_a_year:
+        return []
+    return [
+        f"{span.vehicles_under_a_year:,} of {span.vehicles:,} vehicles will forget a season "
+        "although the job thins its trips, because their record_days is under a year. Only their "
+        "owners can raise it, for example to 400"
+    ]
+
+
+def span_facts(job: Mapping[str, Any]) -> dict[str, str]:
+    """Say which time a job's recordings cover and can cover, as the API describes the job."""
+    is_thinned = (job.get("record") or {}).get("thin")
+    if (span := job.get("recording_span")) is None:
+        text = "not reported; thinning keeps no trip beyond the owner's record_days, 90 by default"
+        return {"Data span": text} if is_thinned else {}
+    covered = f"{_days(span['days_median'])} in the median vehicle"
+    if span["days_min"] < span["days_max"]:
+        covered += f" ({span['days_min']:,} to {span['days_max']:,})"
+    kept = f"{_days(span['kept_days_median'])} in the median vehicle"
+    kept += ", with old trips thinned" if is_thinned else ", then the oldest trips are deleted"
+    if (num := span["vehicles_under_a_year"]) and not is_thinned:
+        kept += f"; {num:,} of {span['vehicles']:,} will forget a season"
+    return {"Data span": f"{covered}, of {span['vehicles']:,} reporting", "Kept for": kept}
+
+
+def _days(num: int) -> str:
+    return {0: "under a day", 1: "1 day"}.get(num, f"{num:,} days")
 
 
 def recording_rows(job: Mapping[str, Any]) -> list[tuple[int, str, str]]:

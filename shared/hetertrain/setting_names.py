@@ -26,7 +26,7 @@ _RULES = """key_holder_fingerprint max_epsilon privacy_delta privacy_directory
     train_when send_when install_when accept_jobs accept_publishers megabytes_per_month
     processor_seconds_per_day disk_mib trainer_cpu_share trainer_memory_mib signals_seconds_max
     reserve_share trusted_tasks accept_models model_formats record_signals record_mib record_days
-    predict_signals"""
+    predict_signals share_recordings"""
 _KEYS = {
     "aggregator": f"""{_JOB} policy sync_seconds sync_deadline_seconds cut_seconds cut_fraction
         pace_steps server_rate parameters seed keep_journal new_run evaluate_on_nodes max_versions

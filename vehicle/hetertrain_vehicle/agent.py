@@ -448,6 +448,7 @@ class Agent:
             releases=self._releases.look(permission.install, now),
             refused_rule=permissions.refused_rule,
             recording=recording,
+            spans=self._recording.spans(),
             received=self._link.received,
         )
         self._permit(permission.train, now)

@@ -457,6 +457,7 @@ class VehicleDriver(Driver):
                 rss_mib=own.rss_mib,
                 refused_jobs=own.refused_jobs,
                 recording=own.recording,
+                spans=own.spans or None,
                 releases=own.releases,
                 latitude=latitude,
                 longitude=longitude,

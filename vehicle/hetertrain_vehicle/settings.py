@@ -150,10 +150,16 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         256.0,
         ge=1,
         le=1 << 20,
-        description="disk space for recordings; the oldest are deleted first",
+        description="disk space for recordings; the oldest are deleted first, or thinned if a job "
+        "asks for that",
     )
     record_days: float = Field(
         90.0, gt=0, le=36_500, description="delete recordings that are older than this"
+    )
+    share_recordings: bool = Field(
+        False,
+        description="let a job train on what the vehicle has recorded of the same signals for "
+        "other jobs, also for deleted ones",
     )
     train_when: Rules = Field(
         (), description="train only while all these rules hold, such as 'Vehicle.Speed < 1'"
@@ -450,6 +456,8 @@ class VehicleSettings(SignalSettings, BrokerSettings):
             raise SettingsError("share_position needs signals: say where they come from")
         if self.record_signals and self.signals is None:
             raise SettingsError("record_signals needs signals: say where they come from")
+        if self.share_recordings and not self.record_signals:
+            warn(["share_recordings, because record_signals is empty"])
         if self.predict_signals and self.signals is None:
             raise SettingsError("predict_signals needs signals: say where they come from")
         if self.statistics_dbc and not self.statistics_files:

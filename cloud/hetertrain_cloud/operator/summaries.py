@@ -9,9 +9,10 @@ from collections.abc import Iterable, Iterator
 
 from hetertrain.text import printable
 from hetertrain_cloud.operator.calls import Row, print_json, show
-from hetertrain_cloud.record_options import recording_rows
+from hetertrain_cloud.record_options import recording_rows, span_facts
 from hetertrain_cloud.text import figure_text
 from hetertrain_cloud.text.input_text import input_facts
+from hetertrain_cloud.text.job_text import state_word
 
 Line = tuple[str, str]
 """A label and its text; an empty text is not printed."""
@@ -31,7 +32,7 @@ def _state(job: Row) -> str:
         return "starting" if state in ("stopped", "paused") else state
     if state in ("running", "starting", "silent", "paused") and state != wanted:
         return "pausing" if wanted == "paused" else "stopping"
-    return state
+    return state_word(job)
 
 
 def _job_lines(job: Row) -> Iterator[Line]:
@@ -43,6 +44,7 @@ def _job_lines(job: Row) -> Iterator[Line]:
     yield from input_facts(job.get("input")).items()
     for place, (num, code, meaning) in enumerate(recording_rows(job)):
         yield "" if place else "Recording", f"{num:,} {code}: {meaning}"
+    yield from span_facts(job).items()
     if job.get("recording") and job["specification"].get("privacy") and not job["version"]:
         yield "Warning", "a vehicle without recordings pays for its reports: let them drive first"
     yield "Version", "none yet" if job["version"] is None else str(job["version"])

@@ -140,6 +140,7 @@ def member_of(state: NodeState, seconds_ago: float) -> Member:
         backlog_updates=state.backlog_updates,
         backlog_bytes=state.backlog_bytes,
         recording=state.recording,
+        spans=state.spans,
         reasons=state.reasons and {code: _cut(each) for code, each in state.reasons.items()},
         agent=software_of(state),
         releases=tuple(replace(release, metrics={}) for release in state.releases),

@@ -61,6 +61,7 @@ Metrics = Annotated[dict[MetricName, Number], Field(max_length=METRICS_MAX)]
 RawMetrics = Annotated[dict[MetricName, float], Field(max_length=METRICS_MAX)]
 """NaN and infinity included."""
 RecordingCodes = Annotated[dict[Name, Name], Field(max_length=RECORDING_JOBS_MAX)]
+RecordedSpans = Annotated[dict[Name, tuple[Count, Count]], Field(max_length=RECORDING_JOBS_MAX)]
 Reasons = Annotated[
     dict[Name, Annotated[tuple[Text | None, ...], Field(max_length=ARGUMENTS_MAX)]],
     Field(max_length=4),
@@ -202,6 +203,8 @@ class NodeState(Message):
     """The codec version that it writes. None: it reads only version 1, and knows no planes."""
     received: Annotated[tuple[Count, ...], Field(max_length=16)] = ()
     """Parts of ``bytes_down``, in the order of ``wire.node.received.Cause``; empty: not told."""
+    spans: RecordedSpans | None = None
+    """By job, the days that its recordings span, and the days that the owner's bounds can keep."""
 
     @property
     def num_older(self) -> int:

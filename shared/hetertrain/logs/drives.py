@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby, pairwise
-from posixpath import dirname
+from posixpath import basename, dirname
 from typing import NamedTuple
 
 from hetertrain.logs.split import DATED_SECONDS, recording_date, trip_key
@@ -27,6 +27,8 @@ DAY_SECONDS = 86_400
 """A longer run of files is split by day, or a logger that never stops would fill only one side."""
 _OVERLAP_SECONDS = 10.0
 """A logger may repeat this much of a file at the start of the next one."""
+_CLOCK_ERROR_SECONDS = 3600.0
+"""A clock that was set may be corrected by this much during a trip."""
 _CANDIDATES = 4
 """A part is compared with this many on each side of it in time, which bounds the cost."""
 _NAME = re.compile(
@@ -140,7 +142,9 @@ def _rank(first: _Link, second: _Link) -> tuple[float, ...]:
     if gap <= -min(_OVERLAP_SECONDS, (one.ended - one.began) / 2):
         return ()
     if recording_date(first.name) is not None or recording_date(second.name) is not None:
-        fits = is_next and distance == 1 and gap > 0 and _is_one_trip(first, second, is_seamless)
+        are_both = None not in (recording_date(first.name), recording_date(second.name))
+        follows = are_both and is_next and distance == 1 and gap > 0
+        fits = follows and _is_one_trip(first, second, is_seamless)
     elif min(one.clock_start + one.began, two.clock_start + two.began) >= DATED_SECONDS:
         fits = is_seamless or (is_next and gap <= PAUSE_SECONDS)
     else:  # Clocks without a date meet by chance far more often.
@@ -161,7 +165,11 @@ def _is_one_trip(first: _Link, second: _Link, is_seamless: bool) -> bool:
     would have started after the end of the first recording.
     """
     one, two = ((recording_date(each.name) or 0) - each.part.began for each in (first, second))
-    if is_seamless and first.part.ended > second.part.began / 2:
+    # The clock may be set during a trip. But where thinning has deleted the files in between, two
+    # trips must not be joined because their times happen to fit.
+    step = int(basename(second.name)[:8]) - int(basename(first.name)[:8])
+    dates_differ = min(one, two) >= DATED_SECONDS and abs(two - one) > _CLOCK_ERROR_SECONDS
+    if is_seamless and (step == 1 or not dates_differ) and first.part.ended > second.part.began / 2:
         return True
     return abs(two - one) < first.part.ended / 2
 

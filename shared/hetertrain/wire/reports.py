@@ -13,6 +13,7 @@ from hetertrain.core.messages import (
     Count,
     Name,
     Reasons,
+    RecordedSpans,
     RecordingCodes,
     ReleaseState,
     Seconds,
@@ -119,6 +120,7 @@ class Member(Message):
     reasons: Reasons | None = None
     agent: Annotated[str, Field(max_length=64)] = ""
     """Its version, as ``core.software`` tells it; empty: not known."""
+    spans: RecordedSpans | None = None
 
 
 @message(33)

@@ -10,6 +10,7 @@ import os
 import shutil
 import tempfile
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -28,7 +29,8 @@ from hetertrain.logging import silent_logger
 from hetertrain_vehicle.recording import orders as orders_module
 from hetertrain_vehicle.recording import recorder as recorder_module
 from hetertrain_vehicle.recording import sampler as sampler_module
-from hetertrain_vehicle.recording.archive import DAY_SECONDS, num_expired
+from hetertrain_vehicle.recording import trip_file
+from hetertrain_vehicle.recording.archive import DAY_SECONDS, Archive, num_expired
 from hetertrain_vehicle.recording.orders import RecordOrders
 from hetertrain_vehicle.recording.recorder import Recorder
 from hetertrain_vehicle.rules.budgets import Ledger, Limits
@@ -52,12 +54,14 @@ def settings_in(directory, **more):
 class Car:
     """One life of a recorder. Dropping it without ``park`` is a power cut."""
 
-    def __init__(self, directory, plans=None, granted=GRANTED, **more):
+    def __init__(self, directory, plans=None, granted=None, private=(), **more):
+        plans = {"job": PLAN} if plans is None else plans
+        granted = granted or GRANTED | {job: plan.instance for job, plan in plans.items()}
         self.settings = settings_in(directory, **more)
         self.settings.directory.mkdir(exist_ok=True)
-        self.recorder, self.steps = Recorder(self.settings, granted, silent_logger()), 0
+        self.recorder, self.steps = Recorder(self.settings, granted, silent_logger(), plans), 0
         self.recorder._upkeep_at = 0.0
-        self.recorder.follow({"job": PLAN} if plans is None else plans)
+        self.recorder.follow(plans, private)
 
     def drive(self, seconds, values=lambda t: {"Speed": t, "Rpm": 800.0}, units=None):
         for _ in range(round(seconds * 10)):
@@ -560,3 +564,170 @@ def test_a_job_that_can_never_have_data_does_not_hold_up_the_next(tmp_path, list
     jobs = tuple(replace(run.choice.job, job=name, needs=()) for name in (JOB, "other"))
     run.choice.take(Assignment(node="car", number=2, jobs=jobs))
     assert run.live(30).choice.job.job == taken
+
+
+THIN = replace(PLAN, thin=True)
+
+
+def write_trip(settings, number, day, *, job="job", trip=None, seconds=(0.1, 0.2)):
+    """Write a finished file that takes one block of the disk."""
+    wall = WALL + day * DAY_SECONDS
+    name = f"{number:08}-{datetime.fromtimestamp(wall, UTC):%Y%m%dT%H%M%SZ}.csv.gz"
+    path = settings.recordings_directory / job / name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    first, last = (round(10 * each) for each in seconds)
+    lines = [f"{row / 10},{number},800\n" for row in range(first, last + 1)]
+    rows = trip_file.first_rows_member(lines, trip or number, job, "")
+    footer = trip_file._member(b"", f"complete rows: {len(lines)}")
+    path.write_bytes(trip_file.header_member(PLAN, {}) + rows + footer)
+    os.utime(path, (wall, wall))
+
+
+def archive_of(settings, plans, num_blocks):
+    archive = Archive(settings)
+    archive.bytes_max = num_blocks * trip_file.BLOCK_BYTES
+    archive.share(plans, {})
+    return archive
+
+
+def keys_of(settings):
+    trips = hetertrain.read_trips(settings.recordings_directory / "job", ["Speed"], rate=10)
+    return {trip.path.name: trip.key for trip in trips}
+
+
+def test_thinning_keeps_the_year_and_moves_no_trip_to_the_other_side(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    settings = settings_in(tmp_path, record_days=400)
+    for week in range(52):
+        # Two files each. Only the date tells that a trip does not continue that of two weeks ago.
+        first, began = 2 * week + 1, 10 + 100 * (week % 2) + 2 * (week // 2)
+        for part in (0, 1):
+            seconds = began + part, began + part + 0.9
+            write_trip(settings, first + part, 7 * week, trip=first, seconds=seconds)
+    before, archive = keys_of(settings), archive_of(settings, {"job": THIN}, 41)
+    archive.make_room(0)
+    after = keys_of(settings)
+    assert (len(set(before.values())), len(after)) == (52, 40)
+    assert after == {name: before[name] for name in after}
+    assert archive.span("job", THIN) == (357, 400)
+    archive.expire(WALL + 500 * DAY_SECONDS)
+    assert min(each.written_at for each in archive.files) >= WALL + 100 * DAY_SECONDS
+
+
+def test_a_job_that_thins_and_one_that_does_not_each_keep_half_of_the_space(tmp_path):
+    settings = settings_in(tmp_path, record_days=400)
+    for day in range(40):
+        write_trip(settings, 2 * day + 1, day)
+        write_trip(settings, 2 * day + 2, day, job="other")
+    archive = archive_of(settings, {"job": THIN, "other": PLAN}, 20)
+    archive.make_room(0)
+    assert [each.job for each in archive.files].count("job") == 10
+    assert (archive.span("job", THIN), archive.span("other", PLAN)) == ((39, 400), (9, 9))
+
+
+def test_a_vehicle_foresees_how_many_days_its_space_will_hold(tmp_path):
+    settings = settings_in(tmp_path, record_days=400)
+    for day in range(11):
+        write_trip(settings, day + 1, day)
+    assert archive_of(settings, {"job": PLAN}, 55).span("job", PLAN) == (10, 50)
+
+
+def test_a_trip_that_is_larger_than_the_space_keeps_its_end(tmp_path):
+    settings = settings_in(tmp_path)
+    for number in range(1, 7):
+        write_trip(settings, number, 0, trip=1)
+    (archive := archive_of(settings, {"job": THIN}, 4)).make_room(0)
+    assert [int(each.path.name[:8]) for each in archive.files] == [3, 4, 5, 6]
+
+
+def test_the_files_of_one_trip_name_it_also_after_a_power_cut(tmp_path, monkeypatch):
+    monkeypatch.setattr(recorder_module, "FILE_SECONDS_MAX", 10.0)
+    Car(tmp_path).drive(30).park().drive(30)
+    assert [each.trip for each in Car(tmp_path).recorder.archive.files] == [1, 1, 3, 3]
+
+
+LATER = replace(PLAN, instance=1, min_seconds=10)
+
+
+def sharing(directory, plans, **more):
+    return Car(directory, plans, share_recordings=True, **more)
+
+
+def test_a_new_job_has_another_jobs_trips_at_once_and_no_trip_is_stored_twice(tmp_path):
+    Car(tmp_path).drive(12).park()
+    assert not Car(tmp_path, {"job": PLAN, "new": LATER}).files("new"), "not by default"
+    car = sharing(tmp_path, {"job": PLAN, "new": LATER})
+    assert car.recorder.status("new", LATER) is Status.ENOUGH
+    car.drive(12).park()
+    pairs = list(zip(car.files(), car.files("new"), strict=True))
+    assert [(one.name == two.name, one.samefile(two)) for one, two in pairs] == [(True, True)] * 2
+    assert len(Archive(car.settings).files) == 2
+
+
+@pytest.mark.parametrize(
+    ("change", "is_shared"),
+    [
+        ({"signals": ("Rpm",)}, True),
+        ({"signals": ("Rpm", "Speed", "Gear")}, False),
+        ({"rate": 5}, False),
+        ({"when": ("Rpm > 3000",)}, False),
+        ({"hold_seconds": {}}, False),
+    ],
+)
+def test_a_job_gets_only_files_that_were_recorded_as_it_asks(tmp_path, change, is_shared):
+    Car(tmp_path).drive(10).park()
+    car = sharing(tmp_path, {"job": PLAN, "new": replace(LATER, **change)})
+    assert len(car.files("new")) == is_shared
+
+
+def test_a_trip_that_several_jobs_have_recorded_is_read_once(tmp_path):
+    plans = {"job": PLAN, "other": PLAN}
+    Car(tmp_path, plans).drive(10).park()
+    car = sharing(tmp_path, plans | {"new": replace(LATER, signals=("Rpm",))}).drive(10).park()
+    assert [len(car.files(job)) for job in ("job", "other", "new")] == [2, 2, 2]
+
+
+@pytest.mark.parametrize("heir", ["new", "job"])
+def test_shared_trips_outlive_their_job_but_not_the_owners_consent(tmp_path, heir):
+    Car(tmp_path).drive(10).park()
+    for withdrawn in ({"record_signals": ("Speed",), "share_recordings": True}, {}):
+        plans = {heir: replace(LATER, signals=("Speed",))}
+        car = sharing(tmp_path, plans, granted={heir: 1}).park(11)
+        assert (len(car.files(heir)), len(car.recorder.archive.files)) == (1, 1)
+        assert not Car(tmp_path, plans, granted={heir: 1}, **withdrawn).files(heir)
+
+
+@pytest.mark.parametrize("end", ["erase", "expire"])
+def test_a_deleted_trip_is_deleted_for_every_job(tmp_path, end):
+    car = sharing(tmp_path, {"job": PLAN, "new": LATER}).drive(10).park()
+    assert len(list(tmp_path.rglob("*.gz"))) == 2
+    archive = Archive(car.settings)
+    archive.erase() if end == "erase" else archive.expire(WALL + 10_100 * DAY_SECONDS)
+    assert not list(tmp_path.rglob("*.gz"))
+
+
+def test_no_job_reads_a_private_jobs_files_but_a_private_job_reads_others(tmp_path):
+    sharing(tmp_path, {"job": PLAN}, private={"job"}).drive(10).park()
+    car = sharing(tmp_path, {"job": PLAN, "new": LATER}, private={"job"})
+    assert not car.files("new")
+    car.drive(10).park()
+    assert (len(car.files()), len(car.files("new"))) == (2, 1)
+
+
+def test_without_hard_links_each_job_records_for_itself(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    Car(tmp_path).drive(10).park()
+    monkeypatch.setattr(os, "link", refuse)
+    car = sharing(tmp_path, {"job": PLAN, "new": LATER}).drive(10).park()
+    assert (len(car.files()), len(car.files("new"))) == (2, 1)
+
+
+def test_a_vehicle_tells_its_spans_unless_a_private_job_records(orders):
+    own = orders(record_days=90)
+    own.on_order(plain := order(job=PLAN))
+    assert own.spans() == {"job": (0, 90)}
+    both = order(2, (PRIVATE_NEED,), job=PLAN, secret=PLAN)
+    own.on_order(replace(both, jobs=(plain.jobs[0], both.jobs[1])))
+    assert own.spans() == {}

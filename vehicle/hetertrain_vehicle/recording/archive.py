@@ -2,7 +2,8 @@
 
 ::
 
-    recordings/JOB/            finished files, which that job's task reads
+    recordings/JOB/            finished files, which that job's task reads, and hard links to the
+                               files of other jobs that it shares
     recordings/.open/JOB/      the trip under way
     recordings/.withheld/JOB/  files with a signal that the owner no longer lists, or of a job that
                                no longer asks for any
@@ -11,7 +12,9 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -24,6 +27,8 @@ from hetertrain.logs import cache_files
 from hetertrain.storage.counts import CLOCK_SET
 from hetertrain.storage.files import write_whole
 from hetertrain_vehicle.recording import trip_file
+from hetertrain_vehicle.recording.sharing import shared_with
+from hetertrain_vehicle.recording.thinning import trips_to_thin
 from hetertrain_vehicle.recording.trip_file import Recording, read_recording
 from hetertrain_vehicle.settings import VehicleSettings
 
@@ -31,11 +36,13 @@ OPEN, WITHHELD, HANDED = ".open", ".withheld", ".handed"
 DAY_SECONDS = 86_400.0
 ABSENCE_DAYS_MAX = 180.0
 """A step of the clock that exceeds the owner's age limit by more is taken for a wrong clock."""
+FORECAST_DAYS_MIN = 3.0
+"""Recordings must span this long before they predict when ``record_mib`` will be full."""
 
 
 class Archive:
     """The files that the recorder wrote. It leaves all others alone. One thread owns it;
-    another may call ``amount``.
+    another may call ``amount`` and ``span``.
     """
 
     def __init__(self, settings: VehicleSettings) -> None:
@@ -44,7 +51,14 @@ class Archive:
         self.bytes_max = int(settings.record_mib * (1 << 20))
         self.files: tuple[Recording, ...] = ()
         """The finished ones, the oldest first."""
+        self.links: tuple[Recording, ...] = ()
+        """Their further names, in the folders of the jobs that share them."""
+        self.link_error = ""
+        """Why a file could not be shared, as on a file system without hard links."""
+        self.plans: Mapping[str, RecordPlan] = {}
+        """What the jobs ask for that the vehicle accepts; ``share`` sets it."""
         self._amounts: dict[object, tuple[float, int]] = {}
+        self._spans: dict[object, tuple[int, int]] = {}
         self.granted: Mapping[str, int] = {}
         """The instance of each job that may read its recordings."""
         self._number = 0
@@ -52,17 +66,25 @@ class Archive:
 
     def scan(self) -> None:
         """Read which files there are; the owner may have deleted some."""
-        known = {each.path: each for each in self.files}
+        known = {each.path: each for each in (*self.files, *self.links)}
         paths = [*self.folder.glob("*/*.csv.gz"), *self.folder.glob(f"{WITHHELD}/*/*.csv.gz")]
-        found = (known.get(path) or read_recording(path) for path in paths)
-        self._list(filter(None, found))
+        found = list(filter(None, (known.get(path) or read_recording(path) for path in paths)))
+        withheld = {each.path.name for each in found if self.is_withheld(each)}
+        files, links = list[Recording](), list[Recording]()
+        for each in found:
+            # A new job may share the withheld files of a deleted job that had its name.
+            is_elsewhere = each.origin != each.job or each.path.name in withheld
+            is_link = each.origin and is_elsewhere and not self.is_withheld(each)
+            (links if is_link else files).append(each)
+        self._list(files, links)
         newest = (*(each.path for each in self.files[-1:]), *self.open_paths())
         self._number = max([self._number, *(int(path.name[:8]) for path in newest)])
 
-    def _list(self, found: Iterable[Recording]) -> None:
-        files = tuple(sorted(found, key=lambda each: each.path.name))
-        if files != self.files:
-            self.files, self._amounts = files, {}
+    def _list(self, files: Iterable[Recording], links: Iterable[Recording]) -> None:
+        listed = _in_order(files), _in_order(links)
+        if listed != (self.files, self.links):
+            self.files, self.links = listed
+            self._amounts, self._spans = {}, {}
 
     def open_paths(self) -> list[Path]:
         """Return the files of trips that are under way, or that a power cut has ended."""
@@ -89,7 +111,7 @@ class Archive:
         """Hand an open file to its job; raises ``OSError``."""
         trip_file.finish(path, num_complete)
         if (recording := read_recording(path)) is not None:
-            self._list([*self.files, replace(recording, path=self._move(recording))])
+            self._list([*self.files, replace(recording, path=self._move(recording))], self.links)
 
     def grant(self, granted: Mapping[str, int]) -> None:
         """Put files out of their task's reach, or back, by the owner's list and these instances
@@ -114,6 +136,48 @@ class Archive:
                 if self._settings.unlisted(recording.signals):
                     self._delete(recording.path)
         self.scan()
+
+    def share(self, plans: Mapping[str, RecordPlan], under_way: Mapping[str, int]) -> None:
+        """Link files into the folders of the other jobs that may read them, and remove all other
+        links. Call it before any task runs, and whenever files or plans have changed.
+
+        Args:
+            plans: what each job asks for that the vehicle accepts.
+            under_way: by job, the trip that it is recording.
+
+        Raises:
+            OSError: a link cannot be removed. One that cannot be made sets ``link_error``.
+        """
+        if plans != self.plans:
+            self.plans, self._spans = plans, {}
+        wanted: dict[Path, Recording] = {}
+        for job, plan in plans.items() if self._settings.share_recordings else ():
+            for each in shared_with(job, plan, self._listed_files(), under_way.get(job, 0)):
+                wanted[self.folder / job / each.path.name] = each
+        links = {each.path: each for each in self.links if each.path in wanted}
+        for each in self.links:
+            if each.path not in wanted:
+                self._delete(each.path)
+        failure = ""
+        for path in wanted.keys() - links.keys():
+            try:
+                path.parent.mkdir(exist_ok=True)
+                self._hand(wanted[path].signals)
+                os.link(wanted[path].path, path)
+                links[path] = replace(wanted[path], path=path)
+            except FileNotFoundError:  # The owner has just erased it.
+                continue
+            except OSError as error:
+                failure = error.strerror or str(error)
+                break
+        self.link_error = failure
+        self._list(self.files, links.values())
+
+    def _listed_files(self) -> list[Recording]:
+        """Return the files whose signals the owner still allows."""
+        kinds = {each.signals for each in self.files}
+        allowed = {each for each in kinds if not self._settings.unlisted(each)}
+        return [each for each in self.files if each.signals in allowed]
 
     def is_withheld(self, recording: Recording) -> bool:
         """Tell whether a file is where no sandboxed task can read it."""
@@ -146,44 +210,116 @@ class Archive:
 
     def amount(self, job: str, plan: RecordPlan) -> tuple[float, int]:
         """Return the seconds and trips that a job's task can read with all the plan's signals."""
-        amounts, key, wanted = self._amounts, (job, plan), set(plan.signals)
+        amounts, key = self._amounts, (job, plan)
         if key not in amounts:
-            own = (
-                each
-                for each in self.files
-                if (each.job, each.instance) == (job, plan.instance) and not self.is_withheld(each)
-            )
-            seconds = [each.seconds for each in own if each.seconds and wanted <= set(each.signals)]
+            seconds = [each.seconds for each in self._usable(job, plan)]
             amounts[key] = sum(seconds), len(seconds)
         return amounts[key]
 
+    def span(self, job: str, plan: RecordPlan) -> tuple[int, int]:
+        """Return the whole days from the first to the last trip that ``amount`` counts, and how
+        many days the owner's bounds will let it keep at the present pace of recording.
+        """
+        spans, key = self._spans, (job, plan)
+        if key not in spans:
+            kept_days = self._settings.record_days
+            thinned, others = self._pools()
+            if not plan.thin and (days := self._days(others)) >= FORECAST_DAYS_MIN:
+                room = max(self.bytes_max / 2, self.bytes_max - _size(thinned))
+                kept_days = min(kept_days, days * room / _size(others))
+            spans[key] = round(self._days(self._usable(job, plan))), round(kept_days)
+        return spans[key]
+
+    def _usable(self, job: str, plan: RecordPlan) -> list[Recording]:
+        wanted = set(plan.signals)
+        own = (each for each in self.files if each.instance == plan.instance)
+        return [
+            each
+            for each in _in_order(each for each in (*own, *self.links) if each.job == job)
+            if each.seconds and wanted <= set(each.signals) and not self.is_withheld(each)
+        ]
+
+    def _ages(self, files: Sequence[Recording]) -> list[float]:
+        """Return how many seconds each file is older than the last."""
+        return ages([each.written_at for each in files], 0.0, self._settings.record_days)
+
+    def _days(self, files: Sequence[Recording]) -> float:
+        return max(self._ages(files), default=0.0) / DAY_SECONDS
+
+    def _pools(self) -> tuple[list[Recording], list[Recording]]:
+        """Return the files that a job wants thinned, and all others."""
+        jobs = {(job, plan.instance) for job, plan in self.plans.items() if plan.thin}
+        names = {job for job, _ in jobs}
+        # All copies of a shared trip go together, or the next would take its place.
+        shared = {(each.trip, each.recipe) for each in self.links if each.job in names}
+        thinned, others = list[Recording](), list[Recording]()
+        for each in self.files:
+            is_asked = (each.job, each.instance) in jobs or (each.trip, each.recipe) in shared
+            (thinned if each.trip and is_asked else others).append(each)
+        return thinned, others
+
     def make_room(self, open_bytes: int) -> None:
-        """Delete the oldest files until the rest and ``open_bytes`` fit; raises ``OSError``."""
-        total = open_bytes + sum(each.num_bytes for each in self.files)
-        num = 0
-        while num < len(self.files) and total > self.bytes_max:
-            total, num = total - self.files[num].num_bytes, num + 1
-        self._delete_oldest(num)
+        """Delete files until the rest and ``open_bytes`` fit; raises ``OSError``.
+
+        The files of jobs that ask for it are thinned, and of the others the oldest are deleted.
+        Each of the two kinds may fill half of the space, and whatever the other leaves.
+        """
+        room = self.bytes_max - open_bytes
+        if _size(self.files) <= room:
+            return
+        thinned, others = self._pools()
+        thinned_max = max(room // 2, room - _size(others))
+        deleted = self._to_thin(thinned, thinned_max)
+        excess = _size(self.files) - _size(deleted) - room
+        for each in others:
+            if excess > 0:
+                deleted.append(each)
+                excess -= each.num_bytes
+        self._discard(deleted)
+
+    def _to_thin(self, files: Sequence[Recording], bytes_max: int) -> list[Recording]:
+        """Choose whole trips: a trip's first file decides whether all of it is held out."""
+        by_trip, times = defaultdict[int, list[Recording]](list), dict[int, float]()
+        for each, age in zip(files, self._ages(files), strict=True):
+            by_trip[each.trip].append(each)
+            times[each.trip] = -age
+        trips = list(by_trip.values())
+        chosen = trips_to_thin([(times[each[0].trip], _size(each)) for each in trips], bytes_max)
+        deleted = [each for index in chosen for each in trips[index]]
+        if len(chosen) == len(trips):  # The newest trip alone is too large, so its end is kept.
+            while deleted and (bytes_max := bytes_max - deleted[-1].num_bytes) >= 0:
+                deleted.pop()
+        return deleted
 
     def expire(self, wall: float) -> None:
         """Delete the files that are too old at this time of the wall clock; raises ``OSError``."""
         days = self._settings.record_days
-        self._delete_oldest(num_expired([each.written_at for each in self.files], wall, days))
+        num = num_expired([each.written_at for each in self.files], wall, days)
+        self._discard(self.files[:num])
 
     def erase(self) -> list[Recording]:
         """Delete all recordings, and what tasks have kept of them; raises ``OSError``."""
         erased = [*self.files, *filter(None, map(read_recording, self.open_paths()))]
         for path in self.open_paths():
             path.unlink(missing_ok=True)
-        self._delete_oldest(len(self.files))
+        self._discard(self.files)
+        self.scan()  # A running agent may have made further links meanwhile.
+        self._discard((*self.files, *self.links))
         self._forget_copies()
         return erased
 
-    def _delete_oldest(self, num: int) -> None:
-        for recording in self.files[:num]:
-            self._delete(recording.path)
-        if num:
-            self._list(self.files[num:])
+    def _discard(self, files: Sequence[Recording]) -> None:
+        """Delete files, and the links to them."""
+        if not (names := {each.path.name for each in files}):
+            return
+        paths = {each.path for each in files}
+        paths.update(each.path for each in self.links if each.path.name in names)
+        for path in sorted(paths, key=lambda each: each.name):
+            self._delete(path)
+        self._list(
+            (each for each in self.files if each.path not in paths),
+            (each for each in self.links if each.path not in paths),
+        )
 
     def _delete(self, path: Path) -> None:
         cache_files.forget(self._settings.directory / "scratch", path)
@@ -194,6 +330,14 @@ class Archive:
         for path in (self._settings.directory / "scratch").glob("*"):
             with suppress(FileNotFoundError):
                 _remove(path)
+
+
+def _in_order(files: Iterable[Recording]) -> tuple[Recording, ...]:
+    return tuple(sorted(files, key=lambda each: (each.path.name, each.job)))
+
+
+def _size(files: Iterable[Recording]) -> int:
+    return sum(each.num_bytes for each in files)
 
 
 def _words(names: Iterable[str]) -> bytes:
@@ -214,20 +358,25 @@ def _remove(path: Path) -> None:
         path.rmdir()
 
 
-def num_expired(times: Sequence[float], wall: float, days: float) -> int:
-    """Count the first files that are older than ``days``, by the times at which they were written.
+def ages(times: Sequence[float], wall: float, days: float) -> list[float]:
+    """Return the ages of files in seconds, from the times at which they were written, in order.
 
     A file's age is the sum of the steps from file to file, and from the last to ``wall``. A step
-    from or to a clock that is not set, or is far off, counts as nothing.
+    from or to a clock that is not set, or that is far longer than the owner's limit of ``days``,
+    counts as nothing.
     """
     earliest, step_max = CLOCK_SET.timestamp(), (days + ABSENCE_DAYS_MAX) * DAY_SECONDS
-    age, later = 0.0, wall
-    for place in reversed(range(len(times))):
-        if times[place] < earliest:
-            continue
-        if later >= earliest and abs(later - times[place]) <= step_max:
-            age += later - times[place]
-        if age > days * DAY_SECONDS:
-            return place + 1
-        later = times[place]
-    return 0
+    found, age, later = [], 0.0, wall
+    for time in reversed(times):
+        if time >= earliest:
+            if later >= earliest and abs(later - time) <= step_max:
+                age += later - time
+            later = time
+        found.append(age)
+    return found[::-1]
+
+
+def num_expired(times: Sequence[float], wall: float, days: float) -> int:
+    """Count the first files, up to the last one whose age (see ``ages``) is over ``days``."""
+    aged = enumerate(ages(times, wall, days), 1)
+    return max((num for num, age in aged if age > days * DAY_SECONDS), default=0)

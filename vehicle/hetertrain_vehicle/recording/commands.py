@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import sys
+from collections import defaultdict
 from contextlib import suppress
 from typing import Any
 
@@ -26,6 +27,9 @@ def describe(settings: VehicleSettings) -> dict[str, Any]:
     states = {
         each: "withheld" if archive.is_withheld(each) else "finished" for each in archive.files
     }
+    readers = defaultdict[str, list[str]](list)
+    for each in archive.links:
+        readers[each.path.name].append(each.job)
     jobs = {}
     for job, plan in orders.plans.items():
         seconds, num_trips = archive.amount(job, plan)
@@ -39,12 +43,15 @@ def describe(settings: VehicleSettings) -> dict[str, Any]:
             "min_seconds": plan.min_seconds,
             "trips": num_trips,
             "min_trips": plan.min_trips,
+            "thin": plan.thin,
+            "days": archive.span(job, plan)[0],
         }
     return {
         "record_signals": settings.record_signals,
         "predict_signals": settings.allowed_for_models,
         "record_mib": settings.record_mib,
         "record_days": settings.record_days,
+        "share_recordings": settings.share_recordings,
         "folder": str(archive.folder),
         "jobs": jobs,
         "files": [
@@ -55,6 +62,7 @@ def describe(settings: VehicleSettings) -> dict[str, Any]:
                 "signals": each.signals,
                 "seconds": each.seconds,
                 "bytes": each.num_bytes,
+                "shared_with": readers[each.path.name],
             }
             for each, state in (states | dict.fromkeys(open_files, "open")).items()
         ],
@@ -69,16 +77,19 @@ def rows_of(report: dict[str, Any]) -> dict[str, str]:
         "settings": "of the running agent" if report["is_of_agent"] else "as given to this command",
         "may be recorded": ", ".join(report["record_signals"]) or "nothing",
         "models may run on": ", ".join(report["predict_signals"]) or "nothing",
+        "shared between jobs": "yes" if report["share_recordings"] else "no",
         "kept": f"{len(files)} files, {used:.1f} of {report['record_mib']:g} MiB, for "
         f"{report['record_days']:g} days, in {report['folder']}",
     }
     for name, job in report["jobs"].items():
         asked = f"{', '.join(job['signals'])} at {job['rate']:g} Hz"
         asked += f" when {' and '.join(job['when'])}" if job["when"] else ""
+        asked += ", old trips thinned" if job["thin"] else ""
         state = (
             f"{job['seconds']:.0f} of {job['min_seconds']:g} s, {job['trips']} of "
             f"{job['min_trips']} trips"
         )
+        state += f", over {job['days']} days" if job["days"] > 1 else ""
         if job["unlisted"]:
             state = f"not recorded: record_signals lacks {', '.join(job['unlisted'])}"
         elif job["refusal"]:
@@ -89,6 +100,7 @@ def rows_of(report: dict[str, Any]) -> dict[str, str]:
     for each in files[-FILES_SHOWN:]:
         length = "" if each["state"] == "open" else f"{each['seconds']:.0f} s, "
         text = f"{each['state']}, {length}{each['bytes'] >> 10:,} KiB"
+        text += f", shared with {', '.join(each['shared_with'])}" if each["shared_with"] else ""
         rows[f"{each['job']}/{each['name']}"] = text
     return rows
 

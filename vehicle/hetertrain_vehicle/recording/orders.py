@@ -66,7 +66,7 @@ class RecordOrders:
 
         began = time.monotonic()
         try:
-            self._recorder = Recorder(settings, self._granted(), self._log)
+            self._recorder = Recorder(settings, self._granted(), self._log, self._accepted())
         except OSError as error:
             raise StoreError(f"cannot withhold recordings: {error}; check the disk") from error
         if job and settings.record_signals:
@@ -117,6 +117,12 @@ class RecordOrders:
     def _granted(self) -> dict[str, int]:
         return {job: plan.instance for job, plan in self.plans.items()}
 
+    def _accepted(self) -> dict[str, RecordPlan]:
+        return {job: plan for job, plan in self.plans.items() if job not in self.refusals}
+
+    def _private(self) -> set[str]:
+        return {each.job for each in self._order.jobs if PRIVATE_NEED in each.needs}
+
     def _refusal(self, wanted: WantedJob) -> Status | None:
         settings = self._settings
         try:
@@ -136,20 +142,30 @@ class RecordOrders:
 
     def poll(self) -> dict[str, str]:
         """Bring the recorder up to date, and return each plain job's ``Status``."""
-        self._statuses = dict(self.refusals)
+        self._statuses, private = dict(self.refusals), self._private()
         if (recorder := self._recorder) is not None:
-            allowed = {job: plan for job, plan in self.plans.items() if job not in self.refusals}
+            allowed = self._accepted()
             is_erased = self._erased.exists()
             active = {
                 job: plan for job, plan in allowed.items() if plan.is_active and not is_erased
             }
-            recorder.granted = self._granted()
-            recorder.follow(active)
+            recorder.granted, recorder.accepted = self._granted(), allowed
+            recorder.follow(active, private)
             self.names = frozenset(name for plan in active.values() for name in plan.signals)
             self.rates = {plan.rate for plan in active.values()}
             self._statuses |= {job: recorder.status(job, plan) for job, plan in allowed.items()}
-        private = {each.job for each in self._order.jobs if PRIVATE_NEED in each.needs}
         return {job: code.value for job, code in self._statuses.items() if job not in private}
+
+    def spans(self) -> dict[str, tuple[int, int]]:
+        """Return ``Archive.span`` for each accepted job, as the heartbeat reports it.
+
+        It is empty while a private job records here. All jobs share the space, so the span of a
+        plain job would show how much the private one holds.
+        """
+        accepted = self._accepted()
+        if self._recorder is None or self._private().intersection(accepted):
+            return {}
+        return {job: self._recorder.archive.span(job, plan) for job, plan in accepted.items()}
 
     def lacks_data(self, job: str) -> bool:
         """Tell whether a job waits for recordings, and the data folder has nothing instead."""

@@ -10,15 +10,15 @@ import math
 import shutil
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from hetertrain.core.rules.recording import RecordPlan, Status
 from hetertrain.live.table import SignalsHeard, uptime
 from hetertrain.logging import Logger
-from hetertrain_vehicle.recording import ERASED, trip_file
-from hetertrain_vehicle.recording.archive import Archive
+from hetertrain_vehicle.recording import ERASED, sharing, trip_file
+from hetertrain_vehicle.recording.archive import DAY_SECONDS, Archive
 from hetertrain_vehicle.recording.sampler import Sampler
 from hetertrain_vehicle.settings import VehicleSettings
 
@@ -42,18 +42,30 @@ class _Track:
 
     job: str
     sampler: Sampler
+    recipe: str = ""
+    """Empty in a private job, whose files no other job may read."""
     lines: list[str] = field(default_factory=list)
     flush_at: float = math.inf
     path: Path | None = None
     num_bytes: int = 0
     num_complete: int = 0
     opened_at: float = 0.0
+    trip: int = 0
+    """The number of the first file that any job has of the trip under way; 0: it has none yet."""
+    trip_ends_at: float = math.inf
+    """A source that never falls silent gives a trip a day, so that these can be thinned."""
 
 
 class Recorder:
     """Records by the plans that it is given, which the owner must have allowed."""
 
-    def __init__(self, settings: VehicleSettings, granted: Mapping[str, int], log: Logger) -> None:
+    def __init__(
+        self,
+        settings: VehicleSettings,
+        granted: Mapping[str, int],
+        log: Logger,
+        accepted: Mapping[str, RecordPlan] | None = None,
+    ) -> None:
         """Apply the owner's list to the files, and finish those that a power cut has left.
 
         Raises:
@@ -62,6 +74,10 @@ class Recorder:
         self._settings, self._log = settings, log
         self.archive = Archive(settings)
         self.archive.grant(granted)
+        self.accepted = accepted or {}
+        """The plans of the jobs that the owner allows, ended ones too. They decide which files
+        are shared and thinned. The agent's thread replaces it."""
+        self._share(())
         self._step_bytes = trip_file.on_disk(
             min(STEP_BYTES_MAX, self.archive.bytes_max // STEPS_MIN)
         )
@@ -70,6 +86,8 @@ class Recorder:
         self._lock = threading.Lock()
         """Guards the samplers and both collections of tracks."""
         self._tracks: dict[str, _Track] = {}
+        self._writers: Mapping[str, str] = {}
+        """By job, the job whose track records for it."""
         self._retired: list[_Track] = []
         self._failure = ""
         self._upkeep_at = -math.inf
@@ -88,9 +106,15 @@ class Recorder:
         if self._thread.is_alive():
             self._thread.join(seconds)
 
-    def follow(self, plans: Mapping[str, RecordPlan]) -> None:
-        """Record by these plans from now on, by job. A trip ends where its plan changes."""
+    def follow(self, plans: Mapping[str, RecordPlan], private: Collection[str] = ()) -> None:
+        """Record by these plans from now on, by job. A trip ends where its plan changes.
+
+        ``private`` names the jobs whose files are never shared.
+        """
         settings = self._settings
+        is_shared = settings.share_recordings and not self.archive.link_error
+        self._writers = sharing.writers(plans, private) if is_shared else {}
+        plans = {job: plan for job, plan in plans.items() if self._writers.get(job, job) == job}
         if plans == {job: track.sampler.plan for job, track in self._tracks.items()}:
             return  # Without the lock: how long the source holds it depends on the data.
         with self._lock:
@@ -99,7 +123,9 @@ class Recorder:
                     track.sampler.grid.end_trip()
                     self._retired.append(self._tracks.pop(job))
             for job in plans.keys() - self._tracks.keys():
-                self._tracks[job] = _Track(job, Sampler(plans[job], settings.signals_seconds_max))
+                sampler = Sampler(plans[job], settings.signals_seconds_max)
+                recipe = "" if job in private else sharing.recipe_of(plans[job])
+                self._tracks[job] = _Track(job, sampler, recipe)
 
     def on_signals(self, heard: SignalsHeard, now: float | None = None) -> None:
         """Take a source's report, at this ``uptime`` or the present one."""
@@ -113,7 +139,7 @@ class Recorder:
         seconds, num_trips = self.archive.amount(job, plan)
         if seconds >= plan.min_seconds and num_trips >= plan.min_trips:
             return Status.ENOUGH
-        if (track := self._tracks.get(job)) is None:
+        if (track := self._tracks.get(self._writers.get(job, job))) is None:
             return Status.STOPPED
         if self._failure:
             return Status.DISK_FULL
@@ -137,6 +163,7 @@ class Recorder:
         with self._lock:
             tracks, self._retired = [*self._retired, *self._tracks.values()], []
             taken = [(track, rows) for track in tracks for rows in track.sampler.drain(now)]
+        files = self.archive.files
         for track, rows in taken:
             track.lines += rows.lines
             if track.lines:
@@ -155,7 +182,12 @@ class Recorder:
                 self._fail(error)
                 if rows.is_last:
                     _leave_file(track)
-        if now >= self._upkeep_at or self.granted != self.archive.granted:
+            if rows.is_last:
+                track.trip = 0
+        archive = self.archive
+        is_ordered = self.granted != archive.granted or self.accepted != archive.plans
+        is_to_share = self._settings.share_recordings and archive.files is not files
+        if now >= self._upkeep_at or is_ordered or is_to_share:
             self._upkeep_at = now + UPKEEP_SECONDS
             self._keep_up(tracks, wall)
 
@@ -167,10 +199,13 @@ class Recorder:
             raise OSError(f"less than {RESERVE_BYTES >> 20} MiB are free")
         if (archive.folder / ERASED).exists():
             return
-        content = trip_file.rows_member(lines)
-        if track.path is None:
-            content = trip_file.header_member(plan, track.sampler.grid.units) + content
         path = track.path or archive.new_path(track.job, wall)
+        if track.path is None:
+            _join_trip(track, tracks, int(path.name[:8]), now)
+            content = trip_file.header_member(plan, track.sampler.grid.units)
+            content += trip_file.first_rows_member(lines, track.trip, track.job, track.recipe)
+        else:
+            content = trip_file.rows_member(lines)
         trip_file.append(path, content, is_new=track.path is None, step_bytes=self._step_bytes)
         track.opened_at = track.opened_at if track.path else now
         track.path, self._failure = path, ""
@@ -191,19 +226,36 @@ class Recorder:
             archive.scan()
             if self.granted != archive.granted:
                 archive.grant(self.granted)
+            self._share(tracks)
             archive.expire(wall)
             archive.make_room(self._allocated(tracks))
             for path in archive.open_paths():
                 if all(path != each.path for each in tracks):
                     archive.recover(path)
+                    self._upkeep_at = -math.inf  # The next tick shares it.
         except OSError as error:
             self._fail(error)
+
+    def _share(self, tracks: Sequence[_Track]) -> None:
+        before = self.archive.link_error
+        self.archive.share(self.accepted, {each.job: each.trip for each in tracks})
+        if self.archive.link_error and not before:
+            self._log.error("recordings_not_shared", error=self.archive.link_error)
 
     def _fail(self, error: Exception) -> None:
         text = str(error) or type(error).__name__
         if not self._failure:
             self._log.error("recording_failed", error=text)
         self._failure = text
+
+
+def _join_trip(track: _Track, tracks: Sequence[_Track], number: int, now: float) -> None:
+    """Give a new file the trip that this job or another is on, or else its own ``number``."""
+    under_way = (each for each in (track, *tracks) if each.trip and now < each.trip_ends_at)
+    if (other := next(under_way, None)) is None:
+        track.trip, track.trip_ends_at = number, now + DAY_SECONDS
+    else:
+        track.trip, track.trip_ends_at = other.trip, other.trip_ends_at
 
 
 def _leave_file(track: _Track) -> None:

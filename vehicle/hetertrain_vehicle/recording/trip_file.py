@@ -1,8 +1,9 @@
 """One recording: a CSV file of gzip members, which other tools read as one.
 
 The first member has the column names, and a gzip comment that marks the file as the recorder's.
-Each flush appends a member. The last one is empty, and its comment counts the rows that have every
-signal, so that nobody decompresses a file to learn how much it holds.
+Each flush appends a member, and the first of these has a comment that names the trip, the job and
+the recipe. The last member is empty, and its comment counts the rows that have every signal, so
+that nobody decompresses a file to learn how much it holds.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ _GZIP = 31
 _HEAD = b"\x1f\x8b\x08\x10\0\0\0\0\0\xff"
 """Of a member with a comment and without a time (RFC 1952)."""
 _MARK = re.compile(re.escape(_HEAD) + rb"hetertrain recording at (\d[\d.]*) Hz for (\d+)\0")
+_NOTE = re.compile(re.escape(_HEAD) + rb"trip (\d+) of ([\w.-]+), recipe (\w*)\0")
 _FOOTER = re.compile(rb"complete rows: (\d+)\0\x03\0{9}\Z")
 _FIRST_BYTES, _LAST_BYTES = 1 << 15, 64
 _KEEP_SIZE = 1
@@ -53,10 +55,16 @@ class Recording:
     """On the disk."""
     written_at: float
     """By the wall clock, which may have been wrong."""
+    trip: int = 0
+    """Identifies its trip among the files of all jobs; 0: an agent before 0.5.0 wrote it."""
+    origin: str = ""
+    """The job that it was recorded for, if ``trip`` is known."""
+    recipe: str = ""
+    """See ``sharing.recipe_of``; empty: no other job may read it."""
 
     @property
     def job(self) -> str:
-        """The job that it was recorded for."""
+        """The job in whose folder it is."""
         return self.path.parent.name
 
 
@@ -71,12 +79,15 @@ def read_recording(path: Path) -> Recording | None:
             footer = _FOOTER.search(file.read())
         if (mark := _MARK.match(first)) is None:
             return None
-        header = zlib.decompressobj(_GZIP).decompress(first, _FIRST_BYTES).decode()
+        member = zlib.decompressobj(_GZIP)
+        header = member.decompress(first, _FIRST_BYTES).decode()
         signals = tuple(name.partition(" ")[0] for name in next(csv.reader([header]))[1:])
         seconds = int(footer[1]) / float(mark[1]) if footer else 0.0
     except (OSError, ValueError, zlib.error, csv.Error):
         return None
-    return Recording(path, int(mark[2]), signals, seconds, on_disk(status.st_size), status.st_mtime)
+    note, num_bytes = _NOTE.match(member.unused_data), on_disk(status.st_size)
+    noted = (int(note[1]), note[2].decode(), note[3].decode()) if note else (0, "", "")
+    return Recording(path, int(mark[2]), signals, seconds, num_bytes, status.st_mtime, *noted)
 
 
 def may_be_own(path: Path) -> bool:
@@ -99,6 +110,13 @@ def header_member(plan: RecordPlan, units: Mapping[str, str]) -> bytes:
     names = (quoted(f"{n} [{units[n][:32]}]") if units.get(n) else n for n in plan.signals)
     mark = f"hetertrain recording at {plan.rate:g} Hz for {plan.instance}"
     return _member(f"time,{','.join(names)}\n".encode(), mark)
+
+
+def first_rows_member(lines: Sequence[str], trip: int, job: str, recipe: str) -> bytes:
+    """Return what follows the header. Its comment is not in the header's, where an older agent
+    would no longer recognise the file as one that it must delete in time.
+    """
+    return _member("".join(lines).encode(), f"trip {trip} of {job}, recipe {recipe}")
 
 
 def rows_member(lines: Sequence[str]) -> bytes:

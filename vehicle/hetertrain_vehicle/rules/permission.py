@@ -64,6 +64,8 @@ class Circumstances:
     """Why it does not follow one of the job's rules; it quotes no signal's value."""
     received: ReceivedBytes | None = None
     """Its link's running counts; None: causes are not counted."""
+    spans: dict[str, tuple[int, int]] = field(default_factory=dict)
+    """As in ``NodeState``."""
 
 
 class Permissions:

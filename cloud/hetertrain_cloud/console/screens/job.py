@@ -37,8 +37,9 @@ from hetertrain_cloud.console.screens.releases import JobLinks
 from hetertrain_cloud.console.screens.versions import show_rollback
 from hetertrain_cloud.console.specification import form_of, without_defaults, written
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
-from hetertrain_cloud.record_options import recording_rows
+from hetertrain_cloud.record_options import recording_rows, span_facts
 from hetertrain_cloud.text import figure_text
+from hetertrain_cloud.text.job_text import state_word
 
 CURVE_POINTS = 500
 CURVE_SECONDS = 6.0
@@ -186,7 +187,7 @@ async def build(view: View) -> None:
     async def refresh() -> None:
         job = await view.api.get(path)
         live = job["live"] or {}
-        state.show(job["state"])
+        state.show(state_word(job))
         orders.show({key: job[key] for key in ("name", "state", "wanted", "can_continue")})
         waits.show(status(job))
         restarts.show(job["restarts"])
@@ -203,6 +204,7 @@ async def build(view: View) -> None:
         ]
         recording_card.set_visibility(bool(states))
         recording.show(states)
+        span.show(span_facts(job))
         rows = node_rows(job)
         own_data.set_visibility(bool(rows))
         on_nodes.show(rows)
@@ -233,6 +235,7 @@ async def build(view: View) -> None:
     lag_card.set_visibility(not first["specification"]["privacy"])  # Nothing counts it there.
     with card("Recording", "card-flush") as recording_card:
         recording = Table("Recording status of the vehicles", RECORDING, key="code")
+        span = Region(lambda shown: shown and facts(shown), "row")
     own_data = card("Latest evaluation on the nodes' own data", "card-flush")
     with own_data:
         on_nodes = Table("What nodes measured on their own data", ON_NODES, key="metric")

@@ -11,6 +11,7 @@ from hetertrain_cloud.console.elements import Stat, Tone, callout, card, link, p
 from hetertrain_cloud.console.list_screen import Action, Column, List
 from hetertrain_cloud.console.view import Screen, View, tabs, to
 from hetertrain_cloud.text import figure_text
+from hetertrain_cloud.text.job_text import state_word
 
 Job = Mapping[str, Any]
 TONES: dict[str, Tone] = {
@@ -180,7 +181,7 @@ COLUMNS = (
     Column("Job", lambda job: {"text": job["name"], "href": to(f"/jobs/{job['name']}")}, "link"),
     Column(
         "State",
-        lambda job: {"text": job["state"], "tone": TONES.get(job["state"], "quiet")},
+        lambda job: {"text": state_word(job), "tone": TONES.get(job["state"], "quiet")},
         "pill",
     ),
     Column("Status", lambda job: status(job)[0]),

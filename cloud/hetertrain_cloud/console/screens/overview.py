@@ -27,6 +27,7 @@ from hetertrain_cloud.console.screens.nodes import work_shares
 from hetertrain_cloud.console.screens.releases import JobLinks
 from hetertrain_cloud.console.view import Screen, View, to
 from hetertrain_cloud.text import figure_text
+from hetertrain_cloud.text.job_text import state_word
 
 JOBS = 20
 """More are on the screen of jobs."""
@@ -76,7 +77,7 @@ class JobCard:
         self._headline = job["headline"]
         self._notices.show(evaluations.job_notices(job))
         self.links.show(job)
-        self._state.show(job["state"])
+        self._state.show(state_word(job))
         self._status.show(status(job))
         self._figures.show(figures(job))
         self._nodes.show(job["nodes_by_doing"])

@@ -27,6 +27,7 @@ from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.screens.questions import new_evaluation
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 from hetertrain_cloud.text import figure_text
+from hetertrain_cloud.text.job_text import state_word
 
 Version = Mapping[str, Any]
 SECONDS = 5.0
@@ -186,7 +187,7 @@ async def build(view: View) -> None:
     async def refresh() -> None:
         job = await view.api.get(path)
         actions.newest, actions.can_continue = job["version"], job["can_continue"]
-        state.show(job["state"])
+        state.show(state_word(job))
         rollback.show(rollback_of(job))
         await versions.refresh()
 

@@ -20,7 +20,7 @@ from hetertrain_cloud.control.api.evaluations import (
 )
 from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.training import jobs as rules
-from hetertrain_cloud.record_options import RecordOptions
+from hetertrain_cloud.record_options import RecordingSpan, RecordOptions
 
 
 class JobForm(Body):
@@ -170,6 +170,11 @@ class JobShown(Body):
     supervisor: str | None = Field(
         None, description="the supervisor that has its journal; null: none, or no store"
     )
+    is_new: bool = Field(
+        False,
+        description="it has never been started or stopped. Its state is `stopped`, but unlike a "
+        "job that was stopped, its vehicles record for it",
+    )
     state_at: datetime = Field(description="since when")
     reason: str = Field(description="why it failed or completed")
     can_continue: bool = Field(
@@ -198,6 +203,9 @@ class JobShown(Body):
         description="eligible vehicles, online or not, by how their recording stands; null: the "
         "job records nothing",
         examples=[{"enough": 120, "collecting": 31, "not_allowed": 4, "too_old": 2}],
+    )
+    recording_span: RecordingSpan | None = Field(
+        None, description="the time that its recordings cover; null: no vehicle has reported it"
     )
     newest: Measurement | None = Field(description="the newest measurement")
     on_nodes: list[OnNodes] = Field(description="if the job asks nodes to measure")

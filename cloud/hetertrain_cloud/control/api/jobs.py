@@ -72,6 +72,7 @@ from hetertrain_cloud.control.training.private_jobs import (
 )
 from hetertrain_cloud.control.training.strategies import check_strategy
 from hetertrain_cloud.options import StopRule
+from hetertrain_cloud.record_options import season_warnings
 from hetertrain_cloud.store.code_record import model_start
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import JobHistory
@@ -319,6 +320,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     # From its first report on, the job itself lowers what its vehicles have left.
     is_unspent = not version and not (status and status.open_updates)
     start = model_start(history) if job.excluded else 0
+    record, span = record_of(job), census.recording_span(job)
     return JobShown.of(
         job,
         can_continue=can_continue,
@@ -345,6 +347,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
             *(() if version else privacy_warnings(job, num_eligible, plane.key_holders)),
             *history.warnings(),
             *_pending(job, history),
+            *season_warnings(record, span),
             *(() if top is None else far_behind(history, top)),
             *dominated(job.name, of_newest),
             *_warnings(job, headline, of_newest),
@@ -361,8 +364,10 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         nodes_online=nodes.online,
         nodes_by_doing=most(nodes.by_doing),
         input=declared.input if (declared := declaration_of(job)) else None,
-        record=record_of(job),
+        record=record,
         recording=census.recording(job),
+        recording_span=span,
+        is_new=rules.is_new(job),
         newest=newest,
         on_nodes=[
             OnNodes.of(figure, metric=name)

@@ -20,7 +20,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from sqlalchemy import ColumnElement, SQLColumnExpression, Text, cast, func, select, true
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.messages import GATEWAY_ROLE, NAME_PATTERN, NOT_ELIGIBLE
+from hetertrain.core.messages import GATEWAY_ROLE, NAME_PATTERN, NOT_ELIGIBLE, RECORDING_JOBS_MAX
 from hetertrain.core.private import PrivateState
 from hetertrain.core.software import UNKNOWN
 from hetertrain_cloud.control.db.database import Database
@@ -30,7 +30,14 @@ from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.nodes.events import LINK_CLOSED, OFFLINE
 from hetertrain_cloud.control.nodes.live import LiveFleet, Seen
 from hetertrain_cloud.control.training.job_input import record_of
-from hetertrain_cloud.record_options import NOT_HEARD, NOT_TOLD, TOO_OLD, UNDISCLOSED
+from hetertrain_cloud.record_options import (
+    NOT_HEARD,
+    NOT_TOLD,
+    TOO_MANY_JOBS,
+    TOO_OLD,
+    UNDISCLOSED,
+    RecordingSpan,
+)
 
 EnrolmentState = Literal["pending", "active", "revoked", "decommissioned"]
 EXPIRING = timedelta(days=7)
@@ -181,6 +188,8 @@ class Counts:
     certificates_expiring: int = 0
     bytes_up: int = 0
     bytes_down: int = 0
+    spans: Counter[tuple[str, str, tuple[int, int]]] = field(default_factory=Counter)
+    """Vehicles by labels, job, and what they report in ``NodeState.spans``."""
 
     @property
     def is_held(self) -> bool:
@@ -229,6 +238,8 @@ class Counts:
         if seen is None:
             return
         said = seen.state
+        for job, span in (seen.spans or {}).items():
+            self.spans[labels, job, span] += 1
         if seen.epsilon_left is not None:
             self.epsilons_left[labels, round(seen.epsilon_left, 2)] += 1
         for job, reason in said.refused_jobs.items() if is_online else ():
@@ -249,6 +260,10 @@ def _recording_of(seen: Seen | None) -> str | tuple[tuple[str, str], ...]:
     if isinstance(seen.state, PrivateState):
         return UNDISCLOSED
     return TOO_OLD if seen.recording is None else tuple(seen.recording.items())
+
+
+def _code_of(job: str, codes: Mapping[str, str]) -> str:
+    return codes.get(job, TOO_MANY_JOBS if len(codes) >= RECORDING_JOBS_MAX else NOT_TOLD)
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,8 +293,18 @@ class Census:
         found = Counter[str]()
         for (labels, said), num in self.total.recording.items():
             if is_eligible(labels):
-                found[said if isinstance(said, str) else dict(said).get(job.name, NOT_TOLD)] += num
+                found[said if isinstance(said, str) else _code_of(job.name, dict(said))] += num
         return {UNDISCLOSED: found.total()} if job.specification.get("privacy") else most(found, 20)
+
+    def recording_span(self, job: Job) -> RecordingSpan | None:
+        """Summarise the time that a job's recordings cover; None: no vehicle has reported it."""
+        is_eligible = cache(lambda labels: not job.missing(json.loads(labels)))
+        found = Counter[tuple[int, int]]()
+        for (labels, name, span), num in self.total.spans.items():
+            if name == job.name and is_eligible(labels):
+                found[span] += num
+        is_shown = found and record_of(job) is not None and not job.specification.get("privacy")
+        return RecordingSpan.of(found) if is_shown else None
 
     def num_short_of(self, job: Job, epsilon: float) -> int:
         """Return how many vehicles that may work on a job last said that they have less ε left."""

@@ -68,6 +68,8 @@ class Seen:
     """As in ``PrivateState``, from the newest heartbeat that could know them."""
     recording: Mapping[str, str] | None = None
     """As in ``NodeState``, likewise."""
+    spans: Mapping[str, tuple[int, int]] | None = None
+    """As in ``NodeState``, likewise."""
 
 
 @dataclass(slots=True)
@@ -196,9 +198,10 @@ class LiveFleet:
         is_held = when_away == LINK_CLOSED or doing == NOT_ELIGIBLE
         rule = held_by(state) if is_held else ""
         is_will = before is not None and not state.is_online and doing == OFFLINE
-        recording = before.recording if before and is_will else state.recording
+        known = before if before and is_will else state
+        recorded = known.recording, known.spans
         budget = _budget(state, before)
-        seen = Seen(state, at, self._change, via, doing, when_away, rule, *budget, recording)
+        seen = Seen(state, at, self._change, via, doing, when_away, rule, *budget, *recorded)
         self._nodes[state.node] = seen
         self._follow(before, seen)
         self.software_news.add(state.node, state.agent, is_current=state.is_online)
@@ -421,7 +424,7 @@ def _state_of(report: CellMembers, member: Member) -> NodeState:
     same = (
         *("node", "tier", "active", "version", "doing", "waiting_for"),
         *("updates", "bytes_up", "bytes_down", "backlog_updates", "backlog_bytes"),
-        *("releases", "recording", "reasons", "agent"),
+        *("releases", "recording", "spans", "reasons", "agent"),
     )
     said = {name: getattr(member, name) for name in same}
     state = NodeState(job=report.job, cell=report.cell, role="vehicle", is_online=True, **said)

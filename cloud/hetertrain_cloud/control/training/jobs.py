@@ -197,7 +197,7 @@ def order(change: Change, name: str, action: Action) -> Job:
     if action == "pause" and job.wanted != "running":
         raise conflict("job_not_running", f"{name} is {job.wanted}, so it cannot be paused")
     with change.to(job, f"job_{action}"):
-        if _is_new(job):
+        if is_new(job):
             job.state_at = change.now
         job.wanted, job.rollback_failure = WANTED_BY_ACTION[action], ""
         job.yields = job.yields_at = None
@@ -350,21 +350,36 @@ def wanted_jobs(labels: Mapping[str, str], jobs: Sequence[Job]) -> tuple[WantedJ
 
 
 def record_frames(wanted: Sequence[WantedJob], jobs: Sequence[Job]) -> tuple[bytes, ...]:
-    """Return the frame that says what a vehicle's first jobs want recorded, if any does."""
+    """Return the frame that says what a vehicle is to record for its ``wanted`` jobs, if anything.
+
+    The first job, on which it trains, always has a place. The other places do not depend on which
+    jobs yield or are paused at the moment, so that these keep recording. Ended jobs come last.
+    """
     by_name = {job.name: job for job in jobs}
-    own = (by_name[each.job] for each in wanted if each.job in by_name)
-    first = [(job, record) for job in own if (record := record_of(job))][:RECORDING_JOBS_MAX]
+    own = [by_name[each.job] for each in wanted if each.job in by_name]
+
+    def place(job: Job) -> tuple[bool, bool, int, datetime]:
+        priority = job.specification.get("priority", 0)
+        return job is not own[0], not _records(job), -priority, job.created_at
+
+    asking = [(job, record) for job in sorted(own, key=place) if (record := record_of(job))]
+    # In the order of their names, so that the same plans always give the same frame.
+    first = sorted(asking[:RECORDING_JOBS_MAX], key=lambda each: each[0].name)
     plans = {
         job.name: record.plan(
-            is_active=_is_new(job) or (job.wanted != "stopped" and job.state != "completed"),
-            instance=int(1000 * job.created_at.timestamp()),
+            is_active=_records(job), instance=int(1000 * job.created_at.timestamp())
         )
         for job, record in first
     }
     return (pack(RecordPlans(plans=plans)),) if plans else ()
 
 
-def _is_new(job: Job) -> bool:
+def _records(job: Job) -> bool:
+    """Tell whether vehicles record for a job: from its creation until it stops or completes."""
+    return is_new(job) or (job.wanted != "stopped" and job.state != "completed")
+
+
+def is_new(job: Job) -> bool:
     """Tell whether a job was neither started nor stopped yet, so that data can come first."""
     return job.wanted == "stopped" and job.state_at == job.created_at
 
@@ -399,7 +414,7 @@ def _why_changing(job: Job) -> tuple[str, str]:
 
 def _why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
     if job.wanted != "running":
-        return f"job_{job.wanted}", f"the job is {job.wanted}: {_next_start(job)}"
+        return f"job_{job.wanted}", _why_at_rest(job)
     if job.state == "completed":
         return "job_completed", f"the job has completed: {job.reason}; {_after_completion(job)}"
     if job.state not in ("running", "starting"):
@@ -421,6 +436,15 @@ def _why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
     if status.active or status.waiting_code in OWN_REASONS:
         return status.waiting_code, f"{status.waiting_for} ({counts})"
     return _why_idle(job, census, counts)
+
+
+def _why_at_rest(job: Job) -> str:
+    """Describe a job that is new, paused or stopped, and whether its vehicles record."""
+    has_record = record_of(job) is not None
+    if is_new(job) and job.rollback_to is None:
+        return "the job has not been started yet" + ", but vehicles record for it" * has_record
+    recording = ", but still records" if _records(job) else " and records nothing"
+    return f"the job is {job.wanted}{recording * has_record}: {_next_start(job)}"
 
 
 def _why_idle(job: Job, census: Census, counts: str) -> tuple[str, str]:

@@ -63,6 +63,8 @@ class RecordPlan(Message):
     hold_seconds: Holds | None = field(default=None, hash=False)
     """Hold times by signal. If it is given, the other signals expire as they do in a log, also with
     a file or MQTT as the source."""
+    thin: bool = False
+    """When the owner's space is full, thin the old trips evenly instead of deleting the oldest."""
 
     def __post_init__(self) -> None:
         """Raises ``ValueError`` if the fields do not go together."""

@@ -4,6 +4,7 @@ from argparse import Namespace
 from types import SimpleNamespace
 
 import pytest
+from sqlalchemy import select
 
 from hetertrain.core.frames import unpack
 from hetertrain.core.private import PrivateState
@@ -12,6 +13,7 @@ from hetertrain.errors import SettingsError
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.nodes.diagnosis import CHECKS, Case
 from hetertrain_cloud.control.ota.rollouts import Rollouts
+from hetertrain_cloud.control.training.jobs import record_frames, wanted_jobs
 from hetertrain_cloud.operator.publishing import create_job
 from hetertrain_cloud.operator.summaries import show_job
 from hetertrain_cloud.server.orders import Orders
@@ -113,3 +115,75 @@ def test_a_nodes_diagnosis_names_the_recordings_that_it_waits_for(bench):
     assert CHECKS["eligible"][1](case).detail.endswith(
         "enough recordings: the disk is full or fails"
     )
+
+
+def status_of(client, capsys):
+    job = client.get("/api/v1/jobs/fleet").json()
+    show_job(Namespace(json=False, url=""), job)
+    return job, " ".join(capsys.readouterr().out.split())
+
+
+def test_status_gives_the_span_of_the_data_and_warns_of_a_forgotten_season(bench, capsys):
+    client = bench.client()
+    enrol(bench, client, ["a", "b", "c", "old"])
+    create(client, thin=True)
+    assert "no trip beyond the owner's record_days" in status_of(client, capsys)[1]
+    for name, span in {"a": (3, 90), "b": (212, 400), "c": (380, 400)}.items():
+        say(bench, name, recording={"fleet": "enough"}, spans={"fleet": span, "other": (1, 1)})
+    say(bench, "b", is_online=False, doing="offline")
+    say(bench, "old", recording={"fleet": "enough"})
+    job, text = status_of(client, capsys)
+    assert job["recording_span"] == {
+        "vehicles": 3,
+        "days_min": 3,
+        "days_median": 212,
+        "days_max": 380,
+        "kept_days_median": 400,
+        "vehicles_under_a_year": 1,
+    }
+    assert "Data span 212 days in the median vehicle (3 to 380), of 3 reporting" in text
+    assert "Warning 1 of 3 vehicles will forget a season" in text
+    private = Job(name="fleet", specification=job["specification"] | {"privacy": {"epsilon": 4}})
+    assert bench.plane.fleet.census(bench.plane.now()).recording_span(private) is None
+
+
+def test_a_new_job_is_told_from_a_stopped_one_and_blames_no_other_jobs(bench, capsys):
+    client = bench.client()
+    enrol(bench, client, ["idle", "busy"])
+    say(bench, "idle", recording={})
+    say(bench, "busy", recording=dict.fromkeys("abcd", "enough"))
+    create(client)
+    job, text = status_of(client, capsys)
+    assert (job["state"], job["is_new"]) == ("stopped", True)
+    assert job["recording"] == {"not_told": 1, "too_many_jobs": 1}
+    assert "Job fleet: not started" in text
+    assert "1 not_told: the vehicle has not confirmed the order yet" in text
+    bench.clock.move(seconds=1)
+    client.post("/api/v1/jobs/fleet/stop")
+    job, text = status_of(client, capsys)
+    assert (job["state"], job["is_new"]) == ("stopped", False)
+    assert "the job is stopped and records nothing" in text
+
+
+@pytest.mark.parametrize("rest", [{"yields": "resting"}, {"wanted": "paused"}])
+def test_a_job_keeps_recording_while_it_rests_and_ended_jobs_make_way(bench, rest):
+    client = bench.client()
+    actions = {"ended": "stop", "fleet": "start"} | dict.fromkeys("abcd", "start")
+    for name, action in actions.items():
+        create(client, name)
+        bench.clock.move(seconds=1)
+        client.post(f"/api/v1/jobs/{name}/{action}")
+    with bench.plane.database.read() as transaction:
+        jobs = {job.name: job for job in transaction.scalars(select(Job))}
+
+    def recorded(*names):
+        some = [jobs[name] for name in names]
+        plans = unpack(record_frames(wanted_jobs({}, some), some)[0]).plans
+        return {name for name, plan in plans.items() if plan.is_active}
+
+    for key, value in (rest | {"yields_at": bench.plane.now()}).items():
+        setattr(jobs["fleet"], key, value)
+    assert recorded(*jobs) == {"fleet", "a", "b", "c"}
+    for name in "bcd":
+        jobs[name].wanted, jobs[name].state_at = "stopped", jobs[name].created_at
+    assert recorded("ended", *"abcd") == set("abcd")
