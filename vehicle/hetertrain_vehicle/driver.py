@@ -598,6 +598,8 @@ class VehicleDriver(Driver):
         elif self._held is not None:
             command, vector, self._held = self._held, self.worker.local.vector, None
             command = self.worker.with_start(command) if self._has_evaluated else command
+            if self.participation.plateau.resumption.is_resumed:
+                command = replace(command, is_resumed=True)
         else:
             return
         self._has_evaluated, self._is_training = command.measures, not command.measures

@@ -12,7 +12,7 @@ from math import inf
 
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.messages import Invitation, Mode, Trained
-from hetertrain.core.node.plateau import Plateau
+from hetertrain.core.node.plateau import Plateau, Resumption
 from hetertrain.core.node.worker import Dismissed, Event, Invited, Worker
 from hetertrain.logging import Logger
 from hetertrain.storage.model_cache import ModelCache
@@ -42,7 +42,8 @@ class Participation:
         self.takes_turns = uplink.state.need is not None
         self._name = f"turns {uplink.state.job}"
         noted = json.loads(store.noted(self._name) or "{}")
-        self.plateau = Plateau(**noted.get("plateau", {}))
+        resumption = Resumption(**noted.get("resumption", {}))
+        self.plateau = Plateau(**noted.get("plateau", {}), resumption=resumption)
         self._offline_steps: int = noted.get("offline_steps", 0)
         """Of a turn on the kept model; 0: it was taken, or the job has no turns."""
         self._offline_codec: int = noted.get("codec", uplink.codec)
@@ -80,6 +81,7 @@ class Participation:
         if not self.takes_turns:
             return
         self.offline_at, self._awaits_model = inf, False
+        self.plateau.on_decay(invitation.decayed_at)
         model, worker = self._uplink.model, self._worker
         if invitation.mode == Mode.REST:
             self._step(Dismissed(), now)
@@ -161,7 +163,10 @@ class Participation:
             self._note()
 
     def _note(self) -> None:
-        noted = {"plateau": asdict(self.plateau), "offline_steps": self._offline_steps}
+        plateau = asdict(self.plateau)
+        # An older agent, which a vehicle may return to, refuses further keys in "plateau".
+        noted = {"resumption": plateau.pop("resumption"), "plateau": plateau}
+        noted["offline_steps"] = self._offline_steps
         self._store.note(self._name, json.dumps(noted | {"codec": self._offline_codec}))
 
 

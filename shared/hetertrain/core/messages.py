@@ -240,6 +240,9 @@ class Invitation(Message):
     says how many nodes its cell has online."""
     left_out: Annotated[tuple[Name, ...], Field(max_length=LEFT_OUT_MAX)] = ()
     """For gateways: vehicles that get no turn, and whose updates are refused."""
+    decayed_at: Count = 0
+    """When the job's release decayed, in seconds since 1970; 0: it has not. A vehicle leaves its
+    plateau once for each value."""
 
 
 @message(2)
@@ -565,6 +568,8 @@ class TrainCommand(Message):
     """Report the task's initial weights instead of training, as a base to rebuild a model from."""
     run_id: Digest = ""
     """The run that ``version`` belongs to, or empty if that is not known."""
+    is_resumed: bool = False
+    """Training resumes after a plateau, so a learning rate schedule that has run out restarts."""
 
 
 @message(51)

@@ -26,6 +26,8 @@ DEPTH_MAX, ITEMS_MAX = 3, 1024
 """The search for schedulers goes this deep, and skips larger collections, which hold data."""
 REPLAY_STEPS_MAX = 200_000
 """Replaying this many steps takes seconds. A longer schedule is scaled to its new base rate."""
+SPENT_SHARE = 0.01
+"""A schedule has run out when its rates are below this share of their base rates."""
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 """Other keys of a parameter group may be the optimiser's state, which must be reset."""
 
@@ -44,6 +46,13 @@ class SchedulerState:
     first_rates: list[float]
     changes: list[Values]
     """The changed values of each parameter group, and then of the scheduler and its parts."""
+
+    @property
+    def is_spent(self) -> bool:
+        """Whether the schedule has lowered the rate of each parameter group to almost nothing."""
+        groups = zip(self.first_rates, self.changes, strict=False)
+        shares = [(changed.get("lr", first) or 0) / first for first, changed in groups if first]
+        return max(shares, default=1.0) < SPENT_SHARE
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +108,13 @@ class Schedules:
             for name, each in found.items()
             if id(each) not in inner
         }
+
+    def restart_spent(self) -> None:
+        """Let the schedules that have run out begin again with the next step."""
+        state = self.state
+        if spent := sorted(name for name, each in state.items() if each.is_spent):
+            self._pending = {name: each for name, each in state.items() if name not in spent}
+            get_logger().info("schedule_restarted", schedulers=spent)
 
     def resume(self) -> None:
         """Bring the schedulers to their positions before a step, and log those that have ended."""

@@ -192,10 +192,14 @@ class Trainer:
         return any("initial_lr" in group for group in groups) and not self._schedules
 
     def follow(self, command: TrainCommand) -> None:
-        """Note the version that an order trains on. Schedules begin again if training does."""
+        """Note the version that an order trains on. Schedules begin again if training does, and
+        those that have run out also when it resumes after a plateau.
+        """
         version, is_other_run = max(command.version, 0), command.run_id != self._run_id
         if is_other_run and not self.progress.applies_to(command.run_id, version):
             self.progress = Progress()
+        if command.is_resumed:
+            self._schedules.restart_spent()
         self._run_id, self.version = command.run_id, version
 
     def personal(self) -> dict[str, Array]:

@@ -4,7 +4,7 @@ leaves the node.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from hetertrain.core.messages import Need
 
@@ -22,6 +22,35 @@ JUMP, JUMP_OF_FIRST = 1.0, 0.1
 """New data that raises a turn's loss by so much is of a new kind."""
 NEW_SHARE = 0.25
 """A change in the number of examples that ends a plateau."""
+BLOCK_UPDATES, RISE, RISE_OF_FIRST = 8, 0.25, 0.01
+"""On a plateau, losses are also averaged over blocks of this many updates. The data has drifted if
+a block exceeds the first block by these shares of that block's loss and of the node's first loss.
+"""
+
+
+@dataclass(slots=True)
+class Resumption:
+    """What a node keeps in order to leave a plateau after slow drift or a release's decay."""
+
+    level: float | None = None
+    """The mean loss of the plateau's first block."""
+    has_other_data: bool = False
+    """The data has changed during the plateau."""
+    block_updates: int = 0
+    block_sum: float = 0.0
+    decayed_at: int = 0
+    """The newest decay that the node has acted on, as in ``Invitation``."""
+    is_resumed: bool = False
+    """Training has resumed, and has not produced an update since."""
+
+    def has_drifted(self, loss: float, first: float) -> bool:
+        """Count an update's loss on a plateau, and tell whether it completes a worse block."""
+        self.block_updates, self.block_sum = self.block_updates + 1, self.block_sum + loss
+        if self.block_updates < BLOCK_UPDATES:
+            return False
+        mean, self.block_updates, self.block_sum = self.block_sum / BLOCK_UPDATES, 0, 0.0
+        level = self.level = mean if self.level is None else self.level
+        return self.has_other_data and mean - level > RISE * abs(level) + RISE_OF_FIRST * first
 
 
 @dataclass(slots=True)
@@ -43,6 +72,7 @@ class Plateau:
     window_updates: int = 0
     window_steps: int = 0
     window_sum: float = 0.0
+    resumption: Resumption = field(default_factory=Resumption)
 
     @property
     def need(self) -> Need:
@@ -65,23 +95,34 @@ class Plateau:
         self.stamp = stamp
         is_much = abs(examples - self.examples) >= NEW_SHARE * self.examples
         if is_much and self.need is not Need.LEARNING:
-            self._restart()
+            self._resume()
         if self.need is Need.LEARNING:
             self.examples = examples
 
     take_data = on_data  # Its name up to 0.3.0.
 
+    def on_decay(self, decayed_at: int) -> None:
+        """Resume training once for each decay of the job's release; 0 stands for no decay."""
+        if decayed_at and decayed_at != self.resumption.decayed_at:
+            self.resumption.decayed_at = decayed_at
+            self._resume()
+
     def on_loss(self, loss: float, steps: int, *, is_turn: bool) -> None:
         """Take the mean training loss over an update's steps."""
         first = self.first = abs(loss) if self.first is None else self.first
         before, self.last_turn = self.last_turn, loss if is_turn else None
-        may_jump = self.need is Need.NEW_DATA and is_turn
-        if (
-            may_jump
+        has_jumped = (
+            self.need is Need.NEW_DATA
+            and is_turn
             and before is not None
             and loss - before > JUMP * abs(before) + JUMP_OF_FIRST * first
-        ):
-            self._restart()
+        )
+        if self.need is Need.LEARNING:
+            self.resumption = Resumption(decayed_at=self.resumption.decayed_at)
+        else:
+            self.resumption.has_other_data |= self.has_new_data
+            if has_jumped or self.resumption.has_drifted(loss, first):
+                self._resume()
         self.has_new_data = False
         self.num_updates += 1
         self.num_steps += steps
@@ -100,6 +141,10 @@ class Plateau:
         self._empty_window()
 
     take_loss = on_loss  # Its name up to 0.3.0.
+
+    def _resume(self) -> None:
+        self._restart()
+        self.resumption.is_resumed = True
 
     def _restart(self) -> None:
         self.best, self.num_updates, self.num_steps, self.num_flat = None, 0, 0, 0

@@ -36,12 +36,20 @@ STUCK_SECONDS = 600.0
 """An invited node that delivers nothing for so long keeps its invitation, but blocks no other."""
 TOGETHER_SECONDS = 60.0
 """A fleet stays together through a tunnel or a restart this long."""
+APART_DAYS, MEETING_SECONDS = 7, HOUR
+"""A fleet that has only taken turns on this many days must meet for this long to be together. A
+small fleet's trips overlap by chance, and one such meeting would cost more than a month of turns.
+"""
 TURN_SECONDS, TURN_NODES = 4 * HOUR, 32
 """A node's next turn is due after this time, whoever was heard; in a larger fleet, proportionally
 later, so that the number of turns a day stays the same."""
 LEARNING_SHARE = 0.5
 PAUSE_SHARE, PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.25, 5.0, 3 * DAY
 """On a plateau, turns are this share of its duration apart."""
+WATCHFUL_SECONDS = 30 * DAY
+"""For this long on a plateau, a node whose data changes is not slowed beyond ``TURN_SECONDS``. A
+node that records always has new data, so after that it must back off too, or it would never rest.
+"""
 HEARTBEATS_PER_SECOND, QUIET_SECONDS = 200, 240.0
 REVIEW_SECONDS, REVIEW_NODES = 0.25, 500
 """A review walks over the nodes that are online, so a larger cell has fewer."""
@@ -108,6 +116,8 @@ class Turns:
     """In a gateway: how the fleet stands, by the cloud's last word."""
     present: Votes = field(default_factory=Votes)
     wake_at: float = inf
+    decayed_at: int = field(default=0, init=False)
+    """Passed on to nodes, as in ``Invitation``."""
     exclusions: Exclusions = field(default_factory=Exclusions, init=False)
     left_out: frozenset[str] = field(default=frozenset(), init=False)
     """Those that ``exclusions`` leaves out: they rest, and are no part of the fleet."""
@@ -124,6 +134,10 @@ class Turns:
     """Nodes that train, and take no turns."""
     _is_together: bool = False
     _together_until: float = -inf
+    _apart_days: set[int] = field(default_factory=set)
+    """Up to ``APART_DAYS`` days on which nodes have worked since the fleet was last together."""
+    _meeting_until: float | None = None
+    """When a fleet that is usually apart will have met for long enough; None: it does not meet."""
     _plateau_at: float | None = None
     _review_after: float = -inf
     _prune_at: float = -inf
@@ -145,6 +159,7 @@ class Turns:
     def follow(self, above: Invitation, now: float) -> None:
         """Schedule a gateway's cell by what the cloud says."""
         self.above, self.steps = above, above.steps
+        self.on_decay(above.decayed_at, now)
         self._changed(now)
 
     def leave_out(self, exclusions: Exclusions, now: float) -> None:
@@ -174,6 +189,21 @@ class Turns:
         for member in self._members.values():
             member.worked_at = -inf
         self._changed(now)
+
+    def on_decay(self, decayed_at: int, now: float) -> None:
+        """Resume training if the job's release has newly decayed.
+
+        Args:
+            decayed_at: when the decay began, in seconds since 1970; 0 if there is none.
+            now: the present time.
+        """
+        before, self.decayed_at = self.decayed_at, decayed_at
+        if decayed_at and decayed_at != before:
+            # Parked nodes will resume when they hear of it, so their last votes are outdated.
+            for member in self._members.values():
+                member.votes = Votes(member.votes.able, member.votes.able)
+            self._remembered = Votes(self._remembered.able, self._remembered.able)
+            self.renew(now)
 
     def on_heartbeat(self, state: NodeState, now: float) -> bool:
         """Take a heartbeat; return whether the node may train."""
@@ -230,6 +260,8 @@ class Turns:
         """Note whose updates were accepted, also through gateways or before a restart."""
         for node in nodes:
             self._member(node, at).worked_at = at
+            if len(self._apart_days) < APART_DAYS:
+                self._apart_days.add(int(at // DAY))
             if (guest := self._guests.get(node)) is not None:
                 guest.moved_at, guest.num_updates = at, guest.num_updates + 1
         if self.steps:
@@ -282,13 +314,15 @@ class Turns:
     def _judge(self, now: float) -> None:
         """Decide whether the fleet is together, and whether it still learns."""
         able, above = self.present.able, self.above
-        are_enough = 2 * able > self.fleet_size or able >= COHORT_NODES
+        are_enough = self._has_met(now)
         if are_enough and able > 1:
             self._together_until = inf
         else:
             self._together_until = min(self._together_until, now + TOGETHER_SECONDS)
         is_told_so = above is not None and above.is_together
         self._is_together = are_enough or is_told_so or now < self._together_until
+        if self._is_together:
+            self._apart_days.clear()
         votes = self.present if self._is_together and able else self._remembered
         learns = votes.learning >= LEARNING_SHARE * votes.able
         if learns or (is_told_so and above is not None and above.is_learning):
@@ -296,12 +330,25 @@ class Turns:
         elif self._plateau_at is None:
             self._plateau_at = now
 
+    def _has_met(self, now: float) -> bool:
+        """Tell whether enough nodes can train at once, and not just by chance."""
+        able, size = self.present.able, self.fleet_size
+        are_enough = 2 * able > size or able >= COHORT_NODES
+        if not are_enough or size == 1 or len(self._apart_days) < APART_DAYS:
+            self._meeting_until = None
+            return are_enough
+        if self._meeting_until is None:
+            self._meeting_until = now + MEETING_SECONDS
+        return now >= self._meeting_until
+
     def _review(self, now: float) -> None:
         """Reschedule all nodes, starting with those that have waited longest."""
         self._review_after = now + REVIEW_SECONDS * (1 + len(self._guests) / REVIEW_NODES)
         self._prune(now)
         self._judge(now)
         self.wake_at = self._together_until if now < self._together_until else inf
+        if self._meeting_until is not None and now < self._meeting_until:
+            self.wake_at = min(self.wake_at, self._meeting_until)
         self._make_room(now)
         self._num_queued = 0
         for guest in sorted(self._guests.values(), key=self._worked_at):
@@ -360,15 +407,16 @@ class Turns:
         fair = 0.0 if self._is_together or self._were_others_heard(worked_at) else longest
         pause = 0.0
         if self._plateau_at is not None:
-            most = max(longest, PAUSE_SECONDS_MAX) if guest.state.need == Need.SETTLED else longest
-            pause = min(
-                PAUSE_SECONDS_MIN + PAUSE_SHARE * max(0.0, worked_at - self._plateau_at), most
-            )
+            age, most = max(0.0, worked_at - self._plateau_at), PAUSE_SECONDS_MAX
+            if guest.state.need != Need.SETTLED:
+                most = min(most, PAUSE_SHARE * (age - WATCHFUL_SECONDS))
+            pause = min(PAUSE_SECONDS_MIN + PAUSE_SHARE * age, max(longest, most))
         return worked_at + max(fair, pause), AWAITS_DATA if pause > fair else AWAITS_OTHERS
 
     def _were_others_heard(self, since: float) -> bool:
         """Tell whether those who have worked since make a majority with this node."""
-        if self.fleet_size > TURN_NODES:
+        # A majority that meets by chance would otherwise take turns without a pause.
+        if self.fleet_size > TURN_NODES or self._meeting_until is not None:
             return False
         others = sum(member.worked_at > since for member in self._members.values())
         return 2 * (others + 1) > self.fleet_size
@@ -401,6 +449,7 @@ class Turns:
                 fleet=self.fleet_size,
                 is_together=self._is_together,
                 is_learning=self._plateau_at is None,
+                decayed_at=self.decayed_at,
             )
         if mode == Mode.FIXED:
             # In powers of two, with hysteresis: each change is a message to every node.
@@ -416,4 +465,5 @@ class Turns:
             steps=self.steps,
             reason=reason,
             heartbeat_seconds=QUIET_SECONDS if is_quiet else 0.0,
+            decayed_at=self.decayed_at,
         )

@@ -9,7 +9,7 @@ import pytest
 from pydantic import ValidationError
 
 from hetertrain.core.frames import pack
-from hetertrain.core.messages import Mode, Need
+from hetertrain.core.messages import GATEWAY_ROLE, Mode, Need
 from hetertrain.core.node.plateau import Plateau
 from hetertrain.core.pacing.turns import (
     COHORT_NODES,
@@ -95,6 +95,24 @@ def test_a_fleet_stays_together_through_a_tunnel():
     assert cell.mode("a") == Mode.CONTINUOUS
     cell.wait(31)
     assert cell.mode("a") == Mode.REST
+
+
+@pytest.mark.parametrize(("days", "mode"), [(3, Mode.CONTINUOUS), (8, Mode.REST)])
+def test_a_fleet_that_has_been_apart_for_a_week_is_not_together_by_chance(days, mode):
+    cell = Cell()
+    for _ in range(days):
+        cell.wait(DAY)
+        cell.turns.worked("abc", cell.now - 1)
+    cell.wait(TURN_SECONDS)
+    for node in "ab":
+        cell.say(node)
+        cell.turns.worked(node, cell.now)
+        cell.say(node, mode=Mode.DONE)
+        cell.wait(1)
+    cell.wait(40 * 60)
+    assert cell.mode("a") == mode
+    cell.wait(21 * 60)
+    assert cell.training() == ["a", "b"]
 
 
 def test_a_plateau_slows_a_job_down_and_new_data_ends_it():
@@ -203,6 +221,63 @@ def test_data_of_a_new_kind_ends_a_plateau(loss, need):
     plateau.on_data(100, "second")
     plateau.on_loss(loss, 20, is_turn=True)
     assert plateau.need is need
+
+
+@pytest.mark.parametrize(
+    ("rise", "has_new_data", "resumes"),
+    [(0.01, True, True), (0, True, False), (0.01, False, False)],
+)
+def test_slow_drift_ends_a_plateau_although_the_number_of_examples_stays(
+    rise, has_new_data, resumes
+):
+    plateau, needs = after([1.0] * 3000, 100), set()
+    for day, noise in enumerate(np.random.default_rng(1).normal(0, 0.1, 60)):
+        plateau.on_data(100, str(day) if has_new_data else "first")
+        plateau.on_loss(1 + rise * day + noise, TURN_STEPS, is_turn=True)
+        needs.add(plateau.need)
+    assert (Need.LEARNING in needs) == resumes
+
+
+def test_each_decay_ends_a_plateau_once():
+    plateau = after([1.0] * 48, 100)
+    for decayed_at, resumes in ((0, False), (7, True), (7, False), (0, False), (5, True)):
+        plateau.on_decay(decayed_at)
+        assert (plateau.need is Need.LEARNING) == plateau.resumption.is_resumed == resumes
+        for _ in range(48):
+            plateau.on_loss(1.0, 20, is_turn=True)
+
+
+def test_a_car_that_always_has_new_data_rests_on_a_long_plateau():
+    cell, taken = Cell(), []
+    cell.say("a", need=Need.NEW_DATA)
+    while cell.now < 60 * DAY:
+        if cell.mode("a") == Mode.TURN:
+            taken.append(cell.now)
+            cell.say("a", mode=Mode.DONE)
+        cell.wait(cell.turns.wake_at - cell.now)
+    assert np.diff([at for at in taken if at < 30 * DAY]).max() == pytest.approx(TURN_SECONDS)
+    assert taken[-1] - taken[-2] == pytest.approx(3 * DAY)
+
+
+def test_a_decay_wakes_a_fleet_that_is_mostly_parked_and_passes_through_gateways():
+    cell, behind = Cell(), Cell()
+    cell.turns.expect("abcdef", 0.0)
+    for node in "abcd":
+        cell.say(node, need=Need.SETTLED)
+        cell.say(node, mode=Mode.DONE)
+        cell.leave(node)
+    cell.wait(100)
+    cell.say("gateway", role=GATEWAY_ROLE, votes=(1, 0), need=None)
+    behind.say("e", need=Need.SETTLED)
+    behind.say("e", mode=Mode.DONE)
+    assert cell.turns.plateau_seconds(cell.now) > 0
+    cell.turns.on_decay(7, cell.now)
+    cell.wait(1)
+    assert cell.say("a", need=Need.SETTLED) == Mode.TURN
+    assert cell.turns.plateau_seconds(cell.now + 1) == 0
+    behind.turns.follow(cell.told["gateway"], behind.now)
+    behind.wait(1)
+    assert cell.told["a"].decayed_at == behind.told["e"].decayed_at == 7
 
 
 def test_an_idle_hour_takes_few_heartbeats_and_news_goes_out_at_once():

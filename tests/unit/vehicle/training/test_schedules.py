@@ -126,6 +126,18 @@ def test_a_schedule_continues_exactly(kind, event, tmp_path):
         trainer = trainer if done % 3 else event(trainer, tmp_path)
 
 
+@pytest.mark.parametrize("event", [synchronise, restart])
+@pytest.mark.parametrize(
+    ("steps", "is_resumed", "rate"), [(8, True, 0.1), (8, False, 0.1 / 256), (2, True, 0.1 / 4)]
+)
+def test_a_schedule_that_has_run_out_restarts_when_training_resumes(
+    steps, is_resumed, rate, event, tmp_path
+):
+    trainer = event(start(task_with(lambda o: lr.ExponentialLR(o, 0.5)), steps=steps), tmp_path)
+    trainer.follow(TrainCommand(steps=2, is_fresh=False, is_resumed=is_resumed))
+    assert [trainer.step(), trainer.step()] == pytest.approx([rate, rate / 2])
+
+
 @pytest.mark.parametrize("replayed", [0, 100])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_changed_rate_applies_at_the_same_position(kind, replayed, monkeypatch):
