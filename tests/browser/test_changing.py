@@ -190,7 +190,7 @@ def test_a_job_is_made_by_a_form_that_says_what_is_wrong_where(page: Page) -> No
     task.fill("hetertrain_lab.driving:DrivingTask")
     page.get_by_role("button", name="Create", exact=True).click()
     expect(page.get_by_role("heading", name="second", level=1)).to_be_visible()
-    expect(page.get_by_role("main").get_by_text("stopped", exact=True).first).to_be_visible()
+    expect(page.get_by_role("main").get_by_text("not started", exact=True).first).to_be_visible()
 
 
 def test_all_that_is_wrong_with_a_job_is_said_at_once_and_the_first_of_it_shown(page: Page) -> None:
