@@ -21,7 +21,8 @@ WORN_STEPS, WORN_FACTOR = 8, 10
 JUMP, JUMP_OF_FIRST = 1.0, 0.1
 """New data that raises a turn's loss by so much is of a new kind."""
 NEW_SHARE = 0.25
-"""A change in the number of examples that ends a plateau."""
+"""A plateau ends when this share of the examples has been added, deleted or replaced."""
+GROWTH_SMOOTHING = 0.9
 BLOCK_UPDATES, RISE, RISE_OF_FIRST = 8, 0.25, 0.01
 """On a plateau, losses are also averaged over blocks of this many updates. The data has drifted if
 a block exceeds the first block by these shares of that block's loss and of the node's first loss.
@@ -30,8 +31,16 @@ a block exceeds the first block by these shares of that block's loss and of the 
 
 @dataclass(slots=True)
 class Resumption:
-    """What a node keeps in order to leave a plateau after slow drift or a release's decay."""
+    """What a node keeps in order to leave a plateau when its data turns over or drifts, or when
+    a release decays.
+    """
 
+    examples: int = 0
+    """How many the node held at the last change of its data."""
+    growth: float = 0.0
+    """How many a change usually adds."""
+    arrived: float = 0.0
+    """How many have arrived during the plateau."""
     level: float | None = None
     """The mean loss of the plateau's first block."""
     has_other_data: bool = False
@@ -42,6 +51,22 @@ class Resumption:
     """The newest decay that the node has acted on, as in ``Invitation``."""
     is_resumed: bool = False
     """Training has resumed, and has not produced an update since."""
+
+    def count_arrivals(self, examples: int) -> None:
+        """Estimate how many examples a change of the data has brought.
+
+        A full disk deletes as many as arrive. Such a change counts with the usual growth.
+        """
+        added = examples - self.examples if self.examples else 0
+        if added > 0:
+            self.growth = GROWTH_SMOOTHING * (self.growth or added) + (1 - GROWTH_SMOOTHING) * added
+        self.examples = examples
+        self.arrived += added if added > 0 else self.growth
+
+    def clear(self) -> None:
+        """Forget the last plateau."""
+        self.arrived, self.level, self.block_updates, self.block_sum = 0.0, None, 0, 0.0
+        self.has_other_data = self.is_resumed = False
 
     def has_drifted(self, loss: float, first: float) -> bool:
         """Count an update's loss on a plateau, and tell whether it completes a worse block."""
@@ -91,10 +116,11 @@ class Plateau:
 
     def on_data(self, examples: int, stamp: str) -> None:
         """Note how many examples the node holds, and a text that changes with them."""
-        self.has_new_data |= stamp != self.stamp
-        self.stamp = stamp
-        is_much = abs(examples - self.examples) >= NEW_SHARE * self.examples
-        if is_much and self.need is not Need.LEARNING:
+        if stamp != self.stamp:
+            self.has_new_data, self.stamp = True, stamp
+            self.resumption.count_arrivals(examples)
+        changed = max(abs(examples - self.examples), self.resumption.arrived)
+        if changed >= NEW_SHARE * self.examples and self.need is not Need.LEARNING:
             self._resume()
         if self.need is Need.LEARNING:
             self.examples = examples
@@ -118,7 +144,7 @@ class Plateau:
             and loss - before > JUMP * abs(before) + JUMP_OF_FIRST * first
         )
         if self.need is Need.LEARNING:
-            self.resumption = Resumption(decayed_at=self.resumption.decayed_at)
+            self.resumption.clear()
         else:
             self.resumption.has_other_data |= self.has_new_data
             if has_jumped or self.resumption.has_drifted(loss, first):

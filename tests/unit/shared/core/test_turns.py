@@ -238,6 +238,19 @@ def test_slow_drift_ends_a_plateau_although_the_number_of_examples_stays(
     assert (Need.LEARNING in needs) == resumes
 
 
+def test_a_plateau_ends_when_a_full_disk_has_replaced_a_quarter_of_the_data():
+    plateau = Plateau()
+    for trip in range(1, 101):
+        plateau.on_data(10 * trip, str(trip))
+    for _ in range(48):
+        plateau.on_loss(1.0, 20, is_turn=True)
+    for trip in range(1, 26):
+        assert plateau.need is Need.SETTLED
+        plateau.on_data(1000, f"in place of {trip}")
+        plateau.on_loss(1.0, 20, is_turn=True)
+    assert plateau.need is Need.LEARNING
+
+
 def test_each_decay_ends_a_plateau_once():
     plateau = after([1.0] * 48, 100)
     for decayed_at, resumes in ((0, False), (7, True), (7, False), (0, False), (5, True)):
