@@ -123,7 +123,12 @@ def test_a_hard_car_that_joins_is_no_divergence_but_a_model_that_fails_on_all_is
     assert verdict() is None
 
     failed = Trained(steps=0, seconds=0, metrics={"mse": float("nan")}, evaluated_examples=10)
-    monkeypatch.setattr(Car, "evaluate", lambda *_: failed)
+    sound, evaluate = load_file(model_file(fleet.folder, best(fleet.folder)))["x"], Car.evaluate
+
+    def fail_unless_best(car, command, vector):
+        return evaluate(car, command, vector) if np.array_equal(vector, sound) else failed
+
+    monkeypatch.setattr(Car, "evaluate", fail_unless_best)
     run(fleet, 30)
     assert (verdict().best_version, verdict().value) == (best(fleet.folder), None)
 

@@ -23,6 +23,7 @@ from hetertrain_cloud.store.checkpoints import (
     read_model,
 )
 from hetertrain_cloud.store.code_record import Code, CodeRecord, code_records, note_codes
+from hetertrain_cloud.store.comparison_record import COMPARISON_NOTE
 from hetertrain_cloud.store.history import HEADLINE_NOTE, ROUNDS_NOTE, JobHistory
 
 
@@ -83,7 +84,7 @@ class CodeChange:
         """Note the change, and forget the evaluation under way: other code has other metrics."""
         self._records.append(CodeRecord(first_version, self._code))
         note_codes(store, self._records)
-        for name in (HEADLINE_NOTE, ROUNDS_NOTE):
+        for name in (HEADLINE_NOTE, ROUNDS_NOTE, COMPARISON_NOTE):
             store.note(name, "")
 
     def replace_best(self) -> None:

@@ -164,7 +164,13 @@ class JobDriver:
             None
             if evaluation is None
             else JobEvaluation(
-                evaluation, self.cell, self.store, versions.files, versions.elapsed_seconds, log
+                evaluation,
+                self.cell,
+                self.store,
+                versions.files,
+                versions.elapsed_seconds,
+                log,
+                wall_seconds,
             )
         )
         self._saved_version = self.machine.checkpoint.version

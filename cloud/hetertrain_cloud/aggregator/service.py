@@ -41,6 +41,7 @@ from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
 from hetertrain_cloud.options import JobOptions, TaskReference
 from hetertrain_cloud.store.checkpoints import FINAL_DUE_FILE, CheckpointStore
 from hetertrain_cloud.store.exclusions_file import ExclusionsReader
+from hetertrain_cloud.store.released_file import released_reader
 
 if TYPE_CHECKING:
     from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
@@ -172,7 +173,10 @@ class AggregatorService:
         }
         in_cloud = None if self._evaluator is None else self._evaluator.offer
         self._setup = EvaluationSetup(
-            settings.model_copy(update=headline), first_model.frozen, in_cloud
+            settings.model_copy(update=headline),
+            first_model.frozen,
+            in_cloud,
+            against=None if self._evaluator is None else self._evaluator.compare_with,
         )
         self._fence = None if fence is None else fence(settings.directory)
         self._connection = self._connect()
@@ -314,7 +318,19 @@ class AggregatorService:
             self._fence.attach(self._driver.store, self._newest)
         self._driver.start(time.monotonic(), WriterThreads(self._mailbox.put))
         self._exclusions = ExclusionsReader(self._settings.directory)
+        self._released = released_reader(self._settings.directory)
         self._poll_exclusions(time.monotonic())
+        self._poll_released()
+
+    def _poll_released(self) -> None:
+        """Learn which versions are released; a damaged file changes nothing."""
+        try:
+            found = self._released.poll()
+        except StoreError as error:
+            self._log.error("released_versions_unreadable", error=str(error))
+            return
+        if found is not None:
+            self._evaluation.take_released(found)
 
     def _poll_exclusions(self, now: float) -> None:
         """Apply what the supervisor has written since; a damaged file changes nothing."""
@@ -404,6 +420,7 @@ class AggregatorService:
             self._driver.tick(now)
         if now >= self._status_at:
             self._poll_exclusions(now)
+            self._poll_released()
             self._publish_status(now)
         if self._is_complete():
             return False

@@ -5,8 +5,10 @@ it.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+import time
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
+from math import inf, isclose
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -23,6 +25,10 @@ if TYPE_CHECKING:
 
 
 DECAY = 8
+COMPARE_SECONDS, IDLE_COMPARE_SECONDS = 10.0, 3600.0
+"""The best and the released models are evaluated this often, with and without new versions."""
+JUMP = 0.1
+"""A metric that changes by this share from one version to the next may mean other data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +38,10 @@ class Evaluated:
     checkpoint: Checkpoint
     digest: str
     result: Result
+    rivals: tuple[Evaluated, ...] = ()
+    """Earlier models, evaluated again right afterwards and so on the same data."""
+    is_repeated: bool = False
+    """The model is no new version, but was itself evaluated again."""
 
     @property
     def metrics(self) -> dict[str, float]:
@@ -71,6 +81,9 @@ class Average:
 class Evaluator(threading.Thread):
     """Evaluates the newest version offered; one that comes while it is busy replaces one that
     waits, unless that is version 0.
+
+    The task may read other data at any time, so the models of ``compare_with`` are evaluated again:
+    after a version whose result has jumped, and otherwise every ``COMPARE_SECONDS``.
     """
 
     def __init__(
@@ -88,6 +101,26 @@ class Evaluator(threading.Thread):
         self._condition = threading.Condition()
         self._waiting: list[Checkpoint] = []
         self._is_stopping = False
+        self._rivals: tuple[Checkpoint, ...] = ()
+        self._is_urgent = False
+        self._unseen: list[Checkpoint] = []
+        """Evaluated models of which ``compare_with`` has not said yet whether they are the best."""
+        self._previous: Result | None = None
+        self._compared_at = -inf
+
+    def compare_with(self, models: Sequence[Checkpoint], seen: int, is_urgent: bool) -> None:
+        """Name the models that new versions are compared with; never blocks.
+
+        Args:
+            models: the best version first, then the released ones.
+            seen: the newest version whose result the caller has taken into account.
+            is_urgent: evaluate them without waiting for a new version.
+        """
+        with self._condition:
+            self._rivals = tuple(models)
+            self._unseen = [each for each in self._unseen if each.version > seen]
+            self._is_urgent |= is_urgent and bool(models)
+            self._condition.notify()
 
     def offer(self, checkpoint: Checkpoint) -> None:
         """Ask for an evaluation; never blocks."""
@@ -106,11 +139,41 @@ class Evaluator(threading.Thread):
         """Evaluate until stopped."""
         while True:
             with self._condition:
-                self._condition.wait_for(lambda: self._waiting or self._is_stopping)
-                if not self._waiting:
+                self._condition.wait_for(
+                    lambda: self._waiting or self._is_stopping or self._is_urgent,
+                    IDLE_COMPARE_SECONDS,
+                )
+                if self._is_stopping and not self._waiting:
                     return
-                checkpoint = self._waiting.pop(0)
-            self._on_result(self.evaluate(checkpoint))
+                new = self._waiting.pop(0) if self._waiting else None
+                is_urgent, self._is_urgent = self._is_urgent, False
+                rivals = [*self._rivals, *self._unseen] if self._rivals else []
+                if new is not None:
+                    self._unseen = [*self._unseen[-1:], new]
+            if new is not None:
+                found = self.evaluate(new)
+                if self._has_jumped(found.result) or is_urgent or self._is_due():
+                    found = self._with_rivals(found, rivals)
+                self._on_result(found)
+            elif rivals:
+                found = replace(self.evaluate(rivals[0]), is_repeated=True)
+                self._on_result(self._with_rivals(found, rivals[1:]))
+
+    def _is_due(self) -> bool:
+        return time.monotonic() >= self._compared_at + COMPARE_SECONDS
+
+    def _has_jumped(self, result: Result) -> bool:
+        """Tell whether a new version's result is unlike that of the version before."""
+        before, self._previous = self._previous, result
+        if before is None or before.examples != result.examples:
+            return True
+        pairs = ((value, before.metrics.get(name, inf)) for name, value in result.metrics.items())
+        return not all(isclose(*pair, rel_tol=JUMP) for pair in pairs)
+
+    def _with_rivals(self, found: Evaluated, rivals: Sequence[Checkpoint]) -> Evaluated:
+        found = replace(found, rivals=tuple(map(self.evaluate, rivals)))
+        self._compared_at = time.monotonic()
+        return found
 
     def evaluate(self, checkpoint: Checkpoint) -> Evaluated:
         """Evaluate one model; a failure of the task is logged, and part of the result."""

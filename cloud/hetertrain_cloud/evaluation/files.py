@@ -22,6 +22,7 @@ from hetertrain_cloud.store.checkpoints import (
     BEST,
     EVALUATED,
     OLDER,
+    PROMOTED,
     checkpoint_path,
     kept_versions,
     read_model,
@@ -79,6 +80,13 @@ class ModelFiles:
         except StoreError as error:
             self._log.error("evaluated_model_unusable", version=version, error=str(error))
             return None
+
+    def read_released(self, version: int) -> Checkpoint | None:
+        """Return the model that a release of a version has; None: it is not in this folder."""
+        # With a shared store, the promoted file here is only an empty mark.
+        with suppress(StoreError):
+            return read_model(self._path(PROMOTED, version), self.description.layout)
+        return self.read(version)
 
     def mark_best(self, version: int) -> bool:
         """Make a kept model the best, in place of the one before; False: that failed."""

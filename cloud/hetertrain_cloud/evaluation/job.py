@@ -4,7 +4,8 @@ on the nodes, and keeps the best. Where both evaluate, the cloud's data decides.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
 
@@ -18,6 +19,7 @@ from hetertrain.storage.store import Store
 from hetertrain.wire.evaluation import Blob, EvaluationPlan, EvaluationReport
 from hetertrain.wire.server.broadcast import IDLE_SECONDS
 from hetertrain.wire.topics import CLOUD_CELL
+from hetertrain_cloud.evaluation.comparison import Comparisons, Measured
 from hetertrain_cloud.evaluation.evaluator import Average, Evaluated
 from hetertrain_cloud.evaluation.files import ModelFiles, Subject
 from hetertrain_cloud.evaluation.on_nodes import NodeEvaluation
@@ -27,6 +29,7 @@ from hetertrain_cloud.store.checkpoints import write_pause_seconds
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.evaluation_record import Record, Source
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.released_file import ReleasedVersions
 
 TICK_SECONDS, TICK_NODES = 0.5, 1000
 """A tick walks over the fleet, so a larger one has them less often."""
@@ -46,6 +49,8 @@ class EvaluationSetup:
     frozen: Mapping[str, Fingerprint] = field(default_factory=dict)
     in_cloud: Callable[[Checkpoint], None] | None = None
     """Asks for an evaluation on the cloud's data, which comes to ``take_cloud``."""
+    against: Callable[[Sequence[Checkpoint], int, bool], None] | None = None
+    """Names the models that the cloud evaluates again, as ``Evaluator.compare_with`` does."""
 
 
 class JobEvaluation:
@@ -59,10 +64,11 @@ class JobEvaluation:
         files: ModelFiles,
         elapsed: Callable[[float], float],
         log: Logger,
+        wall_seconds: Callable[[], float] = time.time,
     ) -> None:
         self._cell, self._store, self._files, self._in_cloud = cell, store, files, setup.in_cloud
         options, self._history = setup.options, JobHistory(files.directory)
-        self._log = log
+        self._log, self._against = log, setup.against
         self._wanted = options.parameters_json()
         newest = next(iter(self._history.page(None, 1)), None)
         source: Source = "cloud" if setup.in_cloud else "nodes"
@@ -77,9 +83,12 @@ class JobEvaluation:
         if self._code_since:
             self.standing.judge_from(self._code_since)
             self.standing.count_from(self._code_since)
+        self.comparisons = Comparisons(store, self._history, source, self._code_since, wall_seconds)
         self.on_nodes: NodeEvaluation | None = None
         if options.evaluate_on_nodes:
-            self.on_nodes = NodeEvaluation(cell, store, files, self.standing, options, elapsed)
+            self.on_nodes = NodeEvaluation(
+                cell, store, files, self.standing, options, elapsed, self.comparisons
+            )
         else:
             blob = Blob(tail=files.description.to_bytes())
             cell.downlink.evaluation.offer(
@@ -91,17 +100,44 @@ class JobEvaluation:
         """The model that the cloud has evaluated last, unless it is the best. A stop keeps it."""
         self._average, self._parameters = Average(), ""
         self._best: dict[str, Result] = {}
+        self._best_model: Checkpoint | None = None
+        self._released_models: list[Checkpoint] = []
+        self._measured: dict[int, Measured] = {}
+        """The cloud's results on its present data, by version: of the best and its rivals."""
+        self._seen = -1
         if (best := files.best) is not None:
             self._best = {CLOUD_CELL: Result(node=CLOUD_CELL, metrics=self._history.measured(best))}
             is_carried = 0 < best == self._code_since and not self._history.measured(best)
             if is_carried and self._in_cloud is not None and (model := files.read(best)):
                 self._in_cloud(model)  # What it measured with the earlier code does not compare.
+            elif self._against is not None:
+                self._best_model = files.read(best)
+                self._name_rivals(is_urgent=True)  # The data may have changed since the last start.
         self._unwritten: Subject | None = None
         self._write_at = inf
 
     def wake(self) -> None:
         """Tick at the full rate again."""
         self.wakes_at, self._busy_at = self._soonest_at, inf
+
+    def take_released(self, released: ReleasedVersions) -> None:
+        """Learn which versions are released, so that they are compared with the best one."""
+        self.wake()
+        before, self.comparisons.released = self.comparisons.released, released
+        if self._against is not None and released.in_use != before.in_use:
+            models = map(self._files.read_released, self.comparisons.rivals(None))
+            self._released_models = [each for each in models if each is not None]
+            self._name_rivals(is_urgent=True)
+
+    def _name_rivals(self, *, is_urgent: bool = False) -> None:
+        """Tell the cloud's evaluator which models it is to evaluate again."""
+        if self._against is None or (best := self._best_model) is None:
+            return
+        models = [best, *(each for each in self._released_models if each.version != best.version)]
+        if is_urgent:
+            for model in models:
+                self.comparisons.recall(model.version, self.standing.headline)
+        self._against(models, self._seen, is_urgent)
 
     def resume(self, first: NewVersion, parameters: str, now: float) -> None:
         """Take the version that the job starts from, unless an earlier life has evaluated it: its
@@ -147,26 +183,65 @@ class JobEvaluation:
             on_nodes.propose(subject, now, ends_sync=ends_sync)
 
     def take_cloud(self, found: Evaluated, now: float) -> None:
-        """Take a result on the cloud's data."""
+        """Take a result on the cloud's data, and those of the models that were evaluated again."""
         self.wake()
-        standing, results = self.standing, {CLOUD_CELL: found.result}
-        standing.fix_headline([found.result])
-        summary = standing.summarise([found.result])
-        standing.record(
-            Record(
-                version=found.checkpoint.version,
-                source="cloud",
-                digest=found.digest,
-                summary=summary,
-            )
-        )
-        if standing.headline is not None and is_better(standing.headline, results, self._best):
-            self._best, self._unwritten = results, Subject(found.checkpoint, self._wanted)
+        self.standing.fix_headline([found.result])
+        again = [*found.rivals, found] if found.is_repeated else found.rivals
+        for each in again:
+            self._take_again(each)
+        if not found.is_repeated:
+            self._take_new(found, now)
+        if again and self._unwritten is None:
+            self._note_comparison()
+        self._name_rivals()
+
+    def _measure(self, found: Evaluated) -> Measured:
+        summary, results = self.standing.summarise([found.result]), {CLOUD_CELL: found.result}
+        return Measured(found.checkpoint.version, found.digest, results, summary)
+
+    def _take_again(self, found: Evaluated) -> None:
+        """Replace an earlier model's score with that on the present data."""
+        version, best = found.checkpoint.version, self._best_model
+        if found.result.failure:  # It says nothing about the model, and the next one tries again.
+            self._measured.pop(version, None)
+            return
+        self._measured[version] = measured = self._measure(found)
+        if best is not None and version == best.version:
+            self._best = dict(measured.results)
+        self.standing.write(self._record_of(measured, self.standing.score(measured.summary)))
+
+    def _take_new(self, found: Evaluated, now: float) -> None:
+        standing, measured = self.standing, self._measure(found)
+        self._seen, headline = measured.version, standing.headline
+        rival = standing.score(standing.summarise(self._best.values()))
+        standing.record(self._record_of(measured, rival))
+        if headline is not None and is_better(headline, measured.results, self._best):
+            self._best, self._best_model = dict(measured.results), found.checkpoint
+            wanted = self.comparisons.kept
+            self._measured = {v: each for v, each in self._measured.items() if v in wanted}
+            self._measured[measured.version] = measured
+            self.comparisons.remember(measured, headline)
+            self._unwritten = Subject(found.checkpoint, self._wanted)
             pause = max(WRITE_SECONDS, write_pause_seconds(self._files.description.layout))
             self._write_at = min(self._write_at, now + pause)
             self._last = None
         else:
             self._last = Subject(found.checkpoint, self._wanted)
+
+    @staticmethod
+    def _record_of(measured: Measured, rival: float | None) -> Record:
+        version, digest, summary = measured.version, measured.digest, measured.summary
+        return Record(version=version, source="cloud", digest=digest, summary=summary, rival=rival)
+
+    def _note_comparison(self) -> None:
+        """Store how the cloud's best model compares with the released ones."""
+        best, headline, comparisons = self._best_model, self.standing.headline, self.comparisons
+        if best is None or headline is None or best.version not in self._measured:
+            return
+        versions = (best.version, *comparisons.rivals(best.version))
+        self._measured = {v: self._measured[v] for v in versions if v in self._measured}
+        models = list(self._measured.values())
+        comparisons.note(headline, best.version, models, comparisons.wall_seconds(), self._seen)
 
     def take_report(self, report: EvaluationReport, now: float) -> None:
         """Take nodes' results, and acknowledge them once they are durable."""
@@ -190,6 +265,7 @@ class JobEvaluation:
         subject = self._unwritten
         if subject is not None and (is_last or now >= self._write_at):
             self._unwritten, self._write_at = None, inf
+            self._note_comparison()
             # After its metrics, so that whoever sees a best version finds them.
             self._store.then(lambda now: self._write(subject, now, is_best=True), now)
         if is_last and (last := self._last) is not None:
@@ -197,7 +273,8 @@ class JobEvaluation:
             self._store.then(lambda now: self._write(last, now, is_best=False), now)
 
     def _write(self, subject: Subject, now: float, *, is_best: bool) -> None:
-        files, kept = self._files, () if self.on_nodes is None else self.on_nodes.kept
+        files = self._files
+        kept = self.comparisons.kept if self.on_nodes is None else self.on_nodes.kept
 
         def write() -> None:
             files.prune(kept)

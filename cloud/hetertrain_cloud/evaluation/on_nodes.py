@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import json
 import sqlite3
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, replace
 from functools import partial
 
-from hetertrain.core.aggregation.update import Contribution
+from hetertrain.core.aggregation.update import Checkpoint, Contribution
 from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import GATEWAY_ROLE, STANDBY
 from hetertrain.core.results.evaluation import NAMED_MAX, Result
@@ -24,6 +25,7 @@ from hetertrain.core.results.outliers import with_agreement
 from hetertrain.link.cell import Cell
 from hetertrain.storage.store import Store
 from hetertrain.wire.evaluation import Blob, Candidate, EvaluationPlan, EvaluationReport
+from hetertrain_cloud.evaluation.comparison import Comparisons, Measured
 from hetertrain_cloud.evaluation.files import ModelFiles, Subject
 from hetertrain_cloud.evaluation.harm import due_rollback
 from hetertrain_cloud.evaluation.rounds import (
@@ -39,6 +41,7 @@ from hetertrain_cloud.evaluation.watch import Watch
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.checkpoints import BEST, EVALUATED, kept_versions
 from hetertrain_cloud.store.code_record import is_untrained
+from hetertrain_cloud.store.comparison_record import STALE_SECONDS
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import (
     JUDGED_NOTE,
@@ -46,6 +49,7 @@ from hetertrain_cloud.store.history import (
     JobHistory,
     add_result,
     add_row,
+    forget_outdated,
     forget_results,
 )
 from hetertrain_cloud.store.suspects import (
@@ -65,6 +69,12 @@ PATIENCE_SECONDS, PATIENCE_AIRTIMES = 600.0, 8
 transfers of the model on its link."""
 OLDER_PATIENCE_SECONDS = 30.0
 """An older agent answers at once or never."""
+REPEAT_SECONDS = STALE_SECONDS / 2
+"""A job without new versions compares its best and its released versions again this often."""
+REOPEN_SECONDS = 86_400.0
+"""An open round begins again after the job was stopped for so long: its answers are of old data."""
+ROUND_NOTE = "present round"
+"""Its released versions, and the times of day at which it was opened and completed."""
 
 
 class NodeEvaluation:
@@ -78,10 +88,20 @@ class NodeEvaluation:
         standing: EvaluationState,
         options: JobOptions,
         elapsed: Callable[[float], float],
+        comparisons: Comparisons | None = None,
     ) -> None:
         """Resume the stored round. ``elapsed`` turns the driver's time into the job's."""
         self._cell, self._store, self._files, self._standing = cell, store, files, standing
         self._options, self._elapsed = options, elapsed
+        self._comparisons = comparisons or Comparisons(
+            store, JobHistory(files.directory), standing.source, 0, time.time
+        )
+        self._opened_at = self._completed_at = 0.0
+        """Of the present round, in seconds since 1970; 0: not known."""
+        self._stopped_seconds = 0.0
+        """How much older the present round is than the job's own clock says."""
+        self._unreadable: set[int] = set()
+        """Released versions whose models are not here."""
         self._sync_seconds = options.sync_policy().sync_seconds
         self._server = cell.downlink.evaluation
         self._description = Blob(tail=files.description.to_bytes())
@@ -120,10 +140,18 @@ class NodeEvaluation:
                 Candidate(**plain), digest, min(at, self._elapsed(0)), is_complete, results
             )
             rounds.entries[entry.candidate.version] = entry
+        for version, record in history.evaluations(rounds.entries, "nodes").items():
+            rounds.entries[version].rival = record.rival
         if not entries and self._standing.source == "nodes":
             rounds.incumbent = self._best  # Chosen without rounds: it is evaluated like any other.
         rounds.challenger = self._load(rounds.challenger, history)
         rounds.incumbent = self._load(rounds.incumbent, history)
+        noted = json.loads(self._store.noted(ROUND_NOTE) or "[[], 0, 0]")
+        released, self._opened_at, self._completed_at = noted
+        rounds.released = self._load_released(v for v in released if v in rounds.entries)
+        if self._opened_at:
+            age = self._comparisons.wall_seconds() - self._opened_at
+            self._stopped_seconds = max(age - rounds.age(self._elapsed(0)), 0.0)
         # Only a start makes such a version, so no later one is.
         versions = {*rounds.entries, history.newest() or 0}
         rounds.untrained |= {each for each in versions if is_untrained(history, each)}
@@ -134,20 +162,44 @@ class NodeEvaluation:
         model = None if version is None else self._files.read(version)
         if model is None:
             return None
+        self._hold(model, history)
+        return version
+
+    def _load_released(self, versions: Iterable[int]) -> tuple[int, ...]:
+        """Get released versions ready to be offered; return those whose models are here."""
+        found, history = [], JobHistory(self._files.directory)
+        for version in versions:
+            entry = self.rounds.entries.get(version)
+            if entry is None or entry.candidate.blob not in self._blobs:
+                model = None if version in self._unreadable else self._files.read_released(version)
+                if model is None or (entry is not None and entry.digest != model.digest()):
+                    self._unreadable.add(version)
+                    continue
+                self._hold(model, history)
+            found.append(version)
+        return tuple(found)
+
+    def _hold(self, model: Checkpoint, history: JobHistory) -> None:
+        """Give a stored model its blob, and an entry unless it has one."""
         blob = Blob.of(model)
         self._blobs[name := blob.name()] = blob
         parameters = history.parameters(model.version) or "{}"
         candidate = Candidate(request=1, version=model.version, blob=name, parameters=parameters)
-        entry = self.rounds.entries.setdefault(model.version, Entry(candidate, model.digest(), 0.0))
+        results = {each.node: each for each in history.results(model.version)}
+        if model.version not in self.rounds.entries:
+            # The next request's number must exceed those of the stored results.
+            request = max((each.request or 1 for each in results.values()), default=1)
+            made = Entry(replace(candidate, request=request), model.digest(), 0.0, results=results)
+            self.rounds.entries[model.version], made.is_complete = made, bool(results)
+        entry = self.rounds.entries[model.version]
         if not entry.results and model.version == self._best and self._standing.source == "nodes":
             entry.inherited = history.measured(model.version)
-        return version
 
     @property
     def kept(self) -> set[int]:
         """The versions whose files are needed."""
         opening = () if self._opening is None else (self._opening,)
-        return {*self.rounds.entries, *opening, *self.watch.kept}
+        return {*self.rounds.entries, *opening, *self.watch.kept, *self._comparisons.kept}
 
     @property
     def must_roll_back(self) -> bool:
@@ -220,14 +272,25 @@ class NodeEvaluation:
                     self._older_at = now
                 else:
                     self._enlist(state.node, now)
+        if rounds.is_open and self._stopped_seconds > REOPEN_SECONDS:
+            self._begin(rounds.on_offer[0].candidate, rounds.on_offer[0].digest, now)
         if rounds.is_open and len(rounds.answered()) >= self._needed(now) and not self._awaits(now):
             for entry in rounds.on_offer:
+                self._forget_outdated(entry)
                 entry.is_complete = bool(rounds.counted(entry, entry.results))
                 self._changed.add(entry.candidate.version)
+            self._completed_at = self._comparisons.wall_seconds()
             self._save()
         if self._changed:
             self._record(now)
         self._go_on(now)
+
+    def _forget_outdated(self, entry: Entry) -> None:
+        """Drop a model's results of earlier rounds, which may be of other data."""
+        current, version = entry.current(), entry.candidate.version
+        if current and (outdated := entry.results.keys() - current.keys()):
+            entry.results = current
+            self._store.write(partial(forget_outdated, version=version, nodes=outdated))
 
     def _follow_exclusions(self, now: float) -> None:
         """Have the cell leave out the suspended nodes, and count without all that it leaves out."""
@@ -247,6 +310,27 @@ class NodeEvaluation:
             self._is_over = self._opening is None and not is_waiting
         elif not self.has_older_agents(now) and self._is_due(now):
             self._open(now)
+            self._compare_released(now)
+
+    def _rivals(self, best: int | None) -> list[int]:
+        """Return the released versions that nodes are to evaluate besides ``best``."""
+        wanted = self._comparisons.rivals(best) if self._standing.source == "nodes" else []
+        return [version for version in wanted if version not in self._unreadable]
+
+    def _compare_released(self, now: float) -> None:
+        """Open a round without a new version, if the best lacks a comparison with a release."""
+        rounds, best = self.rounds, self._best
+        if best is None or self._opening is not None or self.must_roll_back or rounds.is_open:
+            return
+        rivals, offered = self._rivals(best), {e.candidate.version for e in rounds.on_offer}
+        is_old = self._comparisons.wall_seconds() - self._completed_at > REPEAT_SECONDS
+        is_needed = rivals and (is_old or not offered.issuperset(rivals))
+        if (
+            is_needed
+            and rounds.winner(self._standing.headline) == best
+            and self._load_released(rivals)
+        ):
+            self._begin(rounds.entries[best].candidate, rounds.entries[best].digest, now)
 
     def _needed(self, now: float) -> int:
         # A job that ends without a best version is better judged by few than by none.
@@ -289,7 +373,10 @@ class NodeEvaluation:
         spacing = max(least, by_size, spacing_seconds(elapsed))
         if not any(r.metrics or r.failure for e in rounds.on_offer for r in e.results.values()):
             spacing = max(spacing, min(elapsed / 2, SPACING_SECONDS_MAX))  # Nobody evaluates.
-        return rounds.age(elapsed) >= (self._options.evaluation_seconds or spacing)
+        # Rounds with released models are further apart, so that they add no traffic.
+        spacing *= max(len(rounds.on_offer) / 2, 1)
+        age = rounds.age(elapsed) + self._stopped_seconds
+        return age >= (self._options.evaluation_seconds or spacing)
 
     def _open(self, now: float) -> None:
         subject = self._next
@@ -319,9 +406,22 @@ class NodeEvaluation:
         rounds, elapsed = self.rounds, self._elapsed(now)
         self._follow_exclusions(now)
         before = {entry.candidate.version: entry for entry in rounds.on_offer}
-        rounds.begin(candidate, digest, self._standing.headline, elapsed)
-        for entry in before.values():
-            self._record_entry(entry, now)
+        if self._changed:
+            self._record(now)
+        headline = self._standing.headline
+        ended = {v: self._record_of(entry, now) for v, entry in before.items()}
+        released = self._load_released(self._rivals(rounds.winner(headline)))
+        released = tuple(version for version in released if version != candidate.version)
+        rounds.begin(candidate, digest, headline, elapsed, released)
+        offered = {entry.candidate.version for entry in rounds.on_offer}
+        for version, record in ended.items():
+            if record is not None and version not in offered:
+                self._standing.write(replace(record, is_open=False))
+        for version in offered - before.keys() - {candidate.version}:
+            self._comparisons.recall(version, headline)
+        if rounds.incumbent is not None:
+            self._comparisons.recall(rounds.incumbent, headline)
+        self._opened_at, self._stopped_seconds = self._comparisons.wall_seconds(), 0.0
         self._changed.add(candidate.version)
         for result in self._older.values():
             self._take(result)
@@ -344,6 +444,8 @@ class NodeEvaluation:
             for each in rounds.entries.values()
         ]
         self._store.note(ROUNDS_NOTE, json.dumps([rounds.challenger, rounds.incumbent, entries]))
+        times = self._opened_at, self._completed_at
+        self._store.note(ROUND_NOTE, json.dumps([rounds.released, *times]))
 
     def _offer(self) -> None:
         entries, name = self.rounds.on_offer, self._description.name()
@@ -360,9 +462,12 @@ class NodeEvaluation:
         self._follow_exclusions(now)
         self._order_rollback()
         changed, self._changed = self._changed & rounds.entries.keys(), set()
+        if rounds.incumbent in changed and rounds.challenger is not None:
+            changed.add(rounds.challenger)  # Its record has the incumbent's score too.
         for version in sorted(changed):
             self._record_entry(rounds.entries[version], now)
         best = rounds.winner(standing.headline)
+        self._note_comparison(best)
         # The initial model is the best only once it has beaten a trained one.
         trained = (entry for v, entry in rounds.entries.items() if v not in rounds.untrained)
         is_earned = best not in rounds.untrained or any(each.is_complete for each in trained)
@@ -371,13 +476,30 @@ class NodeEvaluation:
             mark_best = partial(self._mark_best, best)
             self._store.then(lambda now: self._store.write_file(mark_best, now), now)
 
+    def _note_comparison(self, best: int | None) -> None:
+        """Store how the models of a complete round compare."""
+        rounds, standing, headline = self.rounds, self._standing, self._standing.headline
+        if best is None or headline is None or rounds.challenger is None or rounds.is_open:
+            return
+        if standing.source != "nodes" or not self._completed_at:
+            return  # An earlier software version's round may have results of different data.
+        models = []
+        for entry in rounds.on_offer:
+            results = rounds.counted(entry, entry.current())
+            summary = standing.summarise(results.values())
+            version, request = entry.candidate.version, entry.candidate.request
+            models.append(Measured(version, entry.digest, results, summary, request))
+        if rounds.challenger != rounds.incumbent:
+            self._comparisons.remember(models[0], headline)
+        self._comparisons.note(headline, best, models, self._completed_at, rounds.challenger)
+
     def _compare_nodes(self, versions: Iterable[int], now: float) -> None:
         """Let the watch judge what is new of these versions' results, and store its suspects."""
         watch, headline = self.watch, self._standing.headline
         if headline is not None and self._options.compares_nodes:
-            entries = [
-                self.rounds.entries[version] for version in {*versions} - self.rounds.untrained
-            ]
+            # A node on whose new data an old release fails is not faulty.
+            ignored = self.rounds.untrained | {*self.rounds.released}
+            entries = [self.rounds.entries[version] for version in {*versions} - ignored]
             trusted, challenger = self._followed.included, self.rounds.challenger or 0
             watch.judge(entries, headline, self._elapsed(now), trusted, challenger)
         if watch.suspects != self._noted_suspects:
@@ -388,14 +510,16 @@ class NodeEvaluation:
         """Note a rollback if a suspended node has done harm, unless the job is about to end."""
         if (headline := self._standing.headline) is None or self._is_last:
             return
-        first = int(self._store.noted(JUDGED_NOTE) or 0)
+        # What was measured before a drift is no evidence of harm.
+        first = max(int(self._store.noted(JUDGED_NOTE) or 0), self._comparisons.drifted_at)
         suspects, earlier = self.watch.suspects, self.rollbacks
         if due := due_rollback(self.rounds, headline, suspects, earlier, first, self._results_of):
             earlier.append(due)
             self._store.note(ROLLBACKS_NOTE, write_rollbacks(earlier))
 
     def _results_of(self, version: int) -> dict[str, Result]:
-        if not self._files.has(version):
+        """Return a version's results by node; none, if the job must not roll back to it."""
+        if not self._files.has(version) or version in self._comparisons.released.taken_back:
             return {}
         if (entry := self.rounds.entries.get(version)) is not None:
             return entry.results
@@ -406,26 +530,51 @@ class NodeEvaluation:
             self._best = None  # The next answer tries again.
 
     def _record_entry(self, entry: Entry, now: float) -> None:
+        if (record := self._record_of(entry, now)) is None:
+            return
+        counted = self.rounds.counted(entry, entry.results).values()
+        is_sound = 2 * sum(bool(result.failure) for result in counted) < len(counted)
+        is_new = record.version > self._stops_after and record.version not in self.rounds.untrained
+        self._standing.record(record, may_stop=is_sound and is_new)
+
+    def _record_of(self, entry: Entry, now: float) -> Record | None:
+        """Describe a model's evaluation; None: the stored description is to stay."""
         rounds, standing, version = self.rounds, self._standing, entry.candidate.version
         if entry.inherited and not entry.results:
-            return
-        results = rounds.counted(entry, entry.results)
-        if entry.is_complete and standing.source == "nodes":
+            return None
+        is_open = any(entry is each for each in rounds.on_offer)
+        is_again = is_open and (version != rounds.challenger or version == rounds.incumbent)
+        found, is_complete = entry.results, entry.is_complete
+        if is_again and rounds.is_open:
+            # Its last complete evaluation stands, since a mix of two rounds is of no data at all.
+            if entry.earlier is None:
+                return None
+            found, is_complete = entry.earlier, True
+        elif len(entry.current()) not in (0, len(found)):
+            return None  # The round that asked for it again was never completed.
+        results = rounds.counted(entry, found)
+        if is_again and results and all(each.failure for each in results.values()):
+            return None  # Crashes say nothing about a model that was evaluated before.
+        if is_complete and standing.source == "nodes":
             standing.fix_headline(results.values())
-        absent = rounds.absent(entry.results, self._elapsed(now))
-        record = Record(
+        absent = rounds.absent(found, self._elapsed(now))
+        summary = standing.summarise(results.values())
+        if is_again:
+            entry.rival = standing.score(summary)
+        elif version == rounds.challenger and rounds.incumbent is not None:
+            best = rounds.entries[rounds.incumbent]
+            same = [each for node, each in best.current().items() if node in results]
+            entry.rival = standing.score(standing.summarise(same))
+        return Record(
             version=version,
             source="nodes",
             digest=entry.digest,
-            summary=standing.summarise(results.values()),
-            is_complete=entry.is_complete,
-            is_open=version in (rounds.challenger, rounds.incumbent),
+            summary=summary,
+            is_complete=is_complete,
+            is_open=is_open,
             needed=self._needed(now),
             num_absent=len(absent),
             absent=tuple(absent[:NAMED_MAX]),
-            left_out=tuple(sorted(entry.results.keys() - results.keys())),
+            left_out=tuple(sorted(found.keys() - results.keys())),
+            rival=entry.rival,
         )
-        num_failed = sum(bool(result.failure) for result in results.values())
-        is_sound = 2 * num_failed < len(results)
-        is_new = version > self._stops_after and version not in rounds.untrained
-        standing.record(record, may_stop=is_sound and is_new)

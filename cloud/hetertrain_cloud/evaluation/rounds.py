@@ -6,6 +6,9 @@ A *round* compares a new version, the challenger, with the best so far, the incu
       ^                                                                              |
       +------------ the next is due: this one's winner is its incumbent -------------+
 
+Held-out data changes, and neither the cloud nor always the agent can see that. So each round asks
+again for the incumbent and the released versions, and only results of one round are compared.
+
 The *roster* lists recent participants, online or not, so a round may stay open for days. A
 complete round still takes late answers, which may change its winner. Times are the job's elapsed
 seconds: they stand still while it is stopped.
@@ -13,16 +16,17 @@ seconds: they stand still while it is stopped.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
+from hetertrain.core.results.comparison import has_same_data
 from hetertrain.core.results.evaluation import Headline, Result, is_better
 from hetertrain.wire.evaluation import Candidate
 from hetertrain_cloud.store.evaluation_record import ENTRIES_KEPT
 
 ROSTER_SECONDS = 7 * 86_400.0
 FRESH_SECONDS = 3600.0
-"""Held-out data changes, so an incumbent with older results is evaluated again."""
+"""For this long, what is known of a node counts as current."""
 SPACING, LATER_SPACING, YOUNG_SECONDS = 0.1, 0.5, 60.0
 SPACING_SECONDS_MAX = 3 * 86_400.0
 
@@ -43,6 +47,11 @@ class Entry:
     results: dict[str, Result] = field(default_factory=dict)
     inherited: dict[str, float] = field(default_factory=dict)
     """The metrics of a best version that was chosen before results were stored."""
+    earlier: dict[str, Result] | None = None
+    """While a round asks for the model again, the results of its last complete evaluation; None:
+    it has none, or a restart has lost them."""
+    rival: float | None = None
+    """As in the model's ``Record``."""
 
     def current(self) -> dict[str, Result]:
         """Return the results that answer the newest request."""
@@ -58,6 +67,7 @@ class Rounds:
     """By version."""
     challenger: int | None = None
     incumbent: int | None = None
+    """It is also the challenger in a round that only compares the best with released versions."""
     roster: dict[str, float] = field(default_factory=dict)
     """When each node last took part."""
     left_out: frozenset[str] = frozenset()
@@ -66,11 +76,14 @@ class Rounds:
     """Those of them that are left out because of their data."""
     untrained: frozenset[int] = frozenset({0})
     """Versions that have the weights of an initial model."""
+    released: tuple[int, ...] = ()
+    """The released versions that the present round evaluates too."""
 
     @property
     def on_offer(self) -> list[Entry]:
         """The present round's candidates, the challenger first."""
-        return [self.entries[v] for v in (self.challenger, self.incumbent) if v is not None]
+        versions = dict.fromkeys((self.challenger, self.incumbent, *self.released))
+        return [self.entries[version] for version in versions if version is not None]
 
     @property
     def is_open(self) -> bool:
@@ -84,30 +97,47 @@ class Rounds:
         return now - self.entries[self.challenger].requested_at
 
     def begin(
-        self, candidate: Candidate, digest: str, headline: Headline | None, now: float
+        self,
+        candidate: Candidate,
+        digest: str,
+        headline: Headline | None,
+        now: float,
+        released: Iterable[int] = (),
     ) -> None:
-        """Open the next round; the candidate gets its request's number here."""
+        """Open the next round; each of its models gets a new request's number here.
+
+        Args:
+            candidate: the challenger. The best version itself opens a round without a new model,
+                and the challenger of an open round has that round begin again.
+            digest: of the challenger's model.
+            headline: the job's metric, which decides the round that ends.
+            now: the job's elapsed seconds.
+            released: further versions to evaluate, which have entries.
+        """
+        was_open = self.is_open
+        is_repeated = was_open and self.on_offer[0].digest == digest
+        is_repeated &= self.challenger == candidate.version
         self.incumbent, self.challenger = self.winner(headline), candidate.version
-        request = 1 + max((e.candidate.request for e in self.entries.values()), default=0)
-        self.entries[candidate.version] = Entry(replace(candidate, request=request), digest, now)
-        for best in self.on_offer[1:]:
-            has_failures = any(result.failure for result in best.current().values())
-            if has_failures or now - best.requested_at > FRESH_SECONDS:
-                best.candidate = replace(best.candidate, request=request + 1)
-                best.requested_at = now
-        kept = {*sorted(self.entries)[-ENTRIES_KEPT:], self.incumbent}
+        self.released = tuple(released)
+        first = 1 + max((e.candidate.request for e in self.entries.values()), default=0)
+        if self.challenger != self.incumbent and not is_repeated:
+            self.entries[candidate.version] = Entry(candidate, digest, now)
+        for request, entry in enumerate(self.on_offer, first):
+            if entry.is_complete and not was_open:
+                entry.earlier = dict(entry.results)
+            entry.candidate, entry.requested_at = replace(entry.candidate, request=request), now
+        self.entries[candidate.version].is_complete = False
+        kept = {*sorted(self.entries)[-ENTRIES_KEPT:], self.incumbent, *self.released}
         self.entries = {version: e for version, e in self.entries.items() if version in kept}
 
     def take(self, result: Result) -> bool:
-        """Count a result in place of its node's earlier one; False: it answers no request."""
+        """Count a result in place of its node's earlier one; False: it is not asked for."""
         entry = self.entries.get(result.version)
-        if entry is None or (result.request or 0) > entry.candidate.request:
+        if entry is None or result.request not in (None, entry.candidate.request):
             return False
         before = entry.results.get(result.node)
         if before is not None and (before.request or 0) >= (result.request or 0):
             return False
-        if before is not None and before.metrics and result.failure:
-            result = replace(before, request=result.request)
         entry.results[result.node] = result
         return True
 
@@ -145,15 +175,31 @@ class Rounds:
         """Return the best version so far; None: none has a value of the headline metric."""
         if headline is None or self.challenger is None or self.is_open:
             return self.incumbent
-        first, *others = self.on_offer
+        first = self.entries[self.challenger]
+        if self.challenger == self.incumbent:
+            return self.incumbent
         if first.inherited and not first.results:
             return self.challenger  # It is the best, and all its nodes were forgotten.
         known: dict[str, Result] = {}
-        for best in others:
+        results = self.counted(first, first.current())
+        if self.incumbent is not None:
+            best = self.entries[self.incumbent]
             inherited = {"": Result(node="", metrics=best.inherited)}
+            # Only older agents, which cannot evaluate it again, leave it without current results.
             known = (
                 self.counted(best, best.current()) or self.counted(best, best.results) or inherited
             )
-        results = self.counted(first, first.current())
+            had_values = any(not each.failure for each in (best.earlier or {}).values())
+            if had_values and all(each.failure for each in known.values()):
+                return self.incumbent  # Crashes say nothing about it, unless they happen again.
+            both = results.keys() & known.keys()
+            apart = {node for node in both if _is_apart(results[node], known[node])}
+            if apart != both:
+                known = {node: each for node, each in known.items() if node not in apart}
         wins = is_better(headline, results, known, is_untrained=self.incumbent in self.untrained)
         return self.challenger if wins else self.incumbent
+
+
+def _is_apart(one: Result, other: Result) -> bool:
+    """Tell whether a node's data has changed between its two results of a round."""
+    return not (one.failure or other.failure or has_same_data(one, other))

@@ -8,6 +8,7 @@ import json
 from collections.abc import Collection
 from dataclasses import asdict
 
+from hetertrain.core.results.divergence import Score
 from hetertrain.core.results.evaluation import (
     Figure,
     Headline,
@@ -106,16 +107,32 @@ class EvaluationState:
         """Combine results, the headline first."""
         return summarise(results, self._name if self.headline is None else self.headline.name)
 
-    def record(self, record: Record, *, may_stop: bool = True) -> None:
-        """Write an evaluation into the history, in place of an earlier state of it."""
+    def score(self, summary: Summary) -> float | None:
+        """Return the headline value by which divergence is judged; None: there is none."""
+        score = self.headline and Score.of(summary.figures.get(self.headline.name))
+        return score.value if score else None
+
+    def write(self, record: Record) -> bool:
+        """Write an evaluation into the history, in place of an earlier one of its version.
+
+        Returns:
+            Whether it gives the version's metrics: it is complete, and from the deciding source.
+        """
         version, metrics = record.version, record.summary.metrics
         can_wait = record.source == "cloud"
         self._store.write(lambda database: add_evaluation(database, record), can_wait=can_wait)
         if record.source != self.source or not record.is_complete:
-            return
+            return False
         self._store.write(
             lambda database: add_metrics(database, version, metrics), can_wait=can_wait
         )
+        return True
+
+    def record(self, record: Record, *, may_stop: bool = True) -> None:
+        """Write an evaluation into the history, and let it count for ``stop_when``."""
+        version, metrics = record.version, record.summary.metrics
+        if not self.write(record):
+            return
         rule = self._rule
         if rule is not None and metrics and not self.metrics and rule.metric not in metrics:
             self._log.warning("stop_metric_missing", metric=rule.metric, metrics=list(metrics))

@@ -6,17 +6,19 @@
       ^                                 |                                                     |
       +--------------------------- two good results in a row ---------------------------------+
 
-A round brings up to two results of a node: for the challenger and for the best version.
+A round brings up to two results of a node: for the challenger and for the best version. The
+latter repeats what is known, unless the node's last evidence is an hour old.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
+from math import inf
 
 from hetertrain.core.results.evaluation import Headline
 from hetertrain.core.results.outliers import Evidence, compare
-from hetertrain_cloud.evaluation.rounds import ROSTER_SECONDS, Entry
+from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, ROSTER_SECONDS, Entry
 from hetertrain_cloud.store.suspects import Suspect
 
 IN_A_ROW = 2
@@ -34,9 +36,11 @@ class Watch:
     _sound: dict[str, int] = field(default_factory=dict)
     """By node, the newest candidate that it cannot have harmed."""
     _newest: dict[str, tuple[int, int]] = field(default_factory=dict)
+    _judged_at: dict[str, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self._newest = {node: each.newest for node, each in self.suspects.items()}
+        self._judged_at = {node: each.at for node, each in self.suspects.items()}
         if not self.suspends:
             self.suspects = {n: replace(s, is_suspended=False) for n, s in self.suspects.items()}
 
@@ -81,8 +85,10 @@ class Watch:
                     max(request, entry.results[node].request or 0),
                     max(version, evidence.version),
                 )
-                if newest != before:
-                    self._newest[node] = newest
+                self._newest[node] = newest
+                is_recent = now - self._judged_at.get(node, -inf) <= FRESH_SECONDS
+                if newest != before and (evidence.version > version or not is_recent):
+                    self._judged_at[node] = now
                     self._on_evidence(node, evidence, now, challenger)
         self.suspects = {
             node: each

@@ -1,4 +1,6 @@
-"""Keeps the file up to date from which each aggregator learns who does not count in its job."""
+"""Keeps the files up to date from which each aggregator learns who does not count in its job, and
+which of its versions are released.
+"""
 
 from __future__ import annotations
 
@@ -10,25 +12,27 @@ from sqlalchemy import select
 from hetertrain.core.exclusions import Exclusions
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import AuditHead, Job
+from hetertrain_cloud.control.ota.released_versions import released_versions
 from hetertrain_cloud.control.training.exclusion import exclusions_of
 from hetertrain_cloud.store.exclusions_file import write_exclusions
+from hetertrain_cloud.store.released_file import ReleasedVersions, write_released
 
 CORE_SHARE = 0.02
 """While a large fleet enrols, reading it for a job takes at most this share of a core."""
 
 
 class ExclusionsWriter:
-    """Of one supervisor. Whatever changes who counts is audited, so the audit trail's length says
+    """Of one supervisor. Whatever changes these files is audited, so the audit trail's length says
     when to read again.
     """
 
     def __init__(self, database: Database, jobs_directory: Path) -> None:
         self._database, self._directory = database, jobs_directory
-        self._written: dict[str, tuple[Exclusions, int, float]] = {}
+        self._written: dict[str, tuple[Exclusions, ReleasedVersions, int, float]] = {}
         """By job, with the newest audit entry at the time, and the soonest next reading."""
 
     def update(self, name: str, *, is_starting: bool) -> None:
-        """Write a job's file if it is outdated; always before its aggregator starts.
+        """Write a job's files if they are outdated; always before its aggregator starts.
 
         Raises:
             StoreError: the disk is full or broken.
@@ -37,15 +41,17 @@ class ExclusionsWriter:
         began = time.monotonic()
         if is_starting:
             self._written.pop(name, None)
-        before, entry, due_at = self._written.get(name, (None, -1, began))
+        before, known, entry, due_at = self._written.get(name, (None, None, -1, began))
         if began < due_at:
             return
         with self._database.read() as transaction:
             newest = transaction.scalars(select(AuditHead.number)).one()
             if newest == entry or (job := transaction.get(Job, name)) is None:
                 return
-            found = exclusions_of(transaction, job)
+            found, released = exclusions_of(transaction, job), released_versions(transaction, job)
         due_at = began + (time.monotonic() - began) / CORE_SHARE
         if found != before:
             write_exclusions(self._directory / name, found)
-        self._written[name] = found, newest, due_at
+        if released != known:
+            write_released(self._directory / name, released)
+        self._written[name] = found, released, newest, due_at

@@ -31,3 +31,5 @@ class Record:
     """The first nodes of the roster that have not answered."""
     left_out: tuple[str, ...] = ()
     """Nodes whose results are stored, and no part of the summary."""
+    rival: float | None = None
+    """The best version's headline ``Score`` on the same data; None: it is not known."""

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Generic, TypeVar
 
 from pydantic import TypeAdapter
 
@@ -15,6 +16,7 @@ from hetertrain.storage.files import write_whole
 
 EXCLUSIONS_FILE = "exclusions.json"
 _EXCLUSIONS = TypeAdapter(Exclusions)
+T = TypeVar("T")
 
 
 def write_exclusions(directory: Path, exclusions: Exclusions) -> None:
@@ -28,14 +30,14 @@ def write_exclusions(directory: Path, exclusions: Exclusions) -> None:
     write_whole(directory / EXCLUSIONS_FILE, [text.encode()])
 
 
-class ExclusionsReader:
-    """Follows one job's file."""
+class FileFollower(Generic[T]):
+    """Follows a JSON file that the supervisor replaces."""
 
-    def __init__(self, directory: Path) -> None:
-        self._path = directory / EXCLUSIONS_FILE
+    def __init__(self, path: Path, adapter: TypeAdapter[T]) -> None:
+        self._path, self._adapter = path, adapter
         self._stamp: tuple[int, int, int] | None = None
 
-    def poll(self) -> Exclusions | None:
+    def poll(self) -> T | None:
         """Return what the file says; None: it has not changed since the last call, or is absent.
 
         Raises:
@@ -47,8 +49,15 @@ class ExclusionsReader:
             if stamp == self._stamp:
                 return None
             self._stamp = stamp
-            return _EXCLUSIONS.validate_json(self._path.read_bytes())
+            return self._adapter.validate_json(self._path.read_bytes())
         except FileNotFoundError:
             return None
         except (OSError, ValueError) as error:
             raise StoreError(f"cannot read {self._path}: {error}") from error
+
+
+class ExclusionsReader(FileFollower[Exclusions]):
+    """Follows one job's exclusions."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory / EXCLUSIONS_FILE, _EXCLUSIONS)

@@ -166,6 +166,12 @@ def forget_results(database: sqlite3.Connection, kept: Iterable[int], since: flo
     database.execute("DELETE FROM roster WHERE at < ?", (since,))
 
 
+def forget_outdated(database: sqlite3.Connection, version: int, nodes: Iterable[str]) -> None:
+    """Delete these nodes' results for a version."""
+    query = "DELETE FROM results WHERE version = ? AND node IN (SELECT value FROM json_each(?))"
+    database.execute(query, (version, json.dumps(list(nodes))))
+
+
 def forget_versions(database: sqlite3.Connection, promoted: Iterable[int]) -> None:
     """Delete the oldest versions, but for the ``promoted`` ones, until the others take no more than
     ``VERSIONS_BYTES_MAX``.

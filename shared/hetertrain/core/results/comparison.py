@@ -13,10 +13,10 @@ from hetertrain.core.results.evaluation import (
     DOMINANCE_NODES_MIN,
     Headline,
     Result,
-    _bounded,
-    _perfect,
-    _pooled_scores,
-    _scores,
+    bounded_weights,
+    perfect_value,
+    pooled_scores,
+    scores_by_node,
 )
 
 EXAMPLES_TOLERANCE = 0.1
@@ -60,7 +60,7 @@ def gain_over(
     it no weight. Of three or more nodes, the highest and the lowest gain are left out, and the rest
     are averaged by examples. One faulty node therefore cannot move the result outside the range of
     the sound ones. Of two nodes the lower gain counts. Where only the candidate lacks a finite
-    value, the gain is -1.
+    value, the gain is -1, and where only the released model's is NaN or infinite, it is 1.
 
     Args:
         headline: the metric to compare.
@@ -79,21 +79,22 @@ def gain_over(
         and (candidate[node].failure or has_same_data(candidate[node], released[node]))
     }
     ours, theirs = ({node: side[node] for node in paired} for side in (candidate, released))
-    new, old = _scores(headline, ours), _scores(headline, theirs)
-    pooled = _pooled_scores(headline, ours, theirs)
-    num_nodes = len(old) if pooled is None else len(paired)
+    new, old = scores_by_node(headline, ours), scores_by_node(headline, theirs)
+    pooled = pooled_scores(headline, ours, theirs)
+    repaired = {node for node in new if theirs[node].is_non_finite(headline.name)}
+    num_nodes = len(old) + len(repaired) if pooled is None else len(paired)
     num_with_data = sum(bool(each.examples) or not each.is_held_out for each in candidate.values())
     least = 2 if len(candidate) >= DOMINANCE_NODES_MIN else 1
     if num_nodes < max(least, num_with_data / 2):
         return None
     if pooled is not None:
         return Gain(_gains(headline, {"": pooled[0]}, {"": pooled[1]})[""], num_nodes)
-    gains = _gains(headline, new, old)
+    gains = (_gains(headline, new, old) if old else {}) | dict.fromkeys(repaired, 1.0)
     if num_nodes < DOMINANCE_NODES_MIN:
         return Gain(min(gains.values()), num_nodes)
     trimmed = 1 + num_nodes // NODES_PER_TRIMMED
     kept = sorted(gains, key=lambda node: (gains[node], node))[trimmed:-trimmed]
-    weights = _bounded({node: max(released[node].examples, 1) for node in kept})
+    weights = bounded_weights({node: max(released[node].examples, 1) for node in kept})
     total = fsum(weights[node] * gains[node] for node in kept)
     return Gain(total / sum(weights.values()), num_nodes)
 
@@ -118,7 +119,7 @@ def _gains(
     """Return the gain, from -1 to 1, of each node in ``old``. Higher scores are better."""
     is_maximised = headline.direction == "max"
     usual = median_low(old.values())
-    perfect = _perfect(headline.name, usual, is_maximised=True) if is_maximised else 0.0
+    perfect = perfect_value(headline.name, usual, is_maximised=True) if is_maximised else 0.0
     # Halved, because the difference of the largest floats overflows.
     errors = {node: abs(score / 2 - perfect / 2) for node, score in old.items()}
     floor = ERROR_FLOOR * median_low(errors.values())

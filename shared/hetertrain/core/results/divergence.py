@@ -8,18 +8,21 @@ returning. The margin is the larger of two, so that it fits a metric of any sign
 - the metric's noise, which decides where there was little progress.
 
 Three nodes or more are judged by their median, so that no single one raises or hides a divergence.
+
+When the data changes, old models get worse too. That is *drift*: an evaluation is not bad unless it
+is also clearly worse than the best version on the same data.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import groupby
 from math import isfinite, sqrt
 from statistics import median_low
 
-from hetertrain.core.results.evaluation import DOMINANCE_NODES_MIN, Headline, denotes_error
+from hetertrain.core.results.evaluation import DOMINANCE_NODES_MIN, Figure, Headline, denotes_error
 
 WINDOW = 64
 """The newest evaluations that are judged."""
@@ -66,6 +69,50 @@ class Point:
     """Value and examples of all nodes or a sample; empty: they are no longer kept."""
     is_pooled: bool = False
     """The value is that of all examples together, and no mean of the nodes' values."""
+    rival: float | None = None
+    """The best version's value on the same data; None: it is not known."""
+
+
+@dataclass(frozen=True, slots=True)
+class Score:
+    """One model's headline metric over a fleet, in a form that no single node decides."""
+
+    value: float
+    """The median of three or more nodes; else, and for a pooled F1, AUC or quantile, the figure."""
+    least: float
+    most: float
+    nodes: int
+    is_median: bool
+
+    @classmethod
+    def of(cls, figure: Figure | None) -> Score | None:
+        """Describe a figure; None: there is none."""
+        if figure is None:
+            return None
+        is_unbounded = figure.pooled in ("", "rmse", "r2")
+        median = figure.usual if is_unbounded and figure.nodes >= DOMINANCE_NODES_MIN else None
+        value = figure.mean if median is None else median
+        return cls(value, figure.least, figure.most, figure.nodes, median is not None)
+
+
+def has_drifted(headline: Headline, first: Score | None, now: Score | None) -> bool:
+    """Tell whether one model is clearly worse ``now`` than at ``first``, so the data has changed.
+
+    An error must have grown by 40 %, and a score must have lost a tenth. The same must hold for the
+    best or the worst node, and for the best one unless the median of as many nodes says so:
+    otherwise one node that has joined or failed would pass for drift.
+    """
+    if first is None or now is None:
+        return False
+    scale = _Scale.of(headline, [first.value], first.value)
+    is_worse = replace(scale, is_young=scale.is_error).is_beyond_noise
+    bests, worsts = zip(
+        *(sorted((s.least, s.most), key=headline.score, reverse=True) for s in (first, now)),
+        strict=True,
+    )
+    is_same_fleet = now.is_median and first.nodes == now.nodes
+    has_moved = is_worse(*bests) or (is_same_fleet and is_worse(*worsts))
+    return is_worse(first.value, now.value) and has_moved
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +171,12 @@ def find_divergence(
         value = point.value if point.value is not None and isfinite(point.value) else None
         if point.version >= oldest:
             is_best = point.version == best_version and value is not None
-            evidence = None if is_best else _compare(scale, best, best_value, point)
+            keeps_up = (
+                value is not None
+                and point.rival is not None
+                and not scale.is_worse(point.rival, value)
+            )
+            evidence = None if is_best or keeps_up else _compare(scale, best, best_value, point)
             flags.append(evidence is not None)
             found = found if evidence is None else (best.version, point, *evidence)
         if value is not None and best.version != best_version:

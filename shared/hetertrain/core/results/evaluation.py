@@ -176,8 +176,10 @@ class Summary:
         nodes, examples = (0, 0) if figure is None else (figure.nodes, figure.examples)
         share = f"{nodes:,}" if nodes == self.answered else f"{nodes:,} of {self.answered:,}"
         text = f"{share} node{'s' * (self.answered != 1)}"
-        kind = "examples" if self.is_held_out else "training examples"
-        text = f"{text}, {examples:,} {kind}" if examples else text
+        if examples and self.is_held_out:
+            text = f"{text}, {examples:,} examples"
+        elif examples and nodes > 1:  # The task does not say how many examples it has evaluated.
+            text = f"{text}, weighted by the size of their training sets"
         if figure is not None and figure.unpooled:
             return f"mean over {text}; {figure.unpooled:,} gave no statistics to pool"
         return f"pooled over {text}" if figure is not None and figure.pooled else text
@@ -218,7 +220,7 @@ def _words(name: str) -> set[str]:
     return set(re.findall(r"[a-z0-9]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()))
 
 
-def _perfect(name: str, usual: float, *, is_maximised: bool = False) -> float:
+def perfect_value(name: str, usual: float, *, is_maximised: bool = False) -> float:
     """Guess a metric's best possible value from its name and a usual value: 1 for a score, 100 for
     one in per cent, else 0. An accuracy that rises from 0.98 to 0.99 has halved its error.
     """
@@ -313,7 +315,7 @@ def _figure(name: str, pairs: Mapping[str, tuple[float, int]]) -> Figure:
     figure = replace(figure, usual=median_low(values))
     if name == EXAMPLES or len(pairs) < DOMINANCE_NODES_MIN:
         return figure
-    perfect = _perfect(name, median_low(values))
+    perfect = perfect_value(name, median_low(values))
     for node in (max(pairs, key=pairs.__getitem__), min(pairs, key=pairs.__getitem__)):
         others = [pair for other, pair in pairs.items() if other != node]
         without = _mean(others)
@@ -348,9 +350,9 @@ def is_better(
         is_untrained: the incumbent is the initial model. It also loses if the challenger is better
             on half of the nodes, by however little.
     """
-    if pooled := _pooled_scores(headline, challenger, incumbent):
+    if pooled := pooled_scores(headline, challenger, incumbent):
         return pooled[0] >= pooled[1]
-    new, old = (_scores(headline, results) for results in (challenger, incumbent))
+    new, old = (scores_by_node(headline, results) for results in (challenger, incumbent))
     common = challenger.keys() & incumbent.keys() & (new.keys() | old.keys())
     common -= {node for node, result in incumbent.items() if result.failure}
     if not new or not old:
@@ -362,12 +364,14 @@ def is_better(
     if is_untrained and 2 * sum(ours > theirs for ours, theirs in scores.values()) >= len(scores):
         return True
     says = _says(headline, scores)
-    weights = _bounded({n: max(challenger[n].examples, incumbent[n].examples, 1) for n in common})
+    weights = bounded_weights(
+        {n: max(challenger[n].examples, incumbent[n].examples, 1) for n in common}
+    )
     balance = fsum(weights[node] * says[node] for node in common)
     return (balance, len(common & new.keys())) >= (0, len(common & old.keys()))
 
 
-def _pooled_scores(
+def pooled_scores(
     headline: Headline, challenger: Mapping[str, Result], incumbent: Mapping[str, Result]
 ) -> tuple[float, float] | None:
     """Return both models' pooled scores on common nodes; None: the nodes' own values decide."""
@@ -392,7 +396,7 @@ def _says(headline: Headline, scores: Mapping[str, tuple[float, float]]) -> dict
     """Turn each node's new and old score into its relative gain, from -1 to 1."""
     usual = median_low(max(pair) for pair in scores.values())
     is_maximised = headline.direction == "max"
-    perfect = _perfect(headline.name, usual, is_maximised=True) if is_maximised else 0.0
+    perfect = perfect_value(headline.name, usual, is_maximised=True) if is_maximised else 0.0
     # Quartered, because a sum of the largest floats overflows.
     gaps = {node: [(score - perfect) / 4 for score in pair] for node, pair in scores.items()}
     sizes = {node: abs(new) + abs(old) for node, (new, old) in gaps.items()}
@@ -404,7 +408,7 @@ def _says(headline: Headline, scores: Mapping[str, tuple[float, float]]) -> dict
     }
 
 
-def _bounded(examples: Mapping[str, int]) -> dict[str, int]:
+def bounded_weights(examples: Mapping[str, int]) -> dict[str, int]:
     """Cap weights at ``WEIGHT_MEDIANS_MAX`` medians, and at those of all other nodes together."""
     cap = WEIGHT_MEDIANS_MAX * median_low(examples.values())
     capped = {node: min(count, cap) for node, count in examples.items()}
@@ -412,7 +416,8 @@ def _bounded(examples: Mapping[str, int]) -> dict[str, int]:
     return {node: min(count, total - count) or count for node, count in capped.items()}
 
 
-def _scores(headline: Headline, results: Mapping[str, Result]) -> dict[str, float]:
+def scores_by_node(headline: Headline, results: Mapping[str, Result]) -> dict[str, float]:
+    """Return the nodes' finite headline values, with the sign under which higher is better."""
     values = {result.node: result.value(headline.name) for result in _counted(results.values())}
     return {node: headline.score(value) for node, value in values.items() if value is not None}
 

@@ -1,7 +1,8 @@
 """A node's end of ``evaluation``: fetches what its plan names, and delivers results.
 
 All of it is in memory, so evaluating writes nothing to a vehicle's flash. After a restart the
-aggregator asks again for what it has not stored.
+aggregator asks again for what it has not stored. An evaluated model stays for a while, because the
+next round asks for the best one again.
 """
 
 from __future__ import annotations
@@ -42,6 +43,8 @@ from hetertrain.wire.transfer import RETRY_SECONDS_MIN
 
 UNSENT_MAX = 4 * CELL_NODES_MAX
 RETRY_SECONDS_MAX = 300.0
+KEEP_SECONDS = 3600.0
+"""An evaluated model stays in memory for so long, unless a round begins that does not have it."""
 REPORT_STATISTICS_BYTES_MAX = 32 << 10
 Notice = EvaluationPlan | BlobChunk | CandidatePlanes | ReportTaken | StatisticsWanted
 
@@ -80,6 +83,10 @@ class EvaluationClient:
     """The vector of a large candidate. Its integers follow as the end of the blob."""
     _answered: dict[Candidate, Result] = field(default_factory=dict)
     """The node's own newest results: another cell's aggregator may ask for them again."""
+    _kept: dict[str, Blob] = field(default_factory=dict)
+    """The models of this round that are evaluated already."""
+    _kept_until: float | None = None
+    """When they are freed; None: ``due`` has not been called since the last one was added."""
     _download: tuple[Download, Blob] | None = None
     _lacked_planes: bool = False
     """A large candidate was begun whole, before the aggregator had shown that it serves planes."""
@@ -102,9 +109,12 @@ class EvaluationClient:
         return [] if self.plan is None else [self.plan.description, *(c.blob for c in self.open)]
 
     def answer(self, candidate: Candidate, result: Result) -> None:
-        """Deliver the node's own result, and free the candidate's memory."""
+        """Deliver the node's own result."""
         self._answered = dict(list(self._answered.items())[-3:]) | {candidate: result}
-        self.blobs.pop(candidate.blob, None)  # A trainer may have written to it.
+        blob = self.blobs.pop(candidate.blob, None)
+        # A failure may have been for want of memory.
+        if blob is not None and not result.failure:
+            self._kept[candidate.blob], self._kept_until = blob, None
         self.deliver(result)
 
     def deliver(self, result: Result) -> None:
@@ -152,7 +162,9 @@ class EvaluationClient:
     take = handle  # Its name up to 0.3.0.
 
     def _handle_plan(self, plan: EvaluationPlan) -> None:
-        self.plan = plan
+        before, self.plan = self.plan.candidates if self.plan else (), plan
+        if any(each not in before for each in self.open):  # Else it is the rest of the same round.
+            self._take_up_kept()
         self.blobs = {name: self.blobs[name] for name in self._wanted() if name in self.blobs}
         if plan.description not in self.blobs:
             self.description = None
@@ -163,6 +175,13 @@ class EvaluationClient:
         for candidate in plan.candidates:
             if candidate in self._answered:
                 self.deliver(self._answered[candidate])
+
+    def _take_up_kept(self) -> None:
+        """Use the kept models that the plan asks for again, and free those of an earlier round."""
+        kept, self._kept = self._kept, {}
+        for name in kept.keys() & self._wanted():
+            if kept[name].name() == name:  # A trainer may have written to it.
+                self.blobs[name] = kept[name]
 
     def _handle_planes(self, planes: CandidatePlanes, now: float) -> bool:
         fetch, job = self.fetch, self.description
@@ -206,6 +225,7 @@ class EvaluationClient:
         base: Base | None = None,
     ) -> Iterator[Message]:
         """Yield what to send now; a node that may not train fetches nothing."""
+        self._expire_kept(now)
         if self.unsent and now >= self._report_at:
             if self._retry_seconds > RETRY_SECONDS_MIN:
                 self._is_wanted = None  # No answer came: it may be another aggregator by now.
@@ -225,6 +245,12 @@ class EvaluationClient:
             yield self.fetch.request(state.node, tier, packet_bytes_max, now)
         if self._download is not None and now >= self._download[0].ask_at:
             yield self._download[0].request(state.node, tier, packet_bytes_max, now)
+
+    def _expire_kept(self, now: float) -> None:
+        if self._kept_until is None:
+            self._kept_until = now + KEEP_SECONDS
+        elif now >= self._kept_until:
+            self._kept.clear()
 
     def _begin(self, name: str, base: Base) -> None:
         if self.description is None:

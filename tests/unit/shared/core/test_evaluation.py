@@ -148,7 +148,8 @@ def test_a_trainer_that_crashes_once_costs_the_best_version_nothing():
         rounds.take(Result(node=node, metrics={"mae": 1.5}, version=2, request=new))
         rounds.take(Result(node=node, failure="killed", version=1, request=best))
     assert rounds.winner(MAE) == 1
-    assert summarise(rounds.entries[1].results.values()).metrics == {"mae": 5.0}
+    # The first round's value of node a may be of other data, so it does not fill the gap.
+    assert summarise(rounds.entries[1].results.values()).metrics == {"mae": 9.0}
 
 
 def test_cars_that_are_parked_for_long_are_no_longer_waited_for():

@@ -1,0 +1,131 @@
+"""Keeps a job's record of how its models compare on the same data, wherever they are evaluated."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from hetertrain.core.results.comparison import gain_over
+from hetertrain.core.results.divergence import Score, has_drifted
+from hetertrain.core.results.evaluation import Headline, Result, Summary
+from hetertrain.storage.store import Store
+from hetertrain_cloud.store.comparison_record import (
+    COMPARISON_NOTE,
+    Compared,
+    Comparison,
+    read_comparison,
+    write_comparison,
+)
+from hetertrain_cloud.store.evaluation_record import Source
+from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.released_file import ReleasedVersions
+
+RELEASED_MAX = 2
+"""Besides candidate and best, so many released versions are compared: a plan has four models."""
+
+
+@dataclass(frozen=True, slots=True)
+class Measured:
+    """One model's results on the data of a comparison."""
+
+    version: int
+    digest: str
+    results: Mapping[str, Result]
+    summary: Summary
+    request: int = 0
+
+
+class Comparisons:
+    """Of one job. The thread that owns the job's driver owns it."""
+
+    def __init__(
+        self,
+        store: Store,
+        history: JobHistory,
+        source: Source,
+        code_since: int,
+        wall_seconds: Callable[[], float],
+    ) -> None:
+        """Resume from the history.
+
+        Args:
+            store: the job's store, to which comparisons are written.
+            history: reads that store.
+            source: whose data decides.
+            code_since: the first version of the job's present code.
+            wall_seconds: returns the time of day, in seconds since 1970.
+        """
+        self._store, self._history, self._source = store, history, source
+        self._code_since, self.wall_seconds = code_since, wall_seconds
+        self.released = ReleasedVersions()
+        self.newest = read_comparison(history)
+        models = self.newest.models if self.newest else ()
+        self._first = {each.version: each.first for each in models}
+
+    @property
+    def kept(self) -> set[int]:
+        """The versions whose files later comparisons may need."""
+        return {*self.released.in_use, *self.released.kept}
+
+    @property
+    def drifted_at(self) -> int:
+        """The first version that was evaluated after the newest drift; 0: there was no drift."""
+        return self.newest.drifted_at if self.newest else 0
+
+    def rivals(self, best: int | None) -> list[int]:
+        """Return the released versions to evaluate besides ``best``.
+
+        The job's task cannot evaluate a model that was released with earlier code. Of too many,
+        the oldest releases are chosen, because they are the likeliest to be beaten.
+        """
+        found = (v for v in self.released.in_use if v >= self._code_since and v != best)
+        return list(found)[-RELEASED_MAX:]
+
+    def recall(self, version: int, headline: Headline | None) -> None:
+        """Remember a version's stored score, before a new evaluation replaces it."""
+        if headline is not None and self._first.get(version) is None:
+            record = self._history.evaluations([version], self._source).get(version)
+            if record is not None and record.is_complete:
+                self._first[version] = Score.of(record.summary.figures.get(headline.name))
+
+    def remember(self, model: Measured, headline: Headline) -> None:
+        """Remember the score of a model's first evaluation, by which drift is recognised."""
+        self._first[model.version] = Score.of(model.summary.figures.get(headline.name))
+
+    def note(
+        self, headline: Headline, best: int, models: list[Measured], at: float, newest: int
+    ) -> None:
+        """Store a comparison.
+
+        Args:
+            headline: the metric to compare.
+            best: the best version, which is among ``models``.
+            models: their results on the same data.
+            at: when the comparison was completed, in seconds since 1970.
+            newest: the newest version that was evaluated on this data.
+        """
+        top = next(each for each in models if each.version == best)
+        before, compared, drifted_at = self.newest, [], self.drifted_at
+        for model in models:
+            score = Score.of(model.summary.figures.get(headline.name))
+            first = self._first.get(model.version) or score
+            is_drifted = has_drifted(headline, first, score)
+            known = before.of(model.version) if before else None
+            if is_drifted and not (known and known.has_drifted):
+                drifted_at = max(drifted_at, newest, best)
+            compared.append(
+                Compared(
+                    version=model.version,
+                    digest=model.digest,
+                    request=model.request,
+                    score=score,
+                    first=first,
+                    has_drifted=is_drifted,
+                    gain=gain_over(headline, top.results, model.results),
+                )
+            )
+        self._first = {v: each for v, each in self._first.items() if v in self.kept}
+        self._first |= {each.version: each.first for each in compared}
+        self.newest = Comparison(at=at, best=best, models=tuple(compared), drifted_at=drifted_at)
+        if self.newest != before:
+            self._store.note(COMPARISON_NOTE, write_comparison(self.newest))
