@@ -163,6 +163,36 @@ def online_over(rows: Sequence[Mapping[str, Any]], hours: float) -> dict[str, An
     }
 
 
+def over_time(
+    times: Sequence[str],
+    curves: Mapping[str, Sequence[float | None]],
+    limits: Sequence[float | None],
+) -> dict[str, Any]:
+    """Return a chart of curves and a dashed limit at ISO 8601 times; empty if there are no times.
+
+    None leaves a gap in a line.
+    """
+    if not times:
+        return {}
+
+    def line(name: str, values: Sequence[float | None]) -> dict[str, Any]:
+        data = [[at, each and _rounded(each)] for at, each in zip(times, values, strict=True)]
+        return {"type": "line", "name": name, "data": data, "showSymbol": len(data) < POINTS_MIN}
+
+    series = [line(name, values) for name, values in curves.items()]
+    if any(each is not None for each in limits):
+        dashed = {"color": "var(--soft)", "lineStyle": {"type": "dashed"}, "symbol": "none"}
+        series.append(line("limit", limits) | dashed)
+    labels = _AXIS["axisLabel"] | {"hideOverlap": True}
+    return _COMMON | {
+        "grid": _COMMON["grid"] | {"top": 36, "bottom": 4},
+        "legend": {"type": "scroll", "top": 0, "textStyle": {"color": "var(--soft)"}},
+        "xAxis": _AXIS | {"type": "time", "splitLine": {"show": False}, "axisLabel": labels},
+        "yAxis": _AXIS | {"type": "value", "scale": True},
+        "series": series,
+    }
+
+
 def bars(values: Mapping[str, float], across: str, name: str) -> dict[str, Any]:
     """Return a chart of bars of one kind, by what each stands for."""
     return _COMMON | {

@@ -7,8 +7,9 @@ from typing import Any
 
 from hetertrain.cli import KeyValues
 from hetertrain_cloud.operator.calls import argument, call, command, listing
+from hetertrain_cloud.operator.field_command import FIELD_COMMAND, release_row, vehicle_row
 from hetertrain_cloud.operator.publishing import create_release, sign_release
-from hetertrain_cloud.operator.summaries import node_row, show_release
+from hetertrain_cloud.operator.summaries import show_release
 
 NAME = argument("name", help="the release's name, as driving-3")
 PUBLISHER = argument(
@@ -100,18 +101,20 @@ RELEASE_COMMANDS = (
         "release list",
         "list releases, newest first",
         "/releases",
-        "name version state shares stage vehicles good worse reason",
+        "name version state shares stage vehicles good worse in_field? reason",
         argument("--job", help="filter by job"),
+        readable=release_row,
     ),
     command("release show", "show a release and its history", _release, NAME),
     listing(
         "release vehicles",
         "show a release's state on each vehicle",
         "/releases/{name}/vehicles",
-        "name state is_good reports metrics why",
+        "name state is_good recent? reports metrics why",
         NAME,
-        readable=node_row,
+        readable=vehicle_row,
     ),
+    FIELD_COMMAND,
     command("release sign", "sign an unsigned release", _sign_release, NAME, PUBLISHER),
     call(
         "release approve",
@@ -122,7 +125,7 @@ RELEASE_COMMANDS = (
     ),
     call(
         "release take-back",
-        "roll vehicles back to the previous release",
+        "roll vehicles back to the previous release, or to no model if there is none",
         "POST /releases/{name}/take-back",
         NAME,
         argument("reason", help="the reason, for the audit trail"),

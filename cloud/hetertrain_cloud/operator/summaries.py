@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from hetertrain.text import printable
 from hetertrain_cloud.operator.calls import Row, print_json, show
 from hetertrain_cloud.record_options import recording_rows, span_facts
-from hetertrain_cloud.text import figure_text
+from hetertrain_cloud.text import field_text, figure_text
 from hetertrain_cloud.text.input_text import input_facts
 from hetertrain_cloud.text.job_text import state_word
 
@@ -193,6 +193,8 @@ def show_release(a: argparse.Namespace, release: Row) -> None:
         "failed": f"job status {release['job']}",
     }
     title = f"Release {name}: {state.replace('_', ' ')}"
+    if release.get("field", {}).get("state") == "decayed":
+        title, steps[state] = f"{title}, decayed", f"release field {name}"
     _print(a, title, _release_lines(release), steps.get(state, f"release vehicles {name}"))
 
 
@@ -200,6 +202,11 @@ def _release_lines(release: Row) -> Iterator[Line]:
     origin = release["origin"]
     evaluation, headline = origin.get("evaluation"), origin.get("headline")
     yield "Reason", release["reason"]
+    yield "Now", release.get("aftermath", "")
+    if (field := release.get("field")) and release["state"] in ("rolling_out", "complete"):
+        yield "In the field", field_text.summary(field)
+        yield "Outliers", field_text.outliers(field)
+        yield "Kept", field["kept"]
     yield "Stalled" if release.get("is_stalled") else "Waiting", release.get("waiting_for", "")
     for warning in release.get("warnings", ()):
         yield "Warning", warning
@@ -220,6 +227,8 @@ def _release_lines(release: Row) -> Iterator[Line]:
     if release["watch"]:
         least = f"reports: {release['reports_min']}, vehicles: {release['vehicles_min']}"
         yield "Rule", f"{release['watch']} (minimum {least})"
+    if (fallback := release.get("fallback", "")) not in release.get("warnings", ()):
+        yield "Fallback", fallback
     shares = [f"{100 * share:g}%" for share in release["shares"]]
     yield "Stage", f"{release['stage'] + 1} of {len(shares)} ({', '.join(shares)})"
     for stage in release["stages"]:

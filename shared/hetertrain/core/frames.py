@@ -36,6 +36,8 @@ PAYLOAD = "payload"
 """The field of a message that follows its header."""
 FRAME = "frame"
 """The field of a message that remembers how it came."""
+SPARSE = {"is_sparse": True}
+"""The metadata of a nested message's field that is left out while it is empty."""
 HEAD = struct.Struct("<2sBBII8s")
 
 Payload = Annotated[
@@ -107,7 +109,8 @@ def header_bytes(message: Message) -> bytes:
 
 def _plain(value: Any) -> dict[str, Any]:
     """Return a dataclass's fields; msgpack asks again for those that are dataclasses themselves."""
-    return {each.name: getattr(value, each.name) for each in fields(value)}
+    found = ((each, getattr(value, each.name)) for each in fields(value))
+    return {each.name: own for each, own in found if own or each.metadata != SPARSE}
 
 
 def header_of(message: Message) -> dict[str, Any]:

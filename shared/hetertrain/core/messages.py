@@ -14,7 +14,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from hetertrain.core.frames import Message, Payload, message
+from hetertrain.core.frames import SPARSE, Message, Payload, message
 from hetertrain.core.layout import WHOLE
 from hetertrain.core.policy import JobConfig, Statistics
 from hetertrain.core.reasons import ARGUMENTS_MAX
@@ -89,6 +89,8 @@ class ReleaseState(Message):
     """Of the vehicle's own program, since it uses the release."""
     metrics: Metrics = field(default_factory=dict)
     """Their means."""
+    recent: Annotated[bytes, Field(max_length=64)] = field(default=b"", metadata=SPARSE)
+    """An ``ota.field_error.Window``, from the release in use once it has passed."""
 
 
 class Need(StrEnum):

@@ -207,15 +207,22 @@ class Installation:
 
     def judge(self) -> None:
         """Judge the release in use, once all reports so far are taken."""
-        current, trials, trial = self.disk.current, self.progress.trials, self._running()
-        if trial is not None and trial.is_good is None:
-            measured = (trials[name] for name in self._earlier())
-            metric = self._watched(current)
-            before = next((each for each in measured if metric in each.means), Trial())
-            found = trial.judge(self.disk.whole[current], before)
+        current, trial = self.disk.current, self._running()
+        if trial is None:
+            return
+        if trial.is_good is None:
+            found = trial.judge(self.disk.whole[current], self._trial_before())
             trial.is_good, trial.why = found.is_good, found.why
             self._must_save |= found.is_good is not None
             self._may_save = True
+        if trial.is_good and trial.baseline is None and (rule := self._rule(current)):
+            trial.fix_baseline(rule, self._trial_before())
+
+    def _trial_before(self) -> Trial:
+        """Return the latest earlier trial that has the metric of the release in use."""
+        measured = (self.progress.trials[name] for name in self._earlier())
+        metric = self._watched(self.disk.current)
+        return next((each for each in measured if metric in each.means), Trial())
 
     def next(self, refusal: str, has_file: Callable[[str], bool], now: float) -> Effect | None:
         """Return what to do now. ``refusal``: the owner's rule that forbids a switch."""
@@ -310,9 +317,12 @@ class Installation:
         current = self.disk.current
         return self.progress.trials[current] if current in self.disk.whole else None
 
-    def _watched(self, name: str) -> str:
+    def _rule(self, name: str) -> WatchRule | None:
         watch = self.disk.whole[name].watch
-        return watch and WatchRule.parse(watch).metric
+        return WatchRule.parse(watch) if watch else None
+
+    def _watched(self, name: str) -> str:
+        return rule.metric if (rule := self._rule(name)) else ""
 
     def _verdict(self, name: str) -> bool | None:
         trial = self.progress.trials.get(name)
@@ -415,6 +425,9 @@ class Installation:
         for name in dict.fromkeys(filter(None, names)) if self.is_verified else ():
             trial = progress.trials.get(name) or Trial()
             state, why = self._state(name, trial, download)
+            window = trial.window(self._rule(name)) if state == "in_use" else None
+            if window is not None:
+                why = ""  # The window replaces the verdict's figures, so heartbeats do not grow.
             if offer is not None and name == offer.name and state in _NOTED:
                 # The cloud reads the beginning, and a missing signal also explains a silence.
                 note = self.signal_note
@@ -429,6 +442,7 @@ class Installation:
                     is_good=trial.is_good,
                     reports=max((mean.num for mean in trial.means.values()), default=0),
                     metrics={metric: mean.value for metric, mean in means.items()},
+                    recent=b"" if window is None else window.to_bytes(),
                 )
             )
         return states

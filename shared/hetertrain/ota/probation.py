@@ -1,15 +1,19 @@
 """A release's trial in one vehicle: the evidence, and the verdict that follows from it.
 
-All times are powered time: they stand still while the agent does not run. A verdict is final.
+All times are powered time: they stand still while the agent does not run. A verdict is final;
+after it, the vehicle only reports its recent error (``field_error``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import inf
 
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from hetertrain.core.results.metrics import METRICS_MAX
+from hetertrain.core.rules.comparison import holds
+from hetertrain.ota.field_error import RecentError, Window
 from hetertrain.ota.release import SILENT, Judgement, Manifest, Mean, WatchRule
 
 VALUE_MAX = 1e100
@@ -38,6 +42,11 @@ class Trial(BaseModel):
     """The same for any release: a program uses the one before until it restarts."""
     gap_seconds_max: float = 0.0
     """The longest time between reports, as while the vehicle charges."""
+    recent: RecentError = Field(default_factory=RecentError)
+    """The last reports of the watched metric; without a rule, of the first metric."""
+    recent_metric: str = ""
+    baseline: tuple[float, float] | None = None
+    """What ``current`` means after the pass, and over how many seconds that was measured."""
 
     def add(self, metrics: Mapping[str, float], watched: str) -> None:
         """Take a report. One non-finite value of the ``watched`` metric fails an open trial."""
@@ -45,6 +54,9 @@ class Trial(BaseModel):
             if watched in ("", name):
                 self.gap_seconds_max = max(self.gap_seconds_max, self.quiet_seconds)
                 self.quiet_seconds = 0.0
+            if name == (watched or next(iter(self.means), name)):
+                self.recent_metric = name
+                self.recent.add(value, is_finite=abs(value) <= VALUE_MAX)
             if abs(value) <= VALUE_MAX:
                 # The watched metric has a place however many others there are.
                 room = METRICS_MAX - (watched not in ("", name, *self.means))
@@ -58,6 +70,36 @@ class Trial(BaseModel):
         self.seconds += seconds
         self.quiet_seconds += seconds
         self.dead_seconds += seconds
+        self.recent.pass_time(seconds, self.seconds)
+
+    def usual(self, rule: WatchRule) -> tuple[Mean, float]:
+        """Return what a successor's ``current`` means, and the seconds over which it was measured.
+
+        It is the worse of the lifetime mean and the recent one: a successor that begins in winter
+        must not be held to the mean of the summer.
+        """
+        lifetime, recent = self.means.get(rule.metric, Mean()), self.recent.mean
+        is_same = self.recent_metric == rule.metric and recent.num
+        if is_same and not holds(recent.value, rule.sign, (lifetime.value,)):
+            return recent, sum(each.seconds for each in self.recent.blocks)
+        return lifetime, self.seconds
+
+    def fix_baseline(self, rule: WatchRule, before: Trial) -> None:
+        """Settle what ``current`` means from now on: the error of the release ``before``, or this
+        release's own error so far if there was none.
+        """
+        for mean, seconds in (before.usual(rule), self.usual(rule)):
+            if self.baseline is None and mean.num:
+                self.baseline = mean.value, seconds
+
+    def window(self, rule: WatchRule | None) -> Window | None:
+        """Return the recent error, or None if the release has not passed or has too few reports."""
+        if not self.is_good:
+            return None
+        if rule is None:
+            return self.recent.window(None)
+        value, seconds = (rule.limit, inf) if rule.limit is not None else self.baseline or (None, 0)
+        return None if value is None else self.recent.window(rule.factor * value, seconds)
 
     def judge(self, manifest: Manifest, before: Trial) -> Judgement:
         """Return the verdict that the evidence allows now, given the trial of the way back."""
@@ -65,7 +107,7 @@ class Trial(BaseModel):
             return Judgement(True, "")
         rule = WatchRule.parse(manifest.watch)
         here, usual = (each.means.get(rule.metric, Mean()) for each in (self, before))
-        found = rule.judge(here, usual, self.seconds, manifest.reports)
+        found = rule.judge(here, before.usual(rule)[0], self.seconds, manifest.reports)
         is_recent = self.quiet_seconds <= max(RECENT_SECONDS_MIN, RECENT_SHARE * rule.seconds)
         if found.is_good is False or (found.is_good and is_recent):
             return found

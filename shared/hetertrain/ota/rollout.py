@@ -9,9 +9,10 @@ Its state is a ``Rollout`` for each release and a ``Record`` for each release an
 driver stores what ``hear`` and ``step`` return before it sends what ``order_for`` makes of it.
 
 A stage is a share of the vehicles, always the same ones of a release and more with each stage. It
-ends when enough of them have found the release good. When too many have not, at any time, the
-release goes back everywhere. Vehicles that disclose no verdict are not waited for, and never count
-as good. One whose owner declines the release leaves its place in a stage to another.
+ends when enough of them have found the release good. When too many have not, the release goes back
+everywhere. After completion that needs another release to return to, and failures that decay
+does not explain. Vehicles that disclose no verdict are not waited for, and never count as good. One
+whose owner declines the release leaves its place in a stage to another.
 """
 
 from __future__ import annotations
@@ -19,14 +20,17 @@ from __future__ import annotations
 import hashlib
 import math
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from hetertrain.core.messages import ReleaseState
+from hetertrain.ota.field_error import FRESH_SECONDS, Window
 from hetertrain.ota.release import DECLINED, FAILED, LACKS_SIGNAL, RECALLED, SILENT
 
 WORSE_SHARE_MAX = 0.2
 """Of the vehicles that have judged a release; with more, it goes back everywhere."""
+OUTVOTING_VEHICLES = 3
+"""Where this many vehicles can judge a release, one alone cannot take it back: it may be faulty."""
 GOOD_SHARE = 0.5
 """Of a stage's vehicles: when so many have found a release good, the next stage begins."""
 LAST_PLACE = 1 << 56
@@ -66,6 +70,8 @@ class Rollout:
     num_judged: int = 0
     """When the last stage ended; an upgraded database has no records of these."""
     is_retired: bool = False
+    watch: str = ""
+    """Its rule; empty if it has none."""
 
     def fits(self, labels: Labels) -> bool:
         """Tell whether a vehicle has the labels that the release asks for."""
@@ -88,6 +94,10 @@ class Record:
     heard_at: float
     progress_at: float
     """When it last came closer to a verdict."""
+    recent: bytes | None = None
+    """Its last ``field_error.Window``."""
+    recent_at: float | None = None
+    """When that window was new."""
 
     @property
     def is_recalled(self) -> bool:
@@ -127,6 +137,8 @@ class Step:
     reason: str = ""
     """Why it is taken back, or what its stage waits for."""
     is_stalled: bool = False
+    why_kept: str = ""
+    """Why a complete release stays although too many vehicles have failed it."""
 
 
 @dataclass(slots=True)
@@ -185,9 +197,13 @@ def _merged(old: Record | None, said: ReleaseState, now: float) -> Record:
         metrics=said.metrics,
         heard_at=now,
         progress_at=now,
+        recent=said.recent or None,
+        recent_at=now if said.recent else None,
     )
     if old is None:
         return new
+    if new.recent in (None, old.recent):
+        new = replace(new, recent=old.recent, recent_at=old.recent_at)
     if not said.metrics:
         new = replace(new, metrics=old.metrics, reports=max(old.reports, new.reports))
     if old.is_against and not new.is_against:
@@ -204,7 +220,37 @@ def _merged(old: Record | None, said: ReleaseState, now: float) -> Record:
 
 def gist(record: Record) -> tuple[object, ...]:
     """Return all of a record that decisions depend on."""
-    return record.state, record.is_good, record.is_recalled, record.is_failing, record.lacks_signal
+    window = Window.from_bytes(record.recent)
+    side = window and (window.breaks("<="), window.breaks(">="))
+    flags = record.is_recalled, record.is_failing, record.lacks_signal
+    return record.state, record.is_good, *flags, side
+
+
+def fresh_windows(
+    rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: float
+) -> dict[str, Window]:
+    """Return the recent windows of the active vehicles that use a release, by vehicle."""
+    return {
+        node: window
+        for node, record in records.items()
+        if record.state == "in_use" and node in fleet and rollout.state in OFFERED
+        if record.recent_at is not None and now - record.recent_at <= FRESH_SECONDS
+        if (window := Window.from_bytes(record.recent)) is not None
+    }
+
+
+def without_fallback(rollout: Rollout, others: Iterable[Rollout], fleet: Fleet) -> list[str]:
+    """Name a release's vehicles that no complete release of its job among ``others`` is for."""
+    kept = [
+        each
+        for each in others
+        if each.job == rollout.job and each.state == "complete" and not each.is_retired
+    ]
+    return [
+        node
+        for node, labels in fleet.items()
+        if rollout.fits(labels) and not any(each.fits(labels) for each in kept)
+    ]
 
 
 def fill_stage(rollout: Rollout, fleet: Fleet, declining: Collection[str] = ()) -> Rollout:
@@ -221,8 +267,23 @@ def fill_stage(rollout: Rollout, fleet: Fleet, declining: Collection[str] = ()) 
     return replace(rollout, place_max=last, num_vehicles=num_vehicles)
 
 
-def step(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: float) -> Step:
-    """Advance a rollout, take it back, or say what it waits for. ``records`` are by vehicle."""
+def step(
+    rollout: Rollout,
+    fleet: Fleet,
+    records: Mapping[str, Record],
+    now: float,
+    why_keep: Callable[[], str] = str,
+) -> Step:
+    """Advance a rollout, take it back, or say what it waits for.
+
+    Args:
+        rollout: the release.
+        fleet: the active vehicles; it is read only while the release is rolling out.
+        records: the release's, by vehicle.
+        now: in seconds.
+        why_keep: is called when too many vehicles have failed a complete release. It returns the
+            reason to keep the release all the same (see ``why_keep``), or an empty text.
+    """
     if rollout.state not in OFFERED or rollout.is_retired:
         return Step(rollout)
     is_open = rollout.state == "rolling_out"
@@ -241,11 +302,10 @@ def step(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: flo
     num_willing = rollout.num_vehicles - sum(map(rollout.reaches, declining & records.keys()))
     quorum = max(1, min(rollout.vehicles_min, num_willing))
     if len(against) > WORSE_SHARE_MAX * max(num_judged, quorum):
-        first = records[against[0]]
-        found = "refused it after a restore" if first.is_recalled else "found it worse"
-        share = f"{len(against)} of {num_judged} vehicle{'s' * (num_judged != 1)}"
-        back = replace(rollout, state="taken_back", since=now)
-        return Step(back, True, f"{share} {found}; {against[0]}: {first.why}")
+        num_able = num_willing - sum(map(_cannot_judge, records.values()))
+        failed = {node: records[node] for node in against}
+        if decided := _on_failures(rollout, failed, num_judged, num_able, why_keep, now):
+            return decided
     if not is_open:
         return Step(rollout)
     if not rollout.num_vehicles:
@@ -260,6 +320,47 @@ def step(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record], now: flo
     if rollout.stage + 1 == len(rollout.shares):
         return Step(replace(rollout, state="complete"), True)
     return Step(fill_stage(replace(rollout, stage=rollout.stage + 1), fleet, declining), True)
+
+
+def _cannot_judge(record: Record) -> bool:
+    return record.state in (UNDISCLOSED, "refused") and not record.is_declined
+
+
+def _on_failures(
+    rollout: Rollout,
+    failed: Mapping[str, Record],
+    num_judged: int,
+    num_able: int,
+    why_keep: Callable[[], str],
+    now: float,
+) -> Step | None:
+    """Decide on a release that too many vehicles have failed; None if it is only one of several."""
+    recalling = [node for node, record in failed.items() if record.is_recalled]
+    node = min(recalling or failed)
+    found = "refused it after a restore" if recalling else "failed its rule"
+    share = f"{len(failed)} of {num_judged} vehicle{'s' * (num_judged != 1)}"
+    if not recalling:  # Else somebody has taken it back already, and only the database forgot.
+        is_complete = rollout.state == "complete"
+        if len(failed) == 1 and (is_complete or num_able >= OUTVOTING_VEHICLES):
+            return None
+        if is_complete and (why_kept := why_keep()):
+            return Step(rollout, reason=f"{share} {found}", why_kept=why_kept)
+    reason = f"{share} {found}; {node}: {failed[node].why}"
+    return Step(replace(rollout, state="taken_back", since=now), True, reason)
+
+
+def why_keep(
+    rollout: Rollout, others: Iterable[Rollout], fleet: Fleet, *, has_decayed: bool
+) -> str:
+    """Say why late failures must not take a complete release back; empty if they may.
+
+    ``has_decayed`` means that the vehicles which passed it break its rule now, or have done so.
+    """
+    if has_decayed:
+        return "its error has also risen in the vehicles that passed it, so the data has changed"
+    if num := len(without_fallback(rollout, others, fleet)):
+        return f"{num:,} of its vehicles would have no model without it"
+    return ""
 
 
 def _replaced(rollout: Rollout, fleet: Fleet, records: Mapping[str, Record]) -> set[str]:

@@ -143,7 +143,7 @@ def test_a_good_release_reaches_all_in_stages_and_a_bad_one_is_gone_without_hand
     wait_until(lambda: state_of(fleet, "slope-3") == "taken_back", "the end of the bad one")
     wait_until(lambda: programs.numbers() == [2] * len(CARS), "the way back")
     assert sum(3 in used for used in programs.used.values()) == 1
-    assert "found it worse" in fleet.json("release", "show", "slope-3")["reason"]
+    assert "failed its rule" in fleet.json("release", "show", "slope-3")["reason"]
 
 
 def spoil(fleet: Production, version: int) -> None:

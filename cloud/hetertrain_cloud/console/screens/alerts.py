@@ -36,7 +36,7 @@ def place(alert: Mapping[str, Any]) -> tuple[str, str]:
         return to("/nodes", state="active", doing="offline", sort="seen"), "Show these nodes"
     if code in CATALOGUE and (page := CATALOGUE[code].page):
         return to(page), "Create a job" if code == "no_job" else "Show"
-    if kind in ("node", "job"):
+    if kind in ("node", "job", "release"):
         return to(f"/{kind}s/{name}" if name else f"/{kind}s"), f"Show {name or f'{kind}s'}"
     return to("/settings"), "Show settings"
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.elements import (
@@ -23,12 +23,13 @@ from hetertrain_cloud.console.elements import (
     shares,
     tag,
 )
+from hetertrain_cloud.console.field_card import FieldCard
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.list_screen import Action, Column, List, Table, buttons
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.screens.versions import GROUPS, privacy_facts, show_quality
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
-from hetertrain_cloud.text import figure_text
+from hetertrain_cloud.text import field_text, figure_text
 from hetertrain_cloud.text.input_text import input_facts
 
 Release = Mapping[str, Any]
@@ -60,7 +61,20 @@ ENDED = ("taken_back", "failed")
 def state_cell(release: Release) -> dict[str, str]:
     """Return a release's state in a word."""
     state = release["state"]
+    if state == "complete" and release["field"]["state"] == "decayed":
+        return {"text": "decayed", "tone": "warning"}
     return {"text": words.plain(state), "tone": TONES.get(state, "quiet")}
+
+
+def show_state(release: Release) -> None:
+    """Show a release's state in a word."""
+    cell = state_cell(release)
+    pill(cell["text"], cast(Tone, cell["tone"]))
+
+
+def recent_text(vehicle: Mapping[str, Any]) -> str:
+    """Write a vehicle's recent value; empty if it has reported none."""
+    return field_text.value_text(vehicle["recent"]["value"]) if vehicle["recent"] else ""
 
 
 def stage_text(release: Release) -> str:
@@ -83,6 +97,7 @@ COLUMNS = (
     Column("Offered to", stage_text),
     Column("Passed", "good", "number"),
     Column("Regressed", "worse", "number"),
+    Column("Field error", lambda each: field_text.brief(each["field"])),
     Column("Created", "created_at", "ago"),
 )
 VEHICLES = (
@@ -96,9 +111,10 @@ VEHICLES = (
         "pill",
     ),
     Column("Verdict", lambda each: {True: "passed", False: "regressed"}.get(each["is_good"], "")),
+    Column("Recent value", recent_text),
     Column("Reason", "why"),
     Column("Reports", "reports", "number"),
-    Column("Metrics in use", lambda each: figure_text.listed(each["metrics"])),
+    Column("Means of all reports", lambda each: figure_text.listed(each["metrics"])),
 )
 STAGES = (
     Column("Share", lambda stage: f"{stage['share']:.0%}"),
@@ -156,7 +172,7 @@ class JobLinks:
         tag("span", "Release:" if releases else "No release yet", "muted")
         for each in releases:
             link(f"{each['name']} (version {each['version']:,})", to(f"/releases/{each['name']}"))
-            pill(words.plain(each["state"]), TONES.get(each["state"], "quiet"))
+            show_state(each)
 
 
 async def build(view: View) -> None:
@@ -180,12 +196,12 @@ def release_actions(view: View, changed: Callable[[], Awaitable[object]]) -> lis
         if await view.attempt(request, f"{release['name']} is rolling out."):
             await changed()
 
-    def take_back(release: Release) -> None:
+    async def take_back(release: Release) -> None:
+        fallback = (await view.api.get(f"/releases/{release['name']}"))["fallback"]
         with Dialog(view, f"Take {release['name']} back?") as dialog:
-            tag(
-                "p",
-                "Vehicles that use it return to the previous release as soon as their rules allow.",
-            )
+            tag("p", "Vehicles that use it give it up as soon as their rules allow.")
+            if fallback:
+                tag("p", words.sentence(fallback))
             reason = Field("Reason", required=True)
 
         async def do() -> None:
@@ -218,7 +234,8 @@ def show_news(release: Release) -> None:
     """Say what matters now."""
     state, reason = release["state"], release["reason"]
     if state in ENDED:
-        callout(words.sentence(f"{words.plain(state)}: {reason}"), tone="bad")
+        now = release["aftermath"] and words.sentence(f"now {release['aftermath']}")
+        callout(words.sentence(f"{words.plain(state)}: {reason}"), now, "bad")
     elif state == "unsigned":
         text = "Sign it where the publisher's key is."
         with callout("Awaiting a publisher's signature.", text, "warning"):
@@ -230,8 +247,23 @@ def show_news(release: Release) -> None:
         callout("The rollout is stalled.", words.sentence(release["waiting_for"]), "warning")
     elif release["waiting_for"]:
         tag("p", words.sentence(release["waiting_for"]), "note")
+    show_field_news(release)
     for warning in release["warnings"]:
         callout(words.sentence(warning), tone="warning")
+
+
+def show_field_news(release: Release) -> None:
+    """Say if a release has decayed, has outliers, or stays although vehicles have failed it."""
+    field = release["field"]
+    if field["state"] == "decayed":
+        text = "Vehicles keep it. Let its job train on the new data, and release a better version."
+        with callout("The release has decayed.", text, "warning"):
+            Copy("Run this", f"hetertrain release create {release['job']} --if-better 3%")
+    if field["outliers"]:
+        text = "They do not count towards the fleet's error. Check their sensors."
+        callout(f"Far from the other vehicles: {field_text.outliers(field)}.", text, "warning")
+    if field["kept"]:
+        callout(words.sentence(field["kept"]), tone="warning")
 
 
 def show_facts(release: Release) -> None:
@@ -281,23 +313,28 @@ async def build_one(view: View) -> None:
 
     async def refresh() -> None:
         now = await view.api.get(path)
-        head.show({key: now[key] for key in ("name", "state")})
+        head.show(
+            {key: now[key] for key in ("name", "state")}
+            | {"field": {"state": now["field"]["state"]}}
+        )
         news.show({key: now[key] for key in NEWS})
         standing.show({"vehicles": now["vehicles"]})
         stages.show(now["stages"])
         ended.set_visibility(bool(now["stages"]))
         about.show({key: now[key] for key in FACTS})
+        await field.refresh(now)
         await vehicles.refresh()
 
     actions = release_actions(view, refresh)
 
     def show_head(shown: Release) -> None:
-        pill(words.plain(shown["state"]), TONES.get(shown["state"], "quiet"))
+        show_state(shown)
         buttons(actions, shown, name)
 
     with view.head(name):
         head = Region(show_head, "row")
     news = Region(show_news, "stack")
+    field = FieldCard(view, path)
     with card():
         show_quality(origin)
         if origin["caveat"]:
@@ -325,7 +362,10 @@ async def build_one(view: View) -> None:
     await view.live(refresh, SECONDS)
 
 
-NEWS = ("name", "state", "reason", "created_by", "waiting_for", "is_stalled", "warnings")
+NEWS = (
+    *("name", "job", "state", "reason", "created_by", "waiting_for", "is_stalled", "warnings"),
+    *("field", "aftermath"),
+)
 FACTS = (
     *("job", "version", "origin", "labels", "watch", "created_at", "created_by"),
     *("publisher", "approved_by", "input"),

@@ -156,8 +156,31 @@ CATALOGUE = {
         "release",
         "warning",
         "A release was taken back in the last 24 hours, automatically or after its first stage.",
-        "Vehicles have returned to the previous release. This release's page shows what they "
-        "measured.",
+        "This release's page shows what vehicles measured. Those without a model get one with the "
+        "job's next release.",
+    ),
+    "release_decayed": Entry(
+        "release",
+        "warning",
+        "The recent error of the median vehicle clearly breaks a release's rule. It clears when "
+        "the rule holds again, or a newer release is complete.",
+        "Vehicles keep the release. Let its job train on the new data, then run hetertrain release "
+        "create JOB --if-better 3%.",
+    ),
+    "release_outlier": Entry(
+        "release",
+        "warning",
+        "A vehicle's recent error is far from the fleet's, or is not finite.",
+        "Check the vehicle's sensors and application. It keeps the release, and does not count "
+        "towards the fleet's error.",
+    ),
+    "release_kept": Entry(
+        "release",
+        "warning",
+        "Over a fifth of the verdicts on a complete release are failures, but the release has "
+        "decayed or there is none to fall back to.",
+        "The vehicles that passed it keep it, and those that failed it have rolled back. See "
+        "hetertrain release vehicles NAME, and release a better version.",
     ),
     "release_stalled": Entry(
         "release",

@@ -1,4 +1,4 @@
-"""Checks of releases: those that wait, stall or fail, and what a restore left behind."""
+"""Checks of releases: those that wait, stall, fail or decay, and what a restore left behind."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ from sqlalchemy.orm import load_only
 from hetertrain.core.messages import NodeState
 from hetertrain.ota.release import FAILED, RECALLED, SILENT
 from hetertrain.ota.rollout import OFFERED
-from hetertrain_cloud.control.alerts.catalogue import Alert, raised
+from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, raised
 from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
-from hetertrain_cloud.control.ota import releases, verdicts
+from hetertrain_cloud.control.ota import field, releases, verdicts
+from hetertrain_cloud.control.ota.fallback import aftermath
+from hetertrain_cloud.text import field_text
 
 TAKEN_BACK, UNSIGNED = timedelta(hours=24), timedelta(minutes=10)
 Found = tuple[str, str, str]
@@ -26,19 +28,39 @@ Found = tuple[str, str, str]
 def check(transaction: Transaction, states: Iterable[NodeState], now: datetime) -> Iterator[Alert]:
     """Yield the alerts about releases; ``states`` are the vehicles' last heartbeats."""
     yield from _releases(transaction, now)
+    yield from _in_the_field(transaction)
     for code, name, text in release_alerts(transaction, states, now):
         yield raised(code, text, name=name)
 
 
+def _in_the_field(transaction: Transaction) -> Iterator[Alert]:
+    for name, job, status in field.watched(transaction):
+        plain = status.model_dump()
+        if status.decayed_at is not None:
+            what = field_text.figure(plain) if status.vehicles else "no vehicle has reported since"
+            advice = CATALOGUE["release_decayed"].advice.replace("JOB", job)
+            text = f"{name} has decayed: {what}."
+            yield raised("release_decayed", text, name=name, since=status.decayed_at, advice=advice)
+        if status.outliers:
+            usual = f"the fleet's {field_text.value_text(status.value)}"
+            text = f"{name}: {status.metric} is far from {usual} on {field_text.outliers(plain)}."
+            yield raised("release_outlier", text, name=name)
+        if status.kept:
+            yield raised("release_kept", f"{name}: {status.kept}.", name=name)
+
+
 def _releases(transaction: Transaction, now: datetime) -> Iterator[Alert]:
-    """Look for releases that wait for somebody, and for those that vehicles found worse lately."""
+    """Look for releases that wait for somebody, and for those that were taken back lately."""
     waiting = Release.state.in_(("unsigned", "waiting_for_approval"))
     ended = (Release.state == "taken_back") & (Release.state_at > now - TAKEN_BACK)
     for release in transaction.scalars(select(Release).where(or_(waiting, ended))):
         name, since = release.name, release.state_at
         if release.state == "taken_back":
             if release.stages:  # Else somebody has done so by hand.
-                text = f"{release.name} was taken back: {release.reason}."
+                text = (
+                    f"{name} was taken back: {release.reason}. "
+                    f"Now {aftermath(transaction, release)}."
+                )
                 yield raised("release_taken_back", text, name=name, since=since)
         elif release.state_at < now - UNSIGNED:
             waits = "a signature" if release.state == "unsigned" else "approval"

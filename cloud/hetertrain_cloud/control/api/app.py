@@ -19,6 +19,7 @@ from hetertrain_cloud.control.api import (
     cells,
     claims,
     exclusions,
+    field,
     files,
     fleet,
     jobs,
@@ -63,6 +64,7 @@ PARTS = (
     files,
     versions,
     releases,
+    field,
     questions,
     system,
 )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import asdict
 from datetime import datetime
+from math import isnan
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Path, Query
@@ -13,6 +14,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.frames import unpack_as
 from hetertrain.errors import HetertrainError
+from hetertrain.ota.field_error import Window
 from hetertrain.ota.messages import Publishers
 from hetertrain.ota.messages import Release as SignedRelease
 from hetertrain.ota.packages import check_release, digest_of
@@ -40,6 +42,8 @@ from hetertrain_cloud.control.db.tables import Job, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import releases as rules
 from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.ota.evidence import check_carried, evidence_for
+from hetertrain_cloud.control.ota.fallback import aftermath, fallback_text
+from hetertrain_cloud.control.ota.field import FieldStatus, status_of
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.control.training.doubts import figure_doubts, release_doubts
@@ -135,6 +139,7 @@ class ReleaseShown(Body):
     created_at: datetime
     approved_by: str | None
     revision: int
+    field: FieldStatus = Field(default_factory=FieldStatus, description="its recent error")
 
 
 class ReleaseStory(ReleaseShown):
@@ -150,6 +155,8 @@ class ReleaseStory(ReleaseShown):
     warnings: list[str] = Field(
         description="concerns about its version, and gaps in its protection"
     )
+    fallback: str = Field("", description="what a take-back would leave its vehicles with")
+    aftermath: str = Field("", description="once it is taken back: what its vehicles run now")
 
 
 class NewSignature(Body):
@@ -168,6 +175,14 @@ class WhyBack(Body):
     reason: LongLine
 
 
+class RecentShown(Body):
+    """A vehicle's last window of a release's metric."""
+
+    value: float | None = Field(description="null: a report was not finite")
+    limit: float | None = Field(description="what the rule allows it; null: there is no rule")
+    at: datetime
+
+
 class VehicleShown(Body):
     """How a release is getting on in a vehicle."""
 
@@ -176,7 +191,8 @@ class VehicleShown(Body):
     why: str
     is_good: bool | None = Field(description="by the release's rule; null: too early to tell")
     reports: int
-    metrics: dict[str, float]
+    metrics: dict[str, float] = Field(description="the means of all reports with this release")
+    recent: RecentShown | None = Field(None, description="null: it has reported no recent window")
 
 
 @router.get("/releases", dependencies=READ)
@@ -283,9 +299,15 @@ def list_vehicles(
         query = select(ReleaseVerdict).where(ReleaseVerdict.release == name, node > (cursor or ""))
         rows = transaction.scalars(query.order_by(node).limit(limit + 1)).all()
     page, next_cursor = page_of(rows, limit, lambda row: row.node)
-    return Page(
-        items=[VehicleShown.of(row, name=row.node) for row in page], next_cursor=next_cursor
-    )
+    items = [VehicleShown.of(row, name=row.node, recent=_recent(row)) for row in page]
+    return Page(items=items, next_cursor=next_cursor)
+
+
+def _recent(row: ReleaseVerdict) -> RecentShown | None:
+    if (window := Window.from_bytes(row.recent)) is None or row.recent_at is None:
+        return None
+    value = None if isnan(window.value) else window.value
+    return RecentShown(value=value, limit=window.limit, at=row.recent_at)
 
 
 @router.put("/releases/{name}/signature", dependencies=WRITE)
@@ -329,7 +351,7 @@ def approve_release(name: ReleaseName, caller: Caller, plane: Plane) -> ReleaseS
 def take_back_release(
     name: ReleaseName, body: WhyBack, caller: Caller, plane: Plane
 ) -> ReleaseStory:
-    """Let all vehicles go back to the release before, from their own disks."""
+    """Take a release back. Its ``fallback`` says beforehand what its vehicles will then run."""
     with plane.change(caller.name) as change:
         release = change.find(Release, name)
         rules.take_back(change, release, f"{caller.name}: {body.reason}")
@@ -341,7 +363,7 @@ def _standing(transaction: Transaction, release: Release) -> dict[str, Any]:
     silent = release.num_vehicles - sum(shown["vehicles"].values())
     if release.state in OFFERED and silent > 0:
         shown["vehicles"] = {"offered": silent} | shown["vehicles"]
-    return shown
+    return shown | {"field": status_of(release)}
 
 
 def _story(plane: ControlPlane, release: Release) -> ReleaseStory:
@@ -349,12 +371,17 @@ def _story(plane: ControlPlane, release: Release) -> ReleaseStory:
     with plane.database.read() as transaction:
         is_open = release.state == "rolling_out"
         step = rules.next_step(transaction, release, plane.now()) if is_open else None
+        fallback, is_bare = fallback_text(transaction, release)
+        warnings = [*release.origin.get("doubts", ()), *rules.warnings(transaction, release)]
+        is_back = release.state == "taken_back" and release.tally is None
         return ReleaseStory.of(
             release,
             publisher=None if signed is None else signed.publisher,
             input=rules.input_of(release),
             waiting_for="" if step is None or step.ends_stage else step.reason,
             is_stalled=step is not None and step.is_stalled,
-            warnings=[*release.origin.get("doubts", ()), *rules.warnings(transaction, release)],
+            warnings=warnings + [fallback] * (is_bare and release.state in rules.UNDER_WAY),
+            fallback=fallback,
+            aftermath=aftermath(transaction, release) if is_back else "",
             **_standing(transaction, release),
         )

@@ -32,6 +32,7 @@ from hetertrain_cloud.control.api.convention import (
     needs,
     plane_of,
 )
+from hetertrain_cloud.control.api.field import gauge_releases
 from hetertrain_cloud.control.db import audit
 from hetertrain_cloud.control.db.fields import Body, Name, Time, like
 from hetertrain_cloud.control.db.json_values import mended
@@ -326,6 +327,7 @@ def show_metrics(plane: Plane) -> Response:
     _gauge_fleet(registry, plane)
     _gauge_jobs(registry, plane)
     gauge_cells(registry, plane)
+    gauge_releases(registry, plane)
     return Response(generate_latest(registry), media_type="text/plain; version=0.0.4")
 
 

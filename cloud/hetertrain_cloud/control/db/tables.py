@@ -429,6 +429,20 @@ class Release(Table):
     revision: Mapped[int] = mapped_column(default=1)
     tally: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """Set: it is retired, and these counts remain of its verdicts."""
+    field: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
+    """Its ``control.ota.field.FieldStatus``; None: it has none yet."""
+
+
+class FieldSample(Table):
+    """A release's recent error at one time (``control.ota.field``). It names no vehicle."""
+
+    __tablename__ = "field_sample"
+
+    release: Mapped[str] = mapped_column(ForeignKey("model_release.name"), primary_key=True)
+    at: Mapped[datetime] = mapped_column(UtcTime, primary_key=True)
+    fleet: Mapped[Json] = mapped_column(JSON)
+    groups: Mapped[Json] = mapped_column(JSON)
+    """By label, as region=north."""
 
 
 class ReleaseVerdict(Table):
@@ -447,6 +461,8 @@ class ReleaseVerdict(Table):
     metrics: Mapped[dict[str, float]] = mapped_column(JSON)
     heard_at: Mapped[datetime] = mapped_column(UtcTime)
     progress_at: Mapped[datetime] = mapped_column(UtcTime)
+    recent: Mapped[bytes | None] = mapped_column(LargeBinary)
+    recent_at: Mapped[datetime | None] = mapped_column(UtcTime)
 
 
 class Installation(Table):

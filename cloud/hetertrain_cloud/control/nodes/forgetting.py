@@ -33,7 +33,7 @@ from hetertrain_cloud.control.db.tables import (
     ReleaseVerdict,
     VersionGroups,
 )
-from hetertrain_cloud.control.ota import verdicts
+from hetertrain_cloud.control.ota import field, verdicts
 from hetertrain_cloud.control.questions.rules import note_refusal
 from hetertrain_cloud.control.questions.tables import Addressee, Question
 from hetertrain_cloud.store.erasure import ERASED, in_record, in_text, new_alias
@@ -94,6 +94,7 @@ def _erase_groups(transaction: Transaction, labels: set[str]) -> None:
         row.groups = without(row.groups)
     for release in transaction.scalars(select(Release).order_by(Release.name).with_for_update()):
         release.origin = release.origin | {"groups": without(release.origin.get("groups", {}))}
+    field.forget_labels(transaction, labels)
 
 
 def erase_mentions(transaction: Transaction, name: str) -> None:
@@ -111,11 +112,14 @@ def erase_mentions(transaction: Transaction, name: str) -> None:
         reason = f"{said_by_it[0]}; {alias}: {ERASED}" if said_by_it[1] else release.reason
         release.reason = in_text(reason, name, alias)
         release.origin = in_record(release.origin, name, alias)
+        field.forget_vehicle(release, name)
     # A verdict still counts: else forgetting a vehicle could let a bad release go on.
     for released, _, record in list(verdicts.read(transaction, ReleaseVerdict.node == name)):
         mine = update(ReleaseVerdict).filter_by(release=released, node=name)
         why = record.why if record.is_recalled else ERASED
-        transaction.execute(mine.values(node=alias, why=why, metrics={}))
+        transaction.execute(
+            mine.values(node=alias, why=why, metrics={}, recent=None, recent_at=None)
+        )
     asked = select(Addressee.question).where(Addressee.node == name, Addressee.report.is_(None))
     for question in transaction.scalars(
         select(Question).where(Question.name.in_(asked)).with_for_update()

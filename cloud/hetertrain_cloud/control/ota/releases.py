@@ -244,6 +244,7 @@ def rollout_of(release: Release) -> Rollout:
         num_vehicles=release.num_vehicles,
         num_judged=max((each["good"] + each["worse"] for each in release.stages), default=0),
         is_retired=release.tally is not None,
+        watch=release.watch,
     )
 
 

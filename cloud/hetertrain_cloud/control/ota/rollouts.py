@@ -1,12 +1,14 @@
 """The driver of ``ota.rollout``: heartbeats into the database, and orders out of it.
 
-The upkeep thread owns it, and is the only writer of verdicts but for ``forgetting``. It keeps a
-copy of them, which changes only after the database has.
+The upkeep thread owns it, and is the only writer of verdicts and field errors but for
+``forgetting``. It keeps a copy of them, which changes only after the database has.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
+from math import inf
 
 from sqlalchemy import delete, select
 
@@ -14,11 +16,15 @@ from hetertrain.ota import rollout as machine
 from hetertrain.ota.release_order import frames_of
 from hetertrain.ota.rollout import Labels, Record, Rollout, VehicleOrder
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
-from hetertrain_cloud.control.ota import releases, verdicts
+from hetertrain_cloud.control.ota import field, releases, verdicts
 from hetertrain_cloud.control.plane import BATCH, ControlPlane
 
 ACTOR = "control plane"
 IS_SIGNED = Release.frame.is_not(None) & Release.state.in_((*machine.OFFERED, "taken_back"))
+ASSESS_SECONDS = 600.0
+"""Without news, field errors are assessed this often, since windows expire and labels change."""
+ASSESS_VEHICLES_PER_SECOND = 1000
+"""A large fleet's field errors are assessed less often than its news arrives."""
 
 
 class Rollouts:
@@ -35,6 +41,9 @@ class Rollouts:
         """By vehicle and digest."""
         self._is_loaded = False
         self._orders: dict[str, tuple[Labels, VehicleOrder]] = {}
+        self._fields: dict[str, field.FieldStatus] = {}
+        """By release, as they are stored."""
+        self._assessed_at, self._has_news = -inf, False
 
     def reload(self) -> None:
         """Read the verdicts again: a forgotten vehicle's have another name."""
@@ -60,26 +69,69 @@ class Rollouts:
         queue.forget(news)
 
     def advance(self) -> None:
-        """Begin next stages, take releases back, and retire old ones."""
+        """Assess field errors, begin next stages, take releases back, and retire old ones."""
         self.hear()
-        fleet: machine.Fleet = {}
-        if any(each.state == "rolling_out" for each in self._rollouts.values()):
-            with self._plane.database.read() as transaction:
-                fleet = releases.active_vehicles(transaction)
+        fleet = cache(self._read_fleet)
         by_digest: dict[str, dict[str, Record]] = {digest: {} for digest in self._rollouts}
         for node, records in self._records.items():
             for digest, record in records.items():
                 by_digest[digest][node] = record
+        self._assess(fleet, by_digest)
         for digest, rollout in self._rollouts.items():
-            step = machine.step(rollout, fleet, by_digest[digest], self._plane.now().timestamp())
-            if step.rollout != rollout:
-                with self._plane.change(ACTOR) as change:
-                    release = change.find(Release, rollout.name)
-                    if release.revision == self._revisions[release.name]:  # Else a user was first.
-                        releases.apply(change, release, step)
+            self._step(rollout, fleet, by_digest[digest])
         self._refresh()
         for rollout in list(machine.to_retire(list(self._rollouts.values()))):
             self._retire(rollout.name)
+
+    def _read_fleet(self) -> machine.Fleet:
+        with self._plane.database.read() as transaction:
+            return releases.active_vehicles(transaction)
+
+    def _assess(
+        self, fleet: Callable[[], machine.Fleet], records: Mapping[str, Mapping[str, Record]]
+    ) -> None:
+        now, newest_first = self._plane.now(), list(self._rollouts.values())
+        pause = (
+            len(self._records) // ASSESS_VEHICLES_PER_SECOND if self._has_news else ASSESS_SECONDS
+        )
+        if 0 <= now.timestamp() - self._assessed_at < pause:
+            return
+        for place, rollout in enumerate(newest_first):
+            before = self._fields[rollout.name]
+            if not rollout.is_retired:
+                later, own = newest_first[:place], records[rollout.digest]
+                self._keep(rollout, field.assess(rollout, later, fleet(), own, before, now))
+        self._assessed_at, self._has_news = now.timestamp(), False
+
+    def _keep(self, rollout: Rollout, status: field.FieldStatus) -> None:
+        if status != self._fields[rollout.name]:
+            with self._plane.change(ACTOR) as change:
+                field.store(change, rollout.name, status)
+            self._fields[rollout.name] = status
+
+    def _step(
+        self, rollout: Rollout, fleet: Callable[[], machine.Fleet], records: Mapping[str, Record]
+    ) -> None:
+        status = self._fields[rollout.name]
+        has_decayed = status.has_decayed or status.state == "uncertain"
+
+        def why_keep() -> str:
+            others = (each for each in self._rollouts.values() if each is not rollout)
+            return machine.why_keep(rollout, others, fleet(), has_decayed=has_decayed)
+
+        vehicles = fleet() if rollout.state == "rolling_out" else {}
+        step = machine.step(rollout, vehicles, records, self._plane.now().timestamp(), why_keep)
+        if step.rollout != rollout:
+            with self._plane.change(ACTOR) as change:
+                release = change.find(Release, rollout.name)
+                if release.revision == self._revisions[release.name]:  # Else a user was first.
+                    releases.apply(change, release, step)
+        elif status.state != "ended" and (step.why_kept or status.kept):
+            kept = step.why_kept and f"{step.reason}, but it stays: {step.why_kept}"
+            # The same failures must not take it back once the season is over.
+            self._keep(
+                rollout, status.model_copy(update={"kept": kept, "has_decayed": has_decayed})
+            )
 
     def frames(
         self, node: str, labels: Labels, jobs: Sequence[str], more: Sequence[bytes] = ()
@@ -111,7 +163,8 @@ class Rollouts:
                     self._records.setdefault(node, {})[named[name].digest] = record
         self._rollouts = {each.digest: each for each in named.values()}
         self._revisions = {row.name: row.revision for row in rows}
-        self._is_loaded, self._orders = True, {}
+        self._fields = {row.name: field.status_of(row) for row in rows}
+        self._is_loaded, self._orders, self._has_news = True, {}, True
         self.revision += 1
 
     def _store(self, changed: dict[str, dict[str, Record]]) -> None:
@@ -126,7 +179,7 @@ class Rollouts:
                         rows[self._rollouts[digest].name, node] = new.get(digest)
             verdicts.write(transaction, rows)
         for node in nodes:
-            self._records[node] = changed[node]
+            self._records[node], self._has_news = changed[node], True
             if (told := self._orders.get(node)) and told[1] != self._order(node, told[0]):
                 del self._orders[node]
                 self.revision += 1

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain.ota.rollout import Record
 from hetertrain_cloud.control.db.tables import Json, Release, ReleaseVerdict
 
-TIMES = ("heard_at", "progress_at")
+TIMES = ("heard_at", "progress_at", "recent_at")
 
 
 def read(
@@ -21,7 +21,7 @@ def read(
 ) -> Iterator[tuple[str, str, Record]]:
     """Yield records, each after the names of its release and its vehicle."""
     for row in transaction.execute(select(ReleaseVerdict.__table__).where(*which)).mappings():
-        plain = dict(row) | {name: row[name].timestamp() for name in TIMES}
+        plain = dict(row) | {name: row[name] and row[name].timestamp() for name in TIMES}
         yield plain.pop("release"), plain.pop("node"), Record(**plain)
 
 
@@ -31,7 +31,7 @@ def write(transaction: Transaction, records: Mapping[tuple[str, str], Record | N
     transaction.execute(delete(ReleaseVerdict).where(key.in_(list(records))))
     rows = [
         asdict(record)
-        | {name: datetime.fromtimestamp(getattr(record, name), UTC) for name in TIMES}
+        | {name: _moment(getattr(record, name)) for name in TIMES}
         | {"release": release, "node": node}
         | {"why": record.why.replace("\0", " ")}  # PostgreSQL would refuse the whole batch.
         for (release, node), record in records.items()
@@ -39,6 +39,10 @@ def write(transaction: Transaction, records: Mapping[tuple[str, str], Record | N
     ]
     if rows:
         transaction.execute(insert(ReleaseVerdict), rows)
+
+
+def _moment(seconds: float | None) -> datetime | None:
+    return None if seconds is None else datetime.fromtimestamp(seconds, UTC)
 
 
 def tally(transaction: Transaction, release: Release) -> Json:

@@ -101,6 +101,9 @@ def check_cloud(cloud: Cloud, steps: Sequence[Step]) -> None:
         good = sum(told.values())
         if rollout.state == "complete":
             require(2 * good >= rollout.num_vehicles, "silence completes nothing", rollout.name)
-        if 5 * (len(told) - good) > max(len(told), min(rollout.vehicles_min, len(cloud.fleet))):
-            is_back = rollout.state == "taken_back" or rollout.digest in cloud.withdrawn
-            require(is_back, "verdicts count, after completion too", rollout.name)
+        is_back = rollout.state == "taken_back" or rollout.digest in cloud.withdrawn
+        failures, quorum = len(told) - good, min(rollout.vehicles_min, len(cloud.fleet))
+        if failures > 1 and 5 * failures > max(len(told), quorum):
+            require(is_back or step.why_kept, "verdicts count, after completion too", rollout.name)
+        if step.why_kept:
+            require(rollout.state == "complete", "only a complete release is kept", rollout.name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -88,6 +89,7 @@ class Cloud:
             shares=sorted({share, 1.0}),
             vehicles_min=vehicles,
             since=now,
+            watch=manifest.watch,
         )
         self.models[digest] = Model(kind, serial, labels, files | {"manifest.json": text})
         stored = self.stored
@@ -137,13 +139,18 @@ class Cloud:
         """Let each rollout take its step."""
         rollouts = self.stored.rollouts
         steps = [
-            machine.step(r, self.fleet, self.records_of(r.digest), now) for r in self.offered()
+            machine.step(r, self.fleet, self.records_of(r.digest), now, partial(self._why_keep, r))
+            for r in self.offered()
         ]
         rollouts.update((step.rollout.digest, step.rollout) for step in steps)
         self.withdrawn |= {name for name, each in rollouts.items() if each.state == "taken_back"}
         for each in machine.to_retire(list(rollouts.values())):
             rollouts[each.digest] = replace(each, is_retired=True)
         return steps
+
+    def _why_keep(self, rollout: Rollout) -> str:
+        others = [each for each in self.stored.rollouts.values() if each is not rollout]
+        return machine.why_keep(rollout, others, self.fleet, has_decayed=False)
 
     def order(self, node: str, now: float) -> Assignment:
         """Return what a vehicle is told."""

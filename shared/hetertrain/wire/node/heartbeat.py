@@ -4,7 +4,7 @@ while it rests and has nothing new to say, or while its aggregator has not answe
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 
 from hetertrain.core.messages import GATEWAY_ROLE, Need, NodeState
@@ -12,6 +12,8 @@ from hetertrain.core.pacing.turns import QUIET_SECONDS
 from hetertrain.core.policy import PERIOD_STEPS, SyncPolicy
 
 UNANSWERED_SECONDS_MAX = PACED_SECONDS_MAX = 30.0
+WINDOW_REPEAT_SECONDS = 35.0
+"""Heartbeats repeat a release's window for so long; a gateway forwards them each 30 seconds."""
 _NO_NUMBERS = str.maketrans("", "", "0123456789.,-")
 
 
@@ -25,6 +27,22 @@ class Heartbeat:
     _news_at: float = 0.0
     _said: object = None
     _unanswered_since: float = inf
+    _windows: tuple[bytes, ...] = ()
+    _windows_at: float = 0.0
+
+    def connected(self) -> None:
+        """Start a new connection, on which the releases' windows are sent again."""
+        self._windows = ()
+        self.answered()
+
+    def trimmed(self, state: NodeState, now: float) -> NodeState:
+        """Return the state to send: without the releases' windows, once they have been repeated."""
+        windows = tuple(each.recent for each in state.releases if each.recent)
+        if windows != self._windows:
+            self._windows, self._windows_at = windows, now
+        if not windows or now < self._windows_at + WINDOW_REPEAT_SECONDS:
+            return state
+        return replace(state, releases=tuple(replace(r, recent=b"") for r in state.releases))
 
     def patience(self, now: float, *, is_answered: bool) -> float:
         """Return the period that a node asks of itself. An aggregator that is behind with a fleet's

@@ -266,7 +266,7 @@ class Uplink:
     def connected(self, now: float, packet_bytes_max: int | None = None) -> UplinkReady:
         """The connection stands and the subscriptions are made."""
         self.is_connected = True
-        self._heartbeat.answered()
+        self._heartbeat.connected()
         self.packet_bytes_max = packet_bytes_max
         sender = self._sender
         if sender is not None:
@@ -451,7 +451,7 @@ class Uplink:
         )
         seconds = self._heartbeat.send(self.state, asked, now)
         self.state = replace(self.state, heartbeat_seconds=seconds)
-        self._publish(self._state_topic, self.state, retain=True)
+        self._publish(self._state_topic, self._heartbeat.trimmed(self.state, now), retain=True)
 
     @property
     def _is_answered(self) -> bool:

@@ -200,10 +200,11 @@ def test_a_forgotten_vehicle_is_only_where_the_manual_says(bench):
         assert len(enrolment.revoked_certificates(transaction, plane.now())) == 1
         assert list(transaction.get(Release, "slope-1").origin["groups"]) == ["region=north"]
     cloud.rollouts.reload()
+    cloud.say(1, 0, state="taken_back", is_good=False)
     cloud.rollouts.advance()
     with plane.database.read() as transaction:
         reason = transaction.get(Release, "slope-1").reason
-    assert "found it worse; forgotten-" in reason, "its verdict still counts"
+    assert "2 of 2 vehicles failed its rule" in reason, "its verdict still counts"
 
 
 def test_what_still_arrives_of_it_is_neither_merged_nor_recorded(bench, sold):

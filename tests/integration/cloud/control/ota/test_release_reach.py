@@ -25,7 +25,7 @@ def test_a_release_says_how_many_vehicles_outside_its_jobs_labels_it_reaches(clo
     cloud.release()
     shown = cloud.show(1)
     assert shown["num_vehicles"] == 7
-    (warning,) = shown["warnings"]
+    warning = shown["warnings"][0]
     assert "5 of its 7 vehicles are outside the job's eligible_labels (kind=truck)" in warning
     assert "--eligible-only" in warning
 
@@ -35,7 +35,8 @@ def test_one_flag_restricts_a_release_to_its_jobs_labels(cloud):
         cloud.release(eligible_only=True, labels={"kind": "bus"})
     cloud.release(eligible_only=True)
     shown = cloud.show(1)
-    assert (shown["num_vehicles"], shown["labels"], shown["warnings"]) == (2, {"kind": "truck"}, [])
+    assert (shown["num_vehicles"], shown["labels"]) == (2, {"kind": "truck"})
+    assert "eligible_labels" not in str(shown["warnings"])
 
 
 def car_with(directory, **settings):

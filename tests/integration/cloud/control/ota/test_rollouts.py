@@ -33,11 +33,14 @@ def test_verdicts_outlast_last_wills_and_restarts(any_bench):
 
 
 def test_verdicts_count_after_completion(cloud):
-    cloud.release()
-    cloud.say(1, 0, 1, 2, is_good=True)
-    assert cloud.show(1)["state"] == "complete"
-    cloud.say(1, 3, is_good=False)
-    assert "1 of 4 vehicles found it worse" in cloud.alerts()["release_taken_back"]
+    for number in (1, 2):
+        cloud.release()
+        cloud.say(number, 0, 1, 2, is_good=True)
+        assert cloud.show(number)["state"] == "complete"
+    cloud.say(2, 3, is_good=False)
+    assert cloud.alerts() == {}, "one vehicle may be faulty"
+    cloud.say(2, 4, is_good=False)
+    assert "2 of 5 vehicles failed its rule" in cloud.alerts()["release_taken_back"]
 
 
 def test_the_first_verdict_after_an_upgrade_does_not_decide_alone(cloud):

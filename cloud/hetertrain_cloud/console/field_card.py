@@ -1,0 +1,91 @@
+"""The card with a release's error in the field: its present figure, and its chart over time."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from hetertrain_cloud.console import charts, words
+from hetertrain_cloud.console.elements import Region, card, stats, switch, tag
+from hetertrain_cloud.console.list_screen import Column, Table
+from hetertrain_cloud.console.view import View
+from hetertrain_cloud.text import field_text
+from hetertrain_cloud.text.figure_text import number
+
+ALL = "All vehicles"
+LINES_MAX = len(charts.COLOURS)
+NOTHING = ("No field error yet", words.sentence(field_text.NO_WINDOWS))
+GROUPS = (
+    Column("Label", "label"),
+    Column("Recent value", lambda each: field_text.value_text(each["value"])),
+    Column("Limit", lambda each: "" if each["limit"] is None else number(each["limit"])),
+    Column("Vehicles", "vehicles", "number"),
+    Column("Breaking the rule", "breaking", "number"),
+)
+
+
+class FieldCard:
+    """Shows the fleet's error, or one line for each value of a label that the viewer chooses."""
+
+    def __init__(self, view: View, path: str) -> None:
+        """``path`` is the release's in the API."""
+        self._view, self._path = view, path
+        self._key, self._metric = ALL, ""
+        self._samples: Sequence[Mapping[str, Any]] = ()
+        with card("Error in the field") as self._card:
+            self._figures = Region(_show_figures)
+            self._keys = Region(self._show_keys)
+            self._plot = charts.Plot(NOTHING)
+        with card("In the field, by label", "card-flush") as self._by_label:
+            self._groups = Table("Field error by label", GROUPS, key="label")
+
+    async def refresh(self, release: Mapping[str, Any]) -> None:
+        """Show a release as the API has just given it, and read its history."""
+        field = release["field"]
+        self._samples = (await self._view.api.get(f"{self._path}/field"))["items"]
+        self._metric = field["metric"]
+        self._card.set_visibility(
+            bool(self._samples) or release["state"] in ("rolling_out", "complete")
+        )
+        self._figures.show(field)
+        keys = {label.partition("=")[0] for each in self._samples for label in each["groups"]}
+        self._keys.show(sorted(keys))
+        self._groups.show([{"label": label, **each} for label, each in field["groups"].items()])
+        self._by_label.set_visibility(bool(field["groups"]))
+        self._draw()
+
+    def _show_keys(self, keys: Sequence[str]) -> None:
+        self._key = ALL
+        if keys:
+            switch("Lines", [ALL, *keys], self._choose)
+
+    def _choose(self, key: str) -> None:
+        self._key = key
+        self._draw()
+
+    def _draw(self) -> None:
+        samples = self._samples
+        curves = {self._metric or "error": [each["value"] for each in samples]}
+        if self._key != ALL:
+            labels = {label for each in samples for label in each["groups"]}
+            own = sorted(label for label in labels if label.startswith(f"{self._key}="))
+            curves = {
+                label: [each["groups"].get(label, {}).get("value") for each in samples]
+                for label in own[:LINES_MAX]
+            }
+        limits = [each["limit"] for each in samples]
+        chart = charts.over_time([each["at"] for each in samples], curves, limits)
+        self._plot.draw(f"{self._metric} in the field over time", chart)
+
+
+def _show_figures(field: Mapping[str, Any]) -> None:
+    if not field["vehicles"]:
+        return
+    median = f"median of {words.many(field['vehicles'], 'vehicle')}"
+    shown = [(f"Recent {field['metric']}", field_text.value_text(field["value"]), median)]
+    if field["limit"] is not None:
+        breaking = f"broken on {words.many(field['breaking'], 'vehicle')}"
+        shown.append(("Rule", f"{field['sign']} {number(field['limit'])}", breaking))
+    stats(shown)
+    if field["state"] not in ("holds", "decayed") or field["silent"]:
+        tag("p", words.sentence(field_text.summary(field)), "note")

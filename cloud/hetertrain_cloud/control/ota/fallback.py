@@ -1,0 +1,81 @@
+"""What a release's vehicles would run without it, and what they do run after a take-back."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+
+from sqlalchemy import select
+from sqlalchemy.orm import Session as Transaction
+
+from hetertrain.ota.rollout import PRESENT, UNDISCLOSED
+from hetertrain_cloud.control.db.problems import many
+from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
+from hetertrain_cloud.control.ota.releases import (
+    IS_VEHICLE,
+    UNDER_WAY,
+    active_vehicles,
+    rollout_of,
+)
+
+
+def fallback_text(transaction: Transaction, release: Release) -> tuple[str, bool]:
+    """Say what a take-back would leave a release's vehicles with, and whether any gets no model.
+
+    The text is empty if the release has ended, or has no vehicles.
+    """
+    if release.state not in (*UNDER_WAY, "complete") or release.tally is not None:
+        return "", False
+    query = select(Release).where(
+        Release.job == release.job,
+        Release.number != release.number,
+        Release.state == "complete",
+        Release.tally.is_(None),
+    )
+    others = [rollout_of(row) for row in transaction.scalars(query.order_by(Release.number.desc()))]
+    failures = select(ReleaseVerdict.release, ReleaseVerdict.node).where(
+        ReleaseVerdict.release.in_([each.name for each in others]),
+        ReleaseVerdict.is_good.is_(False),
+    )
+    failed = {(name, node) for name, node in transaction.execute(failures)}
+    fits = rollout_of(release).fits
+    names = Counter(
+        next((r.name for r in others if r.fits(labels) and (r.name, node) not in failed), "")
+        for node, labels in active_vehicles(transaction).items()
+        if fits(labels)
+    )
+    if num := names[""]:
+        who = "its vehicle" if names.total() == 1 else f"{num:,} of its {names.total():,} vehicles"
+        return f"a rollback would leave {who} without a model: there is none to fall back to", True
+    return f"after a take-back, its vehicles run {' or '.join(sorted(names))}" * bool(names), False
+
+
+def aftermath(transaction: Transaction, release: Release) -> str:
+    """Say what the active vehicles that had a taken-back release run now, by their last reports."""
+    had_it = select(ReleaseVerdict.node).where(
+        ReleaseVerdict.release == release.name,
+        ReleaseVerdict.node.in_(select(Node.name).where(IS_VEHICLE)),
+    )
+    query = (
+        select(ReleaseVerdict.node, Release.name, ReleaseVerdict.state)
+        .join(Release)
+        .where(Release.job == release.job, ReleaseVerdict.node.in_(had_it))
+        .order_by(Release.number.desc())
+    )
+    states: defaultdict[str, dict[str, str]] = defaultdict(dict)
+    for node, name, state in transaction.execute(query):
+        states[node][name] = state
+    counts = Counter(_running(own, release.name) for own in states.values())
+    parts = [many(num, *verbs) + rest for (*verbs, rest), num in counts.most_common()]
+    return ", ".join(parts) or "no vehicle has reported that it had the release"
+
+
+def _running(states: dict[str, str], taken_back: str) -> tuple[str, str, str]:
+    """Describe one vehicle by its state for each release: a singular, a plural and the rest."""
+    if states[taken_back] == UNDISCLOSED:
+        return "vehicle does", "vehicles do", " not disclose a model"
+    active = [name for name, state in states.items() if state in ("in_use", "damaged")]
+    if others := [name for name in active if name != taken_back]:
+        return "vehicle runs", "vehicles run", f" {others[0]}"
+    if states[taken_back] in PRESENT:
+        return "vehicle has", "vehicles have", f" not yet reported giving up {taken_back}"
+    return "vehicle has", "vehicles have", " no model"

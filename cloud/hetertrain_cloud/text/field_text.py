@@ -1,0 +1,61 @@
+"""A release's error in the field in words, for alerts, the command line and the console."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from hetertrain_cloud.text.figure_text import number
+
+Field = Mapping[str, Any]
+"""A release's ``field``, or one of its groups, as the API gives it."""
+NO_WINDOWS = (
+    "no vehicle has reported a recent error: each begins after it has passed the release, if it "
+    "shares its verdicts and has an agent of 0.5.0 or later"
+)
+_MEANINGS = {
+    "holds": "the rule holds",
+    "uncertain": "that breaks the rule, but is within the noise",
+    "decayed": "the release has decayed",
+    "unknown": "too few vehicles report to judge it",
+    "unwatched": "there is no rule to judge it by",
+}
+
+
+def value_text(value: float | None) -> str:
+    """Write a recent value, where None means that it is not finite."""
+    return "not finite" if value is None else number(value)
+
+
+def brief(field: Field) -> str:
+    """Write the fleet's recent value for a table's cell; empty if there is none."""
+    return f"{field['metric']} {value_text(field['value'])}".strip() if field["vehicles"] else ""
+
+
+def figure(field: Field) -> str:
+    """Say what the fleet's recent error is, and what the rule allows."""
+    num = field["vehicles"]
+    where = "on 1 vehicle" if num == 1 else f"on the median of {num:,} vehicles"
+    text = f"{field['metric'] or 'the error'} is {value_text(field['value'])} {where}"
+    if field["limit"] is None:
+        return text
+    return f"{text}, and the rule asks for {field['sign']} {number(field['limit'])}"
+
+
+def summary(field: Field) -> str:
+    """Describe a release's state in the field in one sentence; empty if the release has ended."""
+    if field["state"] == "ended":
+        return ""
+    if not field["vehicles"]:
+        is_decayed = field["state"] == "decayed"
+        return "it had decayed when vehicles last reported" if is_decayed else NO_WINDOWS
+    silent = f" ({field['silent']:,} more report nothing recent)" if field["silent"] else ""
+    return f"{figure(field)}: {_MEANINGS[field['state']]}{silent}"
+
+
+def outliers(field: Field, num_named: int = 3) -> str:
+    """Name the first outliers with their values; empty if there are none."""
+    named = list(field["outliers"].items())[:num_named]
+    text = ", ".join(f"{node} ({value_text(value)})" for node, value in named)
+    more = field["num_outliers"] - len(named)
+    return f"{text} and {more:,} more" if named and more > 0 else text

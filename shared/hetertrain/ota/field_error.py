@@ -1,0 +1,258 @@
+"""A release's error in the field: each vehicle's recent window, and the fleet's judgement. Pure.
+
+A vehicle averages its reports in blocks. Its *window* is the mean of the last six blocks, with a
+standard error that follows from the differences between neighbouring blocks. The fleet's error is
+the median of the windows, so no single vehicle decides it::
+
+    holds --the median breaks the rule by more than its noise--> decayed
+      ^                                                             |
+      '-------------------the median meets the rule-----------------'
+
+Decay raises an alert, and never removes a model.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from math import copysign, inf, isfinite, isnan, nan, sqrt
+from statistics import median, median_low
+
+from pydantic import BaseModel
+
+from hetertrain.core.rules.comparison import holds
+from hetertrain.ota.release import Mean
+
+BLOCKS = 6
+WINDOW_SECONDS = 7200.0
+"""The powered time that a full window covers: three days of a car's driving."""
+BLOCK_SECONDS_MIN = 1.0
+AGE_SHARE = 0.5
+"""A young release's window covers this share of its time in use, so a test bench sees it early."""
+SCATTER_BLOCKS = 30
+"""The scatter between blocks is averaged over about this many of them."""
+YOUNG_NOISE = 0.15
+"""The least noise of a very short window, as a share of the limit. Its blocks are all of one trip,
+so their scatter says nothing about the differences between trips."""
+SURE_ERRORS = 3.0
+"""The fleet's median must break the rule by this many standard errors."""
+OUTLIER_ERRORS, OUTLIER_SHARE, OUTLIER_FACTOR = 6.0, 0.5, 10.0
+FRESH_SECONDS = 7 * 86_400.0
+"""A window that has not moved for longer no longer counts."""
+_SIGMA_PER_STEP, _SIGMA_PER_DEVIATION, _MEDIAN_ERROR = 0.886, 1.483, 1.253
+"""Ratios for normal noise: the standard deviation to the mean absolute difference of two values,
+the same to the median absolute deviation, and a median's standard error to a mean's."""
+_WIRE = struct.Struct("<H3f")
+_FLOAT32_MAX = 3e38
+
+
+@dataclass(frozen=True, slots=True)
+class Window:
+    """One vehicle's recent mean of a release's metric."""
+
+    number: int
+    """Counts the vehicle's blocks, modulo 65,536; the cloud tells a new window by it."""
+    value: float
+    """NaN if a report in the window was not finite."""
+    noise: float
+    """The standard error of the difference between ``value`` and ``limit``."""
+    limit: float | None
+    """What the release's rule allows in this vehicle; None if the release has no rule."""
+
+    def to_bytes(self) -> bytes:
+        """Return the 14 bytes of ``ReleaseState.recent``."""
+        floats = (self.value, self.noise, nan if self.limit is None else self.limit)
+        bounded = (copysign(inf, each) if abs(each) > _FLOAT32_MAX else each for each in floats)
+        return _WIRE.pack(self.number % (1 << 16), *bounded)
+
+    @classmethod
+    def from_bytes(cls, packed: bytes | None) -> Window | None:
+        """Undo ``to_bytes``, and ignore any further bytes; return None if there are too few."""
+        if packed is None or len(packed) < _WIRE.size:
+            return None
+        number, *floats = _WIRE.unpack_from(packed)
+        value, noise, limit = (float(f"{each:.7g}") for each in floats)
+        return cls(
+            number,
+            value if isfinite(value) else nan,
+            abs(noise) if isfinite(noise) else _FLOAT32_MAX,
+            limit if isfinite(limit) else None,
+        )
+
+    def breaks(self, sign: str) -> bool:
+        """Tell whether the value is not finite, or fails a rule with this operator."""
+        return isnan(self.value) or (
+            self.limit is not None and not holds(self.value, sign, (self.limit,))
+        )
+
+
+@dataclass(slots=True)
+class Block:
+    """The reports of a stretch of powered time, which begins with the first of them."""
+
+    seconds: float = 0.0
+    num: int = 0
+    total: float = 0.0
+    is_finite: bool = True
+
+
+class RecentError(BaseModel):
+    """A vehicle's last blocks of reports for one release; plain data that survives restarts."""
+
+    blocks: list[Block] = []
+    """The finished ones, the oldest first."""
+    filling: Block | None = None
+    number: int = 0
+    scatter: float = 0.0
+    """The mean absolute difference between the means of neighbouring blocks."""
+    num_differences: int = 0
+
+    def add(self, value: float, *, is_finite: bool = True) -> None:
+        """Count a report."""
+        block = self.filling = self.filling or Block()
+        if is_finite:
+            block.num, block.total = block.num + 1, block.total + value
+        block.is_finite &= is_finite
+
+    def pass_time(self, seconds: float, age_seconds: float) -> None:
+        """Count powered time. ``age_seconds`` is how long the release has been in use."""
+        if (block := self.filling) is None:
+            return
+        block.seconds += seconds
+        window_seconds = min(AGE_SHARE * age_seconds, WINDOW_SECONDS)
+        if block.seconds < max(window_seconds / BLOCKS, BLOCK_SECONDS_MIN):
+            return
+        if block.num and self.blocks and (last := self.blocks[-1]).num:
+            self.num_differences = min(self.num_differences + 1, SCATTER_BLOCKS)
+            difference = abs(block.total / block.num - last.total / last.num)
+            self.scatter += (difference - self.scatter) / self.num_differences
+        self.blocks, self.filling = [*self.blocks, block][-BLOCKS:], None
+        self.number += 1
+
+    @property
+    def mean(self) -> Mean:
+        """The mean of the window's finite reports; it has none until the window is full."""
+        num = sum(each.num for each in self.blocks) if len(self.blocks) == BLOCKS else 0
+        return Mean(num, sum(each.total for each in self.blocks) / num) if num else Mean()
+
+    def window(self, limit: float | None, limit_seconds: float = inf) -> Window | None:
+        """Return what the vehicle reports, or None until it has six blocks.
+
+        Args:
+            limit: what the rule allows; None if there is no rule.
+            limit_seconds: the time over which a ``current`` rule's baseline was measured. The
+                baseline is noisy too.
+        """
+        if len(self.blocks) < BLOCKS:
+            return None
+        seconds = sum(each.seconds for each in self.blocks)
+        noise = _SIGMA_PER_STEP * self.scatter / sqrt(BLOCKS)
+        noise *= sqrt(1 + seconds / max(limit_seconds, seconds / BLOCKS))
+        shortness = max(0.0, 1 - min(seconds, limit_seconds) / WINDOW_SECONDS)
+        noise = max(noise, YOUNG_NOISE * shortness * abs(limit or 0.0))
+        is_finite = all(each.is_finite for each in self.blocks)
+        return Window(self.number, self.mean.value if is_finite else nan, noise, limit)
+
+
+@dataclass(frozen=True, slots=True)
+class FleetError:
+    """The recent error of some vehicles."""
+
+    vehicles: int = 0
+    """How many have a window."""
+    value: float | None = None
+    """The median of their values; None if there are none, or most are not finite."""
+    limit: float | None = None
+    """The median of their limits; None without a rule."""
+    breaking: int = 0
+    """How many break the rule, or have a value that is not finite."""
+
+
+@dataclass(frozen=True, slots=True)
+class FieldVerdict:
+    """What the fleet's windows say about a release."""
+
+    error: FleetError = FleetError()
+    """Of the vehicles that are no outliers."""
+    outliers: tuple[str, ...] = ()
+    """The vehicles whose values are far from all others', in the order of their names."""
+    breaks: bool | None = None
+    """Whether the median vehicle breaks the rule; None without a rule, or with too few windows."""
+    is_decayed: bool = False
+
+
+def summarise(windows: Collection[Window], sign: str) -> FleetError:
+    """Return the median of some windows. ``sign`` is the rule's operator; empty without a rule."""
+    if not windows:
+        return FleetError()
+    worst = -inf if sign.startswith(">") else inf
+    value = median(worst if isnan(each.value) else each.value for each in windows)
+    limits = [each.limit for each in windows if each.limit is not None and sign]
+    return FleetError(
+        len(windows),
+        value if isfinite(value) else None,
+        median(limits) if limits else None,
+        sum(each.breaks(sign) for each in windows) if sign else 0,
+    )
+
+
+def judge_field(
+    windows: Mapping[str, Window], sign: str, *, num_vehicles: int, was_decayed: bool
+) -> FieldVerdict:
+    """Judge a release by its vehicles' windows.
+
+    Args:
+        windows: the fresh ones, by vehicle.
+        sign: the operator of the release's rule, such as ``<=``; empty if it has none.
+        num_vehicles: how many vehicles the release is for. One vehicle's window changes nothing,
+            unless the release is for that vehicle alone.
+        was_decayed: the last judgement. It stands while there is too little evidence.
+    """
+    judged = {node: each for node, each in windows.items() if sign and each.limit is not None}
+    if not judged:
+        return FieldVerdict(summarise(windows.values(), ""), is_decayed=was_decayed)
+    excesses = {node: _excess(each, sign) for node, each in judged.items()}
+    outliers = _outliers(judged, excesses, sign)
+    sound = {node: each for node, each in judged.items() if node not in outliers}
+    error, named = summarise(sound.values(), sign), tuple(sorted(outliers))
+    if len(judged) < min(2, num_vehicles):
+        return FieldVerdict(error, named, is_decayed=was_decayed)
+    values, noises = zip(*(excesses[node] for node in sound), strict=True)
+    breaks = 2 * error.breaking > error.vehicles
+    # Of two vehicles, either may be the faulty one.
+    middle = median(values) if len(values) > 2 else min(values)
+    factor = _MEDIAN_ERROR if len(values) > 2 else 1.0
+    is_sure = middle > SURE_ERRORS * factor * median(noises) / sqrt(len(values))
+    return FieldVerdict(error, named, breaks, breaks and (was_decayed or is_sure))
+
+
+def _excess(window: Window, sign: str) -> tuple[float, float]:
+    """Return by how much a window is beyond its limit, and its noise, as shares of the limit."""
+    assert window.limit is not None, "only such windows are judged"
+    scale = abs(window.limit) or 1.0
+    if isnan(window.value):
+        return inf, 0.0
+    direction = -1 if sign.startswith(">") else 1
+    return direction * (window.value - window.limit) / scale, window.noise / scale
+
+
+def _outliers(
+    windows: Mapping[str, Window], excesses: Mapping[str, tuple[float, float]], sign: str
+) -> set[str]:
+    """Name the minority that breaks the rule far beyond the others, or whose error is a small
+    fraction of theirs, as when the sensor of the target is stuck.
+    """
+    middle = median_low(excess for excess, _ in excesses.values())
+    if not isfinite(middle):
+        return set()
+    deviation = median_low(abs(excess - middle) for excess, _ in excesses.values())
+    noise = median_low(noise for _, noise in excesses.values())
+    spread = OUTLIER_ERRORS * max(_SIGMA_PER_DEVIATION * deviation, noise)
+    highest = max(0.0, middle + max(spread, OUTLIER_SHARE * max(1.0, 1 + middle)))
+    high = {node for node, (excess, _) in excesses.items() if excess > highest}
+    is_error = sign.startswith("<") and all((each.limit or 0) > 0 for each in windows.values())
+    lowest = (1 + middle) / OUTLIER_FACTOR - 1 if is_error else -inf
+    low = {node for node, (excess, _) in excesses.items() if -1 <= excess < min(lowest, middle)}
+    # While a fleet drifts, its first vehicles are far from the rest, and are not faulty.
+    return high | low if len(high | low) <= max(1, len(windows) // 5) else set()

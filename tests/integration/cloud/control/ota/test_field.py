@@ -1,0 +1,163 @@
+"""A release's error in the field: status, history and alerts; and what a decay must not remove."""
+
+import math
+from argparse import ArgumentParser
+from contextlib import nullcontext
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+from sqlalchemy import func, select
+
+from hetertrain.ota.field_error import Window
+from hetertrain_cloud.control.db.tables import FieldSample
+from hetertrain_cloud.control.ota import field
+from hetertrain_cloud.operator import calls
+from hetertrain_cloud.operator.commands import COMMANDS
+from tests.support.cloud.control import enrol
+from tests.support.cloud.rollouts import Cloud
+
+NUMBERS = count()
+
+
+def report(cloud, number, *errors, first=0):
+    """Let cars report a new window each, a day later."""
+    cloud.bench.clock.move(hours=24)
+    for car, error in enumerate(errors, first):
+        recent = Window(next(NUMBERS), error, 0.005, 0.2).to_bytes()
+        cloud.say(number, car, is_good=True, metrics={"error": 0.1}, recent=recent)
+    return cloud.show(number)["field"]
+
+
+def complete(cloud, number):
+    cloud.release()
+    report(cloud, number, 0.1, 0.1, 0.1)
+    assert cloud.show(number)["state"] == "complete"
+
+
+@pytest.fixture
+def cloud(bench):
+    made = Cloud(bench, 5)
+    complete(made, 1)
+    return made
+
+
+def test_decay_raises_an_alert_that_outlasts_a_restart_and_clears(any_bench):
+    cloud = Cloud(any_bench, 3)
+    complete(cloud, 1)
+    assert cloud.alerts() == {}
+    report(cloud, 1, 0.3, 0.31, 0.32)
+    cloud.restart()
+    assert cloud.alerts() == {
+        "release_decayed": "slope-1 has decayed: error is 0.3100 on the median of 3 vehicles, "
+        "and the rule asks for <= 0.2000."
+    }
+    with cloud.bench.plane.database.read() as transaction:
+        assert list(field.decayed_jobs(transaction)) == ["slope"]
+    assert cloud.show(1)["state"] == "complete"
+    report(cloud, 1, 0.1, 0.15, 0.3)
+    assert cloud.alerts() == {}
+    history = [(each["value"], each["state"]) for each in cloud.show(1, "/field")["items"]]
+    assert history == [(0.1, "holds"), (0.31, "decayed"), (0.15, "holds")]
+
+
+def test_silence_clears_no_alert_and_a_complete_successor_does(cloud):
+    report(cloud, 1, 0.3, 0.3, 0.3)
+    cloud.bench.clock.move(days=8)
+    assert "no vehicle has reported since" in cloud.alerts()["release_decayed"]
+    complete(cloud, 2)
+    cloud.bench.clock.move(hours=1)
+    assert (cloud.alerts(), cloud.show(1)["field"]["state"]) == ({}, "ended")
+
+
+def test_old_windows_are_no_evidence(cloud):
+    cloud.bench.clock.move(days=8)
+    shown = cloud.show(1)["field"]
+    assert (shown["state"], shown["value"], shown["silent"]) == ("unknown", None, 3)
+
+
+@pytest.mark.parametrize(("broken", "text"), [(9.0, "(9)"), (math.nan, "(not finite)")])
+def test_a_faulty_vehicle_is_named_and_does_not_count(cloud, broken, text):
+    assert report(cloud, 1, broken, 0.1, 0.1)["state"] == "holds"
+    assert list(cloud.alerts()) == ["release_outlier"]
+    assert f"car-0 {text}" in cloud.alerts()["release_outlier"]
+
+
+def test_labels_are_shown_by_the_api_prometheus_and_the_command(cloud, monkeypatch, capsys):
+    enrol(cloud.bench, cloud.client, ["car-5", "car-6"], labels={"region": "south"})
+    groups = report(cloud, 1, 0.25, 0.25, first=5)["groups"]
+    assert {label: (each["value"], each["breaking"]) for label, each in groups.items()} == {
+        "region=north": (0.1, 0),
+        "region=south": (0.25, 2),
+    }
+    families = text_string_to_metric_families(cloud.client.get("/metrics").text)
+    (errors,) = (each for each in families if each.name == "hetertrain_release_field_error")
+    by_label = {sample.labels["label"]: sample.value for sample in errors.samples}
+    assert by_label == {"": 0.1, "region=north": 0.1, "region=south": 0.25}
+
+    lines = run_command(cloud, monkeypatch, capsys, "release field", "slope-1").splitlines()
+    assert lines[0].startswith("slope-1: error is 0.1000 on the median of 5 vehicles")
+    rows = [line.replace("│", " ").split() for line in lines]
+    assert ["region=south", "0.2500", "0.2000", "2", "2"] in rows
+
+
+def run_command(cloud, monkeypatch, capsys, name, *arguments):
+    client = SimpleNamespace(get=lambda path, **_: cloud.client.get(f"/api/v1{path}").json())
+    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(client))
+    command, parser = next(c for c in COMMANDS if c.name == name), ArgumentParser()
+    command.add_arguments(parser)
+    command.run(parser.parse_args(arguments))
+    return capsys.readouterr().out
+
+
+def test_the_history_is_bounded_and_keeps_both_ends(cloud, monkeypatch):
+    monkeypatch.setattr(field, "SAMPLES_MAX", 8)
+    for day in range(12):
+        report(cloud, 1, *[0.11 + day / 1000] * 2)
+    values = [each["value"] for each in cloud.show(1, "/field")["items"]]
+    with cloud.bench.plane.database.read() as transaction:
+        assert transaction.scalar(select(func.count()).select_from(FieldSample)) <= 8
+    assert (values[0], values[-1]) == (0.1, 0.121)
+
+
+def test_late_failures_leave_a_fleet_its_only_model(cloud):
+    frame = cloud.frames(0)[0]
+    cloud.say(1, 3, state="taken_back", is_good=False)
+    assert cloud.alerts() == {}
+    cloud.say(1, 4, state="taken_back", is_good=False)
+    assert "would have no model" in cloud.alerts()["release_kept"]
+    assert (cloud.show(1)["state"], cloud.frames(0)[0]) == ("complete", frame)
+
+
+def test_late_failures_in_a_decay_take_nothing_back_even_after_it(cloud):
+    complete(cloud, 2)
+    report(cloud, 2, 0.4, 0.4, 0.4)
+    cloud.say(2, 3, 4, state="taken_back", is_good=False)
+    assert "the data has changed" in cloud.alerts()["release_kept"]
+    assert report(cloud, 2, 0.1, 0.1, 0.1)["state"] == "holds"
+    cloud.restart()
+    assert cloud.show(2)["state"] == "complete"
+
+
+def test_only_a_release_without_a_predecessor_warns_of_that(bench):
+    cloud = Cloud(bench, 3)
+    cloud.release()
+    assert "3 of its 3 vehicles without a model" in cloud.show(1)["warnings"][-1]
+    report(cloud, 1, 0.1, 0.1, 0.1)
+    cloud.release()
+    shown = cloud.show(2)
+    assert (shown["warnings"], shown["fallback"][-11:]) == ([], "run slope-1")
+
+
+def test_a_take_back_says_what_vehicles_run_now(cloud):
+    cloud.release()
+    cloud.say(2, 0, 1, 3, 4)
+    cloud.show(2)
+    cloud.say(2, 3, 4, state="taken_back", is_good=False)
+    cloud.show(2)
+    cloud.say(1, 0, is_good=True)
+    text = cloud.alerts()["release_taken_back"]
+    assert "2 vehicles have no model" in text
+    assert "1 vehicle runs slope-1" in text
+    assert "1 vehicle has not yet reported giving up slope-2" in text
