@@ -43,7 +43,8 @@ def _history_rows(samples: list[Row]) -> list[Row]:
 
 
 def _row(group: Row, **more: str) -> Row:
-    return group | more | {"value": field_text.value_text(group["value"])}
+    limit = None if group["limit"] is None else field_text.value_text(group["limit"])
+    return group | more | {"value": field_text.value_text(group["value"]), "limit": limit}
 
 
 def release_row(release: Row) -> Row:
