@@ -504,6 +504,8 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
     }
     # An older cloud refuses fields that it does not know.
     body |= {flag: True for flag in ("without_metrics", "eligible_only") if getattr(a, flag, False)}
+    if (margin := getattr(a, "if_better", None)) is not None:
+        body["if_better"] = margin
     keys = Keys.here().signer(a.publisher)  # Before anything is made that nobody here can sign.
     give_up_at = time.monotonic() + (a.wait_seconds or 0.0)
     if a.wait_seconds is not None:

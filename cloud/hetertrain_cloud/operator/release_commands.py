@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import sys
+from contextlib import suppress
 from typing import Any
 
 from hetertrain.cli import KeyValues
-from hetertrain_cloud.operator.calls import argument, call, command, listing
+from hetertrain.errors import ControlError
+from hetertrain.text import printable
+from hetertrain_cloud.operator.calls import argument, call, command, listing, print_json
 from hetertrain_cloud.operator.field_command import FIELD_COMMAND, release_row, vehicle_row
 from hetertrain_cloud.operator.publishing import create_release, sign_release
 from hetertrain_cloud.operator.summaries import show_release
@@ -15,10 +19,50 @@ NAME = argument("name", help="the release's name, as driving-3")
 PUBLISHER = argument(
     "--publisher", help="the signing publisher; required if this machine has several"
 )
+NOTHING_TO_RELEASE_EXIT_CODE = 14
+NOTHING_TO_RELEASE = frozenset(
+    {
+        "already_released",
+        "code_changing",
+        "comparison_pending",
+        "evaluation_open",
+        "not_better",
+        "nothing_measured",
+        "release_under_way",
+        "version_changed",
+        "version_taken_back",
+    }
+)
+"""The refusals of ``--if-better`` that need no operator, because a later attempt may succeed."""
 
 
-def _create_release(client: Any, a: argparse.Namespace) -> None:
+def _create_release(client: Any, a: argparse.Namespace) -> int:
+    if getattr(a, "if_better", None) is not None:
+        return _release_if_better(client, a)
     show_release(a, create_release(client, a))
+    return 0
+
+
+def _release_if_better(client: Any, a: argparse.Namespace) -> int:
+    """Release the best version if it is better, say what came of it, and return the exit code."""
+    try:
+        release = create_release(client, a)
+    except ControlError as error:
+        detail = str(error).removeprefix(f"{error.problem}: ")
+        if a.json:
+            print_json({"outcome": error.problem, "detail": detail, "release": None})
+        if error.problem not in NOTHING_TO_RELEASE:
+            raise
+        if not a.json:
+            sys.stdout.write(f"Nothing was released: {printable(detail)}.\n")
+        return NOTHING_TO_RELEASE_EXIT_CODE
+    detail = release["origin"]["improvement"]
+    if a.json:
+        print_json({"outcome": "released", "detail": detail, "release": release})
+    else:
+        sys.stdout.write(f"Released, because {printable(detail)}.\n")
+        show_release(a, release)
+    return 0
 
 
 def _sign_release(client: Any, a: argparse.Namespace) -> None:
@@ -34,6 +78,14 @@ def _share(text: str) -> float:
     return float(text.removesuffix("%")) / 100 if text.endswith("%") else float(text)
 
 
+def _margin(text: str) -> float:
+    """Read the margin of ``--if-better``, as 3% or 0.03."""
+    with suppress(ValueError):
+        if 0 <= (share := _share(text)) < 1:
+            return share
+    raise argparse.ArgumentTypeError(f"give a share below 100%, such as 3% or 0.03, not {text!r}")
+
+
 RELEASE_COMMANDS = (
     command(
         "release create",
@@ -41,6 +93,13 @@ RELEASE_COMMANDS = (
         _create_release,
         argument("job", help="the job's name"),
         argument("--version", default="best", help="the version's number, or best (best)"),
+        argument(
+            "--if-better",
+            type=_margin,
+            metavar="SHARE",
+            help="release the best version only if it beats the released model by this much on the "
+            "same held-out data, such as 3%%; otherwise say why not, and exit with 14",
+        ),
         argument(
             "--to",
             dest="labels",

@@ -11,6 +11,7 @@ import hetertrain_cloud
 from hetertrain import errors
 from hetertrain.cli import INTERRUPTED, OUTPUT_CLOSED
 from hetertrain.doctor.run import EXIT_CODES
+from hetertrain_cloud.operator.release_commands import NOTHING_TO_RELEASE_EXIT_CODE
 from hetertrain_cloud.text.refusal_help import EXPLANATIONS
 from hetertrain_lab.reference.markdown import code, prose, table
 from hetertrain_lab.reference.source import Function, calls, texts
@@ -23,7 +24,8 @@ All are in `hetertrain.errors`: `from hetertrain.errors import TaskError`. A com
 one prints `error[CODE]: message` to standard error and exits with the class's exit code;
 `--log-level debug` adds the traceback. Success exits with 0, invalid arguments with 2, a
 command that Ctrl-C interrupts with {INTERRUPTED}, and one whose output nobody reads any more
-with {OUTPUT_CLOSED}."""
+with {OUTPUT_CLOSED}. `release create --if-better` exits with {NOTHING_TO_RELEASE_EXIT_CODE}
+if there is [nothing to release](../evaluation.md#releasing-from-a-timer)."""
 PROBLEMS = """## API problem codes
 
 The API refuses a request with `application/problem+json` (RFC 9457). Programs should act on its

@@ -44,6 +44,8 @@ from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.ota.evidence import check_carried, evidence_for
 from hetertrain_cloud.control.ota.fallback import aftermath, fallback_text
 from hetertrain_cloud.control.ota.field import FieldStatus, status_of
+from hetertrain_cloud.control.ota.improvement import check_better, check_none_under_way
+from hetertrain_cloud.control.ota.released_versions import releases_of, taken_back
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.control.training.doubts import figure_doubts, release_doubts
@@ -103,6 +105,7 @@ class Origin(Body):
     doubts: list[str] = Field([], description="why the version may not be the one to release")
     downloads: list[DownloadShown] = Field([], description="empty: it is not exported yet")
     exporters: list[str] = Field([], exclude=True)  # The export's attempts, kept beside the rest.
+    improvement: str = Field("", description="why `if_better` let it be released; else empty")
     without_metrics: bool = Field(False, description="whoever created it has waived them")
     privacy: PrivacyShown | None = Field(None, description="null: the job is not private")
 
@@ -219,6 +222,11 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
     """Create a release. It is exported next, and then waits for a publisher's signature."""
     with plane.database.read() as transaction:
         job = find(transaction, Job, body.job)
+    if body.if_better is not None:
+        if body.version is not None or body.without_metrics:
+            text = "if_better judges the best version by its metrics: leave out version and "
+            raise ProblemError(422, "options_contradict", f"{text}without_metrics")
+        check_none_under_way(plane, job)
     if body.version is None and job.is_changing_code:
         text = f"{job.name} is changing its code: try again in a few seconds, or name a version"
         raise conflict("code_changing", text)
@@ -226,7 +234,10 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
     version = _best(body.job, history) if body.version is None else body.version
     origin = _origin(history, version)
     digest = metadata_of(model_file(models, version))["digest"]
+    warnings = _check_not_taken_back(plane, job, version, digest, is_default=body.version is None)
     evidence = evidence_for(plane, job, version, digest, is_waived=body.without_metrics)
+    if body.if_better is not None:
+        origin["improvement"] = check_better(plane, job, body, version, evidence)
     wanted = job.specification.get("release_metrics", ())
     if not body.without_metrics:
         check_carried(evidence, version, wanted)
@@ -243,7 +254,8 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
         "evaluation": shown and shown.model_dump(),
         "caveat": evidence.caveat,
         "doubts": [
-            *release_doubts(history, body.job, version),
+            *warnings,
+            *release_doubts(history, body.job, version, best=history.best()),
             *figure_doubts(history, body.job, evidence.metrics, evidence.record, wanted),
         ],
         "without_metrics": body.without_metrics,
@@ -261,6 +273,25 @@ def _best(job: str, history: JobResults) -> int:
         other = f", or hetertrain version evaluate {job}" * (history.subject is not None)
         raise conflict("nothing_measured", f"{job} has no best version: name one{other}")
     return version
+
+
+def _check_not_taken_back(
+    plane: ControlPlane, job: Job, version: int, digest: str, *, is_default: bool
+) -> list[str]:
+    """Refuse a model that was taken back, or return a warning if its version was asked for."""
+    with plane.database.read() as transaction:
+        withdrawn = taken_back(releases_of(transaction, job)).values()
+    # A rollback gives the same model another version's number.
+    same = (
+        each for each in withdrawn if version == each.version or digest == each.origin["digest"]
+    )
+    if (release := next(same, None)) is None:
+        return []
+    text = f"version {version} was taken back as {release.name} ({release.reason})"
+    if is_default:
+        advice = "Let the job train a better one, or name a version with --version"
+        raise conflict("version_taken_back", f"the best {text}. {advice}")
+    return [text]
 
 
 def _origin(history: JobResults, version: int) -> dict[str, Any]:

@@ -97,6 +97,14 @@ class NewRelease(Body):
         False,
         description="release it even though nodes evaluated it with their personal tensors",
     )
+    if_better: float | None = Of(
+        None,
+        ge=0,
+        lt=1,
+        description="release the best version only if its error is smaller by this share than that "
+        "of the released model, on the same held-out data; otherwise the answer is 409",
+        examples=[0.03],
+    )
 
 
 def create(change: Change, wanted: NewRelease, version: int, origin: Json) -> Release:
@@ -116,7 +124,7 @@ def create(change: Change, wanted: NewRelease, version: int, origin: Json) -> Re
         job=wanted.job,
         number=number,
         version=version,
-        labels=_labels(change.transaction, wanted),
+        labels=labels_for(change.transaction, wanted),
         shares=[wanted.share, *(share for share in LATER_SHARES if share > wanted.share)],
         watch=wanted.watch,
         reports_min=wanted.reports,
@@ -136,7 +144,8 @@ def _eligible_labels(transaction: Transaction, name: str) -> dict[str, str]:
     return {} if job is None else job.specification["eligible_labels"]
 
 
-def _labels(transaction: Transaction, wanted: NewRelease) -> dict[str, str]:
+def labels_for(transaction: Transaction, wanted: NewRelease) -> dict[str, str]:
+    """Return the labels of the vehicles that a new release is for."""
     eligible = _eligible_labels(transaction, wanted.job) if wanted.eligible_only else {}
     for key, value in wanted.labels.items():
         if eligible.get(key, value) != value:

@@ -19,25 +19,39 @@ USUAL_FACTOR = 10
 """A quantile that is this many times the median node's is set by a minority."""
 
 
-def release_doubts(history: JobHistory, job: str, version: int) -> list[str]:
-    """Return the warnings for a release of a job's version, each with its reason."""
+def release_doubts(
+    history: JobHistory, job: str, version: int, best: int | None = None
+) -> list[str]:
+    """Return the warnings for a release of a job's version; ``best`` is the job's best version."""
     evaluated = history.evaluations([version]).get(version)
     if version and is_untrained(history, version):
         return [f"version {version} is untrained: it has the weights that a model began with"]
     if 0 < version == code_at(history, version).first_version and (row := history.row(version)):
         version = row["rolled_back_to"]  # The same weights, carried over to other code.
-    found = list(far_behind(history, version))
+    found = list(far_behind(history, version, best))
     if not version and not found:
         found.append(f"version 0 is untrained: it is the initial model, and {_why(history, 0)}")
     return [*found, *dominated(job, evaluated)]
 
 
-def far_behind(history: JobHistory, version: int) -> Iterator[str]:
-    """Warn if most of a job's training came after a version."""
-    newest = history.newest() or 0
-    if newest - version >= max(version, BEHIND_VERSIONS_MIN):
+def far_behind(history: JobHistory, version: int, best: int | None = None) -> Iterator[str]:
+    """Warn if most of a job's training came after a version.
+
+    There is no warning for the ``best`` version if it is trained and has beaten a recent one.
+    """
+    newest, compared = history.newest() or 0, version
+    if version and version == best:
+        compared = max(version, _last_evaluated(history))
+    if newest - compared >= max(compared, BEHIND_VERSIONS_MIN):
         what = "is" if version else "is untrained, and"
-        yield f"version {version} {what} far behind the newest, {newest}: {_why(history, version)}"
+        why = _why(history, version)
+        if best is not None and best > version:
+            why = f"the best is version {best}"
+        yield f"version {version} {what} far behind the newest, {newest}: {why}"
+
+
+def _last_evaluated(history: JobHistory) -> int:
+    return max((int(row["version"]) for row in history.metrics(1)), default=0)
 
 
 def dominated(job: str, record: Record | None) -> Iterator[str]:
@@ -108,7 +122,6 @@ def _why(history: JobHistory, version: int) -> str:
             have = f"{waiting.summary.answered} of the {waiting.needed} answers that it needs"
             absent = f" (none from {some_names(waiting.absent)})" if waiting.absent else ""
             return f"the evaluation of version {waiting.version} has {have}{absent}"
-    last = max((row["version"] for row in history.metrics(1)), default=0)
-    if last <= version:
+    if (last := _last_evaluated(history)) <= version:
         return "no later version has been evaluated"
-    return f"versions up to {last} have been evaluated; compare them with hetertrain version list"
+    return f"no later version has beaten it, and the last to be evaluated was {last}"
