@@ -6,6 +6,7 @@ from hetertrain.core.pacing.turns import TURN_STEPS
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simulate
+from hetertrain_lab.sim.trainers import SimulatedTrainer
 
 SIZE = 50_000
 
@@ -57,6 +58,22 @@ def test_a_trip_is_one_turn_and_downloads_only_what_has_changed(make):
     steps, num_bytes = trip(fleet, car, 1200)
     assert steps == 0
     assert num_bytes < 2000
+
+
+def test_a_decay_resumes_a_resting_car_once_although_its_power_is_cut(make, monkeypatch):
+    fleet, orders = make(), []
+    car, order = fleet.vehicles[0], SimulatedTrainer.order
+    monkeypatch.setattr(
+        SimulatedTrainer, "order", lambda *given: (orders.append(given[1]), order(*given))
+    )
+    assert trip(fleet, car, 60)[0] == TURN_STEPS
+    assert trip(fleet, car, 60)[0] == 0
+    assert not any(each.is_resumed for each in orders)
+    fleet.cloud.act(lambda: fleet.cloud.driver.cell.on_decay(7, fleet.clock.now))
+    assert trip(fleet, car, 60)[0] == TURN_STEPS
+    assert orders[-1].is_resumed
+    car.start()
+    assert car.driver.participation.plateau.resumption.decayed_at == 7
 
 
 def test_a_restarted_cloud_remembers_the_parked_cars(make):

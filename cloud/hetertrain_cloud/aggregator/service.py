@@ -331,6 +331,7 @@ class AggregatorService:
             return
         if found is not None:
             self._evaluation.take_released(found)
+            self._driver.cell.on_decay(found.decayed_at, time.monotonic())
 
     def _poll_exclusions(self, now: float) -> None:
         """Apply what the supervisor has written since; a damaged file changes nothing."""

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from math import inf, isclose
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 
 
 DECAY = 8
+MEMORY_DAYS, MEMORY_VERSIONS_MIN = 30, 128
+"""An average counts only the versions of this many days, but at least this number of versions."""
 COMPARE_SECONDS, IDLE_COMPARE_SECONDS = 10.0, 3600.0
 """The best and the released models are evaluated this often, with and without new versions."""
 JUMP = 0.1
@@ -53,21 +56,35 @@ class Average:
     """The average of about the last tenth of a job's models. Nodes learn at a constant rate, so
     versions keep moving around the optimum, and their average is closer to it (polynomial-decay
     averaging: Shamir and Zhang 2013, arXiv 1212.1824). It starts over after a restart, and forgets
-    most when the fleet has doubled: the first car alone makes hundreds of versions.
+    most when the fleet has doubled: the first car alone makes hundreds of versions. In a job that
+    runs for years it spans about three days, so that it does not lag behind the seasons.
     """
 
     def __init__(self) -> None:
         self._vector: Vector | None = None
         self._count = 0
         self._nodes: set[str] = set()
+        self._by_day: Counter[int] = Counter()
 
-    def add(self, checkpoint: Checkpoint, nodes: Iterable[str] = ()) -> Checkpoint:
-        """Take the next version, and who made it; return the mean under its number."""
+    def add(
+        self, checkpoint: Checkpoint, nodes: Iterable[str] = (), now: float = 0.0
+    ) -> Checkpoint:
+        """Take the next version, and return the mean under its number.
+
+        Args:
+            checkpoint: the version.
+            nodes: those that have contributed to it.
+            now: its time, in seconds of any monotonic clock.
+        """
+        today = int(now // 86_400)
+        self._by_day[today] += 1
+        for day in [day for day in self._by_day if day < today - MEMORY_DAYS]:
+            del self._by_day[day]
         before = len(self._nodes)
         self._nodes.update(nodes)
         if len(self._nodes).bit_length() > before.bit_length():
             self._count = min(self._count, len(self._nodes))
-        self._count += 1
+        self._count = min(self._count + 1, max(self._by_day.total(), MEMORY_VERSIONS_MIN))
         if self._vector is None:
             self._vector = checkpoint.vector
         else:

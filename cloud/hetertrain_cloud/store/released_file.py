@@ -23,6 +23,8 @@ class ReleasedVersions:
     """Those that vehicles are told to run, the newest release first. They are evaluated."""
     kept: tuple[int, ...] = ()
     """Those that may come into use, when a release is signed or taken back."""
+    decayed_at: int = 0
+    """When a release in use has last decayed, in seconds since 1970; 0: none is decayed."""
     taken_back: tuple[int, ...] = ()
     """Those whose newest release was taken back. The job never rolls back to them by itself."""
 

@@ -124,7 +124,9 @@ class World(ABC):
         """Take a new version, to which ``nodes`` contributed, and evaluate it if it is time."""
         self.on_version(checkpoint)
         average = self._average
-        self._newest = checkpoint if average is None else average.add(checkpoint, nodes)
+        self._newest = (
+            checkpoint if average is None else average.add(checkpoint, nodes, self.clock.now)
+        )
         if self.clock.now >= self._evaluate_at and not self.scenario.has_schedule:
             self._evaluate(self._newest)
 

@@ -91,6 +91,11 @@ class Cell:
         self.downlink.leave_out(exclusions, now)
         self.tick(now)
 
+    def on_decay(self, decayed_at: int, now: float) -> None:
+        """Let resting nodes train again if the job's release has decayed; see ``Turns``."""
+        self.downlink.turns.on_decay(decayed_at, now)
+        self.wakes_at = min(self.wakes_at, self.downlink.turns.wake_at)
+
     def answer(self, verdict: Verdict, now: float) -> None:
         """Acknowledge a content; what the verdict says is durable by now."""
         self.note(verdict)

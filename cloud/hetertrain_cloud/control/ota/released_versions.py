@@ -9,6 +9,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.ota.rollout import OFFERED
 from hetertrain_cloud.control.db.tables import Job, Release
+from hetertrain_cloud.control.ota.field import decayed_jobs
 from hetertrain_cloud.store.released_file import ReleasedVersions
 
 
@@ -54,8 +55,10 @@ def released_versions(transaction: Transaction, job: Job) -> ReleasedVersions:
     """Return what a job's aggregator must know of its releases."""
     releases = releases_of(transaction, job)
     alive = (r for r in releases if r.state not in ("taken_back", "failed") and r.tally is None)
+    decayed_at = decayed_jobs(transaction).get(job.name)
     return ReleasedVersions(
         in_use=tuple(dict.fromkeys(each.version for each in in_use(releases))),
         kept=tuple(dict.fromkeys(each.version for each in alive)),
+        decayed_at=0 if decayed_at is None else int(decayed_at.timestamp()),
         taken_back=tuple(taken_back(releases)),
     )

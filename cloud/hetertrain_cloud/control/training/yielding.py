@@ -2,7 +2,7 @@
 
 ::
 
-    keeps --rests for GRACE, after KEEPS--> resting --learns, or RESTS pass--> keeps
+    keeps --rests for GRACE, after KEEPS--> resting --learns, decays, or RESTS pass--> keeps
     keeps --keeps failing for GRACE-------> failing --runs for GRACE---------> keeps
 
 Each move costs a vehicle a whole model, so a job gets its vehicles back once a day at most, unless
@@ -17,6 +17,7 @@ from sqlalchemy import select
 
 from hetertrain.wire.reports import AggregatorStatus
 from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.ota.field import decayed_jobs
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.jobs import note_change
 
@@ -39,6 +40,7 @@ class Yielding:
         plane, now = self._plane, self._plane.now()
         with plane.database.read() as transaction:
             jobs = transaction.scalars(select(Job).where(Job.wanted == "running")).all()
+            decays = decayed_jobs(transaction) if any(job.yields for job in jobs) else {}
         self._failing_since = {
             job.name: self._failing_since.get(job.name, now)
             for job in jobs
@@ -46,7 +48,8 @@ class Yielding:
             or (job.name in self._failing_since and job.restarts and not _is_steady(job, now))
         }
         for job in jobs:
-            if (why := self._why(job, plane.live.status(job.name), now)) != job.yields:
+            why = self._why(job, plane.live.status(job.name), decays.get(job.name), now)
+            if why != job.yields:
                 with plane.change("control plane") as change:
                     row = change.find(Job, job.name)
                     if row.revision == job.revision:  # Else an operator was first.
@@ -55,7 +58,9 @@ class Yielding:
                         row.yields, row.yields_at = why, now
                         note_change(row, now)
 
-    def _why(self, job: Job, status: AggregatorStatus | None, now: datetime) -> str | None:
+    def _why(
+        self, job: Job, status: AggregatorStatus | None, decayed_at: datetime | None, now: datetime
+    ) -> str | None:
         if job.state == "failed" and now - self._failing_since[job.name] >= GRACE:
             return "failing"
         if job.yields == "failing":
@@ -63,7 +68,8 @@ class Yielding:
         age = RESTS if job.yields_at is None else now - job.yields_at
         if job.yields == "resting":
             learns = status is not None and status.active > 0 and not status.plateau_seconds
-            return None if learns or age >= RESTS else "resting"
+            has_decayed = decayed_at is not None and now - decayed_at < age
+            return None if learns or has_decayed or age >= RESTS else "resting"
         rests = status is not None and status.plateau_seconds >= GRACE.total_seconds()
         return "resting" if rests and age >= KEEPS else None
 

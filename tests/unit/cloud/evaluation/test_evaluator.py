@@ -33,6 +33,17 @@ def test_the_mean_follows_a_job_and_calms_its_noise() -> None:
     assert np.allclose(mean.vector, 1.0, atol=0.3)
 
 
+def test_the_mean_of_an_old_job_follows_a_new_season_within_ten_days() -> None:
+    average, versions_a_day = Average(), 6
+    for version in range(3000):  # On a test bench, before the cars take turns.
+        average.add(make_checkpoint(version=version, value=0.0))
+    for turn in range(50 * versions_a_day):
+        day = turn / versions_a_day
+        model = make_checkpoint(version=3000 + turn, value=float(day >= 40))
+        mean = average.add(model, now=day * 86_400)
+    assert np.allclose(mean.vector, 1.0, atol=0.1)
+
+
 def test_a_version_goes_out_as_it_was_measured_and_nodes_return_to_the_version_itself(
     tmp_path: Path,
 ) -> None:

@@ -11,11 +11,14 @@ from prometheus_client.parser import text_string_to_metric_families
 from sqlalchemy import func, select
 
 from hetertrain.ota.field_error import Window
-from hetertrain_cloud.control.db.tables import FieldSample
+from hetertrain_cloud.control.db.tables import FieldSample, Job
 from hetertrain_cloud.control.ota import field
+from hetertrain_cloud.control.training.yielding import Yielding
 from hetertrain_cloud.operator import calls
 from hetertrain_cloud.operator.commands import COMMANDS
-from tests.support.cloud.control import enrol
+from hetertrain_cloud.server import exclusions
+from hetertrain_cloud.store.released_file import released_reader
+from tests.support.cloud.control import JOB, enrol
 from tests.support.cloud.rollouts import Cloud
 
 NUMBERS = count()
@@ -60,6 +63,28 @@ def test_decay_raises_an_alert_that_outlasts_a_restart_and_clears(any_bench):
     assert cloud.alerts() == {}
     history = [(each["value"], each["state"]) for each in cloud.show(1, "/field")["items"]]
     assert history == [(0.1, "holds"), (0.31, "decayed"), (0.15, "holds")]
+
+
+def test_a_decay_gives_a_resting_job_its_cars_back_and_reaches_its_aggregator(cloud, monkeypatch):
+    monkeypatch.setattr(exclusions, "CORE_SHARE", math.inf)
+    plane, folder = cloud.bench.plane, cloud.bench.directory / "jobs"
+    writer, yielding = exclusions.ExclusionsWriter(plane.database, folder), Yielding(plane)
+    assert cloud.client.post("/api/v1/jobs", json=JOB | {"name": "slope"}).is_success
+    with plane.database.begin() as transaction:
+        job = transaction.get(Job, "slope")
+        job.wanted, job.yields, job.yields_at = "running", "resting", plane.now()
+
+    def review():
+        yielding.review()
+        writer.update("slope", is_starting=False)
+        with plane.database.read() as transaction:
+            yields = transaction.get(Job, "slope").yields
+        return yields, released_reader(folder / "slope").poll().decayed_at
+
+    report(cloud, 1, 0.1, 0.1, 0.1)
+    assert review() == ("resting", 0)
+    report(cloud, 1, 0.3, 0.3, 0.3)
+    assert review() == (None, int(plane.now().timestamp()))
 
 
 def test_silence_clears_no_alert_and_a_complete_successor_does(cloud):
