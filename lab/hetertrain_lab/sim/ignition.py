@@ -96,10 +96,14 @@ class ScheduledVehicle(Ignition, VehicleProcess):
     """A vehicle of a plain job with an ignition schedule."""
 
     def build(self) -> None:
-        """Recover, and tell the driver of this trip's data, which only grows."""
+        """Recover, and tell the driver of this trip's data."""
         super().build()
         examples = self.fleet.lesson.examples(self._index)
-        self.driver.data_changed(examples, str(examples), self.fleet.clock.now)
+        self.driver.data_changed(examples, self.data_stamp(), self.fleet.clock.now)
+
+    def data_stamp(self) -> str:
+        """Return a text that changes with the vehicle's data. Here that only grows."""
+        return str(self.fleet.lesson.examples(self._index))
 
     def learner(self) -> Callable[[], Learner]:
         """Put off building the learner: many trips never need it."""

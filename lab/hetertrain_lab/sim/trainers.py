@@ -203,6 +203,12 @@ class Lesson:
             node = self._growing[index].reveal(share)
         self._held[index] = _Held(node, share, self._fleet.count(node))
 
+    def relabel(self, index: int, labels: Mapping[str, str]) -> None:
+        """Give a vehicle other labels for the trip that begins; its task finds its data by them."""
+        assert self._fleet is not None, "only a task reads labels"
+        node = replace(self._nodes[index], labels={**self._nodes[index].labels, **labels})
+        self._held[index] = _Held(node, 1.0, self._fleet.count(node))
+
     def learner(self, index: int, life: int) -> Learner:
         """Build what a vehicle trains in one of its lives."""
         learner = self._honest_learner(index, life)

@@ -2,11 +2,14 @@
 
 ``pilot`` has 10 cars that never drive together, ``city`` 300. Jobs have their defaults. Quality is
 that of the averaged model at midnight, on data that no car holds. Figures are medians over seeds.
+A simulated year with seasons follows, which ``year`` describes.
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,6 +18,7 @@ import numpy as np
 
 from hetertrain.errors import TableError
 from hetertrain_lab.bench.harness import Bench, Results, tables
+from hetertrain_lab.bench.learning import year
 from hetertrain_lab.bench.learning.month_run import FLEETS, POOLED_STEPS, pooled_quality, run_one
 from hetertrain_lab.bench.learning.month_tasks import read_minutes
 from hetertrain_lab.page import BLUE, ORANGE, draw, image, section, write_page
@@ -29,7 +33,7 @@ FIGURES = ("quality", "quality_pooled", "worst_late", "worst_late_raw", *COSTS)
 
 
 def run(bench: Bench) -> Results:
-    """Run every fleet, task and seed; each run is in ``runs.jsonl`` as soon as it ends.
+    """Run every fleet, task and seed; then run the years.
 
     Raises:
         TableError: the table cannot be used.
@@ -44,19 +48,46 @@ def run(bench: Bench) -> Results:
     cases += [("pilot", task) for task in COST_TASKS]
     seeds = range(1, bench.choose(SEEDS, 1) + 1)
     jobs = [(*case, seed, bench.is_quick, bench.table) for seed in seeds for case in cases]
-    directory, runs = bench.new_directory(), []
-    for done in bench.run_all(_measure, jobs):
-        runs.append(done)
-        strict = json.loads(json.dumps(done), parse_constant=lambda _: None)
-        with (directory / "runs.jsonl").open("a", encoding="utf-8") as file:
-            file.write(json.dumps(strict) + "\n")
+    table, year_table = str(bench.table or ""), "left out: name one with --table"
+    try:
+        years = year.plan(bench, table)
+        year_table = bench.table.name if bench.table else year_table
+    except TableError as error:
+        years, year_table = year.plan(bench, ""), f"left out: {error}"
+    directory = bench.new_directory()
+    runs = _run_and_keep(_half(bench, 0), _measure, jobs, directory / "runs.jsonl")
+    year_runs = _run_and_keep(_half(bench, 1), year.measure, years, directory / "years.jsonl")
     results = {
         "seeds": len(seeds),
         "digits_model": "SmallDigitsTask, 13,258 weights",
         "table": "left out: name one with --table" if bench.table is None else bench.table.name,
+        "year_table": year_table,
         **summarise(runs, tasks),
     }
-    return results | {"report": str(_write_report(directory, runs, tasks, results))}
+    # Each part has its own keys, and under "failures" a dict for each target that it misses.
+    parts = [year.summarise(year_runs)]
+    failures = [each for part in parts for each in part.pop("failures")]
+    results |= {key: value for part in parts for key, value in part.items()}
+    results["failures"] = failures
+    return results | {"report": str(_write_report(directory, runs, year_runs, tasks, results))}
+
+
+def _half(bench: Bench, number: int) -> Bench:
+    """Return a benchmark whose progress counts as the first or the second half."""
+    return replace(bench, on_progress=lambda share: bench.on_progress((number + share) / 2))
+
+
+def _run_and_keep(
+    bench: Bench, measure: Callable[..., Results], jobs: Sequence[tuple[Any, ...]], path: Path
+) -> list[Results]:
+    """Make runs, and append each to a file of JSON lines as soon as it ends."""
+    runs = []
+    for done in bench.run_all(measure, jobs):
+        runs.append(done)
+        strict = json.loads(json.dumps(done), parse_constant=lambda _: None)
+        with path.open("a", encoding="utf-8") as file:
+            file.write(json.dumps(strict) + "\n")
+    return runs
 
 
 def _measure(fleet: str, task: str, seed: int, is_quick: bool, table: Path | None) -> Results:
@@ -93,13 +124,23 @@ def _medians(runs: list[Results], fleet: str, task: str, keys: tuple[str, ...]) 
     return {key: own[0][key] for key in ("task", "metric", "days")} | medians
 
 
-def _write_report(directory: Path, runs: list[Results], tasks: list[str], results: Results) -> Path:
-    title = "A month of driving"
+def _write_report(
+    directory: Path, runs: list[Results], years: list[Results], tasks: list[str], results: Results
+) -> Path:
+    title = "A month and a year of driving"
     parts = [f"<h1>{title}</h1><p>Lines are medians; bands span all seeds.</p>"]
-    for task in tasks:
-        png = draw(partial(_draw, runs=runs, task=task), (8.6, 3.9))
-        (directory / f"{task}.png").write_bytes(png)
-        parts.append(f"<section>{image(png, f'quality of {task} by day')}</section>")
+    plots = [(t, f"quality of {t} by day", partial(_draw, runs=runs, task=t)) for t in tasks]
+    for data in sorted({each["data"] for each in years}):
+        own = [each for each in years if (each["case"], each["data"]) == (year.PLAIN, data)]
+        for key in ("all_seasons", "season"):
+            plot = partial(year.draw_error, runs=own, key=key)
+            plots.append((f"year_{data}_{key}", "error of the released model by day", plot))
+        plot = partial(year.draw_traffic, runs=own)
+        plots.append((f"year_{data}_traffic", "traffic by month", plot))
+    for name, text, plot in plots:
+        png = draw(plot, (8.6, 3.9))
+        (directory / f"{name}.png").write_bytes(png)
+        parts.append(f"<section>{image(png, text)}</section>")
     page = directory / "month.html"
     write_page(page, title, [*parts, *map(section, tables("month", results))])
     return page

@@ -119,12 +119,27 @@ def read_minutes(table: str) -> tuple[Batch, Batch]:
     Raises:
         TableError: it is unreadable, or lacks a column, a number, or one of the two parts.
     """
-    order = ("vehicle", "trip", "minute")
-    rows = sorted(read_table(Path(table)), key=lambda row: [row.number(name) for name in order])
-    is_held_out = torch.tensor([row.number("trip") % HELD_OUT_TRIPS_ONE_IN == 0 for row in rows])
+    inputs, targets, owners = read_rows(table)
+    is_held_out = owners[:, 1] % HELD_OUT_TRIPS_ONE_IN == 0
     if is_held_out.all() or not is_held_out.any():
         raise TableError(f"{table} needs trips whose number divides by five, and others")
-    target = "fuel_ml" if "fuel_ml" in rows[0] else "energy_wh"
+    training = (inputs[~is_held_out], targets[~is_held_out])
+    return training, (inputs[is_held_out], targets[is_held_out])
+
+
+def read_rows(table: str) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+    """Read a table of ``examples/energy``, sorted by car, trip and minute.
+
+    Returns:
+        The scaled inputs, shape ``(rows, 10)``; the scaled targets, shape ``(rows,)``; and the
+        numbers of each row's car and trip, shape ``(rows, 2)``.
+
+    Raises:
+        TableError: it is unreadable, or lacks a column or a number.
+    """
+    order = ("vehicle", "trip", "minute")
+    rows = sorted(read_table(Path(table)), key=lambda row: [row.number(name) for name in order])
+    target = "fuel_ml" if rows and "fuel_ml" in rows[0] else "energy_wh"
     targets = torch.tensor([row.number(target) / TARGET_SCALE for row in rows])
     inputs = torch.tensor(
         [
@@ -133,8 +148,8 @@ def read_minutes(table: str) -> tuple[Batch, Batch]:
             for row in rows
         ]
     )
-    training = (inputs[~is_held_out], targets[~is_held_out])
-    return training, (inputs[is_held_out], targets[is_held_out])
+    owners = [[row.number(name) for name in order[:2]] for row in rows]
+    return inputs, targets, torch.tensor(owners, dtype=torch.float64).reshape(-1, 2)
 
 
 def _stretch(examples: Batch, place: int, of: int) -> Batch:
