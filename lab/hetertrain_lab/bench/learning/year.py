@@ -107,7 +107,7 @@ def draw_error(axes: Any, runs: list[Results], key: str) -> None:
         _draw_band(axes, np.array([each[key] for each in own]), colour, label)
     for name, pooled in runs[0]["pooled"].items():
         value = np.median([each["pooled"][name][key] for each in runs])
-        label = "pooled, and 10 % more" if name == "winter" else None
+        label = "pooled, and 10 % more" if name == "winter" else ""
         above = [[0], [(ERROR_RATIO_MAX - 1) * value]]
         axes.errorbar(pooled["day"], value, above, fmt="ko", capsize=4, label=label)
     tested = "the present season" if key == "season" else "all seasons so far"

@@ -133,11 +133,12 @@ def _dealt(table: str, cars: int, means: dict[int, float], rng: np.random.Genera
     car's other trips go to one simulated car.
     """
     inputs, targets, owners = read_rows(table)
-    trips, counts = owners.unique_consecutive(dim=0, return_counts=True)
-    real, num_trips = np.unique(trips[:, 0].numpy(), return_counts=True)
+    trips, counts = np.unique(owners.numpy(), axis=0, return_counts=True)
+    real, num_trips = np.unique(trips[:, 0], return_counts=True)
     if (num_trips >= HELD_OUT_TRIPS_ONE_IN).sum() < cars:
         raise TableError(f"the year needs {cars} vehicles with {HELD_OUT_TRIPS_ONE_IN} trips each")
-    parts = list(zip(inputs.split(counts.tolist()), targets.split(counts.tolist()), strict=True))
+    sizes = counts.tolist()
+    parts = list(zip(torch.split(inputs, sizes), torch.split(targets, sizes), strict=True))
     dates = np.array(list(means))[np.arange(len(parts)) * len(means) // len(parts)]
     weather = np.array([means[day] for day in dates]) + rng.normal(0, WEATHER_CELSIUS, len(dates))
     ranks = np.argsort([float(each[:, _TEMPERATURE].mean()) for each, _ in parts], kind="stable")

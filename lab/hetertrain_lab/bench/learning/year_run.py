@@ -106,6 +106,8 @@ class Diary:
     """The released model's error on the test data so far; NaN: nothing is released."""
     season: list[float] = field(default_factory=list)
     """The same on the test data of the present season."""
+    best: list[float] = field(default_factory=list)
+    """As ``all_seasons``, of the job's best version."""
     traffic_bytes: list[list[int]] = field(default_factory=list)
     """Of each car, since the start."""
     job_megabytes: list[float] = field(default_factory=list)
@@ -135,6 +137,8 @@ class YearFleet(SimulatedFleet):
         model = self.releases[-1].model if self.releases else None
         diary.all_seasons.append(error(model, driving.test(day)) if model else math.nan)
         diary.season.append(error(model, driving.test_of_season(day)) if model else math.nan)
+        best = driver.versions.files.best
+        diary.best.append(error(self._model(best), driving.test(day)) if best else math.nan)
         diary.traffic_bytes.append([car.traffic_bytes for car in self.cars])
         if not day % MONTH_DAYS:
             files = (each for each in self.cloud.directory.rglob("*") if each.is_file())
@@ -149,13 +153,17 @@ class YearFleet(SimulatedFleet):
         best = driver.versions.files.best
         if not best or (self.releases and not self._beats_release(best)):
             return
-        checkpoint = driver.versions.files.read(best)
+        self.releases.append(Release(day, best, self._model(best)))
+        released = ReleasedVersions(in_use=(best,), kept=(best,))
+        self.cloud.act(partial(driver.evaluation.take_released, released))
+
+    def _model(self, version: int) -> nn.Module:
+        """Return a version's evaluated model."""
+        checkpoint = self.cloud.driver.versions.files.read(version)
         assert checkpoint is not None, "nothing damages the file"
         model = build_model(make_task(SeasonsTask, self.year.model_dump()), None, self.seed)
         write_tensors(model, self.layout.unflatten(checkpoint.vector, checkpoint.integers))
-        self.releases.append(Release(day, best, model))
-        released = ReleasedVersions(in_use=(best,), kept=(best,))
-        self.cloud.act(partial(driver.evaluation.take_released, released))
+        return model
 
     def _beats_release(self, best: int) -> bool:
         """Read the comparison that the aggregator has stored, as the control plane does."""
@@ -197,6 +205,7 @@ def run_year(year: Year, pooled_steps: int = POOLED_STEPS) -> Results:
         "resting_days": diary.resting_days,
         "all_seasons": diary.all_seasons,
         "season": diary.season,
+        "best": diary.best,
         "pooled": pooled,
         "megabytes_by_month_and_car": (np.diff(ends, axis=0) / 1e6).tolist(),
         "job_megabytes_by_month": diary.job_megabytes,
