@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping
 from typing import Any
 
@@ -59,3 +60,15 @@ def outliers(field: Field, num_named: int = 3) -> str:
     text = ", ".join(f"{node} ({value_text(value)})" for node, value in named)
     more = field["num_outliers"] - len(named)
     return f"{text} and {more:,} more" if named and more > 0 else text
+
+
+def successor_command(job: str, labels: Mapping[str, str], share: float, watch: str) -> str:
+    """Write the command that replaces a release by a better one, for the same vehicles.
+
+    It keeps the first stage's ``share`` and the ``watch`` rule, which guard the successor.
+    """
+    words = ["hetertrain", "release", "create", job, "--if-better", "3%"]
+    for key, value in labels.items():
+        words += ["--to", f"label:{key}={value}"]
+    words += ["--share", f"{100 * share:g}%"] * (share < 1) + ["--watch", watch]
+    return shlex.join(words)

@@ -35,7 +35,7 @@ SCATTER_BLOCKS = 30
 YOUNG_NOISE = 0.15
 """The least noise of a very short window, as a share of the limit. Its blocks are all of one trip,
 so their scatter says nothing about the differences between trips."""
-SURE_ERRORS = 3.0
+SURE_ERRORS = 3.5
 """The fleet's median must break the rule by this many standard errors."""
 OUTLIER_ERRORS, OUTLIER_SHARE, OUTLIER_FACTOR = 6.0, 0.5, 10.0
 FRESH_SECONDS = 7 * 86_400.0

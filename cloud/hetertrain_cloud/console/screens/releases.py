@@ -257,8 +257,9 @@ def show_field_news(release: Release) -> None:
     field = release["field"]
     if field["state"] == "decayed":
         text = "Vehicles keep it. Let its job train on the new data, and release a better version."
+        terms = release["job"], release["labels"], release["shares"][0], release["watch"]
         with callout("The release has decayed.", text, "warning"):
-            Copy("Run this", f"hetertrain release create {release['job']} --if-better 3%")
+            Copy("Run this", field_text.successor_command(*terms))
     if field["outliers"]:
         text = "They do not count towards the fleet's error. Check their sensors."
         callout(f"Far from the other vehicles: {field_text.outliers(field)}.", text, "warning")

@@ -165,7 +165,7 @@ CATALOGUE = {
         "The recent error of the median vehicle clearly breaks a release's rule. It clears when "
         "the rule holds again, or a newer release is complete.",
         "Vehicles keep the release. Let its job train on the new data, then run hetertrain release "
-        "create JOB --if-better 3%.",
+        "create JOB --if-better 3% with the same labels and --watch rule.",
     ),
     "release_outlier": Entry(
         "release",

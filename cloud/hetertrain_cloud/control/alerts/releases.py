@@ -13,7 +13,7 @@ from sqlalchemy.orm import load_only
 from hetertrain.core.messages import NodeState
 from hetertrain.ota.release import FAILED, RECALLED, SILENT
 from hetertrain.ota.rollout import OFFERED
-from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, raised
+from hetertrain_cloud.control.alerts.catalogue import Alert, raised
 from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import field, releases, verdicts
@@ -38,7 +38,9 @@ def _in_the_field(transaction: Transaction) -> Iterator[Alert]:
         plain = status.model_dump()
         if status.decayed_at is not None:
             what = field_text.figure(plain) if status.vehicles else "no vehicle has reported since"
-            advice = CATALOGUE["release_decayed"].advice.replace("JOB", job)
+            row = transaction.get_one(Release, name)
+            command = field_text.successor_command(job, row.labels, row.shares[0], row.watch)
+            advice = f"Vehicles keep it. Let its job train on the new data, then run {command}"
             text = f"{name} has decayed: {what}."
             yield raised("release_decayed", text, name=name, since=status.decayed_at, advice=advice)
         if status.outliers:

@@ -44,7 +44,8 @@ def fallback_text(transaction: Transaction, release: Release) -> tuple[str, bool
         if fits(labels)
     )
     if num := names[""]:
-        who = "its vehicle" if names.total() == 1 else f"{num:,} of its {names.total():,} vehicles"
+        some = f"{num:,} of " * (num < names.total())
+        who = "its vehicle" if names.total() == 1 else f"{some}its {names.total():,} vehicles"
         return f"a rollback would leave {who} without a model: there is none to fall back to", True
     return f"after a take-back, its vehicles run {' or '.join(sorted(names))}" * bool(names), False
 

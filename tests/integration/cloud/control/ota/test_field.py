@@ -11,6 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from sqlalchemy import func, select
 
 from hetertrain.ota.field_error import Window
+from hetertrain_cloud.control import alerts
 from hetertrain_cloud.control.db.tables import FieldSample, Job
 from hetertrain_cloud.control.ota import field
 from hetertrain_cloud.control.training.yielding import Yielding
@@ -56,6 +57,8 @@ def test_decay_raises_an_alert_that_outlasts_a_restart_and_clears(any_bench):
         "release_decayed": "slope-1 has decayed: error is 0.3100 on the median of 3 vehicles, "
         "and the rule asks for <= 0.2000."
     }
+    (alert,) = (each for each in alerts.alerts(cloud.bench.plane) if each.kind == "release")
+    assert alert.advice.endswith("create slope --if-better 3% --watch 'error <= 0.2 for 5s'")
     with cloud.bench.plane.database.read() as transaction:
         assert list(field.decayed_jobs(transaction)) == ["slope"]
     assert cloud.show(1)["state"] == "complete"
@@ -168,7 +171,7 @@ def test_late_failures_in_a_decay_take_nothing_back_even_after_it(cloud):
 def test_only_a_release_without_a_predecessor_warns_of_that(bench):
     cloud = Cloud(bench, 3)
     cloud.release()
-    assert "3 of its 3 vehicles without a model" in cloud.show(1)["warnings"][-1]
+    assert "leave its 3 vehicles without a model" in cloud.show(1)["warnings"][-1]
     report(cloud, 1, 0.1, 0.1, 0.1)
     cloud.release()
     shown = cloud.show(2)
