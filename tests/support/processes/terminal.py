@@ -42,10 +42,10 @@ class Terminal:
         self.ends.callback(process.terminate)
         return process
 
-    def run(self, line):
+    def run(self, line, codes=(0,)):
         process = self._open(line, subprocess.PIPE)
         said, _ = process.communicate(f"{PASSWORD}\n", timeout=WAIT_SECONDS * 3)
-        assert process.returncode == 0, f"{line}: {said}"
+        assert process.returncode in codes, f"{line}: {said}"
         return said
 
     def start(self, line, name, ready):

@@ -1,0 +1,87 @@
+"""docs/retraining.md as it stands: release, drift, alert, retraining and a better release."""
+
+import re
+import shutil
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.paths import ROOT
+from tests.support.processes.terminal import Terminal
+from tests.support.waiting import wait_until
+
+EXAMPLE = ROOT / "examples" / "battery"
+PAGE = (ROOT / "docs" / "retraining.md").read_text("utf-8")
+COMMANDS = re.findall(r"^\$ (.+)$", PAGE, re.MULTILINE)
+CARS = ("car-1", "car-2")
+
+
+def poll(condition, what):
+    """Wait for what a command says; each call starts an interpreter, so it asks seldom."""
+    wait_until(condition, what, meanwhile=lambda: time.sleep(4))
+
+
+def test_the_page_shows_the_whole_task():
+    assert (EXAMPLE / "task.py").read_text("utf-8") in PAGE
+
+
+@pytest.mark.slow
+@pytest.mark.broker
+def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
+    cloud, login, create, claim, drive, enrol, agent, app, *later = COMMANDS
+    status, release, field, winter, alerts, _, release_better, summer = later
+    shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
+    with ExitStack() as ends:
+        terminal = Terminal(tmp_path, ends)
+        terminal.start(cloud, "cloud", "no_admin_yet")
+        for line in (login, create, claim, *(enrol.replace("car-1", car) for car in CARS)):
+            terminal.run(line)
+        terminal.start(drive, "drive", "")
+        for car in CARS:
+            terminal.start(agent.replace("car-1", car), car, "")
+
+        def has_learnt():
+            best = re.search(r"Best +version \d+: mae ([\d.]+)", terminal.run(status))
+            return best and float(best[1]) < 0.5
+
+        def wait_for_errors(is_expected, what):
+            """Wait for a new line of each application; return their versions."""
+            logs = [tmp_path / f"app-{car}.log" for car in CARS]
+            starts = {log: len(log.read_text()) for log in logs}
+            versions = {}
+
+            def have_printed():
+                for log, start in starts.items():
+                    lines = re.findall(r"version (\d+): off by ([\d.]+) V", log.read_text()[start:])
+                    if found := [int(each) for each, error in lines if is_expected(float(error))]:
+                        versions[log] = found[-1]
+                return len(versions) == len(logs)
+
+            wait_until(have_printed, what)
+            return set(versions.values())
+
+        poll(has_learnt, "the summer model")
+        apps = [terminal.start(app.replace("car-1", car), f"app-{car}", "") for car in CARS]
+        assert "none to fall back to" in terminal.run(release)
+        (first,) = wait_for_errors(lambda error: error < 1, "the first release")
+        poll(lambda: "2 vehicles" in (said := terminal.run(field)) and "holds" in said, field)
+
+        terminal.run(winter)
+        assert wait_for_errors(lambda error: error > 5, "the winter's error") == {first}
+        poll(lambda: "release_decayed" in terminal.run(alerts), "the alert")
+
+        def releases():
+            said = has_learnt() and terminal.run(f"{release_better} --json", codes=(0, 14))
+            return said and '"released"' in said
+
+        poll(releases, "a better version")
+        (second,) = wait_for_errors(lambda error: error < 1, "the second release")
+        assert second > first
+        poll(lambda: "release_decayed" not in terminal.run(alerts), "the alert's end")
+
+        terminal.run(summer)
+        wait_until(lambda: '": 20,' in (tmp_path / "car-1.json").read_text(), "the summer")
+        for _ in range(2):  # The first lines may still have errors of the winter.
+            assert wait_for_errors(lambda error: error < 1, "the summer's error") == {second}
+        assert [each.poll() for each in apps] == [None, None]
