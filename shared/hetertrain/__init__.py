@@ -20,11 +20,13 @@ if TYPE_CHECKING:
     from hetertrain.logs.reading import read_trips
     from hetertrain.logs.signal_task import SignalTask
     from hetertrain.logs.split import is_held_out
+    from hetertrain.ota.calibration import Calibration
     from hetertrain.ota.released import release
     from hetertrain.tables import read_table
     from hetertrain.task import Node, Step, Task, load_model
 
 __all__ = [
+    "Calibration",
     "Checkpoint",
     "HetertrainError",
     "Node",
@@ -47,6 +49,7 @@ __all__ = [
 __version__ = "0.5.0.dev0"
 
 _LATER = {
+    "Calibration": "hetertrain.ota.calibration",
     "Checkpoint": "hetertrain.client",
     "Node": "hetertrain.task",
     "Prediction": "hetertrain.inference",

@@ -452,7 +452,7 @@ COMMANDS = (
     PREDICT,
     Command(
         name="vehicle erase",
-        help="delete all of this vehicle's recordings",
+        help="delete all of this vehicle's recordings and calibrations",
         run=_run_erase,
         add_arguments=_add_erase_arguments,
         settings=_settings,

@@ -35,13 +35,14 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--signals", metavar="SOURCE", help="another source; can:PATH replays a log in real time")
     add("--replay", type=Path, metavar="LOG", help="predict all windows of a log or folder at once")
     add("--dbc", type=Path, metavar="FILE", help="a DBC file in place of the vehicle's")
+    add("--calibrate", action="store_true", help="fit a scale and an offset for this vehicle")
     add_table_arguments(parser)
 
 
 def _run(arguments: argparse.Namespace) -> int:
     from hetertrain.inference import TABLE_OPTIONS, predictions
 
-    names = ("config", "folder", "signals", "replay", "dbc", *TABLE_OPTIONS)
+    names = ("config", "folder", "signals", "replay", "dbc", "calibrate", *TABLE_OPTIONS)
     options = {name: value for name in names if (value := getattr(arguments, name)) is not None}
     await_reader, reason = None if arguments.replay else _reader_of_pipe(), ""
     with closing(predictions(arguments.job, **options)) as stream:
@@ -86,6 +87,8 @@ def _as_json(prediction: Prediction) -> dict[str, Any]:
         "reason": prediction.reason,
         "outputs": {name: value.tolist() for name, value in prediction.outputs.items()},
         "outcomes": [each._asdict() for each in prediction.outcomes],
+        "calibration": prediction.calibration and prediction.calibration._asdict(),
+        "uncalibrated": prediction.uncalibrated,
         "version": release and release.version,
         "release": release and release.digest,
         "figures": release.manifest.get("metrics", {}) if release else {},
@@ -103,6 +106,10 @@ def _as_text(prediction: Prediction) -> str:
     for name, value in prediction.outputs.items():
         shown = " ".join(f"{each:.5g}" for each in value.ravel()[:VALUES_SHOWN].tolist())
         parts.append(f"{name} {shown}" + " …" * (value.size > VALUES_SHOWN))
+    if prediction.uncalibrated is not None:
+        parts.append(f"(calibrated from {prediction.uncalibrated:.5g})")
+    elif prediction.calibration is not None:
+        parts.append(f"(not calibrated: {prediction.calibration.reason})")
     parts += [
         f"(now {o.actual:.5g}, predicted {o.predicted:.5g})" for o in prediction.outcomes[-1:]
     ]

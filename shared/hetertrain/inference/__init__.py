@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.errors import SettingsError
+from hetertrain.inference.calibrating import calibrated
 from hetertrain.inference.model import import_runtime
 from hetertrain.inference.owner import OwnerSettings
 from hetertrain.inference.prediction import Outcome, Prediction, Status
@@ -29,6 +30,7 @@ def predictions(
     signals: str | None = None,
     replay: Path | str | None = None,
     dbc: Path | str | None = None,
+    calibrate: bool = False,
     **table: Any,
 ) -> Generator[Prediction, None, None]:
     """Run a job's active release on the vehicle's signals, and yield a ``Prediction`` per window.
@@ -47,6 +49,9 @@ def predictions(
         replay: a log or recording in any format, or a folder of them. All of its windows are
             predicted, without waiting.
         dbc: a DBC file in place of the vehicle's ``signals_dbc_file``.
+        calibrate: fit a scale and an offset for this vehicle to the declared target, and apply them
+            to the first output while they lower its error. They stay on the vehicle's disk. With
+            ``signals``, ``replay`` or ``dbc``, the fit starts afresh and is not saved.
         table: with ``replay``, the arguments of ``read_log`` for tables, such as ``time_unit``.
 
     Raises:
@@ -65,7 +70,11 @@ def predictions(
     releases = releases_folder(job, config, "predictions") if folder is None else Path(folder)
     owner = OwnerSettings(releases, None if config is None else Path(config), signals, dbc)
     if replay is None:
-        return LiveStream(releases / job, owner).run()
-    from hetertrain.inference.replay import replay_logs
+        stream = LiveStream(releases / job, owner).run()
+    else:
+        from hetertrain.inference.replay import replay_logs
 
-    return replay_logs(releases / job, Path(replay), dbc=owner.current().signals_dbc_file, **table)
+        dbc = owner.current().signals_dbc_file
+        stream = replay_logs(releases / job, Path(replay), dbc=dbc, **table)
+    is_saved = replay is None and not owner.is_rehearsal
+    return calibrated(stream, is_saved=is_saved) if calibrate else stream

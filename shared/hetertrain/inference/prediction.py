@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from hetertrain.ota.calibration import Correction
 from hetertrain.ota.released import Released
 
 
@@ -52,4 +53,9 @@ class Prediction:
     """The model's input, of shape (window, signals)."""
     outcomes: tuple[Outcome, ...] = ()
     """With a declared target, ``(time, predicted, actual)`` for each prediction whose truth has
-    arrived since the previous item."""
+    arrived since the previous item. ``predicted`` is never calibrated."""
+    calibration: Correction | None = None
+    """With ``calibrate`` and outputs, the ``scale`` and ``offset`` for the first output, whether
+    they were applied (``is_applied``), and the ``reason`` if not."""
+    uncalibrated: float | None = None
+    """The model's own value of the first output, if a calibration has replaced it."""

@@ -22,7 +22,7 @@ import json
 import logging
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from pydantic import Field
 
@@ -31,7 +31,10 @@ from hetertrain.core.results.metrics import check_metrics
 from hetertrain.errors import SettingsError, StoreError
 from hetertrain.ota.release import files_of
 
-CURRENT, MANIFEST, REPORTS = "current", "manifest.json", "reports"
+if TYPE_CHECKING:
+    from hetertrain.ota.calibration import Calibration
+
+CURRENT, MANIFEST, REPORTS, CALIBRATION = "current", "manifest.json", "reports", "calibration"
 FOLDER = "releases"
 """In a node's folder."""
 REPORTS_BYTES_MAX = 1 << 20
@@ -81,6 +84,17 @@ class Released:
                 "release a version for which the task's evaluate has returned it"
             )
         return float(metrics[name])
+
+    def calibration(self) -> Calibration:
+        """Return this vehicle's scale and offset for one output of a regression model.
+
+        Its ``learn(predicted, actual)`` fits them, and its ``apply(predicted)`` corrects an output
+        while that lowers the error. They stay on the vehicle's disk. Give ``learn`` and ``report``
+        the model's own outputs, so that the verdict is about the released model.
+        """
+        from hetertrain.ota.calibration import Calibration  # It needs numpy.
+
+        return Calibration(self.digest, self.path.parent / CALIBRATION)
 
     def report(self, **metrics: float) -> None:
         """Report metrics that were measured with this model to the vehicle's agent, at any time.

@@ -5,6 +5,7 @@
     DIGEST.tmp/          one that is being put together
     state.json, .copy    verdicts and recalls (``release_state``)
     reports              what the program has measured (``hetertrain.ota.released``)
+    calibration          what the program has fitted (``hetertrain.ota.calibration``)
 
 So whatever moment a power cut chooses, ``current`` leads to a whole release.
 """
@@ -25,7 +26,7 @@ from hetertrain.errors import PayloadError
 from hetertrain.ota.difference import unpack_file
 from hetertrain.ota.installation import Install, Inventory
 from hetertrain.ota.release import Manifest
-from hetertrain.ota.released import CURRENT, MANIFEST, REPORTS
+from hetertrain.ota.released import CALIBRATION, CURRENT, MANIFEST, REPORTS
 from hetertrain.ota.ways import span_name
 from hetertrain.storage.files import sha256_of, sync
 
@@ -62,6 +63,9 @@ class ModelSlot:
                 files |= {paths[path]: path for path in intact}
                 if len(intact) == len(paths):
                     whole[name] = manifest
+        if whole and not (self.folder / CALIBRATION).exists():  # An older agent installed them.
+            with suppress(OSError):
+                self._make_programs_files()
         return Inventory(self.current, whole, files, frozenset(folders))
 
     def _manifest(self, release: str) -> Manifest | None:
@@ -82,14 +86,11 @@ class ModelSlot:
             # The manifest would be written through a hard link, into a file of the release in use.
             raise PayloadError(f"a release's own file cannot be called {MANIFEST}")
         final = self.folder / wanted.offer.name
-        target, reports = final.with_suffix(TEMPORARY), self.folder / REPORTS
+        target = final.with_suffix(TEMPORARY)
         shutil.rmtree(target, ignore_errors=True)
         target.mkdir(parents=True)
         self._assemble(wanted, fetched, target)
-        if not reports.exists():
-            reports.touch()
-        with suppress(PermissionError):  # The program has made it, and so can write to it.
-            reports.chmod(WRITTEN)
+        self._make_programs_files()
         for folder in (target, self.folder):
             folder.chmod(ENTERED)
         sync(target)
@@ -101,6 +102,14 @@ class ModelSlot:
         else:
             target.rename(final)
         sync(self.folder)
+
+    def _make_programs_files(self) -> None:
+        """Make the files that the program writes to, because it may be unable to create them."""
+        for path in (self.folder / REPORTS, self.folder / CALIBRATION):
+            if not path.exists():
+                path.touch()
+            with suppress(PermissionError):  # The program has made it, and so can write to it.
+                path.chmod(WRITTEN)
 
     def _assemble(self, wanted: Install, fetched: Path, target: Path) -> None:
         here = {file: self.folder / path for file, path in wanted.here.items()}

@@ -1,16 +1,19 @@
-"""What an owner can do with recordings: list them, and erase them."""
+"""What an owner can do with recordings and calibrations: list them, and erase them."""
 
 from __future__ import annotations
 
 import argparse
 import json
+import os
 import sys
 from collections import defaultdict
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from hetertrain.errors import StoreError
 from hetertrain.logging import silent_logger
+from hetertrain.ota.released import CALIBRATION, FOLDER
 from hetertrain_vehicle.recording import ERASED
 from hetertrain_vehicle.recording.archive import Archive
 from hetertrain_vehicle.recording.orders import RecordOrders
@@ -54,6 +57,7 @@ def describe(settings: VehicleSettings) -> dict[str, Any]:
         "share_recordings": settings.share_recordings,
         "folder": str(archive.folder),
         "jobs": jobs,
+        "calibrations": [path.parent.name for path in _calibrations(settings)],
         "files": [
             {
                 "job": each.job,
@@ -81,6 +85,8 @@ def rows_of(report: dict[str, Any]) -> dict[str, str]:
         "kept": f"{len(files)} files, {used:.1f} of {report['record_mib']:g} MiB, for "
         f"{report['record_days']:g} days, in {report['folder']}",
     }
+    if report["calibrations"]:
+        rows["calibrations"] = f"for the models of {', '.join(report['calibrations'])}"
     for name, job in report["jobs"].items():
         asked = f"{', '.join(job['signals'])} at {job['rate']:g} Hz"
         asked += f" when {' and '.join(job['when'])}" if job["when"] else ""
@@ -105,8 +111,22 @@ def rows_of(report: dict[str, Any]) -> dict[str, str]:
     return rows
 
 
+def _calibrations(settings: VehicleSettings) -> list[Path]:
+    paths = sorted((settings.directory / FOLDER).glob(f"*/{CALIBRATION}"))
+    return [path for path in paths if not path.is_symlink() and path.stat().st_size]
+
+
+def _erase_calibrations(settings: VehicleSettings) -> int:
+    """Empty the files, and count them. An application may be unable to create them again."""
+    paths = _calibrations(settings)
+    for path in paths:
+        with path.open("wb") as file:
+            os.fsync(file.fileno())
+    return len(paths)
+
+
 def erase(arguments: argparse.Namespace) -> int:
-    """Delete all recordings, also while the agent runs.
+    """Delete all recordings and calibrations, also while the agent and applications run.
 
     Raises:
         StoreError: one cannot be deleted.
@@ -120,11 +140,19 @@ def erase(arguments: argparse.Namespace) -> int:
             erased = archive.erase()
         except OSError as error:
             raise StoreError(f"cannot erase the recordings: {error}") from error
+    try:
+        num_calibrations = _erase_calibrations(arguments.settings)
+    except OSError as error:
+        raise StoreError(f"cannot erase the calibrations: {error}") from error
     num_bytes = sum(each.num_bytes for each in erased)
     text = (
         f"Erased {len(erased)} recordings ({num_bytes / (1 << 20):.1f} MiB) in {archive.folder}.\n"
         "Recording resumes when the agent next connects, unless you empty record_signals."
     )
-    report = {"files": len(erased), "bytes": num_bytes}
+    if num_calibrations:
+        text += (
+            f"\nErased the calibrations of {num_calibrations} model{'s' * (num_calibrations > 1)}."
+        )
+    report = {"files": len(erased), "bytes": num_bytes, "calibrations": num_calibrations}
     sys.stdout.write(f"{json.dumps(report) if arguments.json else text}\n")
     return 0

@@ -18,7 +18,7 @@ import numpy as np
 
 from hetertrain.errors import TableError
 from hetertrain_lab.bench.harness import Bench, Results, tables
-from hetertrain_lab.bench.learning import year
+from hetertrain_lab.bench.learning import calibration, year
 from hetertrain_lab.bench.learning.month_run import FLEETS, POOLED_STEPS, pooled_quality, run_one
 from hetertrain_lab.bench.learning.month_tasks import read_minutes
 from hetertrain_lab.page import BLUE, ORANGE, draw, image, section, write_page
@@ -65,7 +65,7 @@ def run(bench: Bench) -> Results:
         **summarise(runs, tasks),
     }
     # Each part has its own keys, and under "failures" a dict for each target that it misses.
-    parts = [year.summarise(year_runs)]
+    parts = [year.summarise(year_runs), calibration.measure(bench)]
     failures = [each for part in parts for each in part.pop("failures")]
     results |= {key: value for part in parts for key, value in part.items()}
     results["failures"] = failures

@@ -16,6 +16,7 @@ import pytest
 import hetertrain
 from hetertrain.cli import main
 from hetertrain.errors import LogError, SettingsError
+from hetertrain.inference import calibrating
 from hetertrain.inference import stream as stream_module
 from hetertrain.live.table import SignalsHeard
 from hetertrain.logging import silent_logger
@@ -261,6 +262,69 @@ def test_the_flag_that_an_ambiguous_table_asks_for_settles_it(real, tmp_path, ca
     assert "time_unit" in capsys.readouterr().err
     assert main([*words, "--time-unit", "ms"]) == 0
     assert json.loads(capsys.readouterr().out)["outputs"] == {"y": 10}
+
+
+SLOW_SENSOR = SENSOR.model_copy(update={"rate": 0.1, "window": 1})
+
+
+def test_a_calibration_corrects_outputs_but_not_the_reports_and_is_kept_until_it_is_erased(
+    app, monkeypatch, capsys
+):
+    monkeypatch.setattr(calibrating, "PAIR_SECONDS", 0.15)
+    monkeypatch.setattr(stream_module, "time", SimpleNamespace(time=lambda: 1e9 + app.rows / 10))
+    name = app.install(FORECAST)
+    stream = app.predictions(calibrate=True)
+    assert "tested on 0 of the 5" in until(stream, "ok").calibration.reason
+    last = [next(stream) for _ in range(300)][-1]
+    assert last.uncalibrated == last.window[-1, 0]
+    assert last.outputs["y"] == pytest.approx(last.uncalibrated + 5, abs=0.1)
+    assert last.outputs["y"].dtype == np.float32
+    assert last.outcomes[0].actual - last.outcomes[0].predicted == 5
+    assert app.look()[name].metrics == {"mae": 5, "mse": 25}
+
+    assert until(app.predictions(), "ok").calibration is None, "it is an option"
+    stream = app.predictions(calibrate=True)
+    assert until(stream, "ok").calibration.is_applied
+    own = hetertrain.release("slope", config=app.config).calibration()
+    assert own.apply(200) == pytest.approx(205, abs=0.1)
+    assert main(["vehicle", "erase", "--config", str(app.config)]) == 0
+    assert "Erased the calibrations of 1 model" in capsys.readouterr().out
+    assert not (app.folder / "calibration").read_bytes()
+    assert (next(stream).uncalibrated, own.apply(200)) == (None, 200)
+
+
+def test_the_command_calibrates_a_replay_without_saving_it(real, tmp_path, capsys):
+    real.install(SLOW_SENSOR)
+    rows = (f"{10 * row},{row % 17},{1.25 * (row % 17) + 2}" for row in range(600))
+    (log := tmp_path / "trip.csv").write_text("\n".join(["time (s),Speed (m/s),First", *rows]))
+    words = f"vehicle predict slope --calibrate --config {real.config} --replay {log}".split()
+    assert main([*words, "--json"]) == 0
+    last = json.loads(capsys.readouterr().out.splitlines()[-1])
+    assert (last["calibration"]["pairs"], last["uncalibrated"]) == (100, 4)
+    assert last["outputs"]["y"] == pytest.approx(7, abs=0.1)
+    assert main(words) == 0
+    text = capsys.readouterr().out
+    assert "(not calibrated: it has been tested on 0" in text
+    assert "(calibrated from 4)" in text
+    assert not (real.folder / "calibration").read_bytes()
+
+
+def test_a_model_that_cannot_be_calibrated_still_predicts(app):
+    app.install(SPEED)
+    stream = app.predictions(calibrate=True)
+    assert until(stream, "ok").calibration.reason == "the release declares no target"
+    app.install(SENSOR)
+    (app.folder / "calibration").unlink()
+    (app.folder / "calibration").mkdir()  # Root could write to any file.
+    assert next(each for each in stream if each.outcomes).calibration.pairs == 0
+
+
+def test_an_application_of_another_user_can_save_its_calibration_after_an_upgrade(app):
+    app.install()
+    (path := app.folder / "calibration").unlink()
+    app.start()
+    app.look()
+    assert path.stat().st_mode & 0o777 == 0o666
 
 
 def test_wrong_arguments_are_refused(real):

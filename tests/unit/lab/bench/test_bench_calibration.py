@@ -1,0 +1,36 @@
+"""The measurement of calibration in ``bench month``."""
+
+import numpy as np
+
+from hetertrain_lab.bench.harness import Bench
+from hetertrain_lab.bench.learning import calibration
+from hetertrain_lab.bench.learning.month_tasks import INPUTS
+
+
+def test_a_trip_is_corrected_from_its_own_cars_earlier_trips_only():
+    rng = np.random.default_rng(0)
+    cars, trips = np.repeat([0, 1], 100), np.repeat(np.arange(20), 10)
+    predicted = rng.uniform(10, 50, 200)
+    actual = predicted + 5 + rng.normal(size=200)
+    found = calibration.calibrate(predicted, actual, cars, trips)
+    assert set(trips[found == predicted]) == {0, 1, 10, 11}
+    changed = calibration.calibrate(predicted, actual + 3 * (trips == 5), cars, trips)
+    assert set(trips[found != changed]) == {6, 7, 8, 9}
+
+
+def test_a_missed_target_is_a_failure_and_a_table_of_too_few_cars_is_left_out(
+    tmp_path, monkeypatch
+):
+    def measure(num_cars, bias):
+        rng, columns = np.random.default_rng(0), INPUTS.keys() - {"minute"}
+        lines = [",".join(["vehicle,kind,trip,minute,fuel_ml", *columns])]
+        for car, trip, minute in np.ndindex(num_cars, 6, 6):
+            fuel = 30 + bias * car + rng.normal()
+            lines.append(f"{car},ICE,{trip},{minute},{fuel}" + ",1" * len(columns))
+        (table := tmp_path / "fuel.csv").write_text("\n".join(lines))
+        return calibration.measure(Bench(directory=tmp_path, is_quick=True, table=table))
+
+    monkeypatch.setattr(calibration, "STEPS", 40)
+    assert measure(4, 10)["failures"] == []
+    assert [each["limit"] for each in measure(4, 0)["failures"]] == [10]
+    assert "fewer than 4 cars" in measure(3, 10)["calibration"]
