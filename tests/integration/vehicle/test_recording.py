@@ -60,8 +60,8 @@ def test_a_car_records_before_the_jobs_start_survives_a_kill_and_trains_on_it(tm
             log(frame(256, f"{number % 200:02x}", timestamp=number / 10))
     fleet = Production(tmp_path)
 
-    def counts():
-        return fleet.json("job", "status", "fleet")["recording"]
+    def counts(job="fleet"):
+        return fleet.json("job", "status", job)["recording"]
 
     try:
         fleet.start()
@@ -78,10 +78,15 @@ def test_a_car_records_before_the_jobs_start_survives_a_kill_and_trains_on_it(tm
         fleet.processes["car"].wait()
 
         fleet.run("job", "start", "fleet")
-        fleet.spawn("car", *car)
+        fleet.spawn("car", *car, "--share-recordings")
         wait_until(lambda: fleet.contributors() == {"car"}, "an update")
         assert counts() == {"enough": 1, "not_allowed": 1}
         assert fleet.json("node", "show", "strict")["live"]["waiting_for"] == "enough recordings"
+
+        # The trip under way lasts ten minutes, so only the first job's file can be enough.
+        fleet.run("job", "create", "second", str(tmp_path / "job.toml"), *task)
+        wait_until(lambda: counts("second").get("enough"), "the shared trip")
+        assert fleet.json("job", "status", "second")["recording_span"]["kept_days_median"] == 90
     finally:
         codes = fleet.stop()
     assert set(codes.values()) == {0}
