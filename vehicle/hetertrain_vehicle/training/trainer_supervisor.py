@@ -8,7 +8,7 @@ import math
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from typing import Protocol
 
@@ -102,6 +102,9 @@ class TrainerSupervisor:
         self.lacks_data = False
         """Whether a trainer that has failed to load would fail again, so that none is started."""
         self._has_order = False
+        self._paused_at: float | None = None
+        self._paused_seconds = 0.0
+        """How long the trainer's process has stood still during its present order."""
 
     @property
     def wakes_at(self) -> float:
@@ -154,7 +157,7 @@ class TrainerSupervisor:
             return
         match said.what:
             case Trained() as report:
-                self._has_order = False
+                self._has_order, report = False, self._without_pauses(report)
                 self._watchdog.answered(report.steps, report.seconds)
                 self._seconds_reported += report.cpu_seconds
                 self.driver.trained(report, now)
@@ -176,6 +179,14 @@ class TrainerSupervisor:
                 self._log.info("trainer_ended", reason="it is idle")
             case None:
                 self._lose(self._trainers.ending(), now)
+
+    def _without_pauses(self, report: Trained) -> Trained:
+        """Take the pauses out of a report's time, because the trainer's clock runs on in them.
+
+        A pause that is longer than that time came after the trainer had read its clock.
+        """
+        seconds = report.seconds - self._paused_seconds
+        return replace(report, seconds=seconds) if seconds > 0 else report
 
     def _on_failure(self, failed: TrainFailed, now: float) -> None:
         if failed.traceback:
@@ -211,7 +222,7 @@ class TrainerSupervisor:
         if self._pipe is None or not self._watchdog.is_ready:
             return False
         self._pipe.end()
-        self._trainers.resume()
+        self._go_on()
         return True
 
     def take_last(self, said: Said, now: float) -> bool:
@@ -234,7 +245,8 @@ class TrainerSupervisor:
         """Begin to train ``vector``; never blocks."""
         assert self._pipe is not None, "the driver waits for a trainer"
         self._watchdog.ordered(command.steps, time.monotonic())
-        self._has_order = True
+        self._has_order, self._paused_seconds = True, 0.0
+        self._paused_at = None if self._paused_at is None else time.monotonic()
         self._pipe.order(command, vector)
 
     def interrupt(self) -> None:
@@ -248,14 +260,22 @@ class TrainerSupervisor:
         if self._watchdog.is_ready:
             self._trainers.pause()
             self._watchdog.paused(time.monotonic())
+            if self._paused_at is None and not isinstance(self._trainers, GivenTrainer):
+                self._paused_at = time.monotonic()
 
     def resume(self) -> None:
         """Let the trainer go on; what it has done it reports then."""
         self._watchdog.resumed(time.monotonic())
+        self._go_on()
+
+    def _go_on(self) -> None:
+        if self._paused_at is not None:
+            self._paused_seconds += time.monotonic() - self._paused_at
+            self._paused_at = None
         self._trainers.resume()
 
     def _start(self, now: float) -> None:
-        self._life, self._has_order = self._life + 1, False
+        self._life, self._has_order, self._paused_at = self._life + 1, False, None
         self._pipe = AgentEnd(self._trainers.start())
         self._watchdog.started(now)
         arguments = (self._pipe, self._life)
