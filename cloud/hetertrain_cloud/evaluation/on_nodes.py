@@ -300,6 +300,7 @@ class NodeEvaluation:
         if turns.exclusions is not self._followed:
             self._followed, rounds = turns.exclusions, self.rounds
             rounds.left_out, rounds.distrusted = turns.left_out, turns.exclusions.distrusted()
+            rounds.elsewhere = turns.exclusions.elsewhere
             self._changed |= rounds.entries.keys()
 
     def _go_on(self, now: float) -> None:
@@ -364,7 +365,7 @@ class NodeEvaluation:
             if not (self.has_older_agents(now) and is_missed) or self._awaits(now):
                 return False
             results = rounds.on_offer[0].results
-            able = (rounds.roster.keys() | results.keys()) - rounds.left_out
+            able = (rounds.roster.keys() - rounds.elsewhere | results.keys()) - rounds.left_out
             return not results or self._needed(now) > len(able)
         if self._has_only_older_agents(now) and not self._options.evaluation_seconds:
             return True  # Their reports cost no download.

@@ -78,6 +78,8 @@ class Rounds:
     """Versions that have the weights of an initial model."""
     released: tuple[int, ...] = ()
     """The released versions that the present round evaluates too."""
+    elsewhere: frozenset[str] = frozenset()
+    """Nodes that are assigned to another job: their results count, but no round waits for them."""
 
     @property
     def on_offer(self) -> list[Entry]:
@@ -163,7 +165,8 @@ class Rounds:
 
     def absent(self, answered: Collection[str], now: float) -> list[str]:
         """Name the nodes of the roster that are not among those."""
-        recent = (node for node, at in self.roster.items() if now - at <= ROSTER_SECONDS)
+        recent = {node for node, at in self.roster.items() if now - at <= ROSTER_SECONDS}
+        recent -= self.elsewhere
         return sorted(node for node in recent if node not in answered and node not in self.left_out)
 
     def needed(self, now: float) -> int:

@@ -156,7 +156,8 @@ FILE = argument("file", type=Path, nargs="?", help="a TOML or JSON file of optio
 PRIORITY = argument(
     "--priority",
     type=int,
-    help="a vehicle that is eligible for several jobs takes the highest priority",
+    help="a vehicle that is eligible for several jobs takes the highest priority; equal jobs "
+    "share the fleet",
 )
 SET = argument("--set", **PARAMETERS)
 CODE = (

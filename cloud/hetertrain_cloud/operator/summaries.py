@@ -13,6 +13,7 @@ from hetertrain_cloud.record_options import recording_rows, span_facts
 from hetertrain_cloud.text import field_text, figure_text
 from hetertrain_cloud.text.input_text import input_facts
 from hetertrain_cloud.text.job_text import state_word
+from hetertrain_cloud.text.split_text import split_lines
 
 Line = tuple[str, str]
 """A label and its text; an empty text is not printed."""
@@ -40,6 +41,7 @@ def _job_lines(job: Row) -> Iterator[Line]:
     if state != "starting" or waits["code"] not in ("aggregator_starting", f"job_{job['state']}"):
         yield "Waiting for" if waits["code"] in ("updates", "flush") else "Status", waits["text"]
     yield "Nodes", f"{job['nodes_online']:,} online, {job['nodes_eligible']:,} eligible"
+    yield from (("" if place else "Split", text) for place, text in enumerate(split_lines(job)))
     yield "Activity", _counts(job["nodes_by_doing"])
     yield from input_facts(job.get("input")).items()
     for place, (num, code, meaning) in enumerate(recording_rows(job)):

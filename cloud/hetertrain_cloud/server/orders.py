@@ -11,7 +11,7 @@ from collections.abc import Collection
 from dataclasses import replace
 from functools import cache
 
-from sqlalchemy import Text, cast, select
+from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.frames import pack
@@ -27,6 +27,7 @@ from hetertrain_cloud.control.plane import BATCH, ControlPlane
 from hetertrain_cloud.control.training.jobs import order_to_nodes, record_frames, wanted_jobs
 from hetertrain_cloud.control.upkeep.cell_list import CellWatch
 from hetertrain_cloud.server.leader_link import LeaderLink
+from hetertrain_cloud.server.splitter import Splitter
 
 
 class Orders:
@@ -40,7 +41,7 @@ class Orders:
         self._announced: dict[str, JobOrder] = {}
         self._codes: dict[str, int] = {}
         """By job, the number of the code that all its vehicles were sent."""
-        self._cells = CellWatch(plane)
+        self._cells, self._splitter = CellWatch(plane), Splitter(plane)
         self._listed: CellList | None = None
         self._assigned: dict[str, tuple[tuple[WantedJob, ...], tuple[bytes, ...], str]] = {}
         """What each vehicle was told last: its jobs, its releases, and through which gateway."""
@@ -111,21 +112,25 @@ class Orders:
             numbers["all releases"] = self._rollouts.revision
             before, self._numbers = self._numbers, None  # If this fails, all is done again.
             concerned = None
-            if not self._plane.take_relabelled() and before is not None and before[0] == numbers:
+            is_outdated = self._plane.take_relabelled() or self._splitter.is_outdated
+            if not is_outdated and before is not None and before[0] == numbers:
                 moved = {name for name, _ in gateways.items() ^ before[1].items()}
                 concerned = moved | _changed_nodes(transaction, self._change, change)
-            found = _vehicles(transaction, concerned)
+            self._splitter.read(transaction, jobs, concerned)
+        found = [(name, self._splitter.vehicles[name]) for name in sorted(self._splitter.settle())]
         newest = [job.name for job in sorted(jobs, key=lambda job: job.created_at, reverse=True)]
         labels_of = cache(json.loads)  # Many vehicles have the same.
-        wanted_for = cache(lambda labels: wanted_jobs(labels_of(labels), jobs))
-        records_for = cache(lambda labels: record_frames(wanted_for(labels), jobs))
+        wanted_for = cache(lambda labels, order: wanted_jobs(labels_of(labels), jobs, order))
+        records_for = cache(lambda labels, order: record_frames(wanted_for(labels, order), jobs))
         wanted = {
             name: (
-                wanted_for(labels),
-                self._rollouts.frames(name, labels_of(labels), newest, records_for(labels)),
+                wanted_for(each.labels, each.share.order),
+                self._rollouts.frames(
+                    name, labels_of(each.labels), newest, records_for(each.labels, each.share.order)
+                ),
                 gateways.get(name, ""),
             )
-            for name, labels in found
+            for name, each in found
         }
         changed = [name for name, each in wanted.items() if assigned.get(name) != each]
         for start in range(0, len(changed), BATCH):
@@ -151,16 +156,6 @@ def _changed_nodes(transaction: Transaction, after: int, last: int) -> set[str]:
         return set()
     entries = select(AuditEntry.kind, AuditEntry.object).where(AuditEntry.number > after)
     return {name for kind, name in transaction.execute(entries) if kind == Node.noun()}
-
-
-def _vehicles(transaction: Transaction, names: Collection[str] | None) -> list[tuple[str, str]]:
-    """Return those of these nodes that are active vehicles, with labels as JSON; None: all."""
-    query = select(Node.name, cast(Node.labels, Text))
-    query = query.where(Node.state == "active", Node.role == "vehicle")
-    ordered = sorted(names or ())
-    batches = [ordered[start : start + BATCH] for start in range(0, len(ordered), BATCH)]
-    queries = [query] if names is None else [query.where(Node.name.in_(b)) for b in batches]
-    return [(name, labels) for each in queries for name, labels in transaction.execute(each)]
 
 
 def _is_same(before: JobOrder, order: JobOrder) -> bool:

@@ -25,7 +25,7 @@ def write_exclusions(directory: Path, exclusions: Exclusions) -> None:
     Raises:
         StoreError: the disk is full or broken.
     """
-    keys = ("excluded", "included", "departed", "forgotten")
+    keys = ("excluded", "included", "departed", "forgotten", "elsewhere")
     text = json.dumps({key: sorted(getattr(exclusions, key)) for key in keys})
     write_whole(directory / EXCLUSIONS_FILE, [text.encode()])
 

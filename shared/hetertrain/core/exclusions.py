@@ -20,6 +20,8 @@ class Exclusions:
     suspended: frozenset[str] = frozenset()
     forgotten: frozenset[str] = frozenset()
     """Erased: what still arrives of them is not recorded either."""
+    elsewhere: frozenset[str] = frozenset()
+    """Assigned to another job. Nothing waits for them, but what they deliver still counts."""
 
     def distrusted(self) -> frozenset[str]:
         """Name the nodes that are left out because of their data."""

@@ -81,3 +81,22 @@ def test_a_job_that_needs_more_than_a_vehicle_has_is_refused_with_the_reason(
     wait_until(refused, "a refusal")
     assert refused()["heavy"].startswith("the job needs memory_mib >= 1e9: it is ")
     fleet.run("job", "stop", "heavy")
+
+
+def test_jobs_of_equal_priority_train_side_by_side(fleet: Production) -> None:
+    fleet.create_job("every-left", priority=20, pacing="fixed")
+    fleet.create_job("right", priority=20, pacing="fixed")
+
+    def trained() -> dict[str, str]:
+        return {name: job for name, (job, doing) in jobs_of(fleet).items() if doing == "training"}
+
+    def is_split() -> bool:
+        found = trained()
+        return len(found) == len(REGIONS) and set(found.values()) == {"every-left", "right"}
+
+    wait_until(is_split, "vehicles on both jobs")
+    wait_until(lambda: fleet.version("right") and fleet.version("every-left"), "versions of both")
+    assert trained()["car-2"] == "every-left", "its owner does not accept the other job"
+    split = fleet.json("job", "status", "right")["split"]
+    parts = {each["job"]: each["vehicles"] for each in split}
+    assert sorted((parts["every-left"], parts["right"])) == [1, 2]

@@ -40,6 +40,7 @@ from hetertrain_cloud.console.view import Screen, View, crumbs, to
 from hetertrain_cloud.record_options import recording_rows, span_facts
 from hetertrain_cloud.text import figure_text
 from hetertrain_cloud.text.job_text import state_word
+from hetertrain_cloud.text.split_text import split_rows
 
 CURVE_POINTS = 500
 CURVE_SECONDS = 6.0
@@ -50,6 +51,11 @@ RECORDING = (
     Column("State", "meaning"),
     Column("Code", "code"),
     Column("Vehicles", "num", "number"),
+)
+SPLIT = (
+    Column("Job", "job"),
+    Column("Note", "note"),
+    Column("Vehicles", "vehicles", "number"),
 )
 ON_NODES = (
     Column("Metric", "title"),
@@ -194,6 +200,8 @@ async def build(view: View) -> None:
         rollback.show(rollback_of(job))
         numbers.show([*figures(job), *traffic(live)] if live else figures(job))
         work.show(job["nodes_by_doing"])
+        split_card.set_visibility(bool(job["split"]))
+        split.show(split_rows(job))
         counts = live.get("updates_by_lag")
         lags.draw("updates by staleness", by_lag(counts) if counts else {})
         notices.show(evaluations.job_notices(job))
@@ -233,6 +241,8 @@ async def build(view: View) -> None:
         with card("Update staleness") as lag_card:
             lags = Plot(("No updates counted", "Updates are counted here while the job runs."))
     lag_card.set_visibility(not first["specification"]["privacy"])  # Nothing counts it there.
+    with card("Split of the fleet", "card-flush") as split_card:
+        split = Table("The running jobs that compete for these vehicles", SPLIT, key="job")
     with card("Recording", "card-flush") as recording_card:
         recording = Table("Recording status of the vehicles", RECORDING, key="code")
         span = Region(lambda shown: shown and facts(shown), "row")

@@ -12,6 +12,7 @@ from hetertrain_cloud.console.list_screen import Action, Column, List
 from hetertrain_cloud.console.view import Screen, View, tabs, to
 from hetertrain_cloud.text import figure_text
 from hetertrain_cloud.text.job_text import state_word
+from hetertrain_cloud.text.split_text import num_assigned
 
 Job = Mapping[str, Any]
 TONES: dict[str, Tone] = {
@@ -130,9 +131,12 @@ def rollback_of(job: Job) -> str:
 
 
 def online(job: Job) -> tuple[int, int]:
-    """Return how many nodes are online for a job, and how many may take part."""
-    by_doing = job["nodes_by_doing"]
-    return sum(by_doing.values()) - by_doing.get("offline", 0), job["nodes_eligible"]
+    """Return how many nodes are online for a job, and how many it has: its share of the fleet if
+    other jobs compete for that, else all that are eligible.
+    """
+    by_doing, assigned = job["nodes_by_doing"], num_assigned(job)
+    num = job["nodes_eligible"] if assigned is None else assigned
+    return sum(by_doing.values()) - by_doing.get("offline", 0), num
 
 
 def figures(job: Job) -> list[Stat]:
@@ -145,7 +149,8 @@ def figures(job: Job) -> list[Stat]:
         spent, _, rest = figure_text.epsilon(privacy).replace(":", "").partition(" ")
         note = f"{rest}; key holder: {figure_text.key_holder(privacy)}"
         found.append(("Epsilon spent", spent, note))
-    found.append(("Nodes online", f"{num:,}", f"of {eligible:,} eligible"))
+    kind = "eligible" if num_assigned(job) is None else "assigned"
+    found.append(("Nodes online", f"{num:,}", f"of {eligible:,} {kind}"))
     seconds = live.get("sync_in_seconds")
     if live.get("is_syncing") or seconds is not None:
         due = "now" if live["is_syncing"] else words.duration(max(0.0, seconds or 0.0))

@@ -41,8 +41,9 @@ PARKED_GAP_SECONDS = 3600.0
 """A job whose recent versions were ever this far apart trains on vehicles that get parked."""
 WITHOUT_NODES = {
     "no_eligible_nodes": "Enrol nodes, or give them the labels that the job asks for.",
-    "nodes_elsewhere": "Give this job a higher priority (`hetertrain job change NAME --priority`), "
-    "or pause the other one. Nodes whose own settings name a `job` stay with that.",
+    "nodes_elsewhere": "Give this job the other one's priority or a higher one (`hetertrain job "
+    "change NAME --priority`), or pause the other one. "
+    "Nodes whose own settings name a `job` stay with that.",
     "nodes_decline": "`hetertrain node list` gives each node's reason. Install a missing library "
     "on the vehicles, or change what the job needs.",
     "no_active_nodes": CATALOGUE["job_without_nodes"].advice,

@@ -154,6 +154,21 @@ class ExcludedShown(Body):
     )
 
 
+class PartShown(Body):
+    """A running job's part of the fleet."""
+
+    job: str
+    vehicles: int = Field(
+        description="vehicles that are assigned to it, online or not, and were heard within 30 days"
+    )
+    priority: int
+    yields: str | None = Field(description="why other jobs come first: resting, failing or null")
+    planned: int | None = Field(
+        description="vehicles that its privacy plan needs, which it gets before equal jobs; null: "
+        "it is not private"
+    )
+
+
 class JobShown(Body):
     """A job."""
 
@@ -190,6 +205,11 @@ class JobShown(Body):
     waiting_for: WaitingFor
     nodes_eligible: int
     nodes_online: int
+    split: list[PartShown] = Field(
+        [],
+        description="this job and the running jobs that compete for its vehicles, the most "
+        "important first; empty: it does not run, or there are no such jobs",
+    )
     nodes_by_doing: dict[str, int] = Field(
         description="active nodes on the job by what they do, as `/fleet?job=NAME` counts them",
         examples=[{"training": 120, "not_eligible": 31, "offline": 4}],

@@ -36,6 +36,7 @@ from hetertrain_cloud.control.api.job_bodies import (
     JobShown,
     Measurement,
     OnNodes,
+    PartShown,
     PrivacyShown,
     ReasonShown,
     RefusalPage,
@@ -46,7 +47,7 @@ from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.fields import Name, like
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.nodes.fleet import most, position_of
+from hetertrain_cloud.control.nodes.fleet import Census, most, position_of
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.job_results import JobResults, PrivateRecord
@@ -70,6 +71,7 @@ from hetertrain_cloud.control.training.private_jobs import (
     privacy_of,
     privacy_warnings,
 )
+from hetertrain_cloud.control.training.split import planned_vehicles, split_around
 from hetertrain_cloud.control.training.strategies import check_strategy
 from hetertrain_cloud.options import StopRule
 from hetertrain_cloud.record_options import season_warnings
@@ -362,6 +364,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         ),
         nodes_eligible=num_eligible,
         nodes_online=nodes.online,
+        split=_split(plane, job, census),
         nodes_by_doing=most(nodes.by_doing),
         input=declared.input if (declared := declaration_of(job)) else None,
         record=record,
@@ -375,6 +378,23 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         ],
         live=None if status is None else JobLive.of(status),
     )
+
+
+def _split(plane: ControlPlane, job: Job, census: Census) -> list[PartShown]:
+    if not job.trains:
+        return []
+    with plane.database.read() as transaction:
+        running = transaction.scalars(select(Job).where(Job.wanted == "running")).all()
+    return [
+        PartShown(
+            job=part.job.name,
+            vehicles=part.vehicles,
+            priority=part.job.specification.get("priority", 0),
+            yields=part.job.yields,
+            planned=planned_vehicles(part.job) or None,
+        )
+        for part in split_around(job, running, census)
+    ]
 
 
 def _pending(job: Job, history: JobHistory) -> list[str]:

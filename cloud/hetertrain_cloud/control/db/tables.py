@@ -209,6 +209,8 @@ class Node(Table):
     seen_at: Mapped[datetime | None] = mapped_column(UtcTime)
     software: Mapped[str | None] = mapped_column(String(64))
     """The version that it last ran (``core.software``); None: not known."""
+    share: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
+    """A vehicle's place among the jobs (``control.nodes.share``); None: it never had one."""
     revision: Mapped[int] = mapped_column(default=1)
 
     __table_args__ = (Index("ix_node_state_name", "state", "name"),)

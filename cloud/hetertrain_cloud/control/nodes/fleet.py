@@ -29,6 +29,7 @@ from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.nodes.events import LINK_CLOSED, OFFLINE
 from hetertrain_cloud.control.nodes.live import LiveFleet, Seen
+from hetertrain_cloud.control.nodes.share import Holders, count_shares
 from hetertrain_cloud.control.training.job_input import record_of
 from hetertrain_cloud.record_options import (
     NOT_HEARD,
@@ -276,10 +277,20 @@ class Census:
     """Sets of labels, and how many active nodes have each."""
     until: float = 0.0
     """When to count again, in monotonic seconds."""
+    shares: Sequence[Holders] = ()
+    """The vehicles that count in the split between jobs."""
 
     def job(self, name: str) -> Counts:
         """Return the counts of the nodes on a job."""
         return self.by_job.get(name) or Counts()
+
+    def num_assigned(self, job: Job) -> tuple[int, int]:
+        """Return how many of a job's eligible vehicles are assigned to it, and to other jobs."""
+        found = Counter[bool]()
+        for labels, share, num in self.shares:
+            if share.job and not job.missing(labels):
+                found[share.job == job.name] += num
+        return found[True], found[False]
 
     def num_eligible(self, job: Job) -> int:
         """Return how many active nodes may work on a job."""
@@ -376,10 +387,12 @@ class Fleet:
                 by_job[seen.state.job].add(found)
         total.online_not_active += len(set(self._live.online()) - {row[0] for row, *_ in everyone})
         label_sets = [(json.loads(text), num) for text, num in total.label_sets.items()]
+        with self._database.read() as transaction:
+            shares = count_shares(transaction, now)
         ended = self._live.clock()
         seconds = min(CENSUS_SECONDS_MAX, (ended - began) / CENSUS_SHARE)
         until = ended + seconds if len(everyone) >= LARGE else ended
-        return Census(total, by_job, label_sets, until)
+        return Census(total, by_job, label_sets, until, shares)
 
     def _all(self, wanted: NodeFilter, now: datetime) -> list[Found]:
         is_expiring = Node.expires_at < now + EXPIRING

@@ -18,6 +18,7 @@ from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import ForgottenNode, Job, Node
+from hetertrain_cloud.control.nodes.share import STORED, Share
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.models import kept
 from hetertrain_cloud.store.code_record import model_start
@@ -89,15 +90,16 @@ def sound_version(plane: ControlPlane, job: str, node: str) -> int | None:
 
 def exclusions_of(transaction: Transaction, job: Job) -> Exclusions:
     """Return who does not count in a job; this reads the whole fleet."""
-    query = select(Node.name, Node.state, cast(Node.labels, Text)).where(Node.role != GATEWAY_ROLE)
-    vehicles = transaction.connection().execute(query)
+    query = select(Node.name, Node.state, cast(Node.labels, Text), STORED)
+    vehicles = transaction.connection().execute(query.where(Node.role != GATEWAY_ROLE)).all()
     fits = cache(lambda labels: not job.missing(json.loads(labels)))  # Many have the same.
+    departed = {name for name, state, own, _ in vehicles if state != "active" or not fits(own)}
+    others = {name for name, *_, share in vehicles if Share.read(share).job not in ("", job.name)}
     since = ForgottenNode.requested_at >= job.created_at
     return Exclusions(
         forgotten=frozenset(transaction.scalars(select(ForgottenNode.name).where(since))),
         excluded=frozenset(job.excluded or ()),
         included=frozenset(job.included or ()),
-        departed=frozenset(
-            name for name, state, labels in vehicles if state != "active" or not fits(labels)
-        ),
+        departed=frozenset(departed),
+        elsewhere=frozenset(others - departed),
     )

@@ -77,7 +77,8 @@ class JobSpecification(JobOptions):
         Applies.LIVE,
         ge=-100,
         le=100,
-        description="a vehicle that is eligible for several jobs takes the highest priority",
+        description="a vehicle that is eligible for several jobs takes the highest priority; "
+        "equal jobs share the fleet",
     )
     needs: Rules = option(
         (),

@@ -320,19 +320,34 @@ def jobs_of(node: Node, jobs: list[Job]) -> list[str]:
     return sorted(job.name for job in jobs if not job.missing(node.labels))
 
 
-def wanted_jobs(labels: Mapping[str, str], jobs: Sequence[Job]) -> tuple[WantedJob, ...]:
-    """Return the jobs for which a vehicle with these labels is wanted, the most important first.
-    Those that yield (``control.yielding``) follow the other running ones.
-    Those that do not run come last: without another job, the vehicle waits for their start.
+def precedence(job: Job) -> tuple[bool, bool, bool, float, int]:
+    """Return the key that sorts jobs by their claim to vehicles; equal jobs share the fleet.
+
+    Jobs that yield (``control.training.yielding``) follow the other running ones. Jobs that do not
+    run come last: without another job, a vehicle waits for their start.
+    """
+    runs, priority = job.trains, job.specification.get("priority", 0)
+    fails = runs and job.yields == "failing"
+    # Of jobs that all yield, the last to do so keeps its vehicles: a move would gain nothing.
+    yielded = -job.yields_at.timestamp() if runs and job.yields and job.yields_at else -inf
+    return not runs, job.wanted != "paused", fails, yielded, -priority
+
+
+def wanted_jobs(
+    labels: Mapping[str, str], jobs: Sequence[Job], order: Sequence[str] = ()
+) -> tuple[WantedJob, ...]:
+    """Return the jobs for which a vehicle is wanted, in the order in which it is to try them.
+
+    Args:
+        labels: the vehicle's labels.
+        jobs: all jobs.
+        order: the vehicle's ``Share.order``, which decides among jobs of equal ``precedence``.
+            Jobs that it lacks follow, the oldest first.
     """
 
-    def place(job: Job) -> tuple[bool, bool, bool, float, int, datetime]:
-        runs = job.wanted == "running" and job.state != "completed"
-        priority = job.specification.get("priority", 0)
-        fails = runs and job.yields == "failing"
-        # Of jobs that all yield, the last to do so keeps its vehicles: a move would gain nothing.
-        yielded = -job.yields_at.timestamp() if runs and job.yields and job.yields_at else -inf
-        return not runs, job.wanted != "paused", fails, yielded, -priority, job.created_at
+    def place(job: Job) -> tuple[object, ...]:
+        own = order.index(job.name) if job.name in order else len(order)
+        return precedence(job), own, job.created_at
 
     able = sorted((job for job in jobs if not job.missing(labels)), key=place)
     return tuple(
@@ -428,7 +443,10 @@ def _why_waiting(job: Job, census: Census, live: LiveFleet) -> tuple[str, str]:
     nodes, num_eligible = census.job(job.name), census.num_eligible(job)
     if not num_eligible:
         return "no_eligible_nodes", "no node has the labels that the job asks for"
+    own, elsewhere = census.num_assigned(job)
     counts = _in_words(nodes, num_eligible)
+    if elsewhere:
+        counts += f", {own} assigned to it and {elsewhere} to other jobs"
     if declined := census.total.declined.get(job.name):
         ((reason, num),) = declined.most_common(1)
         most = "" if num == declined.total() else f", {num} of them with"
@@ -455,6 +473,8 @@ def _why_idle(job: Job, census: Census, counts: str) -> tuple[str, str]:
     text = f"no node works on the job: {counts}"
     if nodes.is_held:
         return "nodes_held", text
+    if all(census.num_assigned(job)):  # It has its share, whatever the other vehicles do.
+        return "no_active_nodes", text
     if not nodes.online and job.name in census.total.declined:
         return "nodes_decline", text
     others = {name: each.online for name, each in census.by_job.items() if each.online}

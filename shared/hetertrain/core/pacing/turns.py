@@ -167,10 +167,14 @@ class Turns:
         something must be ``gone`` before, and be heard again after.
         """
         self.exclusions, self.left_out = exclusions, exclusions.left_out()
-        for node in self.left_out & self._members.keys():
-            votes = self._members.pop(node).votes
-            self._remembered = self._remembered.replaced(votes, Votes())
+        moved = exclusions.elsewhere - self._guests.keys()
+        for node in (self.left_out | moved) & self._members.keys():
+            self._drop(node)
         self.tell_gateways(sorted(exclusions.distrusted()), now)
+
+    def _drop(self, node: str) -> None:
+        if (member := self._members.pop(node, None)) is not None:
+            self._remembered = self._remembered.replaced(member.votes, Votes())
 
     def tell_gateways(self, nodes: Iterable[str], now: float) -> None:
         """Name these first to gateways, if they are left out. All that have left are too many."""
@@ -248,7 +252,9 @@ class Turns:
             self._changed(now)
 
     def gone(self, node: str, now: float) -> None:
-        """A node is offline; it stays a member of the fleet."""
+        """A node is offline; it stays a member of the fleet, unless another job has it now."""
+        if node in self.exclusions.elsewhere:
+            self._drop(node)
         if (guest := self._guests.pop(node, None)) is not None:
             self.present = self.present.replaced(self._votes(guest.state), Votes())
             self._cohort.discard(node)
@@ -301,7 +307,8 @@ class Turns:
             yield node, invitation
 
     def _member(self, node: str, at: float) -> _Member:
-        if node in self.left_out:
+        has_moved = node in self.exclusions.elsewhere and node not in self._guests
+        if node in self.left_out or has_moved:
             return _Member(at)
         member = self._members[node] = self._members.get(node) or _Member(at)
         member.seen_at = max(member.seen_at, at)
@@ -363,8 +370,7 @@ class Turns:
         self._prune_at = now + HOUR
         for node, member in list(self._members.items()):
             if now > member.seen_at + FLEET_SECONDS:
-                self._remembered = self._remembered.replaced(member.votes, Votes())
-                del self._members[node]
+                self._drop(node)
 
     def _make_room(self, now: float) -> None:
         for node in sorted(self._cohort):
