@@ -46,6 +46,11 @@ _LOGGING = "log_timestamp false\nlog_type error\nlog_type warning\nlog_type info
 _SET_PARENT_DEATH_SIGNAL = 1
 _HARMLESS = "Warning: ACL pattern"
 """At each reload, about each pattern without %u: those of the jobs that are open to all."""
+_CRASHES = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT)
+_RELOAD_DEFECT = (
+    "the likely cause is a defect of Mosquitto 2.0, which corrupts its list of sessions if it "
+    "reloads its access rights while a client is offline. Nodes reconnect and resend by themselves"
+)
 _LOOPBACKS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  # binds nothing
 
 
@@ -84,12 +89,21 @@ class Mosquitto(ChildProcess[Program]):
         self._program = os.path.abspath(program)  # noqa: PTH100  # It starts in another folder.
         self._folder, self._host, self._port = folder, host, port
         self._prepare, self._port_flag = prepare, port_flag
-        super().__init__("mosquitto", get_logger(part="broker"), self._launch)
+        self._has_reloaded = False
+        super().__init__("mosquitto", get_logger(part="broker"), self._launch, self._why_ended)
 
     def reload(self) -> None:
         """Have it read its certificate and access rights again."""
         if self.process is not None:
             self.process.send_signal(signal.SIGHUP)
+            self._has_reloaded = True
+
+    def _why_ended(self, process: Program) -> str:
+        """Describe a crash, with its likely cause if that is known; empty: it did not crash."""
+        if -process.returncode not in _CRASHES:
+            return ""
+        crash = f"Mosquitto crashed with {signal.Signals(-process.returncode).name}"
+        return f"{crash}; {_RELOAD_DEFECT}" if self._has_reloaded else crash
 
     def _launch(self) -> Program:
         """Start it, and wait until it runs.
@@ -98,7 +112,7 @@ class Mosquitto(ChildProcess[Program]):
             TransportError: it does not.
             StoreError: its files cannot be written.
         """
-        file = self._folder / "mosquitto.conf"
+        file, self._has_reloaded = self._folder / "mosquitto.conf", False
         # Started by root it would become the user mosquitto, who cannot read its key.
         user = "user root\n" if os.geteuid() == 0 else ""
         listener = f"listener {self._port} {self._host}\n"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import signal
 import socket
 import ssl
@@ -106,6 +107,22 @@ def test_it_demands_a_certificate_and_is_renewed_and_restarted(settings: CloudSe
         broker.poll(began + 200.0)
         assert log_in(settings)
     assert not log_in(settings)
+
+
+def test_a_crash_is_explained_and_the_broker_comes_back(settings: CloudSettings) -> None:
+    def crash(now: float) -> str:
+        resource.prlimit(broker.process.pid, resource.RLIMIT_CORE, (0, 0))
+        broker.process.send_signal(signal.SIGSEGV)
+        broker.process.wait(WAIT_SECONDS)
+        return broker.poll(now)
+
+    with managed(settings) as broker:
+        began = time.monotonic()
+        broker.reload()
+        assert "reloads its access rights while a client is offline" in crash(began + 100.0)
+        broker.start()
+        assert log_in(settings)
+        assert crash(began + 200.0) == "Mosquitto crashed with SIGSEGV"
 
 
 def test_a_port_that_is_taken_is_an_error(settings: CloudSettings) -> None:
