@@ -322,6 +322,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     # From its first report on, the job itself lowers what its vehicles have left.
     is_unspent = not version and not (status and status.open_updates)
     start = model_start(history) if job.excluded else 0
+    split = _split(plane, job, census)
     record, span = record_of(job), census.recording_span(job)
     return JobShown.of(
         job,
@@ -349,6 +350,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
             *(() if version else privacy_warnings(job, num_eligible, plane.key_holders)),
             *history.warnings(),
             *_pending(job, history),
+            *_quorum_warnings(job, split),
             *season_warnings(record, span),
             *(() if top is None else far_behind(history, top)),
             *dominated(job.name, of_newest),
@@ -364,7 +366,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         ),
         nodes_eligible=num_eligible,
         nodes_online=nodes.online,
-        split=_split(plane, job, census),
+        split=split,
         nodes_by_doing=most(nodes.by_doing),
         input=declared.input if (declared := declaration_of(job)) else None,
         record=record,
@@ -394,6 +396,16 @@ def _split(plane: ControlPlane, job: Job, census: Census) -> list[PartShown]:
             planned=planned_vehicles(part.job) or None,
         )
         for part in split_around(job, running, census)
+    ]
+
+
+def _quorum_warnings(job: Job, split: list[PartShown]) -> list[str]:
+    needed = job.specification.get("evaluation_nodes") or 0
+    return [
+        f"evaluation_nodes is {needed:,}, but the job's share of the fleet is {part.vehicles:,}, "
+        "so no evaluation on nodes can complete"
+        for part in split
+        if part.job == job.name and 0 < part.vehicles < needed
     ]
 
 

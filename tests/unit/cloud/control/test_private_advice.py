@@ -21,6 +21,7 @@ def test_overdue_reports_raise_an_alert_that_says_what_to_do():
     status = make_status(active=0, waiting_code="reports_overdue", waiting_for="batch 3")
     census, live = MagicMock(), MagicMock(broker_error="", **{"status.return_value": status})
     census.job.return_value = census.total = Counts()
+    census.num_assigned.return_value = (0, 0)
     code, _ = why_waiting(Job(name="co2", wanted="running", state="running"), census, live)
     (alert,) = of_job(code)
     assert (code, alert.code) == ("reports_overdue", "job_without_nodes")

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from hetertrain.core.frames import unpack
+from hetertrain.wire.reports import CellMembers, Member
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.ota.rollouts import Rollouts
 from hetertrain_cloud.control.training.exclusion import exclusions_of
@@ -185,3 +186,23 @@ def test_a_job_whose_share_is_parked_does_not_blame_the_other_job(fleet):
     assert waits["code"] == "no_active_nodes"
     assert "2 assigned to it and 2 to other jobs" in waits["text"]
     assert fleet.shown("low")["waiting_for"]["code"] == "nodes_elsewhere"
+
+
+def test_a_start_warns_of_a_quorum_that_exceeds_the_jobs_share(fleet):
+    (warning,) = fleet.start("b", evaluate_on_nodes=True, evaluation_nodes=3)["warnings"]
+    assert warning.startswith("evaluation_nodes is 3, but the job's share of the fleet is 2")
+
+
+def test_a_vehicle_behind_a_roadside_gateways_own_broker_stays_with_its_job(fleet):
+    fleet.start("b")
+    fleet.settle()
+    car = fleet.on("b")[0]
+    fleet.plane.live.see(make_state(car, job="b", is_online=False))
+    fleet.plane.live.see(make_state("stop", job="a", role="edge"))
+    member = Member(node=car, tier="t2", seconds_ago=0.0)
+    fleet.plane.live.on_members(
+        CellMembers(job="a", cell="stop", number=1, part=0, parts=1, members=(member,)), {car}
+    )
+    fleet.orders.assign()
+    others = Counter(job for name, job in fleet.jobs().items() if name != car)
+    assert others == {"a": 1, "b": 2}
