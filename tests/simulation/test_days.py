@@ -168,7 +168,7 @@ def test_the_benchmark_reports_its_figures_and_keeps_each_run(tmp_path, monkeypa
     monkeypatch.setattr(month, "run_one", partial(month_run.run_one, changes=cars))
     monkeypatch.setattr(month, "QUICK_POOLED_STEPS", 20)
     monkeypatch.setattr(year, "QUICK_POOLED_STEPS", 20)
-    monkeypatch.setattr(year, "QUICK", {"cars": 3, "year_days": 6, "days": 6})
+    monkeypatch.setattr(year, "QUICK", {"cars": 4, "year_days": 6, "days": 6})
     monkeypatch.setattr(Bench, "run_all", lambda _, do, jobs: (do(*job) for job in jobs))
     found = month.run(Bench(directory=tmp_path, is_quick=True, table=table))
     for row in (found["pilot"], found["city"], *found["other_tasks"]):

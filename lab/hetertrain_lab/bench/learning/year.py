@@ -32,7 +32,7 @@ VARIATIONS: dict[str, dict[str, Any]] = {
     "a broken sensor": {"broken_cars": 1},
     "three times the rate": {"rate": 0.03},
 }
-QUICK: dict[str, Any] = {"cars": 3, "year_days": 56, "days": 60}
+QUICK: dict[str, Any] = {"cars": 4, "year_days": 56, "days": 60}
 QUICK_POOLED_STEPS = 200
 
 
