@@ -41,7 +41,6 @@ from hetertrain_cloud.evaluation.job import EvaluationSetup, JobEvaluation
 from hetertrain_cloud.options import JobOptions, TaskReference
 from hetertrain_cloud.store.checkpoints import FINAL_DUE_FILE, CheckpointStore
 from hetertrain_cloud.store.exclusions_file import ExclusionsReader
-from hetertrain_cloud.store.released_file import released_reader
 
 if TYPE_CHECKING:
     from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
@@ -318,20 +317,13 @@ class AggregatorService:
             self._fence.attach(self._driver.store, self._newest)
         self._driver.start(time.monotonic(), WriterThreads(self._mailbox.put))
         self._exclusions = ExclusionsReader(self._settings.directory)
-        self._released = released_reader(self._settings.directory)
         self._poll_exclusions(time.monotonic())
         self._poll_released()
 
     def _poll_released(self) -> None:
-        """Learn which versions are released; a damaged file changes nothing."""
-        try:
-            found = self._released.poll()
-        except StoreError as error:
-            self._log.error("released_versions_unreadable", error=str(error))
-            return
-        if found is not None:
-            self._evaluation.take_released(found)
-            self._driver.cell.on_decay(found.decayed_at, time.monotonic())
+        """Learn which versions are released, and whether a release has decayed."""
+        released = self._evaluation.poll_released()
+        self._driver.cell.on_decay(released.decayed_at, time.monotonic())
 
     def _poll_exclusions(self, now: float) -> None:
         """Apply what the supervisor has written since; a damaged file changes nothing."""

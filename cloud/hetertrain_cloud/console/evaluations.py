@@ -7,8 +7,9 @@ from typing import Any
 
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.charts import UNMEASURED, titled
-from hetertrain_cloud.console.elements import Stat, Tone, callout
+from hetertrain_cloud.console.elements import Stat, Tone, callout, tag
 from hetertrain_cloud.text import evaluation_text, figure_text
+from hetertrain_cloud.text.comparison_text import percent
 from hetertrain_cloud.text.figure_text import Evaluation, Headline
 
 Metrics = Mapping[str, float] | None
@@ -61,7 +62,7 @@ def metrics_cell(
 
 
 def headline_stats(job: Mapping[str, Any]) -> list[Stat]:
-    """Return the headline metric of a job's best and latest evaluated versions."""
+    """Return the headline metric of a job's best, latest evaluated and released versions."""
     if job["headline"] is None:
         return []
     name, newest, found = job["headline"]["name"], job["newest"] or {}, []
@@ -73,16 +74,32 @@ def headline_stats(job: Mapping[str, Any]) -> list[Stat]:
             cell = headline_cell(name, metrics, evaluation)
             title = f"{label} {words.plain(name)}, version\xa0{version:,}"
             found.append((title, cell["text"], cell["note"]))
+    comparison = job.get("comparison") or {"models": ()}
+    for model in comparison["models"]:
+        if model["release"] and model["version"] != comparison["best"]:
+            title = f"Released {words.plain(name)}, version\xa0{model['version']:,}"
+            found.append((title, figure_text.number(model["value"]), _rank(model)))
     return found
 
 
+def _rank(model: Mapping[str, Any]) -> str:
+    """Say how a released model compares with the best version."""
+    if (gain := model["gain"]) is None:
+        return f"{model['release']}; not compared with the best yet"
+    word = "better" if gain >= 0 else "worse"
+    return f"{model['release']}; the best is {percent(abs(gain))} {word} on the same data"
+
+
 def job_notices(job: Mapping[str, Any]) -> list[Notice]:
-    """Return a job's divergence, its warnings, and the nodes that differ or lack a value."""
+    """Return a job's divergence, drift and warnings, and the nodes that differ or lack a value."""
     found: list[Notice] = [("Warning", text, "warning") for text in job["warnings"]]
     if divergence := job.get("divergence"):
         causes = (cause["text"] for cause in divergence["causes"])
-        text = " ".join([f"{divergence['text']}.", *causes, divergence["recovery"]])
+        text = "\n".join([f"{divergence['text']}.", *causes, divergence["recovery"]])
         found.insert(0, ("The job has diverged", text, "warning"))
+    if drift := job.get("drift"):
+        text = f"{drift['text']}.\n{drift['advice']}"
+        found.append(("The data has drifted", text, "warning"))
     found += [
         (f"{each['node']} differs", f"{each['text']}. {each['advice']}", "warning")
         for each in job.get("outliers", ())
@@ -110,9 +127,13 @@ def notices(evaluation: Evaluation) -> list[Notice]:
 
 
 def show_notices(found: Sequence[Notice]) -> None:
-    """Show each notice in a box."""
-    for notice in found:
-        callout(*notice)
+    """Show each notice in a box, with a paragraph for each line and `commands` set as code."""
+    for title, text, tone in found:
+        with callout(title, tone=tone):
+            for line in text.splitlines():
+                with tag("p"):
+                    for place, part in enumerate(line.split("`")):
+                        tag("code" if place % 2 else "span", part)
 
 
 def candidate_text(job: Mapping[str, Any]) -> str:

@@ -6,14 +6,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from hetertrain.core.results.comparison import gain_over
-from hetertrain.core.results.divergence import Score, has_drifted
+from hetertrain.core.results.divergence import SPAN_NODES_MIN, Score, has_drifted
 from hetertrain.core.results.evaluation import Headline, Result, Summary
 from hetertrain.storage.store import Store
 from hetertrain_cloud.store.comparison_record import (
     COMPARISON_NOTE,
     Compared,
     Comparison,
-    read_comparison,
+    parse_comparison,
     write_comparison,
 )
 from hetertrain_cloud.store.evaluation_record import Source
@@ -33,6 +33,11 @@ class Measured:
     results: Mapping[str, Result]
     summary: Summary
     request: int = 0
+
+    def score(self, headline: Headline) -> Score | None:
+        """Return its headline metric; None: no node has a finite value."""
+        values = (each.value(headline.name) for each in self.results.values())
+        return Score.of(self.summary.figures.get(headline.name), values)
 
 
 class Comparisons:
@@ -58,7 +63,7 @@ class Comparisons:
         self._store, self._history, self._source = store, history, source
         self._code_since, self.wall_seconds = code_since, wall_seconds
         self.released = ReleasedVersions()
-        self.newest = read_comparison(history)
+        self.newest = parse_comparison(store.noted(COMPARISON_NOTE))
         models = self.newest.models if self.newest else ()
         self._first = {each.version: each.first for each in models}
 
@@ -86,11 +91,14 @@ class Comparisons:
         if headline is not None and self._first.get(version) is None:
             record = self._history.evaluations([version], self._source).get(version)
             if record is not None and record.is_complete:
-                self._first[version] = Score.of(record.summary.figures.get(headline.name))
+                found = self._history.results(version, limit=SPAN_NODES_MIN + len(record.left_out))
+                results = {each.node: each for each in found if each.node not in record.left_out}
+                model = Measured(version, record.digest, results, record.summary)
+                self.remember(model, headline)
 
     def remember(self, model: Measured, headline: Headline) -> None:
         """Remember the score of a model's first evaluation, by which drift is recognised."""
-        self._first[model.version] = Score.of(model.summary.figures.get(headline.name))
+        self._first[model.version] = model.score(headline)
 
     def note(
         self, headline: Headline, best: int, models: list[Measured], at: float, newest: int
@@ -107,7 +115,7 @@ class Comparisons:
         top = next(each for each in models if each.version == best)
         before, compared, drifted_at = self.newest, [], self.drifted_at
         for model in models:
-            score = Score.of(model.summary.figures.get(headline.name))
+            score = model.score(headline)
             first = self._first.get(model.version) or score
             is_drifted = has_drifted(headline, first, score)
             known = before.of(model.version) if before else None
@@ -118,6 +126,7 @@ class Comparisons:
                     version=model.version,
                     digest=model.digest,
                     request=model.request,
+                    figure=model.summary.metrics.get(headline.name),
                     score=score,
                     first=first,
                     has_drifted=is_drifted,

@@ -13,6 +13,7 @@ from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.aggregator import NewVersion
 from hetertrain.core.description import Fingerprint
 from hetertrain.core.results.evaluation import Result, is_better
+from hetertrain.errors import StoreError
 from hetertrain.link.cell import Cell
 from hetertrain.logging import Logger
 from hetertrain.storage.store import Store
@@ -29,7 +30,7 @@ from hetertrain_cloud.store.checkpoints import write_pause_seconds
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.evaluation_record import Record, Source
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_cloud.store.released_file import ReleasedVersions
+from hetertrain_cloud.store.released_file import ReleasedVersions, released_reader
 
 TICK_SECONDS, TICK_NODES = 0.5, 1000
 """A tick walks over the fleet, so a larger one has them less often."""
@@ -115,10 +116,21 @@ class JobEvaluation:
                 self._name_rivals(is_urgent=True)  # The data may have changed since the last start.
         self._unwritten: Subject | None = None
         self._write_at = inf
+        self._released = released_reader(files.directory)
+        self.poll_released()  # Before any file is pruned.
 
     def wake(self) -> None:
         """Tick at the full rate again."""
         self.wakes_at, self._busy_at = self._soonest_at, inf
+
+    def poll_released(self) -> ReleasedVersions:
+        """Read and return the supervisor's list of releases; a damaged file changes nothing."""
+        try:
+            if (found := self._released.poll()) is not None:
+                self.take_released(found)
+        except StoreError as error:
+            self._log.error("released_versions_unreadable", error=str(error))
+        return self.comparisons.released
 
     def take_released(self, released: ReleasedVersions) -> None:
         """Learn which versions are released, so that they are compared with the best one."""

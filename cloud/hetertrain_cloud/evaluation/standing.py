@@ -20,6 +20,7 @@ from hetertrain.core.results.evaluation import (
 from hetertrain.logging import Logger
 from hetertrain.storage.store import Store
 from hetertrain_cloud.options import JobOptions, StopRule
+from hetertrain_cloud.store.comparison_record import COMPARISON_NOTE
 from hetertrain_cloud.store.evaluation_record import Record, Source
 from hetertrain_cloud.store.history import HEADLINE_NOTE, JUDGED_NOTE, add_evaluation, add_metrics
 
@@ -57,6 +58,7 @@ class EvaluationState:
             known = Headline(**json.loads(noted))
             if self._name not in (None, known.name) or direction not in (None, known.direction):
                 self.judge_from(first_version)
+                store.note(COMPARISON_NOTE, "")
             if self._name in (None, known.name):
                 self._name, self.headline = known.name, None if direction else known
         self.fix_headline(())

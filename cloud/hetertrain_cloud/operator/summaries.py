@@ -11,6 +11,7 @@ from hetertrain.text import printable
 from hetertrain_cloud.operator.calls import Row, print_json, show
 from hetertrain_cloud.record_options import recording_rows, span_facts
 from hetertrain_cloud.text import field_text, figure_text
+from hetertrain_cloud.text.comparison_text import released_models
 from hetertrain_cloud.text.input_text import input_facts
 from hetertrain_cloud.text.job_text import state_word
 from hetertrain_cloud.text.split_text import split_lines
@@ -58,11 +59,7 @@ def _job_lines(job: Row) -> Iterator[Line]:
     yield from _exclusions(job)
     yield "Parameters", _pairs(job["specification"]["parameters"])
     yield from _job_figures(job)
-    if divergence := job.get("divergence"):
-        yield "Diverging" if state in ("running", "starting") else "Diverged", divergence["text"]
-        for cause in divergence["causes"]:
-            yield "Likely cause", cause["text"]
-        yield "Recovery", divergence["recovery"]
+    yield from _worsening(job, state)
     for outlier in job.get("outliers", ()):
         yield "Differs", _outlier_text(outlier)
     yield "Refused", _pairs((job["live"] or {}).get("refused", {}))
@@ -72,6 +69,17 @@ def _job_lines(job: Row) -> Iterator[Line]:
         yield "Problems", f"{versions}: {text}"
     for text in job.get("warnings", ()):
         yield "Warning", text
+
+
+def _worsening(job: Row, state: str) -> Iterator[Line]:
+    if divergence := job.get("divergence"):
+        yield "Diverging" if state in ("running", "starting") else "Diverged", divergence["text"]
+        for cause in divergence["causes"]:
+            yield "Likely cause", cause["text"]
+        yield "Recovery", divergence["recovery"]
+    if drift := job.get("drift"):
+        yield "Drift", drift["text"]
+        yield "Remedy", drift["advice"]
 
 
 def _exclusions(job: Row) -> Iterator[Line]:
@@ -97,6 +105,8 @@ def _job_figures(job: Row) -> Iterator[Line]:
         yield "Best", f"version {job['best']}" + (f": {text}" if text else "")
     if newest:
         yield "Latest", f"version {newest['version']}: {latest_figures(job) or 'no metrics'}"
+    for place, text in enumerate(released_models(job)):
+        yield "" if place else "Released", text
     if on_nodes and on_nodes != job.get("newest_evaluation"):
         text = figure_text.figures(None, on_nodes, headline) or "no metrics"
         yield "On nodes", f"version {on_nodes['version']}: {text}"

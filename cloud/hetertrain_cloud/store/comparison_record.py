@@ -26,10 +26,12 @@ class Compared:
     digest: str
     request: int
     """The number of the request that its nodes' results answer; 0: the cloud evaluated it."""
-    score: Score | None
+    figure: float | None
     """Its headline metric on the comparison's data; None: it has no finite value."""
+    score: Score | None
+    """The same in the form by which drift is judged."""
     first: Score | None
-    """The same when the model was first evaluated."""
+    """That score when the model was first evaluated."""
     has_drifted: bool
     """The model is clearly worse than it first was, so the data has changed."""
     gain: Gain | None
@@ -60,7 +62,11 @@ def write_comparison(comparison: Comparison) -> str:
     return _COMPARISON.dump_json(comparison).decode()
 
 
+def parse_comparison(text: str | None) -> Comparison | None:
+    """Return the comparison in that note; None: the note is missing or was cleared."""
+    return _COMPARISON.validate_json(text) if text else None
+
+
 def read_comparison(history: JobHistory) -> Comparison | None:
     """Return a job's newest complete comparison; None: it has none."""
-    text = history.notes([COMPARISON_NOTE]).get(COMPARISON_NOTE)
-    return _COMPARISON.validate_json(text) if text else None
+    return parse_comparison(history.notes([COMPARISON_NOTE]).get(COMPARISON_NOTE))

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+from typing import Any
+
 from hetertrain.text import many
 
 
@@ -22,3 +25,19 @@ def gain_text(metric: str, share: float, nodes: int) -> str:
     if not share:
         return f"is as good {where} as"
     return f"is {percent(abs(share))} {'better' if share > 0 else 'worse'} {where} than"
+
+
+def released_models(job: Mapping[str, Any]) -> Iterator[str]:
+    """Say how each released model compares with the best version of a job, as the API shows it."""
+    comparison = job.get("comparison") or {"models": ()}
+    for model in comparison["models"]:
+        if model["release"] is None:
+            continue
+        text = f"{model['release']}, version {model['version']}"
+        if model["version"] == comparison["best"]:
+            yield f"{text}, which is the best"
+        elif model["gain"] is None:
+            yield f"{text}; too few nodes have compared it with the best"
+        else:
+            beats = gain_text(comparison["metric"], model["gain"], model["nodes"])
+            yield f"{text}; version {comparison['best']} {beats} it"

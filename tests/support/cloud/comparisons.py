@@ -43,13 +43,19 @@ class Rounds:
         with closing(sqlite3.connect(self.directory / FILE)) as database, database:
             database.execute("REPLACE INTO notes VALUES (?, ?)", (name, seal(text)))
 
+    def noted(self, name: str) -> str | None:
+        return self.history.notes([name]).get(name)
+
     def play(self, best: int, errors: Mapping[int, Sequence[float]]) -> None:
         """Store a round with each version's error on each car."""
         models = [self.answer(version, each) for version, each in errors.items()]
         for old in (self.directory / BEST).glob("*"):
             old.unlink()
         write_model(checkpoint_path(self.directory / BEST, best), self._layout, self._of(best), {})
-        now, store = self.bench.clock.now().timestamp(), SimpleNamespace(note=self.note)
+        now, store = (
+            self.bench.clock.now().timestamp(),
+            SimpleNamespace(note=self.note, noted=self.noted),
+        )
         comparisons = Comparisons(store, self.history, "nodes", 0, lambda: now)  # type: ignore[arg-type]
         comparisons.note(MAE, best, models, now, max(errors))
 

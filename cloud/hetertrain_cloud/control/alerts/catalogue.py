@@ -110,11 +110,20 @@ CATALOGUE = {
     "job_diverging": Entry(
         "job",
         "warning",
-        "The headline metric has become clearly worse, in a job that runs or completed in the last "
-        "24 hours.",
+        "New versions are clearly worse than the best one, in a job that runs or completed in the "
+        "last 24 hours.",
         "Lower the learning rate or server_rate, upgrade older agents and gateways, check the "
         "nodes' data, or undo a change of parameters. Then roll back to the best version, which is "
         "kept.",
+    ),
+    "job_data_drifted": Entry(
+        "job",
+        "warning",
+        "An unchanged model is clearly worse on the held-out data than it first was, in a job that "
+        "runs or completed in the last 24 hours. Info unless the model is released and a better "
+        "version is ready.",
+        "Let the job train on the new data, then run hetertrain release create JOB --if-better 3%. "
+        "Do not roll back.",
     ),
     "job_without_nodes": Entry(
         "job",

@@ -17,6 +17,7 @@ from hetertrain_cloud.control.nodes.fleet import Census
 from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.divergence import diverging
+from hetertrain_cloud.control.training.drift import standings_of
 from hetertrain_cloud.control.training.job_state import job_state
 from hetertrain_cloud.control.training.outliers import outliers
 from hetertrain_cloud.store.history import JobHistory
@@ -69,6 +70,7 @@ def check(
         times = plane.history(job.name).times(TIMES)
         yield from job_alerts(job, state.waiting, times, plane.live, now)
         yield from _divergence(plane, job, now)
+        yield from _drift(plane, job, now)
         yield from _outliers(plane, job, now)
         yield from refusal_alerts(job.name, plane.history(job.name), now)
     if not jobs:
@@ -173,6 +175,18 @@ def _divergence(plane: ControlPlane, job: Job, now: datetime) -> Iterator[Alert]
         text = f"{job.name} {verb}: {found.text}."
         advice = " ".join([*(cause.text for cause in found.causes), found.recovery])
         yield raised("job_diverging", text, name=job.name, advice=advice)
+
+
+def _drift(plane: ControlPlane, job: Job, now: datetime) -> Iterator[Alert]:
+    standings = standings_of(plane, job) if _is_watched(job, now) else None
+    if standings is not None and (found := standings.drift) is not None:
+        yield raised(
+            "job_data_drifted",
+            f"The data of {job.name} has drifted: {found.text}.",
+            name=job.name,
+            severity=None if found.is_replaceable else "info",
+            advice=found.advice,
+        )
 
 
 def refusal_alerts(job: str, history: JobHistory, now: datetime) -> Iterator[Alert]:

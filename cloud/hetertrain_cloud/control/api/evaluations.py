@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from typing import Literal
 
 from pydantic import Field
@@ -11,6 +12,7 @@ from hetertrain.privacy.estimates import MetricFigures
 from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.questions.job_results import PrivateRecord
 from hetertrain_cloud.control.training.divergence import Diverging
+from hetertrain_cloud.control.training.drift import Standings
 from hetertrain_cloud.control.training.outliers import Outlier
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.text import evaluation_text
@@ -100,6 +102,43 @@ class DivergenceShown(Body):
     recovery: str = Field(description="how to get back to the job's best version")
 
 
+class DriftShown(Body):
+    """The evidence that a job's data has changed: an unchanged model has become clearly worse."""
+
+    metric: str = Field(examples=["mae"])
+    version: int = Field(description="the model; a released one, if that has become worse")
+    release: str | None = Field(description="its release in use; null: it has none")
+    first: float = Field(description="its value when it was first evaluated", examples=[0.5])
+    value: float = Field(description="its value on the present data", examples=[3.1])
+    text: str = Field(description="the same in words")
+    advice: str
+
+
+class ComparedShown(Body):
+    """One model's part in a comparison."""
+
+    version: int
+    release: str | None = Field(description="its release in use; null: it has none")
+    value: float | None = Field(
+        description="the fleet's figure of the headline metric; null: it has none"
+    )
+    gain: float | None = Field(
+        description="the share by which the best version's error is smaller, as `if_better` "
+        "judges it; null: too few nodes have evaluated both",
+        examples=[0.04],
+    )
+    nodes: int = Field(description="how many have evaluated both; the cloud counts as one")
+
+
+class ComparisonShown(Body):
+    """A job's best version, its released ones and its last candidate, on the same held-out data."""
+
+    at: datetime
+    metric: str = Field(examples=["mae"])
+    best: int
+    models: list[ComparedShown]
+
+
 class OutlierShown(Body):
     """A node whose results differ from the fleet's. It may be faulty, or only unusual."""
 
@@ -135,6 +174,29 @@ def divergence_shown(found: Diverging | None) -> DivergenceShown | None:
     return DivergenceShown.of(
         found.evidence, metric=found.metric, text=found.text, causes=causes, recovery=found.recovery
     )
+
+
+def comparison_shown(found: Standings | None) -> ComparisonShown | None:
+    """Describe a job's newest comparison; None: it has none."""
+    if found is None:
+        return None
+    models = [
+        ComparedShown(
+            version=each.version,
+            release=found.releases.get(each.version),
+            value=each.figure,
+            gain=each.gain.share if each.gain else None,
+            nodes=each.gain.nodes if each.gain else 0,
+        )
+        for each in found.comparison.models
+    ]
+    at = datetime.fromtimestamp(found.comparison.at, UTC)
+    return ComparisonShown(at=at, metric=found.metric, best=found.comparison.best, models=models)
+
+
+def drift_shown(found: Standings | None) -> DriftShown | None:
+    """Describe the drift of a job's data; None: there is none."""
+    return None if found is None or found.drift is None else DriftShown.of(found.drift)
 
 
 def evaluation_shown(record: Record | None) -> EvaluationShown | None:

@@ -13,7 +13,9 @@ from hetertrain_cloud.control.api.convention import (
     Page,
 )
 from hetertrain_cloud.control.api.evaluations import (
+    ComparisonShown,
     DivergenceShown,
+    DriftShown,
     EvaluationShown,
     HeadlineShown,
     OutlierShown,
@@ -251,8 +253,12 @@ class JobShown(Body):
         [], description=f"the first {NAMED_MAX} nodes whose results differ from the fleet's"
     )
     divergence: DivergenceShown | None = Field(
-        None, description="null: the headline metric has not become clearly worse"
+        None, description="null: new versions are not clearly worse than the best"
     )
+    drift: DriftShown | None = Field(
+        None, description="null: no compared model is clearly worse than it first was"
+    )
+    comparison: ComparisonShown | None = Field(None, description="the newest; null: there is none")
     privacy: PrivacyShown | None = Field(None, description="of a private job's newest version")
     promoted: list[int]
     excluded: list[ExcludedShown] = Field([], description="vehicles that do not count in it")

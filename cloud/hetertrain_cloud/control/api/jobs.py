@@ -25,7 +25,9 @@ from hetertrain_cloud.control.api.convention import (
 )
 from hetertrain_cloud.control.api.evaluations import (
     HeadlineShown,
+    comparison_shown,
     divergence_shown,
+    drift_shown,
     evaluation_shown,
     outlier_shown,
 )
@@ -48,6 +50,7 @@ from hetertrain_cloud.control.db.fields import Name, like
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.nodes.fleet import Census, most, position_of
+from hetertrain_cloud.control.ota.released_versions import taken_back_versions
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.job_results import JobResults, PrivateRecord
@@ -55,6 +58,7 @@ from hetertrain_cloud.control.training import job_code
 from hetertrain_cloud.control.training import jobs as rules
 from hetertrain_cloud.control.training.divergence import diverging
 from hetertrain_cloud.control.training.doubts import dominated, far_behind
+from hetertrain_cloud.control.training.drift import standings_of
 from hetertrain_cloud.control.training.job_input import (
     check_record,
     declaration_of,
@@ -323,6 +327,8 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     is_unspent = not version and not (status and status.open_updates)
     start = model_start(history) if job.excluded else 0
     split = _split(plane, job, census)
+    withdrawn = taken_back_versions(plane.database, job) if job.excluded else set()
+    standings = standings_of(plane, job)
     record, span = record_of(job), census.recording_span(job)
     return JobShown.of(
         job,
@@ -332,7 +338,10 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         version=version,
         model_warnings=[],
         excluded=[
-            ExcludedShown(node=node, sound_version=sound if (sound or 0) >= start else None)
+            ExcludedShown(
+                node=node,
+                sound_version=sound if (sound or 0) >= start and sound not in withdrawn else None,
+            )
             for node, sound in sorted((job.excluded or {}).items())
         ],
         included=job.included or [],
@@ -352,12 +361,14 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
             *_pending(job, history),
             *_quorum_warnings(job, split),
             *season_warnings(record, span),
-            *(() if top is None else far_behind(history, top)),
+            *(() if top is None else far_behind(history, top, top)),
             *dominated(job.name, of_newest),
             *_warnings(job, headline, of_newest),
         ],
         outliers=[outlier_shown(each) for each in outliers(plane, job)[:NAMED_MAX]],
         divergence=divergence_shown(diverging(plane, job)),
+        drift=drift_shown(standings),
+        comparison=comparison_shown(standings),
         versions_per_hour=_versions_per_hour(job, history, plane.now()),
         waiting_for=WaitingFor(
             code=code,

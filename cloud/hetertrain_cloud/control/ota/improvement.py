@@ -134,13 +134,14 @@ def _gain(
         raise conflict("not_comparable", text)
     ours = comparison.of(version) if comparison and comparison.best == version else None
     theirs = comparison.of(release.version) if comparison else None
+    now = plane.now().timestamp()
+    waited_seconds = now - max(release.state_at.timestamp(), _made_at(history, version))
     if comparison is None or ours is None or theirs is None:
-        since = max(release.state_at.timestamp(), _made_at(history, version))
-        raise _not_compared(job, pair, plane.now().timestamp() - since)
+        raise _not_compared(job, pair, waited_seconds)
     if theirs.digest != release.origin["digest"]:
         text = f"the job no longer has the exact model of {release.name}. {BY_HAND}"
         raise conflict("not_comparable", text)
-    if (age := plane.now().timestamp() - comparison.at) > STALE_SECONDS:
+    if (age := now - comparison.at) > STALE_SECONDS:
         at = time_text(datetime.fromtimestamp(comparison.at, UTC))
         raise _not_compared(job, pair, age, f" since {at}")
     gain = theirs.gain
@@ -151,8 +152,7 @@ def _gain(
         # Vehicles that do not train have no results, so the whole fleet speaks for them.
         gain = gain_over(headline, new, old) if new else gain
     if gain is None:
-        text = f"too few nodes have a value of {headline.name} for both {pair}"
-        raise conflict("not_comparable", f"{text}: see hetertrain job status {job.name}")
+        raise _not_compared(job, pair, waited_seconds, " by enough nodes")
     return gain
 
 
@@ -161,16 +161,16 @@ def _made_at(history: JobResults, version: int) -> float:
     return 0.0 if row is None else float(row["at"])
 
 
-def _not_compared(job: Job, pair: str, waited_seconds: float, when: str = "") -> ProblemError:
+def _not_compared(job: Job, pair: str, waited_seconds: float, qualifier: str = "") -> ProblemError:
     """Say that a comparison is missing, and whether waiting for it will help."""
-    text = f"{pair} have not been compared on the same data{when}"
+    text = f"{pair} have not been compared on the same data{qualifier}"
     if job.wanted != "running" or job.state == "completed":
         state = "completed" if job.state == "completed" else job.wanted
         advice = f"Models are compared only while it runs: hetertrain job start {job.name}"
         return conflict("not_compared", f"{text}, and {job.name} is {state}. {advice}")
     if waited_seconds > STALE_SECONDS:
         return conflict("not_compared", f"{text}: see hetertrain job status {job.name}")
-    return conflict("comparison_pending", f"{text}; the job is about to compare them")
+    return conflict("comparison_pending", f"{text}; the job's next evaluation will do that")
 
 
 def _results_with_labels(

@@ -8,6 +8,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.ota.rollout import OFFERED
+from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.ota.field import decayed_jobs
 from hetertrain_cloud.store.released_file import ReleasedVersions
@@ -49,6 +50,12 @@ def taken_back(releases: Sequence[Release]) -> dict[int, Release]:
     """
     newest = {each.version: each for each in releases[::-1] if each.frame is not None}
     return {version: each for version, each in newest.items() if each.state == "taken_back"}
+
+
+def taken_back_versions(database: Database, job: Job) -> set[int]:
+    """Return the versions of a job that no advice may name as one to go back to."""
+    with database.read() as transaction:
+        return set(taken_back(releases_of(transaction, job)))
 
 
 def released_versions(transaction: Transaction, job: Job) -> ReleasedVersions:

@@ -11,13 +11,15 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from hetertrain.core.results.divergence import WINDOW, Divergence, Point, find_divergence
-from hetertrain.core.results.evaluation import DOMINANCE_NODES_MIN, Figure, Headline
+from hetertrain.core.results.divergence import WINDOW, Divergence, Point, Score, find_divergence
+from hetertrain.core.results.evaluation import Headline
 from hetertrain_cloud.control.db.problems import many, some_names
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.nodes.live import LiveFleet
+from hetertrain_cloud.control.ota.released_versions import taken_back_versions
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.models import best
+from hetertrain_cloud.store.comparison_record import read_comparison
 from hetertrain_cloud.store.evaluation_record import ENTRIES_KEPT, Record, Source
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.text.figure_text import number
@@ -76,7 +78,8 @@ def diverging(plane: ControlPlane, job: Job) -> Diverging | None:
         text = f"A node may have faulty data: see `{look}`, and repair or revoke it."
         causes.append(Cause("faulty_data", text))
     text = _evidence(headline, found)
-    return Diverging(headline.name, found, text, causes, _recovery(job, kept))
+    recovery = _obstacle(plane, job, headline, kept) or _recovery(job, kept)
+    return Diverging(headline.name, found, text, causes, recovery)
 
 
 def judge(history: JobHistory, headline: Headline, kept: int | None) -> Divergence | None:
@@ -100,7 +103,9 @@ def judge(history: JobHistory, headline: Headline, kept: int | None) -> Divergen
         *history.newest_evaluations(source, WINDOW + 1),
     )
     records = {each.version: each for each in read if each.is_complete}
-    versions = sorted(version for version in records if version >= first)
+    # Scores from before a drift are of other data. Only the best version has been evaluated again.
+    drifted_at = comparison.drifted_at if (comparison := read_comparison(history)) else 0
+    versions = sorted(v for v in records if v >= first and (v >= drifted_at or v == kept))
     with_results = {*versions[-ENTRIES_KEPT:], kept} if source == "nodes" else set()
     points = [
         _point(records[v], headline, history if v in with_results else None) for v in versions
@@ -129,10 +134,10 @@ def _point(record: Record, headline: Headline, results: JobHistory | None) -> Po
     if (figure := summary.figures.get(name)) is None:
         return Point(record.version, None, summary.is_non_finite(name))
     found = [] if results is None else results.results(record.version, limit=NODES_COMPARED)
-    median = _median(figure)
+    score = Score.from_figure(figure)
     return Point(
         record.version,
-        figure.mean if median is None else median,
+        score.value,
         nodes=figure.nodes,
         span=(figure.least, figure.most),
         panel=(summary.answered, record.num_absent, record.absent),
@@ -141,14 +146,9 @@ def _point(record: Record, headline: Headline, results: JobHistory | None) -> Po
             for each in found
             if each.value(name) is not None or not each.statistic(name)  # One class is no failure.
         },
-        is_pooled=bool(figure.pooled) and median is None,
+        is_pooled=bool(figure.pooled) and not score.is_median,
+        rival=record.rival,
     )
-
-
-def _median(figure: Figure) -> float | None:
-    """Return the nodes' median where one of them could move the figure without bound."""
-    is_unbounded = figure.pooled in ("", "rmse", "r2")
-    return figure.usual if is_unbounded and figure.nodes >= DOMINANCE_NODES_MIN else None
 
 
 def _evidence(headline: Headline, found: Divergence) -> str:
@@ -228,6 +228,24 @@ def _rates(job: Job) -> Cause:
     if strategy == "auto" and given.get("server_rate") is None:
         text += ' The default\'s momentum can overshoot too: set strategy = "fedavg".'
     return Cause("rate_too_high", text)
+
+
+def _obstacle(plane: ControlPlane, job: Job, headline: Headline, kept: int | None) -> str:
+    """Say why a rollback to the best version is no remedy; empty: nothing speaks against it."""
+    if kept is None or job.rollback_to is not None:
+        return ""
+    if kept in taken_back_versions(plane.database, job):
+        return (
+            f"The best version, {kept}, was taken back from vehicles. Remove the cause, then let "
+            f"the job train on, or choose another one with `hetertrain version list {job.name}`."
+        )
+    record = plane.history(job.name).evaluations([kept]).get(kept)
+    if record is not None and record.is_complete and headline.name not in record.summary.figures:
+        return (
+            f"The best version, {kept}, has no value on the present data either, so a rollback "
+            "will not help: check the held-out data first."
+        )
+    return ""
 
 
 def _recovery(job: Job, kept: int | None) -> str:

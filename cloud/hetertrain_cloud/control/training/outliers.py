@@ -10,6 +10,7 @@ from sqlalchemy import select
 
 from hetertrain.core.results.outliers import Evidence
 from hetertrain_cloud.control.db.tables import Job, Node
+from hetertrain_cloud.control.ota.released_versions import taken_back_versions
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.models import kept
 from hetertrain_cloud.store.code_record import model_start
@@ -56,6 +57,7 @@ def outliers(plane: ControlPlane, job: Job) -> list[Outlier]:
         gone = {*transaction.scalars(query), *(job.excluded or ()), *(job.included or ())}
     start = model_start(plane.history(job.name))
     versions = {each for each in kept(plane.models(job.name)) if each >= start}
+    versions -= taken_back_versions(plane.database, job)
     rollbacks = read_rollbacks(notes.get(ROLLBACKS_NOTE))
     caused = {node: each for each in rollbacks if each.version for node in each.nodes}
     return [

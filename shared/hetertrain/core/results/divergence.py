@@ -16,7 +16,7 @@ is also clearly worse than the best version on the same data.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 from math import isfinite, sqrt
@@ -83,12 +83,22 @@ class Score:
     most: float
     nodes: int
     is_median: bool
+    values: tuple[float, ...] = ()
+    """In a fleet so small that one node can move the median far, all of its values, sorted."""
 
     @classmethod
-    def of(cls, figure: Figure | None) -> Score | None:
-        """Describe a figure; None: there is none."""
+    def of(cls, figure: Figure | None, values: Iterable[float | None] = ()) -> Score | None:
+        """Describe a figure, given its nodes' values if they are known; None: there is none."""
         if figure is None:
             return None
+        score = cls.from_figure(figure)
+        if score.is_median and score.nodes < SPAN_NODES_MIN:
+            return replace(score, values=tuple(sorted(v for v in values if v is not None)))
+        return score
+
+    @classmethod
+    def from_figure(cls, figure: Figure) -> Score:
+        """Describe a figure, by its median where one node could move it without bound."""
         is_unbounded = figure.pooled in ("", "rmse", "r2")
         median = figure.usual if is_unbounded and figure.nodes >= DOMINANCE_NODES_MIN else None
         value = figure.mean if median is None else median
@@ -100,7 +110,8 @@ def has_drifted(headline: Headline, first: Score | None, now: Score | None) -> b
 
     An error must have grown by 40 %, and a score must have lost a tenth. The same must hold for the
     best or the worst node, and for the best one unless the median of as many nodes says so:
-    otherwise one node that has joined or failed would pass for drift.
+    otherwise one node that has joined or failed would pass for drift. In a small fleet, a node that
+    fails moves each other node one rank up, so some rank must have got worse by more than that.
     """
     if first is None or now is None:
         return False
@@ -112,6 +123,9 @@ def has_drifted(headline: Headline, first: Score | None, now: Score | None) -> b
     )
     is_same_fleet = now.is_median and first.nodes == now.nodes
     has_moved = is_worse(*bests) or (is_same_fleet and is_worse(*worsts))
+    if first.values and now.values:
+        old, new = (sorted(s.values, key=headline.score, reverse=True) for s in (first, now))
+        has_moved &= any(map(replace(scale, is_young=False).is_beyond_noise, old[1:], new[:-1]))
     return is_worse(first.value, now.value) and has_moved
 
 

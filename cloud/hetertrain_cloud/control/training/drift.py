@@ -1,0 +1,92 @@
+"""How a job's best and released versions compare, and whether its data has drifted.
+
+Drift makes an unchanged model worse, whereas divergence makes new versions worse than old ones on
+the same data. So the remedy for drift is to train on, and never to roll back.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.ota.released_versions import in_use, releases_of, taken_back
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.store.comparison_record import Compared, Comparison, read_comparison
+from hetertrain_cloud.text.comparison_text import gain_text, percent
+from hetertrain_cloud.text.figure_text import number
+
+WORTHWHILE_GAIN = 0.03
+"""From this gain over a released model that has drifted, the advice is to replace it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Drift:
+    """A model that is clearly worse on the present data than it first was."""
+
+    metric: str
+    version: int
+    release: str | None
+    """The release in use that has this version; None: there is none."""
+    first: float
+    value: float
+    is_replaceable: bool
+    """The model is released, and the best version is worth releasing in its place."""
+    text: str
+    advice: str
+
+
+@dataclass(frozen=True, slots=True)
+class Standings:
+    """A job's newest comparison, with what the control plane knows of its models."""
+
+    comparison: Comparison
+    metric: str
+    releases: dict[int, str]
+    """By version, the name of its newest release in use."""
+    drift: Drift | None
+
+
+def standings_of(plane: ControlPlane, job: Job) -> Standings | None:
+    """Describe a job's newest comparison; None: it has none, as with private evaluations."""
+    history = plane.history(job.name)
+    if (comparison := read_comparison(history)) is None or (headline := history.headline()) is None:
+        return None
+    with plane.database.read() as transaction:
+        releases = releases_of(transaction, job)
+    names = {each.version: each.name for each in reversed(in_use(releases))}
+    best, drift = comparison.best, None
+    drifted = (each for each in comparison.models if each.has_drifted)
+    # What vehicles run matters most, and then what they would get.
+    model = min(drifted, key=lambda m: (m.version not in names, m.version != best), default=None)
+    if model is not None:
+        may_release = best not in taken_back(releases) and best not in names
+        drift = _drift(job, headline.name, model, names.get(model.version), best, may_release)
+    return Standings(comparison, headline.name, names, drift)
+
+
+def _drift(
+    job: Job, metric: str, model: Compared, release: str | None, best: int, may_release: bool
+) -> Drift:
+    assert model.first is not None, "drift is a change from the first score"
+    assert model.score is not None, "to the present one"
+    first, value, gain = model.first.value, model.score.value, model.gain
+    name = f"version {model.version}" + (f" ({release})" if release else "")
+    what = f"the median {metric}" if model.score.is_median else metric
+    text = f"{what} of {name} was {number(first)}, and is {number(value)} on the present data"
+    is_beaten = gain is not None and gain.reaches(WORTHWHILE_GAIN)
+    is_replaceable = is_beaten and may_release and release is not None
+    advice = []
+    if gain is not None and is_beaten:
+        beats = gain_text(metric, gain.share, gain.nodes)
+        advice.append(f"The best version, {best}, {beats} version {model.version}.")
+    if is_replaceable:
+        command = f"hetertrain release create {job.name} --if-better {percent(WORTHWHILE_GAIN)}"
+        advice.append(f"Release it: `{command}`.")
+    elif job.wanted == "running" and job.state != "completed":
+        advice.append("Let the job keep training on the new data.")
+    else:
+        advice.append(f"Let the job train on the new data: `hetertrain job start {job.name}`.")
+    advice.append("Neither a rollback nor a lower learning rate cures drift.")
+    return Drift(
+        metric, model.version, release, first, value, is_replaceable, text, " ".join(advice)
+    )

@@ -1,0 +1,85 @@
+"""Status and alerts tell drift from divergence, and give the advice that fits."""
+
+from __future__ import annotations
+
+import argparse
+from math import nan
+
+import pytest
+
+from hetertrain_cloud.console.evaluations import headline_stats, job_notices
+from hetertrain_cloud.operator.summaries import show_job
+from tests.support.builders import note_version
+from tests.support.cloud.comparisons import Rounds
+from tests.support.cloud.control import JOB
+
+
+@pytest.fixture
+def rounds(bench):
+    """A running job whose best version is 8, with an error of 0.5."""
+    client = bench.client()
+    assert client.post("/api/v1/jobs", json=JOB).is_success
+    assert client.post("/api/v1/jobs/fleet/start").is_success
+    made = Rounds(bench)
+    made.play(8, {8: [0.5] * 3})
+    return made
+
+
+def status(rounds):
+    """Return the job, and its alerts of drift and divergence."""
+    client = rounds.bench.client("viewer")
+    alerts = client.get("/api/v1/alerts").json()["items"]
+    mine = [each for each in alerts if each["code"] in ("job_data_drifted", "job_diverging")]
+    return client.get("/api/v1/jobs/fleet").json(), mine
+
+
+def test_drift_is_reported_until_a_better_model_is_released(rounds, capsys):
+    rounds.release()
+    for version in (20, 30):
+        rounds.play(8, {version: [3.2] * 3, 8: [3.0] * 3})
+    job, (alert,) = status(rounds)
+    assert (job["divergence"], job["best_metrics"]) == (None, {"mae": 3.0})
+    assert (alert["code"], alert["severity"]) == ("job_data_drifted", "info")
+    assert job["drift"]["text"] == (
+        "the median mae of version 8 (fleet-1) was 0.5000, and is 3 on the present data"
+    )
+    assert "keep training" in alert["advice"]
+
+    rounds.play(40, {40: [1.5] * 3, 8: [3.0] * 3})
+    job, (alert,) = status(rounds)
+    show_job(argparse.Namespace(json=False, url=None), job)
+    printed = " ".join(capsys.readouterr().out.split())
+    assert (job["divergence"], alert["severity"]) == (None, "warning")
+    assert "fleet-1, version 8; version 40 is 50% better in mae" in printed
+    for text in (printed, alert["advice"], job_notices(job)[0][1]):
+        assert "hetertrain release create fleet --if-better 3%" in text
+    assert headline_stats(job)[-1][:2] == ("Released mae, version\xa08", "3")
+
+    rounds.release()
+    rounds.play(40, {50: [1.6] * 3, 40: [1.5] * 3})
+    job, alerts = status(rounds)
+    assert (job["drift"], alerts) == (None, [])
+
+
+def test_no_rollback_is_advised_to_a_version_that_was_taken_back_or_fails_too(rounds):
+    for version in (20, 30):
+        rounds.play(8, {version: [9.0] * 3, 8: [0.5] * 3})
+    job, (alert,) = status(rounds)
+    assert (job["drift"], alert["code"]) == (None, "job_diverging")
+    assert "version rollback fleet 8" in alert["advice"]
+
+    name = rounds.release("taken_back")
+    assert "version rollback" not in status(rounds)[1][0]["advice"]
+
+    rounds.set_state(name, "complete")
+    rounds.play(8, {40: [nan] * 3, 8: [nan] * 3})
+    assert all("version rollback" not in each["advice"] for each in status(rounds)[1])
+
+
+def test_a_best_version_that_has_beaten_a_recent_one_is_not_called_far_behind(rounds):
+    rounds.play(8, {303: [0.58] * 3, 8: [0.5] * 3})
+    note_version(rounds.directory, 307)
+    assert status(rounds)[0]["warnings"] == []
+    note_version(rounds.directory, 900)
+    (warning,) = status(rounds)[0]["warnings"]
+    assert warning.endswith("no later version has beaten it, and the last to be evaluated was 303")

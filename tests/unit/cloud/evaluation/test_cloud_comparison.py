@@ -1,0 +1,106 @@
+"""On the cloud's data, too, the best and the released versions are evaluated again."""
+
+from __future__ import annotations
+
+from queue import Queue
+from types import SimpleNamespace
+
+import pytest
+
+from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
+from hetertrain.core.results.evaluation import Result
+from hetertrain.logging import silent_logger
+from hetertrain.wire.server.downlink import Downlink
+from hetertrain_cloud.aggregator.driver import JobDriver
+from hetertrain_cloud.control.training.divergence import judge
+from hetertrain_cloud.control.training.models import best
+from hetertrain_cloud.evaluation.evaluator import Evaluated, Evaluator
+from hetertrain_cloud.evaluation.job import EvaluationSetup
+from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.store.comparison_record import read_comparison
+from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.released_file import ReleasedVersions, write_released
+from tests.support.builders import SilentLink
+from tests.support.cloud.job_driver import LAYOUT, TENSORS, make_versions
+
+
+class Scripted(Evaluator):
+    """Takes a model's error from a function of its version."""
+
+    def evaluate(self, checkpoint):
+        metrics = {"mae": self.error_of(checkpoint.version)}
+        result = Result(node="cloud", metrics=metrics, version=checkpoint.version)
+        return Evaluated(checkpoint, checkpoint.digest(), result)
+
+
+def live(directory, data, *, versions, then=None):
+    """Run the job's aggregator for some versions; ``then``: its data after the first of them."""
+    found = Queue()
+    evaluator = Scripted(None, None, LAYOUT, found.put)
+    evaluator.error_of = data
+    options = JobOptions(headline_metric="mae", headline_direction="min")
+    driver = JobDriver(
+        downlink=Downlink("fleet", "cloud"),
+        layout=LAYOUT,
+        initial=Checkpoint(0, *LAYOUT.flatten(TENSORS)),
+        policy=SYNC_PRESETS["fedasync"],
+        weights=WeightPolicy(),
+        run_id="run",
+        directory=directory,
+        evaluation=EvaluationSetup(options, {}, evaluator.offer, evaluator.compare_with),
+        link=SilentLink(),
+        wall_seconds=lambda: 1e9,
+        log=silent_logger(),
+    )
+    driver.start(0.0)
+    evaluator.start()
+    if best(directory) is not None:
+        driver.evaluation.take_cloud(found.get(timeout=60), 0.0)
+    for _ in range(versions):
+        make_versions(driver, 1)
+        driver.evaluation.take_cloud(found.get(timeout=60), 0.0)
+        evaluator.error_of = then or data
+    evaluator.stop()
+    driver.close(0.0)
+    history = JobHistory(directory)
+    return SimpleNamespace(
+        best=best(directory),
+        mae=lambda version: history.measured(version)["mae"],
+        comparison=read_comparison(history),
+        divergence=judge(history, history.headline(), best(directory)),
+    )
+
+
+def summer(version):
+    return 1 / (1 + version)
+
+
+def winter(version):
+    return 100 / (1 + version)
+
+
+def test_a_start_renews_the_best_versions_score_without_a_new_version(tmp_path):
+    top = live(tmp_path, summer, versions=3).best
+    job = live(tmp_path, winter, versions=0)
+    assert (job.best, job.mae(top)) == (top, winter(top))
+    assert job.comparison.of(top).has_drifted
+
+
+def test_data_that_changes_while_a_job_runs_is_drift_and_no_divergence(tmp_path):
+    released = live(tmp_path, summer, versions=3).best
+    write_released(tmp_path, ReleasedVersions((released,), (released,)))
+
+    job = live(tmp_path, summer, versions=6, then=winter)
+
+    assert (job.best, job.divergence) == (released + 6, None)
+    assert job.mae(released) == winter(released)
+    compared = job.comparison.of(released)
+    assert compared.has_drifted
+    assert compared.gain.share == pytest.approx(1 - winter(job.best) / winter(released))
+
+
+def test_new_versions_that_are_worse_on_the_same_data_still_diverge_after_drift(tmp_path):
+    top = live(tmp_path, summer, versions=3).best
+    job = live(tmp_path, lambda version: 5.0 if version <= top else 50.0, versions=4)
+    assert (job.divergence.best_version, job.divergence.best) == (top, 5.0)
