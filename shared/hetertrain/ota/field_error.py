@@ -17,7 +17,7 @@ import struct
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import copysign, inf, isfinite, isnan, nan, sqrt
-from statistics import median, median_low
+from statistics import fmean, median, median_low
 
 from pydantic import BaseModel
 
@@ -35,14 +35,18 @@ SCATTER_BLOCKS = 30
 YOUNG_NOISE = 0.15
 """The least noise of a very short window, as a share of the limit. Its blocks are all of one trip,
 so their scatter says nothing about the differences between trips."""
-SURE_ERRORS = 3.5
-"""The fleet's median must break the rule by this many standard errors."""
+SURE_ERRORS = 4.8
+"""The fleet must break the rule by this many standard errors. It is tested after every trip, for
+years, and errors have heavy tails."""
+CLIP_ERRORS = 3.0
+"""In that test, a vehicle counts as at most this many of its standard errors from the median."""
 OUTLIER_ERRORS, OUTLIER_SHARE, OUTLIER_FACTOR = 6.0, 0.5, 10.0
+OUTLIER_FACTOR_APART = 3.0
 FRESH_SECONDS = 7 * 86_400.0
 """A window that has not moved for longer no longer counts."""
-_SIGMA_PER_STEP, _SIGMA_PER_DEVIATION, _MEDIAN_ERROR = 0.886, 1.483, 1.253
+_SIGMA_PER_STEP, _SIGMA_PER_DEVIATION = 0.886, 1.483
 """Ratios for normal noise: the standard deviation to the mean absolute difference of two values,
-the same to the median absolute deviation, and a median's standard error to a mean's."""
+and to the median absolute deviation."""
 _WIRE = struct.Struct("<H3f")
 _FLOAT32_MAX = 3e38
 
@@ -218,13 +222,21 @@ def judge_field(
     error, named = summarise(sound.values(), sign), tuple(sorted(outliers))
     if len(judged) < min(2, num_vehicles):
         return FieldVerdict(error, named, is_decayed=was_decayed)
-    values, noises = zip(*(excesses[node] for node in sound), strict=True)
     breaks = 2 * error.breaking > error.vehicles
-    # Of two vehicles, either may be the faulty one.
-    middle = median(values) if len(values) > 2 else min(values)
-    factor = _MEDIAN_ERROR if len(values) > 2 else 1.0
-    is_sure = middle > SURE_ERRORS * factor * median(noises) / sqrt(len(values))
-    return FieldVerdict(error, named, breaks, breaks and (was_decayed or is_sure))
+    is_decayed = breaks and (was_decayed or _is_sure([excesses[node] for node in sound]))
+    return FieldVerdict(error, named, breaks, is_decayed)
+
+
+def _is_sure(excesses: Collection[tuple[float, float]]) -> bool:
+    """Tell whether the vehicles' mean excess is beyond its noise.
+
+    A mean is less noisy than a median. Each vehicle's part in it is clipped, so none decides alone.
+    """
+    values, noises = zip(*excesses, strict=True)
+    noise = fmean(min(each, CLIP_ERRORS * median(noises)) for each in noises)
+    middle, reach = median_low(values), CLIP_ERRORS * noise
+    mean = fmean(min(max(each, middle - reach), middle + reach) for each in values)
+    return mean > SURE_ERRORS * noise / sqrt(len(values))
 
 
 def _excess(window: Window, sign: str) -> tuple[float, float]:
@@ -240,8 +252,8 @@ def _excess(window: Window, sign: str) -> tuple[float, float]:
 def _outliers(
     windows: Mapping[str, Window], excesses: Mapping[str, tuple[float, float]], sign: str
 ) -> set[str]:
-    """Name the minority that breaks the rule far beyond the others, or whose error is a small
-    fraction of theirs, as when the sensor of the target is stuck.
+    """Name the minority that is not finite, breaks the rule far beyond the others, or has a small
+    fraction of their error, as when the sensor of the target is stuck.
     """
     middle = median_low(excess for excess, _ in excesses.values())
     if not isfinite(middle):
@@ -254,5 +266,11 @@ def _outliers(
     is_error = sign.startswith("<") and all((each.limit or 0) > 0 for each in windows.values())
     lowest = (1 + middle) / OUTLIER_FACTOR - 1 if is_error else -inf
     low = {node for node, (excess, _) in excesses.items() if -1 <= excess < min(lowest, middle)}
-    # While a fleet drifts, its first vehicles are far from the rest, and are not faulty.
-    return high | low if len(high | low) <= max(1, len(windows) // 5) else set()
+    num_max = max(1, len(windows) // 5)
+    farthest = sorted(high | low, key=lambda node: excesses[node][0])
+    if len(farthest) <= num_max:
+        return set(farthest)
+    # While a fleet drifts, its first vehicles are far from the rest, and are not faulty. Only one
+    # that is far from them too remains an outlier.
+    level = OUTLIER_FACTOR_APART * (1 + excesses[farthest[-num_max - 1]][0])
+    return {node for node in farthest[-num_max:] if node in high and 1 + excesses[node][0] > level}

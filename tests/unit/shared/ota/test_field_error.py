@@ -106,3 +106,9 @@ def test_a_fleet_of_values_that_are_not_finite_has_decayed():
 
 def test_the_first_vehicles_of_a_drifting_fleet_are_no_outliers():
     assert judge(0.8, 0.8, 0.8, 9.0, 9.0).outliers == ()
+
+
+@pytest.mark.parametrize("broken", [50.0, math.nan])
+def test_a_faulty_vehicle_stays_an_outlier_when_another_has_a_bad_week(broken):
+    verdict = judge(broken, 0.98, 1.8, 1.01)
+    assert (verdict.outliers, verdict.is_decayed) == (("car-0",), False)
