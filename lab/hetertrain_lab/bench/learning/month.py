@@ -18,7 +18,7 @@ import numpy as np
 
 from hetertrain.errors import TableError
 from hetertrain_lab.bench.harness import Bench, Results, tables
-from hetertrain_lab.bench.learning import calibration, year
+from hetertrain_lab.bench.learning import calibration, decay, year
 from hetertrain_lab.bench.learning.month_run import FLEETS, POOLED_STEPS, pooled_quality, run_one
 from hetertrain_lab.bench.learning.month_tasks import read_minutes
 from hetertrain_lab.page import BLUE, ORANGE, draw, image, section, write_page
@@ -55,8 +55,9 @@ def run(bench: Bench) -> Results:
     except TableError as error:
         years, year_table = year.plan(bench, ""), f"left out: {error}"
     directory = bench.new_directory()
-    runs = _run_and_keep(_half(bench, 0), _measure, jobs, directory / "runs.jsonl")
-    year_runs = _run_and_keep(_half(bench, 1), year.measure, years, directory / "years.jsonl")
+    runs = _run_and_keep(_third(bench, 0), _measure, jobs, directory / "runs.jsonl")
+    year_runs = _run_and_keep(_third(bench, 1), year.measure, years, directory / "years.jsonl")
+    decays = list(_third(bench, 2).run_all(decay.measure, decay.plan(bench)))
     results = {
         "seeds": len(seeds),
         "digits_model": "SmallDigitsTask, 13,258 weights",
@@ -65,16 +66,16 @@ def run(bench: Bench) -> Results:
         **summarise(runs, tasks),
     }
     # Each part has its own keys, and under "failures" a dict for each target that it misses.
-    parts = [year.summarise(year_runs), calibration.measure(bench)]
+    parts = [year.summarise(year_runs), decay.summarise(decays), calibration.measure(bench)]
     failures = [each for part in parts for each in part.pop("failures")]
     results |= {key: value for part in parts for key, value in part.items()}
     results["failures"] = failures
     return results | {"report": str(_write_report(directory, runs, year_runs, tasks, results))}
 
 
-def _half(bench: Bench, number: int) -> Bench:
-    """Return a benchmark whose progress counts as the first or the second half."""
-    return replace(bench, on_progress=lambda share: bench.on_progress((number + share) / 2))
+def _third(bench: Bench, number: int) -> Bench:
+    """Return a benchmark whose progress counts as the first, second or last third."""
+    return replace(bench, on_progress=lambda share: bench.on_progress((number + share) / 3))
 
 
 def _run_and_keep(
