@@ -52,6 +52,7 @@ from hetertrain_cloud.operator.summaries import (
     version_row,
 )
 from hetertrain_cloud.operator.tracking import run_track
+from hetertrain_cloud.text.job_text import state_word
 
 NEEDS = ()
 """An operator's machine has neither PyTorch nor the server's libraries."""
@@ -327,7 +328,9 @@ COMMANDS = (
         "list jobs",
         "/jobs",
         "name state version versions_per_hour nodes_online metrics waiting_for.text",
-        readable=lambda job: job | {"metrics": latest_figures(job) or None},
+        readable=lambda job: (
+            job | {"state": state_word(job), "metrics": latest_figures(job) or None}
+        ),
     ),
     call(
         "job status", "show a job and what it waits for", "GET /jobs/{name}", NAME, prints=show_job

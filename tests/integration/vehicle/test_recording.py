@@ -87,6 +87,7 @@ def test_a_car_records_before_the_jobs_start_survives_a_kill_and_trains_on_it(tm
         fleet.run("job", "create", "second", str(tmp_path / "job.toml"), *task)
         wait_until(lambda: counts("second").get("enough"), "the shared trip")
         assert fleet.json("job", "status", "second")["recording_span"]["kept_days_median"] == 90
+        assert "│ second │ not started " in fleet.run("job", "list")
     finally:
         codes = fleet.stop()
     assert set(codes.values()) == {0}

@@ -159,11 +159,12 @@ class RecordOrders:
     def spans(self) -> dict[str, tuple[int, int]]:
         """Return ``Archive.span`` for each accepted job, as the heartbeat reports it.
 
-        It is empty while a private job records here. All jobs share the space, so the span of a
-        plain job would show how much the private one holds.
+        It is empty in a pinned vehicle, and while a private job records here. All jobs share the
+        space, so the span of a plain job would show how much the private one holds.
         """
         accepted = self._accepted()
-        if self._recorder is None or self._private().intersection(accepted):
+        is_hidden = self._settings.is_pinned or self._private().intersection(accepted)
+        if self._recorder is None or is_hidden:
             return {}
         return {job: self._recorder.archive.span(job, plan) for job, plan in accepted.items()}
 

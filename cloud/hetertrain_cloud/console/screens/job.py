@@ -212,7 +212,8 @@ async def build(view: View) -> None:
         ]
         recording_card.set_visibility(bool(states))
         recording.show(states)
-        span.show(span_facts(job))
+        span.show(days := span_facts(job))
+        span.set_visibility(bool(days))
         rows = node_rows(job)
         own_data.set_visibility(bool(rows))
         on_nodes.show(rows)
@@ -245,7 +246,7 @@ async def build(view: View) -> None:
         split = Table("The running jobs that compete for these vehicles", SPLIT, key="job")
     with card("Recording", "card-flush") as recording_card:
         recording = Table("Recording status of the vehicles", RECORDING, key="code")
-        span = Region(lambda shown: shown and facts(shown), "row")
+        span = Region(facts, "card-foot")
     own_data = card("Latest evaluation on the nodes' own data", "card-flush")
     with own_data:
         on_nodes = Table("What nodes measured on their own data", ON_NODES, key="metric")
