@@ -32,6 +32,7 @@ from hetertrain_cloud.control.nodes.events import (
 )
 from hetertrain_cloud.control.nodes.live import STATUS_SECONDS_MAX, LiveFleet
 from hetertrain_cloud.control.nodes.node_reasons import reasons_of
+from hetertrain_cloud.control.training.jobs import is_new
 from hetertrain_cloud.record_options import MEANINGS
 
 CheckState = Literal["ok", "failing", "waiting", "unknown"]
@@ -225,7 +226,8 @@ def _lack(job: Job, node: Node) -> str:
 def _job(case: Case) -> str | Fault:
     job, link = case.job, f"/jobs/{case.job.name}"
     if job.wanted != "running":
-        return Fault(f"Job {job.name} is {job.wanted}", "start the job", link)
+        state = "has not been started" if is_new(job) else f"is {job.wanted}"
+        return Fault(f"Job {job.name} {state}", "start the job", link)
     if job.state == "completed":
         text = f"Job {job.name} has completed: {job.reason}"
         if job.specification.get("privacy") is not None:

@@ -66,7 +66,12 @@ REASONS: dict[str, tuple[Case, str, str, str]] = {
         "failing",
         "No job accepts the node's labels: job fleet needs region=north (the node has no region).",
     ),
-    "stopped": (well(jobs=(job(wanted="stopped"),)), "job", "failing", "Job fleet is stopped."),
+    "stopped": (
+        well(jobs=(job(wanted="stopped", state_at=NOW),)),
+        "job",
+        "failing",
+        "Job fleet is stopped.",
+    ),
     "paused": (well(jobs=(job(wanted="paused"),)), "job", "failing", "Job fleet is paused."),
     "failed": (
         well(jobs=(job(state="failed", reason="no disk."),)),
