@@ -40,4 +40,4 @@ def released_models(job: Mapping[str, Any]) -> Iterator[str]:
             yield f"{text}; too few nodes have compared it with the best"
         else:
             beats = gain_text(comparison["metric"], model["gain"], model["nodes"])
-            yield f"{text}; version {comparison['best']} {beats} it"
+            yield f"{text}; version {comparison['best']} {beats} this release"

@@ -55,18 +55,18 @@ def standings_of(plane: ControlPlane, job: Job) -> Standings | None:
         releases = releases_of(transaction, job)
     names = {each.version: each.name for each in reversed(in_use(releases))}
     best, drift = comparison.best, None
-    drifted = (each for each in comparison.models if each.has_drifted)
-    # What vehicles run matters most, and then what they would get.
-    model = min(drifted, key=lambda m: (m.version not in names, m.version != best), default=None)
-    if model is not None:
-        may_release = best not in taken_back(releases) and best not in names
-        drift = _drift(job, headline.name, model, names.get(model.version), best, may_release)
+    # What vehicles run matters most, and then what they would get. A replaced model does not.
+    relevant = (comparison.of(version) for version in (*names, best))
+    if model := next((each for each in relevant if each and each.has_drifted), None):
+        drift = _drift(job, headline.name, model, names, best, best in taken_back(releases))
     return Standings(comparison, headline.name, names, drift)
 
 
 def _drift(
-    job: Job, metric: str, model: Compared, release: str | None, best: int, may_release: bool
+    job: Job, metric: str, model: Compared, names: dict[int, str], best: int, is_taken_back: bool
 ) -> Drift:
+    """Describe a model's drift; ``is_taken_back``: the best version was taken back."""
+    release = names.get(model.version)
     assert model.first is not None, "drift is a change from the first score"
     assert model.score is not None, "to the present one"
     first, value, gain = model.first.value, model.score.value, model.gain
@@ -74,7 +74,7 @@ def _drift(
     what = f"the median {metric}" if model.score.is_median else metric
     text = f"{what} of {name} was {number(first)}, and is {number(value)} on the present data"
     is_beaten = gain is not None and gain.reaches(WORTHWHILE_GAIN)
-    is_replaceable = is_beaten and may_release and release is not None
+    is_replaceable = is_beaten and not is_taken_back and best not in names
     advice = []
     if gain is not None and is_beaten:
         beats = gain_text(metric, gain.share, gain.nodes)
@@ -82,6 +82,8 @@ def _drift(
     if is_replaceable:
         command = f"hetertrain release create {job.name} --if-better {percent(WORTHWHILE_GAIN)}"
         advice.append(f"Release it: `{command}`.")
+    elif is_beaten and best in names:
+        advice.append(f"It is released as {names[best]}, but not yet for all vehicles.")
     elif job.wanted == "running" and job.state != "completed":
         advice.append("Let the job keep training on the new data.")
     else:

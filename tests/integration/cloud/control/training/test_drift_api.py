@@ -55,8 +55,10 @@ def test_drift_is_reported_until_a_better_model_is_released(rounds, capsys):
         assert "hetertrain release create fleet --if-better 3%" in text
     assert headline_stats(job)[-1][:2] == ("Released mae, version\xa08", "3")
 
-    rounds.release()
-    rounds.play(40, {50: [1.6] * 3, 40: [1.5] * 3})
+    name = rounds.release("rolling_out")
+    _, (alert,) = status(rounds)
+    assert "It is released as fleet-2" in alert["advice"]
+    rounds.set_state(name, "complete")
     job, alerts = status(rounds)
     assert (job["drift"], alerts) == (None, [])
 
