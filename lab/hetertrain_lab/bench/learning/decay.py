@@ -13,6 +13,8 @@ from contextlib import suppress
 from functools import lru_cache
 from itertools import cycle, islice, pairwise
 from pathlib import Path
+from statistics import median
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,10 +28,17 @@ from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.learning.month_tasks import DEFAULTS, INPUTS
 
 Errors = NDArray[np.float64]
-Trips = Callable[[], Errors]
-"""Draws a car's next trip: its absolute error for each minute, with a long-run mean of about 1."""
 
-SEEDS = (41, 42, 43)
+
+class _Car(NamedTuple):
+    """A car's errors. Those of a fleet's median car have a mean of 1."""
+
+    trip: Callable[[], Errors]
+    """Draws the absolute error of each minute of its next trip."""
+    mean: float
+
+
+SEEDS = (51, 52, 53)
 QUICK_FLEETS, QUICK_DAYS = 3, 10
 SIZES = (4, 5, 10, 30)
 FLEETS, DAYS, MINUTES = 20, 365, 40
@@ -47,9 +56,7 @@ BROKEN = (10.0, 0.01, math.nan)
 class _Fleet:
     """Cars that have passed a release, and the cloud's judgement of it."""
 
-    def __init__(
-        self, cars: list[Trips], rule: str, fault: float, rng: np.random.Generator
-    ) -> None:
+    def __init__(self, cars: list[_Car], rule: str, fault: float, rng: np.random.Generator) -> None:
         self._cars, self._rule, self._rng = cars, WatchRule.parse(rule), rng
         self._faults = [1.0] * len(cars)
         self._windows: dict[str, Window] = {}
@@ -63,10 +70,10 @@ class _Fleet:
 
     @property
     def limit(self) -> float:
-        """What the rule allows the median car, as a multiple of its usual error."""
-        if self._rule.limit is not None:
-            return self._rule.limit
-        return self._rule.factor
+        """What the rule allows the median sound car, as a multiple of its usual error."""
+        windows = (self._windows[f"car-{index}"] for index in range(len(self._cars)))
+        cars = zip(self._cars, windows, self._faults, strict=True)
+        return 1 / median(car.mean / (own.limit or 0.0) for car, own, fault in cars if fault == 1)
 
     def drive(self, days: int, factor: float = 1.0) -> list[bool]:
         """Let all cars drive with their errors times ``factor``; say whether each day alerted."""
@@ -77,7 +84,7 @@ class _Fleet:
         for car in self._rng.permutation(len(self._cars)).tolist():
             trial, left = self._trials[car], MINUTES
             while left:
-                errors = self._cars[car]()[:left] * factor * self._faults[car]
+                errors = self._cars[car].trip()[:left] * factor * self._faults[car]
                 left -= len(errors)
                 for error in errors.tolist():
                     trial.add({"mae": error}, "mae")
@@ -169,25 +176,25 @@ def _first(days: list[bool], *, wanted: bool) -> float:
     return days.index(wanted) + 1 if wanted in days else math.nan
 
 
-def _generated(size: int, rng: np.random.Generator) -> list[Trips]:
-    def trips(level: float) -> Trips:
+def _generated(size: int, rng: np.random.Generator) -> list[_Car]:
+    def trips(level: float) -> Callable[[], Errors]:
         mean = -(TRIP_SIGMA**2) / 2
         return lambda: rng.exponential(level * rng.lognormal(mean, TRIP_SIGMA), rng.integers(5, 36))
 
     levels = rng.lognormal(0, CAR_SIGMA, size)
-    return [trips(level) for level in levels / np.median(levels)]
+    return [_Car(trips(level), level) for level in levels / np.median(levels)]
 
 
-def _real(table: Path, size: int, rng: np.random.Generator) -> list[Trips]:
+def _real(table: Path, size: int, rng: np.random.Generator) -> list[_Car]:
     """Draw cars of the table. Each repeats its own trips in random order, so nothing drifts."""
 
-    def trips(own: list[Errors]) -> Trips:
+    def trips(own: list[Errors]) -> Callable[[], Errors]:
         return lambda: own[rng.integers(len(own))] / usual
 
     known = _errors_by_car(table)
     cars = [known[each] for each in rng.choice(len(known), size, replace=size > len(known))]
     usual = float(np.median([np.concatenate(each).mean() for each in cars]))
-    return [trips(each) for each in cars]
+    return [_Car(trips(each), np.concatenate(each).mean() / usual) for each in cars]
 
 
 @lru_cache(maxsize=1)

@@ -15,6 +15,6 @@ def test_a_calm_fleet_raises_no_alert_and_a_decayed_one_does():
 
 def test_an_alert_that_never_comes_is_a_failure(monkeypatch):
     monkeypatch.setattr(field_error, "SURE_ERRORS", math.inf)
-    (failure,) = decay.summarise([decay.measure(1, None, 1, 1)])["failures"]
+    (failure,) = decay.summarise([decay.measure(1, None, 1, 7)])["failures"]
     assert failure["target"] == "alert_days_max"
     assert math.isnan(failure["measured"])
