@@ -202,8 +202,8 @@ def judge(pairs: NDArray[np.float64]) -> Correction:
         gain = 0.0
     if len(gains) < TESTED_PAIRS_MIN:
         reason = f"it has been tested on {len(gains)} of the {TESTED_PAIRS_MIN} pairs that it needs"
-    elif _is_stuck(actual.tolist(), STUCK_PAIRS):
-        reason = f"the last {STUCK_PAIRS} truths are the same, so the sensor may be stuck"
+    elif _is_stuck(actual.tolist(), num := min(STUCK_PAIRS, len(actual))):
+        reason = f"the last {num} truths are the same, so the sensor may be stuck"
     elif not SCALE_MIN <= scale <= SCALE_MAX:
         reason = f"its scale is outside {SCALE_MIN:g} to {SCALE_MAX:g}, which suggests a fault"
     else:

@@ -124,3 +124,10 @@ def test_bad_input_and_a_failing_disk_are_named(path):
         Calibration("a", path).learn(1, "warm")
     with pytest.raises(StoreError, match="cannot save the calibration"):
         Calibration("a", path / "gone").learn(1, 2)
+
+
+def test_a_sensor_that_is_stuck_from_the_start_is_never_followed():
+    calibration = Calibration("release", None)
+    for predicted in np.linspace(90, 100, 15):
+        calibration.learn(predicted, 40.0)
+        assert not calibration.correction.is_applied
