@@ -217,7 +217,7 @@ def judge_field(
     if not judged:
         return FieldVerdict(summarise(windows.values(), ""), is_decayed=was_decayed)
     excesses = {node: _excess(each, sign) for node, each in judged.items()}
-    outliers = _outliers(judged, excesses, sign)
+    outliers = _outliers(judged, excesses, sign) | _broken_from_the_start(judged, sign)
     sound = {node: each for node, each in judged.items() if node not in outliers}
     error, named = summarise(sound.values(), sign), tuple(sorted(outliers))
     if len(judged) < min(2, num_vehicles):
@@ -247,6 +247,16 @@ def _excess(window: Window, sign: str) -> tuple[float, float]:
         return inf, 0.0
     direction = -1 if sign.startswith(">") else 1
     return direction * (window.value - window.limit) / scale, window.noise / scale
+
+
+def _broken_from_the_start(windows: Mapping[str, Window], sign: str) -> set[str]:
+    """Name the minority whose own limit, from ``current``, is of another order than the fleet's."""
+    limits = {node: each.limit or 0.0 for node, each in windows.items()}
+    if len(limits) < 3 or not sign.startswith("<") or (usual := median(limits.values())) <= 0:
+        return set()
+    lowest, highest = usual / OUTLIER_FACTOR, usual * OUTLIER_FACTOR
+    found = {node for node, limit in limits.items() if not lowest <= limit <= highest}
+    return found if len(found) <= max(1, len(windows) // 5) else set()
 
 
 def _outliers(

@@ -215,7 +215,7 @@ class Installation:
             trial.is_good, trial.why = found.is_good, found.why
             self._must_save |= found.is_good is not None
             self._may_save = True
-        if trial.is_good and trial.baseline is None and (rule := self._rule(current)):
+        if trial.is_good and (rule := self._rule(current)):
             trial.fix_baseline(rule, self._trial_before())
 
     def _trial_before(self) -> Trial:

@@ -16,6 +16,8 @@ from hetertrain.core.rules.comparison import holds
 from hetertrain.ota.field_error import RecentError, Window
 from hetertrain.ota.release import SILENT, Judgement, Manifest, Mean, WatchRule
 
+BASELINE_ERRORS = 3.0
+"""A release's own mean becomes its baseline with this many standard errors of a window to spare."""
 VALUE_MAX = 1e100
 """A larger value counts as infinite: sums of its square would overflow."""
 QUIET_SECONDS_MIN = 60.0
@@ -85,12 +87,20 @@ class Trial(BaseModel):
         return lifetime, self.seconds
 
     def fix_baseline(self, rule: WatchRule, before: Trial) -> None:
-        """Settle what ``current`` means from now on: the error of the release ``before``, or this
-        release's own error so far if there was none.
+        """Settle what ``current`` means after the pass: the error of the release ``before``, or
+        this release's own error if there was none or it is clearly better.
+
+        Otherwise the successor of a decayed release could decay just as far without an alert.
         """
         for mean, seconds in (before.usual(rule), self.usual(rule)):
             if self.baseline is None and mean.num:
                 self.baseline = mean.value, seconds
+        own = self.means.get(rule.metric, Mean())
+        if self.baseline and own.num and (window := self.recent.window(own.value)):
+            direction = -1 if rule.sign.startswith(">") else 1
+            value = own.value + direction * BASELINE_ERRORS * window.noise
+            if holds(value, rule.sign, self.baseline[:1]):
+                self.baseline = value, self.seconds
 
     def window(self, rule: WatchRule | None) -> Window | None:
         """Return the recent error, or None if the release has not passed or has too few reports."""

@@ -49,6 +49,7 @@ DECAY_FACTOR, ALERT_DAYS_MAX, PATIENCE_DAYS = 1.5, 3, 30
 CAR_SIGMA, TRIP_SIGMA, DAY_SIGMA = 0.2, 0.35, 0.05
 """Of the logarithm of the generated errors: between cars, a car's trips, and the fleet's days."""
 TRIPS_MIN = 10
+_NO_TRIAL = Trial()
 BROKEN = (10.0, 0.01, math.nan)
 """What a broken sensor does to a car's errors."""
 
@@ -89,6 +90,8 @@ class _Fleet:
                 for error in errors.tolist():
                     trial.add({"mae": error}, "mae")
                     trial.pass_time(60.0)
+                if trial.is_good:
+                    trial.fix_baseline(self._rule, _NO_TRIAL)
                 yield self._hear(car, trial.window(self._rule))
 
     def _hear(self, car: int, window: Window | None) -> bool:

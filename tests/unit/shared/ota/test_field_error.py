@@ -58,7 +58,20 @@ def test_a_successor_in_winter_is_not_held_to_the_summers_mean():
     before = drive(drive(Trial(is_good=True), 5000, 0.1), 200, 0.5)
     trial = Trial(is_good=True)
     trial.fix_baseline(RELATIVE, before)
-    assert drive(trial, 300, 0.3).window(RELATIVE).limit == pytest.approx(0.55)
+    assert drive(trial, 300, 0.5).window(RELATIVE).limit == pytest.approx(0.55)
+
+
+def test_a_good_successor_does_not_inherit_the_limit_of_a_decayed_release():
+    before, trial = drive(Trial(is_good=True), 500, 5.0), Trial(is_good=True)
+    for error in (0.1, 0.1, 0.1, 0.3, 0.3):
+        drive(trial, 200, error).fix_baseline(RELATIVE, before)
+    window = trial.window(RELATIVE)
+    assert (window.limit, window.breaks("<=")) == (pytest.approx(0.11, rel=0.1), True)
+
+
+def test_a_vehicle_whose_baseline_is_broken_too_is_named():
+    windows = {f"car-{i}": Window(1, v, 0.01, 1.1 * v) for i, v in enumerate((55.0, 1.0, 0.8))}
+    assert judge_field(windows, "<=", num_vehicles=3, was_decayed=False).outliers == ("car-0",)
 
 
 def test_a_first_release_is_its_own_baseline():
