@@ -25,6 +25,8 @@ from hetertrain_cloud.store.code_record import code_at, is_untrained
 from hetertrain_cloud.store.comparison_record import STALE_SECONDS, Compared, read_comparison
 from hetertrain_cloud.text.comparison_text import gain_text, percent
 
+TAKE_BACKS_MAX = 2
+"""After so many in a row, the comparison evidently misses what is wrong with the job's models."""
 UNSIGNED = timedelta(hours=1)
 """Whoever created a release that is still not signed after this long has given up."""
 BY_HAND = "Release it once without --if-better, with a --watch rule"
@@ -76,6 +78,7 @@ def check_better(
     history = JobResults(plane, job)
     with plane.database.read() as transaction:
         releases, labels = releases_of(transaction, job), rules.labels_for(transaction, wanted)
+        _check_no_orphan(transaction, job, releases, labels)
     replaced = in_use(releases, labels)
     others = [each for each in replaced if each.version != version]
     covering = [each for each in replaced if each.labels.items() <= labels.items()]
@@ -86,6 +89,7 @@ def check_better(
     if last is not None and last.state == "failed":
         text = f"version {version} could not be exported for {last.name}: {last.reason}"
         raise conflict("export_failed", text)
+    _check_take_backs(releases, labels)
     headline = _measured_headline(history, version, evidence)
     if not others:
         return f"version {version} replaces no other released model"
@@ -99,6 +103,30 @@ def check_better(
             raise conflict("not_better", f"{text}, and must be {needed}")
         found.append(text)
     return "; ".join(found)
+
+
+def _check_no_orphan(
+    transaction: Transaction, job: Job, own: Sequence[Release], labels: Mapping[str, str]
+) -> None:
+    """Refuse to replace a model of a deleted job of the same name, which nothing evaluates."""
+    query = select(Release).where(Release.job == job.name).order_by(Release.number.desc())
+    for release in in_use(transaction.scalars(query).all(), labels):
+        if release not in own:
+            text = f"vehicles run {release.name}, which is from an earlier job named {job.name}"
+            raise conflict("not_comparable", f"{text}. {BY_HAND}")
+
+
+def _check_take_backs(releases: Sequence[Release], labels: Mapping[str, str]) -> None:
+    """Refuse if the newest signed releases for these labels were all taken back.
+
+    Each new best version would otherwise be downloaded by the fleet, and fail in the same way.
+    """
+    signed = [each for each in releases if each.frame is not None and each.labels == labels]
+    back = [each for each in signed[:TAKE_BACKS_MAX] if each.state == "taken_back"]
+    if len(back) == TAKE_BACKS_MAX:
+        names = " and ".join(each.name for each in reversed(back))
+        text = f"{names} were taken back ({back[0].reason}). Remove the cause"
+        raise conflict("release_stuck", f"{text}, then release once without --if-better")
 
 
 def _measured_headline(history: JobResults, version: int, evidence: Evidence) -> Headline:

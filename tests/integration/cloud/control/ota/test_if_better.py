@@ -11,6 +11,7 @@ import pytest
 
 from hetertrain.cli import main
 from hetertrain.identity.control import ControlClient
+from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.ota.release_files import export_next
 from hetertrain_cloud.operator import calls, publishing
 from hetertrain_cloud.store.code_record import CODES_NOTE, Code, CodeRecord
@@ -117,6 +118,36 @@ def test_a_version_that_was_taken_back_is_released_only_by_its_number(rounds):
     assert code(client.post(PATH, json={"job": "fleet"})) == "version_taken_back"
     named = client.post(PATH, json={"job": "fleet", "version": 7}).json()
     assert named["warnings"][0] == "version 7 was taken back as fleet-1 (a test says so)"
+
+
+def test_a_timer_stops_after_two_take_backs_in_a_row(rounds):
+    rounds.release()
+    for version in (9, 10):
+        rounds.play(version, {version: [0.5] * 4, 7: ONES})
+        assert attempt(rounds).startswith(f"version {version} is 50% better")
+        rounds.set_state(f"fleet-{version - 7}", "taken_back")
+    rounds.play(11, {11: [0.5] * 4, 7: ONES})
+    assert attempt(rounds) == "release_stuck"
+    rounds.release()
+    rounds.play(12, {12: [0.5] * 4, 11: ONES})
+    assert attempt(rounds).startswith("version 12 is 50% better")
+
+
+def test_a_model_of_a_deleted_job_is_not_replaced_without_a_comparison(rounds):
+    rounds.release()
+    client = rounds.bench.client()
+    with rounds.bench.plane.database.begin() as transaction:
+        job = transaction.get_one(Job, "fleet")
+        job.wanted = job.state = "stopped"
+    deleted = client.delete("/api/v1/jobs/fleet")
+    assert deleted.is_success, deleted.text
+    rounds.bench.clock.move(hours=1)
+    assert client.post("/api/v1/jobs", json=JOB).is_success
+    again = Rounds(rounds.bench)
+    again.play(3, {3: [9.0] * 4})
+    assert attempt(again) == "not_comparable"
+    again.release()
+    assert attempt(again) == "already_released"
 
 
 @pytest.mark.usefixtures("weights_only")
