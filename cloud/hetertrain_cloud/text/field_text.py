@@ -51,7 +51,10 @@ def summary(field: Field) -> str:
         is_decayed = field["state"] == "decayed"
         return "it had decayed when vehicles last reported" if is_decayed else NO_WINDOWS
     silent = f" ({field['silent']:,} more report nothing recent)" if field["silent"] else ""
-    return f"{figure(field)}: {_MEANINGS[field['state']]}{silent}"
+    meaning = _MEANINGS[field["state"]]
+    if field["state"] == "holds" and field["breaking"]:  # The median may be just beyond the limit.
+        meaning += f" on {field['vehicles'] - field['breaking']:,} of them"
+    return f"{figure(field)}: {meaning}{silent}"
 
 
 def outliers(field: Field, num_named: int = 3) -> str:

@@ -10,9 +10,9 @@ driver stores what ``hear`` and ``step`` return before it sends what ``order_for
 
 A stage is a share of the vehicles, always the same ones of a release and more with each stage. It
 ends when enough of them have found the release good. When too many have not, the release goes back
-everywhere. After completion that needs another release to return to, and failures that decay
-does not explain. Vehicles that disclose no verdict are not waited for, and never count as good. One
-whose owner declines the release leaves its place in a stage to another.
+everywhere, unless ``why_keep`` has a reason against that. Vehicles that disclose no verdict are not
+waited for, and never count as good. One whose owner declines the release leaves its place in a
+stage to another.
 """
 
 from __future__ import annotations
@@ -214,7 +214,9 @@ def _merged(old: Record | None, said: ReleaseState, now: float) -> Record:
     is_on_trial = is_on_trial and not new.lacks_signal
     if new.is_good == old.is_good and not (is_on_trial and new.why != old.why):
         new = replace(new, progress_at=old.progress_at)
-    is_early = 0 <= now - old.heard_at < REFRESH_SECONDS and gist(new) == gist(old)
+    # A vehicle repeats a window only briefly, so newer figures of another kind must not delay it.
+    written_at = old.heard_at if new.recent == old.recent else old.recent_at or -math.inf
+    is_early = 0 <= now - written_at < REFRESH_SECONDS and gist(new) == gist(old)
     return old if is_early or replace(new, heard_at=old.heard_at) == old else new
 
 
@@ -281,8 +283,8 @@ def step(
         fleet: the active vehicles; it is read only while the release is rolling out.
         records: the release's, by vehicle.
         now: in seconds.
-        why_keep: is called when too many vehicles have failed a complete release. It returns the
-            reason to keep the release all the same (see ``why_keep``), or an empty text.
+        why_keep: is called when too many vehicles have failed a release that is in its last stage
+            or complete. It returns the reason to keep it (see ``why_keep``), or an empty text.
     """
     if rollout.state not in OFFERED or rollout.is_retired:
         return Step(rollout)
@@ -343,23 +345,35 @@ def _on_failures(
         is_complete = rollout.state == "complete"
         if len(failed) == 1 and (is_complete or num_able >= OUTVOTING_VEHICLES):
             return None
-        if is_complete and (why_kept := why_keep()):
-            return Step(rollout, reason=f"{share} {found}", why_kept=why_kept)
+        if (is_complete or rollout.stage + 1 == len(rollout.shares)) and (why_kept := why_keep()):
+            if is_complete:
+                return Step(rollout, reason=f"{share} {found}", why_kept=why_kept)
+            # All vehicles have the offer, and an open rollout would block the job's next release.
+            return Step(replace(rollout, state="complete", since=now, num_judged=num_judged), True)
     reason = f"{share} {found}; {node}: {failed[node].why}"
     return Step(replace(rollout, state="taken_back", since=now), True, reason)
 
 
 def why_keep(
-    rollout: Rollout, others: Iterable[Rollout], fleet: Fleet, *, has_decayed: bool
+    rollout: Rollout, earlier: Iterable[Rollout], fleet: Fleet, *, has_decayed: bool
 ) -> str:
-    """Say why late failures must not take a complete release back; empty if they may.
+    """Say why late failures must not take a release back; empty if they may.
 
-    ``has_decayed`` means that the vehicles which passed it break its rule now, or have done so.
+    A complete release stays if it has decayed, or if vehicles have nothing to fall back to. One
+    that is still rolling out stays only if both are true.
+
+    Args:
+        rollout: the release.
+        earlier: the releases created before it. A later one is no fallback, because the vehicles
+            that fail or decline that one depend on this one.
+        fleet: the active vehicles.
+        has_decayed: whether the vehicles that passed it break its rule now, or have done so.
     """
-    if has_decayed:
+    is_complete = rollout.state == "complete"
+    if is_complete and has_decayed:
         return "its error has also risen in the vehicles that passed it, so the data has changed"
-    if num := len(without_fallback(rollout, others, fleet)):
-        return f"{num:,} of its vehicles would have no model without it"
+    if (is_complete or has_decayed) and (num := len(without_fallback(rollout, earlier, fleet))):
+        return f"there is no earlier release for {num:,} of its vehicles to fall back to"
     return ""
 
 

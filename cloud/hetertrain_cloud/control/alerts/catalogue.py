@@ -188,8 +188,8 @@ CATALOGUE = {
         "warning",
         "Over a fifth of the verdicts on a complete release are failures, but the release has "
         "decayed or there is none to fall back to.",
-        "The vehicles that passed it keep it, and those that failed it have rolled back. See "
-        "hetertrain release vehicles NAME, and release a better version.",
+        "The vehicles that passed it keep it. Those that failed it run an earlier release, or have "
+        "no model. See hetertrain release vehicles NAME, and release a better version.",
     ),
     "release_stalled": Entry(
         "release",

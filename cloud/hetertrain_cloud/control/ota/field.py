@@ -56,7 +56,9 @@ class FieldStatus(GroupFigures):
     metric: str = Field("", description="the rule's, else the first that vehicles report")
     sign: str = Field("", description="the rule's operator; empty: there is no rule")
     decayed_at: datetime | None = Field(None, description="null: it is not decayed")
-    has_decayed: bool = Field(False, description="it is decayed, or has been")
+    has_decayed: bool = Field(
+        False, description="it is decayed, or has been, or late failures found it uncertain"
+    )
     silent: int = Field(0, description="vehicles that have passed it, and report no recent window")
     outliers: dict[str, float | None] = Field(
         {}, description=f"the first {OUTLIERS_NAMED} vehicles far from the rest; null: not finite"
@@ -111,17 +113,17 @@ def assess(
     reported = (name for each in records.values() for name in each.metrics)
     metric, sign = (rule.metric, rule.sign) if rule else (before.metric or next(reported, ""), "")
     is_replaced = any(each.job == rollout.job and each.state == "complete" for each in later)
-    if rollout.state not in OFFERED or (
-        is_replaced and not without_fallback(rollout, later, fleet)
-    ):
+    own = without_fallback(rollout, later, fleet) if rollout.state in OFFERED else []
+    if rollout.state not in OFFERED or (is_replaced and not own):
         return FieldStatus(state="ended", metric=metric, has_decayed=before.has_decayed)
     windows = fresh_windows(rollout, fleet, records, now.timestamp())
     if rule is None:  # Applications may differ in their first metric; a gateway names none.
         windows = {
             n: w for n, w in windows.items() if next(iter(records[n].metrics), metric) == metric
         }
-    num_vehicles = sum(map(rollout.fits, fleet.values()))
-    was_decayed = before.decayed_at is not None
+    # Vehicles that have failed it, or have a successor, will never send a window.
+    num_vehicles = sum(node not in records or not records[node].is_against for node in own)
+    was_decayed = before.decayed_at is not None and bool(own or windows)
     verdict = judge_field(windows, sign, num_vehicles=num_vehicles, was_decayed=was_decayed)
     named = {node: windows[node].value for node in verdict.outliers[:OUTLIERS_NAMED]}
     sound = {node: windows[node] for node in windows.keys() - set(verdict.outliers)}
@@ -169,7 +171,7 @@ def store(change: Change, name: str, status: FieldStatus) -> None:
     before = status_of(release)
     release.field = status.model_dump(mode="json")
     is_turn = (before.decayed_at is None) != (status.decayed_at is None)
-    if is_turn and status.state != "ended":
+    if is_turn and status.state in ("decayed", "holds"):
         action = "release_recovered" if status.decayed_at is None else "release_decayed"
         change.note(action, release, after={"value": status.value, "limit": status.limit})
     if status.vehicles:

@@ -44,6 +44,8 @@ class Rollouts:
         self._fields: dict[str, field.FieldStatus] = {}
         """By release, as they are stored."""
         self._assessed_at, self._has_news = -inf, False
+        self._why_kept: dict[str, str] = {}
+        """By release, until the next assessment. Finding a reason reads the whole fleet."""
 
     def reload(self) -> None:
         """Read the verdicts again: a forgotten vehicle's have another name."""
@@ -101,7 +103,7 @@ class Rollouts:
             if not rollout.is_retired:
                 later, own = newest_first[:place], records[rollout.digest]
                 self._keep(rollout, field.assess(rollout, later, fleet(), own, before, now))
-        self._assessed_at, self._has_news = now.timestamp(), False
+        self._assessed_at, self._has_news, self._why_kept = now.timestamp(), False, {}
 
     def _keep(self, rollout: Rollout, status: field.FieldStatus) -> None:
         if status != self._fields[rollout.name]:
@@ -113,11 +115,16 @@ class Rollouts:
         self, rollout: Rollout, fleet: Callable[[], machine.Fleet], records: Mapping[str, Record]
     ) -> None:
         status = self._fields[rollout.name]
-        has_decayed = status.has_decayed or status.state == "uncertain"
+        is_doubtful = status.state == "uncertain" and rollout.state == "complete"
+        has_decayed = status.has_decayed or is_doubtful
 
         def why_keep() -> str:
-            others = (each for each in self._rollouts.values() if each is not rollout)
-            return machine.why_keep(rollout, others, fleet(), has_decayed=has_decayed)
+            if not self._why_kept.get(rollout.name):
+                newest_first = list(self._rollouts.values())
+                earlier = newest_first[newest_first.index(rollout) + 1 :]
+                why = machine.why_keep(rollout, earlier, fleet(), has_decayed=has_decayed)
+                self._why_kept[rollout.name] = why
+            return self._why_kept[rollout.name]
 
         vehicles = fleet() if rollout.state == "rolling_out" else {}
         step = machine.step(rollout, vehicles, records, self._plane.now().timestamp(), why_keep)

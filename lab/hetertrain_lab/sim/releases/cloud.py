@@ -149,8 +149,9 @@ class Cloud:
         return steps
 
     def _why_keep(self, rollout: Rollout) -> str:
-        others = [each for each in self.stored.rollouts.values() if each is not rollout]
-        return machine.why_keep(rollout, others, self.fleet, has_decayed=False)
+        newest_first = list(self.stored.rollouts.values())
+        earlier = newest_first[newest_first.index(rollout) + 1 :]
+        return machine.why_keep(rollout, earlier, self.fleet, has_decayed=False)
 
     def order(self, node: str, now: float) -> Assignment:
         """Return what a vehicle is told."""

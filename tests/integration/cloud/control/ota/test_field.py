@@ -8,17 +8,18 @@ from types import SimpleNamespace
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from sqlalchemy import func, select
+from sqlalchemy import func, select, update
 
 from hetertrain.ota.field_error import Window
 from hetertrain_cloud.control import alerts
-from hetertrain_cloud.control.db.tables import FieldSample, Job
-from hetertrain_cloud.control.ota import field
+from hetertrain_cloud.control.db.tables import FieldSample, Job, Node
+from hetertrain_cloud.control.ota import field, releases
 from hetertrain_cloud.control.training.yielding import Yielding
 from hetertrain_cloud.operator import calls
 from hetertrain_cloud.operator.commands import COMMANDS
 from hetertrain_cloud.server import exclusions
 from hetertrain_cloud.store.released_file import released_reader
+from hetertrain_cloud.text import field_text
 from tests.support.cloud.control import JOB, enrol
 from tests.support.cloud.rollouts import Cloud
 
@@ -154,7 +155,7 @@ def test_late_failures_leave_a_fleet_its_only_model(cloud):
     cloud.say(1, 3, state="taken_back", is_good=False)
     assert cloud.alerts() == {}
     cloud.say(1, 4, state="taken_back", is_good=False)
-    assert "would have no model" in cloud.alerts()["release_kept"]
+    assert "no earlier release" in cloud.alerts()["release_kept"]
     assert (cloud.show(1)["state"], cloud.frames(0)[0]) == ("complete", frame)
 
 
@@ -189,3 +190,73 @@ def test_a_take_back_says_what_vehicles_run_now(cloud):
     assert "2 vehicles have no model" in text
     assert "1 vehicle runs slope-1" in text
     assert "1 vehicle has not yet reported giving up slope-2" in text
+
+
+def test_a_successor_does_not_take_back_the_release_that_it_falls_back_to(cloud):
+    cloud.say(1, 3, 4, state="taken_back", is_good=False)
+    assert "release_kept" in cloud.alerts()
+    complete(cloud, 2)
+    assert (cloud.show(1)["state"], cloud.alerts()) == ("complete", {})
+    assert "leave 2 of its 5 vehicles" in cloud.show(2)["fallback"]
+
+
+def test_a_kept_release_does_not_read_the_fleet_in_each_round(cloud, monkeypatch):
+    cloud.say(1, 3, 4, state="taken_back", is_good=False)
+    assert cloud.show(1)["field"]["kept"]
+    monkeypatch.setattr(releases, "active_vehicles", lambda _: pytest.fail("the fleet was read"))
+    cloud.rollouts.advance()
+
+
+@pytest.mark.parametrize(("num_early", "num_late"), [(1, 1), (2, 3)])
+@pytest.mark.parametrize(("error", "state"), [(0.4, "complete"), (0.1, "taken_back")])
+def test_a_decay_before_the_rollout_ends_leaves_a_fleet_its_only_model(
+    bench, num_early, num_late, error, state
+):
+    cloud = Cloud(bench, num_early + num_late)
+    cloud.release(vehicles=3)
+    report(cloud, 1, *[0.1] * num_early)
+    report(cloud, 1, *[error] * num_early)
+    assert cloud.show(1)["state"] == "rolling_out"
+    cloud.say(1, *range(num_early, num_early + num_late), state="taken_back", is_good=False)
+    assert cloud.show(1)["state"] == state
+    assert ("release_decayed" in cloud.alerts()) == (state == "complete")
+
+
+def relabel(cloud, region, *cars):
+    with cloud.bench.plane.database.begin() as transaction:
+        named = Node.name.in_([f"car-{car}" for car in cars])
+        transaction.execute(update(Node).where(named).values(labels={"region": region}))
+
+
+def test_the_last_vehicle_of_a_release_clears_its_decay(cloud):
+    report(cloud, 1, 0.3, 0.3, 0.3)
+    relabel(cloud, "south", 4)
+    cloud.release(labels={"region": "north"})
+    report(cloud, 2, 0.1, 0.1, 0.1, 0.1)
+    assert report(cloud, 1, 0.3, first=4)["state"] == "decayed"
+    assert report(cloud, 1, 0.1, first=4)["state"] == "holds"
+
+
+def test_a_decay_ends_when_no_vehicle_is_left(cloud):
+    report(cloud, 1, 0.3, 0.3, 0.3)
+    with cloud.bench.plane.database.begin() as transaction:
+        transaction.execute(update(Node).values(state="decommissioned"))
+    cloud.bench.clock.move(hours=1)
+    assert cloud.alerts() == {}
+
+
+def test_a_new_window_is_stored_however_soon_it_follows_other_figures(cloud):
+    """A gateway may forward a window only once, 30 seconds after its last report, or sooner."""
+    cloud.bench.clock.move(minutes=20)
+    cloud.say(1, 0, is_good=True, reports=100)
+    cloud.show(1)
+    cloud.bench.clock.move(seconds=29)
+    cloud.say(1, 0, is_good=True, reports=101, recent=Window(0, 0.15, 0.005, 0.2).to_bytes())
+    assert cloud.show(1, "/vehicles")["items"][0]["recent"]["value"] == 0.15
+
+
+def test_a_median_above_the_limit_is_not_said_to_meet_it(cloud):
+    assert field_text.summary(report(cloud, 1, 0.19, 0.19, 0.25, 0.25)) == (
+        "error is 0.2200 on the median of 4 vehicles, and the rule asks for <= 0.2000: "
+        "the rule holds on 2 of them"
+    )
