@@ -112,8 +112,8 @@ def _check_no_orphan(
     query = select(Release).where(Release.job == job.name).order_by(Release.number.desc())
     for release in in_use(transaction.scalars(query).all(), labels):
         if release not in own:
-            text = f"vehicles run {release.name}, which is from an earlier job named {job.name}"
-            raise conflict("not_comparable", f"{text}. {BY_HAND}")
+            text = f"vehicles run {release.name}, which is from a deleted job. {BY_HAND}"
+            raise conflict("not_comparable", text)
 
 
 def _check_take_backs(releases: Sequence[Release], labels: Mapping[str, str]) -> None:
@@ -125,8 +125,8 @@ def _check_take_backs(releases: Sequence[Release], labels: Mapping[str, str]) ->
     back = [each for each in signed[:TAKE_BACKS_MAX] if each.state == "taken_back"]
     if len(back) == TAKE_BACKS_MAX:
         names = " and ".join(each.name for each in reversed(back))
-        text = f"{names} were taken back ({back[0].reason}). Remove the cause"
-        raise conflict("release_stuck", f"{text}, then release once without --if-better")
+        text = f"{names} were taken back: remove the cause, and release once without --if-better"
+        raise conflict("release_stuck", text)
 
 
 def _measured_headline(history: JobResults, version: int, evidence: Evidence) -> Headline:
