@@ -121,8 +121,10 @@ def _job_step(job: Row) -> str:
         return "alerts"
     # Version 0 is the initial model: while it is the best, there is nothing to release.
     if job["best"] and job["wanted"] != "paused" and state != "starting":
-        may_be_released = job["best"] in job["promoted"]
-        return f"release list --job {name}" if may_be_released else f"release create {name}"
+        if job["best"] in job["promoted"]:  # It may be released already.
+            return f"release list --job {name}"
+        successor = (job.get("comparison") or {}).get("successor_command")
+        return str(successor or f"release create {name}").removeprefix("hetertrain ")
     if question := (job.get("candidate") or {}).get("question"):
         return f"question show {question} --wait"
     if job["wanted"] != "running" and job.get("can_continue", True):

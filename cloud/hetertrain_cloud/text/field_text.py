@@ -73,5 +73,5 @@ def successor_command(job: str, labels: Mapping[str, str], share: float, watch: 
     words = ["hetertrain", "release", "create", job, "--if-better", "3%"]
     for key, value in labels.items():
         words += ["--to", f"label:{key}={value}"]
-    words += ["--share", f"{100 * share:g}%"] * (share < 1) + ["--watch", watch]
+    words += ["--share", f"{100 * share:g}%"] * (share < 1) + ["--watch", watch] * bool(watch)
     return shlex.join(words)

@@ -122,8 +122,8 @@ CATALOGUE = {
         "An unchanged model is clearly worse on the held-out data than it first was, in a job that "
         "runs or completed in the last 24 hours. Info unless the model is released and a better "
         "version is ready.",
-        "Let the job train on the new data, then run hetertrain release create JOB --if-better 3%. "
-        "Do not roll back.",
+        "Let the job train on the new data, then run hetertrain release create JOB --if-better 3% "
+        "with the --watch rule and labels of the present release. Do not roll back.",
     ),
     "job_without_nodes": Entry(
         "job",

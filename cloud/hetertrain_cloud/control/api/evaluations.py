@@ -137,6 +137,10 @@ class ComparisonShown(Body):
     metric: str = Field(examples=["mae"])
     best: int
     models: list[ComparedShown]
+    successor_command: str | None = Field(
+        description="releases the best version if it is better, with the labels, first share and "
+        "watch rule of the release that it replaces; null: no release is in use"
+    )
 
 
 class OutlierShown(Body):
@@ -191,7 +195,13 @@ def comparison_shown(found: Standings | None) -> ComparisonShown | None:
         for each in found.comparison.models
     ]
     at = datetime.fromtimestamp(found.comparison.at, UTC)
-    return ComparisonShown(at=at, metric=found.metric, best=found.comparison.best, models=models)
+    return ComparisonShown(
+        at=at,
+        metric=found.metric,
+        best=found.comparison.best,
+        models=models,
+        successor_command=found.successor_command,
+    )
 
 
 def drift_shown(found: Standings | None) -> DriftShown | None:

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.ota.released_versions import in_use, releases_of, taken_back
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.store.comparison_record import Compared, Comparison, read_comparison
-from hetertrain_cloud.text.comparison_text import gain_text, percent
+from hetertrain_cloud.text.comparison_text import gain_text
+from hetertrain_cloud.text.field_text import successor_command
 from hetertrain_cloud.text.figure_text import number
 
 WORTHWHILE_GAIN = 0.03
@@ -44,6 +45,8 @@ class Standings:
     releases: dict[int, str]
     """By version, the name of its newest release in use."""
     drift: Drift | None
+    successor_command: str | None
+    """It replaces a release in use by a better one, on the same terms; None: none is in use."""
 
 
 def standings_of(plane: ControlPlane, job: Job) -> Standings | None:
@@ -53,20 +56,28 @@ def standings_of(plane: ControlPlane, job: Job) -> Standings | None:
         return None
     with plane.database.read() as transaction:
         releases = releases_of(transaction, job)
-    names = {each.version: each.name for each in reversed(in_use(releases))}
+    used = {each.version: each for each in reversed(in_use(releases))}
+    names = {version: each.name for version, each in used.items()}
     best, drift = comparison.best, None
     # What vehicles run matters most, and then what they would get. A replaced model does not.
     relevant = (comparison.of(version) for version in (*names, best))
     if model := next((each for each in relevant if each and each.has_drifted), None):
-        drift = _drift(job, headline.name, model, names, best, best in taken_back(releases))
-    return Standings(comparison, headline.name, names, drift)
+        drift = _drift(job, headline.name, model, used, best, best in taken_back(releases))
+    replaced = used.get(drift.version) if drift else None
+    replaced = replaced or max(used.values(), key=lambda each: each.number, default=None)
+    command = None if replaced is None else _successor_command(replaced)
+    return Standings(comparison, headline.name, names, drift, command)
+
+
+def _successor_command(release: Release) -> str:
+    return successor_command(release.job, release.labels, release.shares[0], release.watch)
 
 
 def _drift(
-    job: Job, metric: str, model: Compared, names: dict[int, str], best: int, is_taken_back: bool
+    job: Job, metric: str, model: Compared, used: dict[int, Release], best: int, is_taken_back: bool
 ) -> Drift:
     """Describe a model's drift; ``is_taken_back``: the best version was taken back."""
-    release = names.get(model.version)
+    release = used[model.version].name if model.version in used else None
     assert model.first is not None, "drift is a change from the first score"
     assert model.score is not None, "to the present one"
     first, value, gain = model.first.value, model.score.value, model.gain
@@ -74,16 +85,15 @@ def _drift(
     what = f"the median {metric}" if model.score.is_median else metric
     text = f"{what} of {name} was {number(first)}, and is {number(value)} on the present data"
     is_beaten = gain is not None and gain.reaches(WORTHWHILE_GAIN)
-    is_replaceable = is_beaten and not is_taken_back and best not in names
+    is_replaceable = is_beaten and not is_taken_back and best not in used
     advice = []
     if gain is not None and is_beaten:
         beats = gain_text(metric, gain.share, gain.nodes)
         advice.append(f"The best version, {best}, {beats} version {model.version}.")
     if is_replaceable:
-        command = f"hetertrain release create {job.name} --if-better {percent(WORTHWHILE_GAIN)}"
-        advice.append(f"Release it: `{command}`.")
-    elif is_beaten and best in names:
-        advice.append(f"It is released as {names[best]}, but not yet for all vehicles.")
+        advice.append(f"Release it: `{_successor_command(used[model.version])}`.")
+    elif is_beaten and best in used:
+        advice.append(f"It is released as {used[best].name}, but not yet for all vehicles.")
     elif job.wanted == "running" and job.state != "completed":
         advice.append("Let the job keep training on the new data.")
     else:

@@ -63,6 +63,39 @@ def test_drift_is_reported_until_a_better_model_is_released(rounds, capsys):
     assert (job["drift"], alerts) == (None, [])
 
 
+def printed_status(rounds, capsys):
+    show_job(argparse.Namespace(json=False, url=None), status(rounds)[0] | {"state": "running"})
+    return " ".join(capsys.readouterr().out.split())
+
+
+@pytest.mark.parametrize(
+    ("terms", "options"),
+    [
+        ({}, ""),
+        (
+            {"labels": {"region": "north"}, "share": 0.1, "watch": "mae <= 1 for 2h"},
+            " --to label:region=north --share 10% --watch 'mae <= 1 for 2h'",
+        ),
+    ],
+)
+def test_advice_to_release_keeps_the_terms_of_the_present_release(rounds, capsys, terms, options):
+    command = f"hetertrain release create fleet --if-better 3%{options}"
+    rounds.release(**terms)
+    rounds.play(20, {20: [0.55] * 3, 8: [0.5] * 3})
+    assert printed_status(rounds, capsys).endswith(f"Next: {command}")
+    rounds.play(40, {40: [1.5] * 3, 8: [3.0] * 3})
+    assert f"`{command}`" in status(rounds)[1][0]["advice"]
+
+
+def test_a_stopped_job_reports_no_drift_of_a_release_that_was_replaced(rounds):
+    rounds.release()
+    rounds.play(40, {40: [1.5] * 3, 8: [3.0] * 3})
+    assert rounds.bench.client().post("/api/v1/jobs/fleet/stop").is_success
+    assert status(rounds)[0]["drift"]["version"] == 8
+    rounds.release()
+    assert status(rounds)[0]["drift"] is None
+
+
 def test_no_rollback_is_advised_to_a_version_that_was_taken_back_or_fails_too(rounds):
     for version in (20, 30):
         rounds.play(8, {version: [9.0] * 3, 8: [0.5] * 3})
