@@ -112,9 +112,9 @@ CATALOGUE = {
         "warning",
         "New versions are clearly worse than the best one, in a job that runs or completed in the "
         "last 24 hours.",
-        "Lower the learning rate or server_rate, upgrade older agents and gateways, check the "
-        "nodes' data, or undo a change of parameters. Then roll back to the best version, which is "
-        "kept.",
+        "Exclude a node with faulty data, undo a change of parameters, upgrade older agents and "
+        "gateways, or lower the learning rate or server_rate. Then roll back to the best version, "
+        "which is kept.",
     ),
     "job_data_drifted": Entry(
         "job",
@@ -123,7 +123,7 @@ CATALOGUE = {
         "runs or completed in the last 24 hours. Info unless the model is released and a better "
         "version is ready.",
         "Let the job train on the new data, then run hetertrain release create JOB --if-better 3% "
-        "with the --watch rule and labels of the present release. Do not roll back.",
+        "with the --watch rule and labels of the present release. A rollback does not cure drift.",
     ),
     "job_without_nodes": Entry(
         "job",

@@ -69,8 +69,8 @@ def check(
             yield raised("store_behind", f"{job.name}: {state.problem}.", name=job.name)
         times = plane.history(job.name).times(TIMES)
         yield from job_alerts(job, state.waiting, times, plane.live, now)
-        yield from _divergence(plane, job, now)
-        yield from _drift(plane, job, now)
+        if _is_watched(job, now):
+            yield from _worsening(plane, job)
         yield from _outliers(plane, job, now)
         yield from refusal_alerts(job.name, plane.history(job.name), now)
     if not jobs:
@@ -169,23 +169,20 @@ def _is_parked(times: Sequence[float], now: datetime) -> bool:
     return has_gaps and now.timestamp() - times[-1] < PARKED.total_seconds()
 
 
-def _divergence(plane: ControlPlane, job: Job, now: datetime) -> Iterator[Alert]:
-    if _is_watched(job, now) and (found := diverging(plane, job)) is not None:
+def _worsening(plane: ControlPlane, job: Job) -> Iterator[Alert]:
+    if (found := diverging(plane, job)) is not None:
         verb = "diverged before it completed" if job.state == "completed" else "is diverging"
         text = f"{job.name} {verb}: {found.text}."
         advice = " ".join([*(cause.text for cause in found.causes), found.recovery])
         yield raised("job_diverging", text, name=job.name, advice=advice)
-
-
-def _drift(plane: ControlPlane, job: Job, now: datetime) -> Iterator[Alert]:
-    standings = standings_of(plane, job) if _is_watched(job, now) else None
-    if standings is not None and (found := standings.drift) is not None:
+    standings = standings_of(plane, job, is_diverging=found is not None)
+    if standings is not None and (drift := standings.drift) is not None:
         yield raised(
             "job_data_drifted",
-            f"The data of {job.name} has drifted: {found.text}.",
+            f"The data of {job.name} has drifted: {drift.text}.",
             name=job.name,
-            severity=None if found.is_replaceable else "info",
-            advice=found.advice,
+            severity=None if drift.is_replaceable else "info",
+            advice=drift.advice,
         )
 
 

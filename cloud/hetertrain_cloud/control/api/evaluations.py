@@ -72,8 +72,8 @@ class CauseShown(Body):
     """A likely cause of a divergence."""
 
     code: str = Field(
-        description="stable, for programs: parameters_changed, older_nodes, nodes_quarantined, "
-        "rate_too_high or faulty_data",
+        description="stable, for programs: node_stands_out, parameters_changed, older_nodes, "
+        "nodes_quarantined, rate_too_high or faulty_data",
         examples=["rate_too_high"],
     )
     text: str = Field(description="with the remedy")

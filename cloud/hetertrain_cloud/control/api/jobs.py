@@ -328,7 +328,8 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     start = model_start(history) if job.excluded else 0
     split = _split(plane, job, census)
     withdrawn = taken_back_versions(plane.database, job) if job.excluded else set()
-    standings = standings_of(plane, job)
+    divergence = diverging(plane, job)
+    standings = standings_of(plane, job, is_diverging=divergence is not None)
     record, span = record_of(job), census.recording_span(job)
     return JobShown.of(
         job,
@@ -366,7 +367,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
             *_warnings(job, headline, of_newest),
         ],
         outliers=[outlier_shown(each) for each in outliers(plane, job)[:NAMED_MAX]],
-        divergence=divergence_shown(diverging(plane, job)),
+        divergence=divergence_shown(divergence),
         drift=drift_shown(standings),
         comparison=comparison_shown(standings),
         versions_per_hour=_versions_per_hour(job, history, plane.now()),

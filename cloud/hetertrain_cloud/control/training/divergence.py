@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from hetertrain.core.results.divergence import WINDOW, Divergence, Point, Score, find_divergence
@@ -19,6 +19,7 @@ from hetertrain_cloud.control.nodes.live import LiveFleet
 from hetertrain_cloud.control.ota.released_versions import taken_back_versions
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.models import best
+from hetertrain_cloud.control.training.outliers import outliers
 from hetertrain_cloud.store.comparison_record import read_comparison
 from hetertrain_cloud.store.evaluation_record import ENTRIES_KEPT, Record, Source
 from hetertrain_cloud.store.history import JobHistory
@@ -66,12 +67,13 @@ def diverging(plane: ControlPlane, job: Job) -> Diverging | None:
     if (found := judge(history, headline, kept)) is None:
         return None
     causes = [
+        *_odd_nodes(plane, job, (found.version, kept)),
         *_changed_parameters(history, found),
         *_older_nodes(plane.live, job.name),
         *_suspect_nodes(history, found),
         _rates(job),
     ]
-    if all(cause.code != "nodes_quarantined" for cause in causes):
+    if all(cause.code not in ("node_stands_out", "nodes_quarantined") for cause in causes):
         look = f"hetertrain version results {job.name} {found.version}"
         if not history.results(found.version, limit=1):
             look = f"hetertrain refusal list {job.name}"
@@ -160,6 +162,24 @@ def _evidence(headline: Headline, found: Divergence) -> str:
         text += f", on {many(found.common_nodes, 'node')} that evaluated both"
     verdict = "have no value" if found.best is None else "are clearly worse"
     return f"{text}; {found.num_bad} of the last {found.num_judged} evaluations {verdict}"
+
+
+def _odd_nodes(plane: ControlPlane, job: Job, versions: Iterable[int | None]) -> Iterator[Cause]:
+    """Name the nodes that differ from the fleet, or that dominate a figure of these versions."""
+    records = plane.history(job.name).evaluations(v for v in versions if v is not None)
+    figures = (figure for each in records.values() for figure in each.summary.figures.values())
+    names = {figure.dominant for figure in figures if figure.dominant} - {*(job.included or ())}
+    names |= {each.node for each in outliers(plane, job)}
+    if active := sorted(names - {*(job.excluded or ())}):
+        node = active[0] if len(active) == 1 else "NODE"
+        text = f"The results of {some_names(active)} are far from the other nodes', and faulty "
+        text += "data harms the model for all. Check the sensors there first, and exclude a faulty "
+        yield Cause("node_stands_out", f"{text}node: `hetertrain job exclude {job.name} {node}`.")
+    elif names:
+        text = (
+            f"The model still has updates from before the exclusion of {some_names(sorted(names))}"
+        )
+        yield Cause("node_stands_out", f"{text}: roll back to a version from before the fault.")
 
 
 def _changed_parameters(history: JobHistory, found: Divergence) -> Iterator[Cause]:

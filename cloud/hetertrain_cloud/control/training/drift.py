@@ -1,7 +1,8 @@
 """How a job's best and released versions compare, and whether its data has drifted.
 
 Drift makes an unchanged model worse, whereas divergence makes new versions worse than old ones on
-the same data. So the remedy for drift is to train on, and never to roll back.
+the same data. So the remedy for drift is to train on, and not to roll back. Where both
+hold, the divergence must end first.
 """
 
 from __future__ import annotations
@@ -49,8 +50,11 @@ class Standings:
     """It replaces a release in use by a better one, on the same terms; None: none is in use."""
 
 
-def standings_of(plane: ControlPlane, job: Job) -> Standings | None:
-    """Describe a job's newest comparison; None: it has none, as with private evaluations."""
+def standings_of(plane: ControlPlane, job: Job, *, is_diverging: bool) -> Standings | None:
+    """Describe a job's newest comparison; None: it has none, as with private evaluations.
+
+    If the job ``is_diverging`` too, the advice on drift follows on from the advice on that.
+    """
     history = plane.history(job.name)
     if (comparison := read_comparison(history)) is None or (headline := history.headline()) is None:
         return None
@@ -62,7 +66,16 @@ def standings_of(plane: ControlPlane, job: Job) -> Standings | None:
     # What vehicles run matters most, and then what they would get. A replaced model does not.
     relevant = (comparison.of(version) for version in (*names, best))
     if model := next((each for each in relevant if each and each.has_drifted), None):
-        drift = _drift(job, headline.name, model, used, best, best in taken_back(releases))
+        is_taken_back = best in taken_back(releases)
+        drift = _drift(
+            job,
+            headline.name,
+            model,
+            used,
+            best,
+            is_taken_back=is_taken_back,
+            is_diverging=is_diverging,
+        )
     replaced = used.get(drift.version) if drift else None
     replaced = replaced or max(used.values(), key=lambda each: each.number, default=None)
     command = None if replaced is None else _successor_command(replaced)
@@ -74,7 +87,14 @@ def _successor_command(release: Release) -> str:
 
 
 def _drift(
-    job: Job, metric: str, model: Compared, used: dict[int, Release], best: int, is_taken_back: bool
+    job: Job,
+    metric: str,
+    model: Compared,
+    used: dict[int, Release],
+    best: int,
+    *,
+    is_taken_back: bool,
+    is_diverging: bool,
 ) -> Drift:
     """Describe a model's drift; ``is_taken_back``: the best version was taken back."""
     release = used[model.version].name if model.version in used else None
@@ -94,11 +114,18 @@ def _drift(
         advice.append(f"Release it: `{_successor_command(used[model.version])}`.")
     elif is_beaten and best in used:
         advice.append(f"It is released as {used[best].name}, but not yet for all vehicles.")
-    elif job.wanted == "running" and job.state != "completed":
-        advice.append("Let the job keep training on the new data.")
-    else:
-        advice.append(f"Let the job train on the new data: `hetertrain job start {job.name}`.")
-    advice.append("Neither a rollback nor a lower learning rate cures drift.")
+    elif not is_diverging:
+        advice.append(
+            "Let the job keep training on the new data."
+            if job.wanted == "running" and job.state != "completed"
+            else f"Let the job train on the new data: `hetertrain job start {job.name}`."
+        )
+    advice.append(
+        "The job's new versions also diverge: follow the advice on that first, and then let the "
+        "job train on the new data."
+        if is_diverging
+        else "Neither a rollback nor a lower learning rate cures drift."
+    )
     return Drift(
         metric, model.version, release, first, value, is_replaceable, text, " ".join(advice)
     )

@@ -8,6 +8,7 @@ from math import nan
 import pytest
 
 from hetertrain_cloud.console.evaluations import headline_stats, job_notices
+from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.operator.summaries import show_job
 from tests.support.builders import note_version
 from tests.support.cloud.comparisons import Rounds
@@ -94,6 +95,38 @@ def test_a_stopped_job_reports_no_drift_of_a_release_that_was_replaced(rounds):
     assert status(rounds)[0]["drift"]["version"] == 8
     rounds.release()
     assert status(rounds)[0]["drift"] is None
+
+
+def diverge_after_drift(rounds, fourth):
+    """Let the data drift, and then new versions get worse; ``fourth`` is the error on car-3."""
+    rounds.release()
+    for version, error in ((20, 3.0), (30, 9.0), (40, 9.0)):
+        rounds.play(8, {version: [error] * 3 + [fourth], 8: [3.0] * 3 + [fourth]})
+
+
+def test_drift_and_divergence_together_get_one_sequence_of_advice(rounds, capsys):
+    diverge_after_drift(rounds, 6.0)
+    job, alerts = status(rounds)
+    assert job["divergence"]["causes"][0]["code"] == "rate_too_high"
+    for text in (printed_status(rounds, capsys), " ".join(each["advice"] for each in alerts)):
+        assert "version rollback fleet 8" in text
+        assert "follow the advice on that first" in text
+        assert "Neither a rollback" not in text
+        assert "keep training" not in text
+
+
+def test_a_node_that_dominates_is_the_first_cause_of_a_divergence(rounds):
+    diverge_after_drift(rounds, 90.0)
+    job, alerts = status(rounds)
+    first, second = job["divergence"]["causes"]
+    assert (first["code"], second["code"]) == ("node_stands_out", "rate_too_high")
+    assert "`hetertrain job exclude fleet car-3`" in first["text"]
+    assert any(each["advice"].startswith(first["text"]) for each in alerts)
+
+    with rounds.bench.plane.database.begin() as transaction:
+        transaction.get_one(Job, "fleet").excluded = {"car-3": None}
+    text = status(rounds)[0]["divergence"]["causes"][0]["text"]
+    assert "updates from before the exclusion of car-3" in text
 
 
 def test_no_rollback_is_advised_to_a_version_that_was_taken_back_or_fails_too(rounds):
