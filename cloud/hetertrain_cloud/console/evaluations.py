@@ -9,7 +9,7 @@ from hetertrain_cloud.console import words
 from hetertrain_cloud.console.charts import UNMEASURED, titled
 from hetertrain_cloud.console.elements import Stat, Tone, callout, tag
 from hetertrain_cloud.text import evaluation_text, figure_text
-from hetertrain_cloud.text.comparison_text import percent
+from hetertrain_cloud.text.comparison_text import gain_basis, gain_of, percent
 from hetertrain_cloud.text.figure_text import Evaluation, Headline
 
 Metrics = Mapping[str, float] | None
@@ -87,7 +87,9 @@ def _rank(model: Mapping[str, Any]) -> str:
     if (gain := model["gain"]) is None:
         return f"{model['release']}; not compared with the best yet"
     word = "better" if gain >= 0 else "worse"
-    return f"{model['release']}; the best is {percent(abs(gain))} {word} on the same data"
+    return (
+        f"{model['release']}; the best is {percent(abs(gain))} {word} {gain_basis(gain_of(model))}"
+    )
 
 
 def job_notices(job: Mapping[str, Any]) -> list[Notice]:

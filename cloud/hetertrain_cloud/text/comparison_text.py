@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from hetertrain.core.results.comparison import Gain
 from hetertrain.text import many
 
 
@@ -27,6 +28,33 @@ def gain_text(metric: str, share: float, nodes: int) -> str:
     return f"is {percent(abs(share))} {'better' if share > 0 else 'worse'} {where} than"
 
 
+def verdict_text(metric: str, gain: Gain, other: str) -> str:
+    """Return what follows a model's name, such as "is 4% better than version 7 in mae, …".
+
+    Args:
+        metric: the name of the headline metric.
+        gain: the model's gain over the other one.
+        other: the other model's name.
+    """
+    word = "better" if gain.share > 0 else "worse"
+    verdict = f"{percent(abs(gain.share))} {word} than" if gain.share else "as good as"
+    return f"is {verdict} {other} in {metric}, {gain_basis(gain)}"
+
+
+def gain_basis(gain: Gain) -> str:
+    """Say on whose data a gain was measured."""
+    if not gain.is_of_one_node:
+        return "on the same data" + f" of {many(gain.nodes, 'node')}" * (gain.nodes > 1)
+    if gain.nodes == 1:
+        return "on the only node that evaluated both"
+    return "on the less favourable of the 2 nodes that evaluated both"
+
+
+def gain_of(model: Mapping[str, Any]) -> Gain:
+    """Return the best version's gain over a compared model that has one, as the API shows it."""
+    return Gain(model["gain"], model["nodes"], model.get("is_of_one_node", False))
+
+
 def released_models(job: Mapping[str, Any]) -> Iterator[str]:
     """Say how each released model compares with the best version of a job, as the API shows it."""
     comparison = job.get("comparison") or {"models": ()}
@@ -39,5 +67,8 @@ def released_models(job: Mapping[str, Any]) -> Iterator[str]:
         elif model["gain"] is None:
             yield f"{text}; too few nodes have compared it with the best"
         else:
-            beats = gain_text(comparison["metric"], model["gain"], model["nodes"])
-            yield f"{text}; version {comparison['best']} {beats} this release"
+            beats = verdict_text(comparison["metric"], gain_of(model), "this release")
+            text += f"; version {comparison['best']} {beats}"
+            if model["gain"] < 0 and model["nodes"] > 1:
+                text += " (the best version need not win on every node)"
+            yield text

@@ -128,6 +128,9 @@ class ComparedShown(Body):
         examples=[0.04],
     )
     nodes: int = Field(description="how many have evaluated both; the cloud counts as one")
+    is_of_one_node: bool = Field(
+        description="the gain is a single node's: the only one, or the less favourable of two"
+    )
 
 
 class ComparisonShown(Body):
@@ -191,6 +194,7 @@ def comparison_shown(found: Standings | None) -> ComparisonShown | None:
             value=each.figure,
             gain=each.gain.share if each.gain else None,
             nodes=each.gain.nodes if each.gain else 0,
+            is_of_one_node=each.gain is not None and each.gain.is_of_one_node,
         )
         for each in found.comparison.models
     ]

@@ -13,7 +13,7 @@ from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.ota.released_versions import in_use, releases_of, taken_back
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.store.comparison_record import Compared, Comparison, read_comparison
-from hetertrain_cloud.text.comparison_text import gain_text
+from hetertrain_cloud.text.comparison_text import verdict_text
 from hetertrain_cloud.text.field_text import successor_command
 from hetertrain_cloud.text.figure_text import number
 
@@ -108,8 +108,8 @@ def _drift(
     is_replaceable = is_beaten and not is_taken_back and best not in used
     advice = []
     if gain is not None and is_beaten:
-        beats = gain_text(metric, gain.share, gain.nodes)
-        advice.append(f"The best version, {best}, {beats} version {model.version}.")
+        beats = verdict_text(metric, gain, f"version {model.version}")
+        advice.append(f"The best version, {best}, {beats}.")
     if is_replaceable:
         advice.append(f"Release it: `{_successor_command(used[model.version])}`.")
     elif is_beaten and best in used:

@@ -36,6 +36,9 @@ class Gain:
     accuracy, is its distance from the perfect value."""
     nodes: int
     """How many nodes evaluated both models on the same data."""
+    is_of_one_node: bool = False
+    """The share is a single node's: the only one, or the less favourable of two. It is false for
+    the cloud's own data."""
 
     def reaches(self, margin: float) -> bool:
         """Tell whether the gain is at least ``margin``, a share. A tie never is."""
@@ -87,11 +90,13 @@ def gain_over(
     least = 2 if len(candidate) >= DOMINANCE_NODES_MIN else 1
     if num_nodes < max(least, num_with_data / 2):
         return None
+    is_on_nodes = any(each.request for each in ours.values())
     if pooled is not None:
-        return Gain(_gains(headline, {"": pooled[0]}, {"": pooled[1]})[""], num_nodes)
+        share = _gains(headline, {"": pooled[0]}, {"": pooled[1]})[""]
+        return Gain(share, num_nodes, is_of_one_node=is_on_nodes and num_nodes == 1)
     gains = (_gains(headline, new, old) if old else {}) | dict.fromkeys(repaired, 1.0)
     if num_nodes < DOMINANCE_NODES_MIN:
-        return Gain(min(gains.values()), num_nodes)
+        return Gain(min(gains.values()), num_nodes, is_of_one_node=is_on_nodes)
     trimmed = 1 + num_nodes // NODES_PER_TRIMMED
     kept = sorted(gains, key=lambda node: (gains[node], node))[trimmed:-trimmed]
     weights = bounded_weights({node: max(released[node].examples, 1) for node in kept})

@@ -10,6 +10,7 @@ import pytest
 from hetertrain_cloud.console.evaluations import headline_stats, job_notices
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.operator.summaries import show_job
+from hetertrain_cloud.text.comparison_text import released_models
 from tests.support.builders import note_version
 from tests.support.cloud.comparisons import Rounds
 from tests.support.cloud.control import JOB
@@ -51,7 +52,7 @@ def test_drift_is_reported_until_a_better_model_is_released(rounds, capsys):
     show_job(argparse.Namespace(json=False, url=None), job)
     printed = " ".join(capsys.readouterr().out.split())
     assert (job["divergence"], alert["severity"]) == (None, "warning")
-    assert "fleet-1, version 8; version 40 is 50% better in mae" in printed
+    assert "fleet-1, version 8; version 40 is 50% better than this release in mae, on" in printed
     for text in (printed, alert["advice"], job_notices(job)[0][1]):
         assert "hetertrain release create fleet --if-better 3%" in text
     assert headline_stats(job)[-1][:2] == ("Released mae, version\xa08", "3")
@@ -127,6 +128,26 @@ def test_a_node_that_dominates_is_the_first_cause_of_a_divergence(rounds):
         transaction.get_one(Job, "fleet").excluded = {"car-3": None}
     text = status(rounds)[0]["divergence"]["causes"][0]["text"]
     assert "updates from before the exclusion of car-3" in text
+
+
+@pytest.mark.parametrize(
+    ("errors", "text"),
+    [
+        ([0.4], "20% better than this release in mae, on the only node that evaluated both"),
+        (
+            [0.1, 0.65],
+            "30% worse than this release in mae, on the less favourable of the 2 nodes that "
+            "evaluated both (the best version need not win on every node)",
+        ),
+        ([0.4] * 3, "20% better than this release in mae, on the same data of 3 nodes"),
+    ],
+)
+def test_status_says_when_a_gain_is_that_of_one_node(rounds, errors, text):
+    rounds.release()
+    rounds.play(20, {20: errors, 8: [0.5] * len(errors)})
+    job, _ = status(rounds)
+    assert list(released_models(job)) == [f"fleet-1, version 8; version 20 is {text}"]
+    assert text.split(", ")[1].split(" (")[0] in headline_stats(job)[-1][2]
 
 
 def test_no_rollback_is_advised_to_a_version_that_was_taken_back_or_fails_too(rounds):
