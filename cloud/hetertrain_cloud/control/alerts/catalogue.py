@@ -187,7 +187,8 @@ CATALOGUE = {
         "release",
         "warning",
         "Over a fifth of the verdicts on a complete release are failures, but the release has "
-        "decayed or there is none to fall back to.",
+        "decayed or there is none to fall back to. Or a vehicle has failed a release that stays, "
+        "and has no model.",
         "The vehicles that passed it keep it. Those that failed it run an earlier release, or have "
         "no model. See hetertrain release vehicles NAME, and release a better version.",
     ),

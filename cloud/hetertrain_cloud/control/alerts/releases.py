@@ -17,7 +17,7 @@ from hetertrain_cloud.control.alerts.catalogue import Alert, raised
 from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import field, releases, verdicts
-from hetertrain_cloud.control.ota.fallback import aftermath
+from hetertrain_cloud.control.ota.fallback import aftermath, stranded
 from hetertrain_cloud.text import field_text
 
 TAKEN_BACK, UNSIGNED = timedelta(hours=24), timedelta(minutes=10)
@@ -37,7 +37,7 @@ def _in_the_field(transaction: Transaction) -> Iterator[Alert]:
     for name, job, status in field.watched(transaction):
         plain = status.model_dump()
         if status.decayed_at is not None:
-            what = field_text.figure(plain) if status.vehicles else "no vehicle has reported since"
+            what = field_text.figure(plain) if status.vehicles else "it has no recent reports"
             row = transaction.get_one(Release, name)
             command = field_text.successor_command(job, row.labels, row.shares[0], row.watch)
             advice = f"Vehicles keep it. Let its job train on the new data, then run {command}"
@@ -47,8 +47,12 @@ def _in_the_field(transaction: Transaction) -> Iterator[Alert]:
             usual = f"the fleet's {field_text.value_text(status.value)}"
             text = f"{name}: {status.metric} is far from {usual} on {field_text.outliers(plain)}."
             yield raised("release_outlier", text, name=name)
-        if status.kept:
-            yield raised("release_kept", f"{name}: {status.kept}.", name=name)
+        texts = [status.kept] * bool(status.kept)
+        if bare := stranded(transaction, name, job):
+            who = many(len(bare), "vehicle that failed it has", "vehicles that failed it have")
+            texts.append(f"{who} no model, such as {bare[0]}")
+        if texts:
+            yield raised("release_kept", f"{name}: {'; '.join(texts)}.", name=name)
 
 
 def _releases(transaction: Transaction, now: datetime) -> Iterator[Alert]:

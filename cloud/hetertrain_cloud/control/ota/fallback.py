@@ -50,6 +50,17 @@ def fallback_text(transaction: Transaction, release: Release) -> tuple[str, bool
     return f"after a take-back, its vehicles run {' or '.join(sorted(names))}" * bool(names), False
 
 
+def stranded(transaction: Transaction, name: str, job: str) -> list[str]:
+    """Name the active vehicles that have failed a release, and report no other model of its job."""
+    failed = select(ReleaseVerdict.node).where(
+        ReleaseVerdict.release == name, ReleaseVerdict.is_good.is_(False)
+    )
+    served = select(ReleaseVerdict.node).join(Release).where(Release.job == job)
+    served = served.where(ReleaseVerdict.state.in_(PRESENT), ReleaseVerdict.node.in_(failed))
+    query = select(Node.name).where(IS_VEHICLE, Node.name.in_(failed), Node.name.not_in(served))
+    return list(transaction.scalars(query.order_by(Node.name)))
+
+
 def aftermath(transaction: Transaction, release: Release) -> str:
     """Say what the active vehicles that had a taken-back release run now, by their last reports."""
     had_it = select(ReleaseVerdict.node).where(

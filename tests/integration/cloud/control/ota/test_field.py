@@ -94,7 +94,7 @@ def test_a_decay_gives_a_resting_job_its_cars_back_and_reaches_its_aggregator(cl
 def test_silence_clears_no_alert_and_a_complete_successor_does(cloud):
     report(cloud, 1, 0.3, 0.3, 0.3)
     cloud.bench.clock.move(days=8)
-    assert "no vehicle has reported since" in cloud.alerts()["release_decayed"]
+    assert "it has no recent reports" in cloud.alerts()["release_decayed"]
     complete(cloud, 2)
     cloud.bench.clock.move(hours=1)
     assert (cloud.alerts(), cloud.show(1)["field"]["state"]) == ({}, "ended")
@@ -153,7 +153,7 @@ def test_the_history_is_bounded_and_keeps_both_ends(cloud, monkeypatch):
 def test_late_failures_leave_a_fleet_its_only_model(cloud):
     frame = cloud.frames(0)[0]
     cloud.say(1, 3, state="taken_back", is_good=False)
-    assert cloud.alerts() == {}
+    assert "1 vehicle that failed it has no model, such as car-3" in cloud.alerts()["release_kept"]
     cloud.say(1, 4, state="taken_back", is_good=False)
     assert "no earlier release" in cloud.alerts()["release_kept"]
     assert (cloud.show(1)["state"], cloud.frames(0)[0]) == ("complete", frame)
