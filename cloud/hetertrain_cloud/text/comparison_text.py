@@ -14,20 +14,6 @@ def percent(share: float) -> str:
     return f"{100 * share:.3g}%"
 
 
-def gain_text(metric: str, share: float, nodes: int) -> str:
-    """Return the words between two models' names, such as "is 4% better in mae than".
-
-    Args:
-        metric: the name of the headline metric.
-        share: the first model's gain over the second.
-        nodes: how many nodes evaluated both; the cloud counts as one.
-    """
-    where = f"in {metric} on the same data" + f" of {many(nodes, 'node')}" * (nodes > 1)
-    if not share:
-        return f"is as good {where} as"
-    return f"is {percent(abs(share))} {'better' if share > 0 else 'worse'} {where} than"
-
-
 def verdict_text(metric: str, gain: Gain, other: str) -> str:
     """Return what follows a model's name, such as "is 4% better than version 7 in mae, …".
 

@@ -23,7 +23,7 @@ from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.store.code_record import code_at, is_untrained
 from hetertrain_cloud.store.comparison_record import STALE_SECONDS, Compared, read_comparison
-from hetertrain_cloud.text.comparison_text import gain_text, percent
+from hetertrain_cloud.text.comparison_text import percent, verdict_text
 
 TAKE_BACKS_MAX = 2
 """After so many in a row, the comparison evidently misses what is wrong with the job's models."""
@@ -96,8 +96,8 @@ def check_better(
     found = []
     for release in others:
         gain = _gain(plane, job, history, headline, version, release, labels)
-        text = f"version {version} {gain_text(headline.name, gain.share, gain.nodes)} "
-        text += f"{release.name} (version {release.version})"
+        other = f"{release.name} (version {release.version})"
+        text = f"version {version} {verdict_text(headline.name, gain, other)}"
         if not gain.reaches(wanted.if_better or 0.0):
             needed = f"{percent(wanted.if_better)} better" if wanted.if_better else "better"
             raise conflict("not_better", f"{text}, and must be {needed}")
