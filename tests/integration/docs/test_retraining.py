@@ -19,7 +19,7 @@ CARS = ("car-1", "car-2")
 
 def poll(condition, what):
     """Wait for what a command says; each call starts an interpreter, so it asks seldom."""
-    wait_until(condition, what, meanwhile=lambda: time.sleep(4))
+    wait_until(condition, what, meanwhile=lambda: time.sleep(6))
 
 
 def test_the_page_shows_the_whole_task():
@@ -34,6 +34,8 @@ def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
     with ExitStack() as ends:
         terminal = Terminal(tmp_path, ends)
+        # Unthrottled, the trainers of so small a model would take two cores from other tests.
+        terminal.environment["HETERTRAIN_VEHICLE_STEP_SECONDS_MIN"] = "0.01"
         terminal.start(cloud, "cloud", "no_admin_yet")
         for line in (login, create, claim, *(enrol.replace("car-1", car) for car in CARS)):
             terminal.run(line)
