@@ -218,7 +218,7 @@ def make_old(database: Database) -> None:
         for table in set(transaction.scalars(tables)) - set(kept.split()):
             transaction.execute(text(f"DROP TABLE {table} CASCADE"))
         transaction.execute(text("ALTER TABLE claim DROP COLUMN cell_hosts"))
-        transaction.execute(text("ALTER TABLE node DROP COLUMN software"))
+        transaction.execute(text("ALTER TABLE node DROP software, DROP share"))
         transaction.execute(text("ALTER TABLE model_release DROP COLUMN field"))
         transaction.execute(text("ALTER TABLE release_verdict DROP recent, DROP recent_at"))
         added = "earlier_code assigned_code code_failure excluded included yields yields_at"
