@@ -22,6 +22,12 @@ def poll(condition, what):
     wait_until(condition, what, meanwhile=lambda: time.sleep(6))
 
 
+def printed(log):
+    """Return the version and the error of each line of an application."""
+    lines = re.findall(r"version (\d+): off by ([\d.]+) V", log.read_text())
+    return [(int(version), float(error)) for version, error in lines]
+
+
 def test_the_page_shows_the_whole_task():
     assert (EXAMPLE / "task.py").read_text("utf-8") in PAGE
 
@@ -32,6 +38,7 @@ def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
     cloud, login, create, claim, drive, enrol, agent, app, *later = COMMANDS
     status, release, field, winter, alerts, _, release_better, summer = later
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
+    logs = [tmp_path / f"app-{car}.log" for car in CARS]
     with ExitStack() as ends:
         terminal = Terminal(tmp_path, ends)
         # Unthrottled, the trainers of so small a model would take two cores from other tests.
@@ -48,20 +55,14 @@ def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
             return best and float(best[1]) < 0.5
 
         def wait_for_errors(is_expected, what):
-            """Wait for a new line of each application; return their versions."""
-            logs = [tmp_path / f"app-{car}.log" for car in CARS]
-            starts = {log: len(log.read_text()) for log in logs}
-            versions = {}
+            """Wait for such a new line of each application; return their versions."""
+            starts = {log: len(printed(log)) for log in logs}
 
-            def have_printed():
-                for log, start in starts.items():
-                    lines = re.findall(r"version (\d+): off by ([\d.]+) V", log.read_text()[start:])
-                    if found := [int(each) for each, error in lines if is_expected(float(error))]:
-                        versions[log] = found[-1]
-                return len(versions) == len(logs)
+            def versions(log):
+                return [each for each, error in printed(log)[starts[log] :] if is_expected(error)]
 
-            wait_until(have_printed, what)
-            return set(versions.values())
+            wait_until(lambda: all(map(versions, logs)), what)
+            return {versions(log)[-1] for log in logs}
 
         poll(has_learnt, "the summer model")
         apps = [terminal.start(app.replace("car-1", car), f"app-{car}", "") for car in CARS]
@@ -73,17 +74,20 @@ def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
         assert wait_for_errors(lambda error: error > 5, "the winter's error") == {first}
         poll(lambda: "release_decayed" in terminal.run(alerts), "the alert")
 
-        def releases():
-            said = has_learnt() and terminal.run(f"{release_better} --json", codes=(0, 14))
-            return said and '"released"' in said
+        def has_recovered():
+            """Run the timer's command; an early release may be only half trained for the cold."""
+            last = [printed(log)[-1] for log in logs]
+            if all(version > first and error < 1 for version, error in last):
+                return True
+            if has_learnt():
+                terminal.run(release_better, codes=(0, 14))
+            return False
 
-        poll(releases, "a better version")
-        (second,) = wait_for_errors(lambda error: error < 1, "the second release")
-        assert second > first
+        poll(has_recovered, "a better release in both applications")
         poll(lambda: "release_decayed" not in terminal.run(alerts), "the alert's end")
 
         terminal.run(summer)
         wait_until(lambda: '": 20,' in (tmp_path / "car-1.json").read_text(), "the summer")
         for _ in range(2):  # The first lines may still have errors of the winter.
-            assert wait_for_errors(lambda error: error < 1, "the summer's error") == {second}
+            assert min(wait_for_errors(lambda error: error < 1, "the summer's error")) > first
         assert [each.poll() for each in apps] == [None, None]

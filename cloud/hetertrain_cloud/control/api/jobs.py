@@ -384,7 +384,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         record=record,
         recording=census.recording(job),
         recording_span=span,
-        is_new=rules.is_new(job),
+        is_new=rules.is_new(job) and not version,
         newest=newest,
         on_nodes=[
             OnNodes.of(figure, metric=name)
