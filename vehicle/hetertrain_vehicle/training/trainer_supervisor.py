@@ -193,7 +193,9 @@ class TrainerSupervisor:
             self._log.error("task_raised", exception=failed.traceback)
         if failed.layout:
             self.driver.learn_layout(failed.layout, failed.size)
-        self._lose(f"{failed.error}: {failed.message} (peak {failed.peak_mib} MiB)", now)
+        # PyTorch's oneDNN kernels say no more than this when they cannot allocate.
+        hint = ", probably for lack of memory" * (failed.message == "could not create a primitive")
+        self._lose(f"{failed.error}: {failed.message}{hint} (peak {failed.peak_mib} MiB)", now)
         if failed.is_final and not self._is_known:
             self._watchdog.start_at, self._ends_by = math.inf, now + TELL_SECONDS
 
