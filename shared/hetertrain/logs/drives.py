@@ -27,8 +27,8 @@ DAY_SECONDS = 86_400
 """A longer run of files is split by day, or a logger that never stops would fill only one side."""
 _OVERLAP_SECONDS = 10.0
 """A logger may repeat this much of a file at the start of the next one."""
-_CLOCK_ERROR_SECONDS = 3600.0
-"""A clock that was set may be corrected by this much during a trip."""
+_CLOCK_ERROR_SECONDS = 14 * 3600.0
+"""A clock that was set may be corrected by this much during a trip, as by a time zone."""
 _CANDIDATES = 4
 """A part is compared with this many on each side of it in time, which bounds the cost."""
 _NAME = re.compile(
