@@ -217,7 +217,10 @@ def judge_field(
     if not judged:
         return FieldVerdict(summarise(windows.values(), ""), is_decayed=was_decayed)
     excesses = {node: _excess(each, sign) for node, each in judged.items()}
-    outliers = _outliers(judged, excesses, sign) | _broken_from_the_start(judged, sign)
+    broken = _broken_from_the_start(judged, sign)
+    outliers = broken | _outliers(judged, excesses, sign)
+    if broken and len(judged) - len(outliers) < 2:  # The last vehicle must not decide alone.
+        outliers = broken
     sound = {node: each for node, each in judged.items() if node not in outliers}
     error, named = summarise(sound.values(), sign), tuple(sorted(outliers))
     if len(judged) < min(2, num_vehicles):

@@ -104,20 +104,6 @@ def gain_over(
     return Gain(total / sum(weights.values()), num_nodes)
 
 
-def is_worth_releasing(
-    headline: Headline,
-    candidate: Mapping[str, Result],
-    released: Mapping[str, Result],
-    margin: float,
-) -> bool:
-    """Tell whether a candidate beats a released model by ``margin``, a share such as 0.03.
-
-    The other arguments are those of ``gain_over``. Without enough evidence the answer is no.
-    """
-    gain = gain_over(headline, candidate, released)
-    return gain is not None and gain.reaches(margin)
-
-
 def _gains(
     headline: Headline, new: Mapping[str, float], old: Mapping[str, float]
 ) -> dict[str, float]:

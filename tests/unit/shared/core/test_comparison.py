@@ -5,7 +5,7 @@ from math import nan
 
 import pytest
 
-from hetertrain.core.results.comparison import gain_over, is_worth_releasing
+from hetertrain.core.results.comparison import gain_over
 from hetertrain.core.results.divergence import Score, has_drifted
 from hetertrain.core.results.evaluation import Headline, Result, summarise
 
@@ -40,10 +40,10 @@ def test_the_error_of_a_score_is_its_distance_from_a_perfect_one():
 
 def test_results_that_may_be_of_different_data_are_no_evidence():
     new, old = results(0.1, 0.1, 0.1), results(1.0, 1.0, 1.0)
-    assert is_worth_releasing(MAE, new, old, 0.03)
+    assert gain_over(MAE, new, old).reaches(0.03)
     for other in ({"examples": 150}, {"request": None}, {"failure": "killed"}):
         assert gain_over(MAE, new, {n: replace(r, **other) for n, r in old.items()}) is None
-    assert not is_worth_releasing(MAE, old, old, 0.0)
+    assert not gain_over(MAE, old, old).reaches(0.0)
 
 
 @pytest.mark.parametrize(

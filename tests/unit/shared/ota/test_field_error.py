@@ -125,3 +125,10 @@ def test_the_first_vehicles_of_a_drifting_fleet_are_no_outliers():
 def test_a_faulty_vehicle_stays_an_outlier_when_another_has_a_bad_week(broken):
     verdict = judge(broken, 0.98, 1.8, 1.01)
     assert (verdict.outliers, verdict.is_decayed) == (("car-0",), False)
+
+
+def test_two_kinds_of_outlier_never_leave_one_vehicle_to_decide():
+    figures = ((55.0, 60.0), (9.0, 1.0), (0.8, 1.0))
+    windows = {f"car-{i}": Window(1, v, 0.01, limit) for i, (v, limit) in enumerate(figures)}
+    verdict = judge_field(windows, "<=", num_vehicles=3, was_decayed=True)
+    assert (verdict.outliers, verdict.error.vehicles) == (("car-0",), 2)
