@@ -60,7 +60,7 @@ __all__ = [
     "release",
     "save_initial",
 ]
-__version__ = "0.5.0.dev0"
+__version__ = "0.6.0.dev0"
 
 _LATER = {
     "Calibration": "hetertrain.ota.calibration",
