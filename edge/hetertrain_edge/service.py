@@ -290,7 +290,6 @@ class EdgeService:
             uplink.subscriptions,
             lambda event: self._mailbox.put(("north", event)),
             uplink.will,
-            uplink.other_subscriptions,
             node_claim(uplink, north),
         )
         files = topics.files(topics.ANY, settings.node)

@@ -8,7 +8,7 @@ import os
 
 import pytest
 
-ALLOWED = ("the other tests run as an ordinary user already",)
+ALLOWED = ("the other tests run as an ordinary user already", "only Mosquitto 2.0 has this defect")
 
 
 def _fail_if_skipped(report):

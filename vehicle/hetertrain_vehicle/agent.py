@@ -283,7 +283,6 @@ class Agent:
             uplink.quiet_subscriptions if listens else whole,
             put,
             None if listens else uplink.will,  # The farewell stands, which says why it is closed.
-            uplink.other_subscriptions,
             node_claim(uplink, endpoint),
         )
 

@@ -450,14 +450,13 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         return (self.broker_host, self.broker_port) if address is None else read_address(address)
 
     def endpoint_in(self, cell: str) -> Endpoint:
-        """Describe a cell's broker for a connection. What the broker saved up for an earlier one
-        would be old versions.
+        """Describe a cell's broker for a connection.
 
         Raises:
             SettingsError: the address is malformed, or the key file cannot be read.
         """
         host, port = self.broker_of(cell)
-        return replace(self.endpoint(self.node), host=host, port=port, keeps_session=False)
+        return replace(self.endpoint(self.node), host=host, port=port)
 
     def state(self) -> NodeState:
         """Return the node's state as it first announces it.

@@ -25,7 +25,7 @@ class FileService:
         self._log = get_logger(part="files")
         self._mailbox: Mailbox[mqtt.Event] = Mailbox()
         # New each time, so that no earlier process of this name is in the way.
-        endpoint = settings.endpoint(f"files-{secrets.token_hex(4)}").transient()
+        endpoint = settings.endpoint(f"files-{secrets.token_hex(4)}")
         asked = topics.files(topics.ANY, topics.CLOUD_CELL)
         self._connection = mqtt.Connection(endpoint, (asked,), self._mailbox.put)
         self._server = FileServer(folder, self._connection.publish, self._log)

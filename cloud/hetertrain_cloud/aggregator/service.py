@@ -200,7 +200,7 @@ class AggregatorService:
                 is_repeated=True,
             )
         else:  # The lease decides: an earlier holder must neither keep us out nor end our session.
-            endpoint = self._settings.endpoint(f"{job}-aggregator-{self._fence.epoch}").transient()
+            endpoint = self._settings.endpoint(f"{job}-aggregator-{self._fence.epoch}")
         outdated = topics.first_state(topics.ANY)
         subscriptions = (*Downlink(job, topics.CLOUD_CELL).subscriptions, outdated)
         return mqtt.Connection(endpoint, subscriptions, self._mailbox.put, claim=claim)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import datetime
+from functools import partial
 
 from sqlalchemy.exc import SQLAlchemyError
 
@@ -11,6 +12,7 @@ from hetertrain.errors import HetertrainError
 from hetertrain.identity.acl_folder import AclFolder
 from hetertrain.transport.mosquitto import LIMIT_OPTIONS, PLUGIN_OPTIONS, TLS_OPTIONS, Mosquitto
 from hetertrain.transport.mosquitto import raise_open_files_limit as raise_open_files_limit
+from hetertrain_cloud.control.broker.access import CONTROL
 from hetertrain_cloud.control.broker.acl_source import AclSource
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.pki.authority import Authority, write_broker_files, write_server
@@ -48,7 +50,8 @@ class ManagedMosquitto(Mosquitto):
             settings.state_directory / FOLDER,
             (settings.listen_host, settings.broker_port),
         )
-        super().__init__(folder, *address, self._write_files, "--broker-port")
+        credential = partial(settings.credential, CONTROL)
+        super().__init__(folder, *address, self._write_files, "--broker-port", credential)
         self._authority, self._now = authority, now
         hosts = (*settings.host_names, settings.advertised_host, settings.broker_host)
         self._hosts = tuple(dict.fromkeys(filter(None, hosts)))

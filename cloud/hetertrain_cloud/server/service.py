@@ -96,7 +96,7 @@ class ControlService:
         is_mosquitto = settings.broker not in ("embedded", "external")
         # New each time, so that no earlier session or process of this name is in the way.
         own = settings.model_copy(update=settings.credential(CONTROL))
-        endpoint = own.endpoint(f"{CONTROL}-{secrets.token_hex(4)}").transient()
+        endpoint = own.endpoint(f"{CONTROL}-{secrets.token_hex(4)}")
         credentials = settings.directory / "credentials"
         self._signer = Signer(credentials / f"{CONTROL}.key", credentials / f"{CONTROL}.crt")
         answers = (RESPONSE_TOPIC,) if is_mosquitto else ()

@@ -15,7 +15,6 @@ running, since whatever started it would only start it again.
 from __future__ import annotations
 
 import time
-from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import Any, Literal
@@ -77,8 +76,9 @@ class CellService:
         """
         self._settings, self._log = settings, get_logger(node=settings.node)
         address = (settings.listen_host, settings.listen_port)
+        credential = partial(settings.credential, gateway_name(settings.node, topics.NO_JOB))
         self._broker = Mosquitto(
-            settings.broker_directory, *address, lambda _moment: OPTIONS, "--listen-port"
+            settings.broker_directory, *address, lambda _: OPTIONS, "--listen-port", credential
         )
         self._owner = own_directory(settings.directory)
         self._mailbox: Mailbox[Input] = Mailbox()
@@ -184,7 +184,7 @@ class CellService:
     def _connect(self) -> None:
         """Listen for the list of cells at the cloud's broker, and for vehicles at our own."""
         own = GatewaySettings(**self._gateway_settings(topics.NO_JOB))
-        north = replace(own.endpoint(f"{own.node}-cell"), keeps_session=False)
+        north = own.endpoint(f"{own.node}-cell")
         put = self._mailbox.put
         self._links = {
             "north": mqtt.Connection(north, (topics.CELLS,), lambda event: put(("north", event))),

@@ -60,7 +60,7 @@ class CellOrders:
             return True
         with self._lock:
             if order.number < self._number_of(order.node):
-                return True  # It waited in our session while another gateway took a newer one.
+                return True  # It was delayed while another gateway took a newer one.
             self._pass_on(order.node, event.frame)
             is_first = not self._unwritten
             if order.node in self._unwritten or len(self._unwritten) < self._orders_max:

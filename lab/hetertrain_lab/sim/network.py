@@ -2,8 +2,8 @@
 broker between them.
 
 It stands where ``transport.mqtt`` and a real broker stand. What it keeps of MQTT is what the parts
-rely on and suffer from: at-least-once delivery in order while a connection stands, persistent
-sessions with a bounded queue that drops silently beyond it, retained messages, last wills, and an
+rely on and suffer from: at-least-once delivery in order while a connection stands, sessions that
+end with it, a bounded queue that drops silently beyond it, retained messages, last wills, and an
 acknowledgement that means no more than that the broker has the frame.
 """
 
@@ -172,6 +172,8 @@ class VirtualLink:
         self.subscriptions = tuple(subscriptions)
         self.will = will
         self.is_connected = False
+        self.keeps_session = False
+        """The broker queues messages during a break, as it does for agents up to 0.5.0."""
         self.fuse: int | None = None
         """Crash after this many more publications, in the middle of a step."""
         self.on_publish: Callable[[Outgoing], None] = lambda _item: None
@@ -324,6 +326,8 @@ class VirtualBroker:
         self.scale = message_scale
         self._online: dict[str, VirtualLink] = {}
         self._known: dict[str, VirtualLink] = {}
+        self._dead: dict[str, VirtualLink] = {}
+        """The broken connections that the broker has not noticed yet."""
         self._sessions: dict[str, _Pipe] = {}
         self._retained: dict[str, bytes] = {}
         self._subscribers = _Subscribers()
@@ -352,6 +356,8 @@ class VirtualBroker:
 
     def joined(self, link: VirtualLink) -> None:
         """Take a client in, and give it what is retained."""
+        if (dead := self._dead.pop(link.client_id, None)) and not dead.keeps_session:
+            self._publish_will(dead)  # A takeover ends the session.
         self._online[link.client_id] = self._known[link.client_id] = link
         self._subscribers.put(link.client_id, link.subscriptions)
         for topic in filter(_matcher(link.subscriptions), self._retained):
@@ -369,12 +375,20 @@ class VirtualBroker:
             self._subscribers.put(link.client_id, link.subscriptions)
 
     def left(self, link: VirtualLink, will_after_seconds: float) -> None:
-        """Note that a client's connection broke; its will follows, unless it is back before."""
+        """Note that a client's connection broke; the broker notices, and publishes its will."""
         self._online.pop(link.client_id, None)
-        self.clock.at(self.clock.now + will_after_seconds, lambda: self._publish_will(link))
+        self._dead[link.client_id] = link
+        if not link.keeps_session:
+            self.end_session(link.client_id)
+
+        def notice() -> None:
+            if (dead := self._dead.pop(link.client_id, None)) is not None:
+                self._publish_will(dead)
+
+        self.clock.at(self.clock.now + will_after_seconds, notice)
 
     def _publish_will(self, link: VirtualLink) -> None:
-        if link.will is not None and link.client_id not in self._online:
+        if link.will is not None:
             self.route(link.will)
 
     def restart(self, *, loses_sessions: bool) -> None:
@@ -385,6 +399,7 @@ class VirtualBroker:
             self._retained.clear()
         for link in list(self._online.values()):
             link.disconnect("the broker restarts")
+        self._dead.clear()
 
     def route(self, item: Outgoing) -> None:
         """Pass a frame to all subscribers of its topic, or keep it for them."""

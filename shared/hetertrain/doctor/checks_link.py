@@ -95,7 +95,7 @@ def _try(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...]) -> N
     """
     events: queue.SimpleQueue[mqtt.Event] = queue.SimpleQueue()
     client_id = f"{endpoint.client_id}-doctor-{secrets.token_hex(4)}"
-    endpoint = replace(endpoint, client_id=client_id, session_seconds=0)
+    endpoint = replace(endpoint, client_id=client_id)
     connection = mqtt.Connection(endpoint, hears, events.put)
     tries = tuple(Outgoing(topic, b"", token=i) for i, topic in enumerate(says))
     waiting: set[int | None] = set(range(len(says)))

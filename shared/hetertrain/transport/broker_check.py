@@ -56,7 +56,7 @@ class BrokerCheck:
 
         ``seconds`` bounds the trials; disconnecting and deleting the retained message come on top.
         """
-        self._endpoint = replace(endpoint, session_seconds=0, keeps_session=False)
+        self._endpoint = endpoint
         self._user, self._cell = user, cell
         self._mark = f"{topics.CHECK_PREFIX}{secrets.token_hex(8)}"
         self._topic, self._filter = self._topic_of(self._mark), self._topic_of(topics.ANY)

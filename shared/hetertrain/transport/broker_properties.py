@@ -49,7 +49,7 @@ PROPERTIES = {
         False, "a replaced node does not exit: it and its successor keep evicting each other"
     ),
     "wills": Property(False, "a node that loses power counts as online until it is missed"),
-    "sessions": Property(False, "what is sent during a break has to be requested again"),
+    "sessions": Property(False, "agents up to 0.5.0 catch up more slowly after a break"),
     "retained_wildcards": Property(
         False, "after a restart, the cloud learns of each node only with its next heartbeat"
     ),

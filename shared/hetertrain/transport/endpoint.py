@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import ssl
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
-SESSION_EXPIRY_SECONDS = 3600
-TRANSIENT_SESSION_SECONDS = 30
+SESSION_EXPIRY_SECONDS = 0
+"""A session ends with its connection. The protocol requests again what a break has lost, and
+offline sessions corrupt Mosquitto 2.0 (``offline_sessions``)."""
+KEEPALIVE_SECONDS = 29
+"""It also marks, in Mosquitto's log, a client that leaves no session. The others have 30."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,22 +27,14 @@ class Endpoint:
     key_file: str | None = None
     session_seconds: int = SESSION_EXPIRY_SECONDS
     """How long the broker keeps our session when we are away."""
-    keeps_session: bool = True
-    """Go on with an earlier connection's session, and leave ours to a later one; False: it outlasts
-    breaks only.
-    """
+    keeps_session: bool = False
+    """Resume the session that an earlier connection has left; False: start clean."""
     websocket_path: str | None = None
     """Set: MQTT over WebSocket at this path, for networks that pass nothing but HTTPS."""
     checks_host: bool = True
     """False: any certificate of the CA will do, as for a broker that we run on this machine."""
     is_prompt: bool = False
     """A whole job waits for this connection: try often while the broker is away."""
-
-    def transient(self) -> Endpoint:
-        """Return it for a client id that no later process uses. Its session ends with the process,
-        or soon after a kill: until then, the broker queues every message for it.
-        """
-        return replace(self, keeps_session=False, session_seconds=TRANSIENT_SESSION_SECONDS)
 
 
 def tls_context(endpoint: Endpoint) -> ssl.SSLContext | None:

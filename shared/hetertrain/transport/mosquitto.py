@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import ctypes
 import os
+import re
 import resource
 import shutil
 import signal
 import subprocess
 import threading
+import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import IO
 
 from hetertrain.child_process import ChildProcess, Program
 from hetertrain.errors import SettingsError, StoreError, TransportError
 from hetertrain.logging import get_logger
+from hetertrain.transport.endpoint import Endpoint
+from hetertrain.transport.offline_sessions import OfflineSessions
 
 START_SECONDS = 60.0
+ENDING_SECONDS = 10.0
+"""How long a reload waits for offline sessions to be ended; a revocation waits 15 s for it."""
 OPEN_FILES_MAX = 1 << 20
 TLS_OPTIONS = """\
 tls_version tlsv1.2
@@ -32,7 +37,7 @@ max_packet_size 262144
 max_queued_messages 1000000
 max_queued_bytes 67108864
 max_inflight_messages 100
-persistent_client_expiration 1d
+persistent_client_expiration 1h
 persistence false
 """
 """Both are those of broker_cfg/mosquitto.conf, which gives the reasons."""
@@ -42,14 +47,18 @@ plugin_opt_config_file sessions.json
 """
 """The dynamic security plugin beside an ACL file: only to end sessions, which an ACL cannot."""
 PLUGIN_TOPIC = "$CONTROL/dynamic-security/v1"
-_LOGGING = "log_timestamp false\nlog_type error\nlog_type warning\nlog_type information\n"
+_LOGGING = "log_timestamp false\n" + "".join(
+    f"log_type {level}\n" for level in ("error", "warning", "notice", "information")
+)
 _SET_PARENT_DEATH_SIGNAL = 1
-_HARMLESS = "Warning: ACL pattern"
-"""At each reload, about each pattern without %u: those of the jobs that are open to all."""
+_UNLOGGED = re.compile(r"Warning: ACL pattern|.*\b([Cc]lient|[Cc]onnection from|PUBLISH for) ")
+"""Each reload warns of the patterns without %u, which are those of the jobs that are open to all.
+Lines about connections are many, and whoever knows a client id can end that client's session."""
 _CRASHES = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT)
 _RELOAD_DEFECT = (
-    "the likely cause is a defect of Mosquitto 2.0, which corrupts its list of sessions if it "
-    "reloads its access rights while a client is offline. Nodes reconnect and resend by themselves"
+    "Mosquitto 2.0 was stopped before it could use freed memory: it reloaded its access rights "
+    "while it kept the session of an offline client. Nodes reconnect and resend by themselves. "
+    "Install Mosquitto 2.1, or upgrade the agents"
 )
 _LOOPBACKS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  # binds nothing
 
@@ -72,10 +81,17 @@ class Mosquitto(ChildProcess[Program]):
     """Use it in the main thread: it ends with the thread that started it, even a killed one."""
 
     def __init__(
-        self, folder: Path, host: str, port: int, prepare: Callable[[float], str], port_flag: str
+        self,
+        folder: Path,
+        host: str,
+        port: int,
+        prepare: Callable[[float], str],
+        port_flag: str,
+        credential: Callable[[], Mapping[str, str]],
     ) -> None:
         """Find the program. Before each start, ``prepare`` writes its files into ``folder`` and
-        returns its options; ``port_flag`` is named if it does not start.
+        returns its options; ``port_flag`` is named if it does not start. ``credential`` returns the
+        settings ``tls_ca_file``, ``tls_certificate_file`` and ``tls_key_file`` of any of its users.
 
         Raises:
             SettingsError: Mosquitto is not installed.
@@ -88,22 +104,37 @@ class Mosquitto(ChildProcess[Program]):
             )
         self._program = os.path.abspath(program)  # noqa: PTH100  # It starts in another folder.
         self._folder, self._host, self._port = folder, host, port
-        self._prepare, self._port_flag = prepare, port_flag
-        self._has_reloaded = False
+        self._prepare, self._port_flag, self._credential = prepare, port_flag, credential
+        self._sessions = OfflineSessions()
         super().__init__("mosquitto", get_logger(part="broker"), self._launch, self._why_ended)
 
     def reload(self) -> None:
         """Have it read its certificate and access rights again."""
-        if self.process is not None:
-            self.process.send_signal(signal.SIGHUP)
-            self._has_reloaded = True
+        if self.process is None:
+            return
+        files = self._credential()
+        endpoint = Endpoint(
+            host=local_host(self._host),
+            port=self._port,
+            client_id="",
+            ca_file=files["tls_ca_file"],
+            certificate_file=files["tls_certificate_file"],
+            key_file=files["tls_key_file"],
+            checks_host=False,
+        )
+        try:
+            self._sessions.end(endpoint, ENDING_SECONDS)
+        except OSError as error:  # The rights must change all the same, if need be by a restart.
+            self._log.warning("offline_sessions_not_ended", error=str(error))
+        self.process.send_signal(signal.SIGHUP)
 
     def _why_ended(self, process: Program) -> str:
-        """Describe a crash, with its likely cause if that is known; empty: it did not crash."""
+        """Describe a crash or a corruption; empty: there was neither."""
+        if self._sessions.is_corrupt:
+            return _RELOAD_DEFECT
         if -process.returncode not in _CRASHES:
             return ""
-        crash = f"Mosquitto crashed with {signal.Signals(-process.returncode).name}"
-        return f"{crash}; {_RELOAD_DEFECT}" if self._has_reloaded else crash
+        return f"Mosquitto crashed with {signal.Signals(-process.returncode).name}"
 
     def _launch(self) -> Program:
         """Start it, and wait until it runs.
@@ -112,7 +143,7 @@ class Mosquitto(ChildProcess[Program]):
             TransportError: it does not.
             StoreError: its files cannot be written.
         """
-        file, self._has_reloaded = self._folder / "mosquitto.conf", False
+        file, self._sessions = self._folder / "mosquitto.conf", OfflineSessions()
         # Started by root it would become the user mosquitto, who cannot read its key.
         user = "user root\n" if os.geteuid() == 0 else ""
         listener = f"listener {self._port} {self._host}\n"
@@ -134,7 +165,7 @@ class Mosquitto(ChildProcess[Program]):
             preexec_fn=lambda: prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGTERM, 0, 0, 0),
         )
         said, is_decided = deque[str](maxlen=3), threading.Event()
-        arguments = (process.stdout, said, is_decided)
+        arguments = (process, self._sessions, said, is_decided)
         threading.Thread(target=self._relay, args=arguments, name="broker-log", daemon=True).start()
         is_decided.wait(START_SECONDS)
         if not any(map(_says_running, tuple(said))):
@@ -146,11 +177,24 @@ class Mosquitto(ChildProcess[Program]):
             )
         return process
 
-    def _relay(self, output: IO[str], said: deque[str], is_decided: threading.Event) -> None:
+    def _relay(
+        self,
+        process: Program,
+        sessions: OfflineSessions,
+        said: deque[str],
+        is_decided: threading.Event,
+    ) -> None:
         """Log what it prints; keep the last lines until it runs or has ended."""
-        with output:
+        assert process.stdout is not None, "it writes to a pipe"
+        has_defect = False
+        with process.stdout as output:
             for line in map(str.strip, output):
-                if line.startswith(_HARMLESS):
+                has_defect |= line.startswith("mosquitto version 2.0.")
+                if has_defect:
+                    sessions.hear(line, time.monotonic())
+                if sessions.is_corrupt:
+                    process.kill()  # An orderly shutdown would walk over the corrupt list.
+                if _UNLOGGED.match(line):
                     continue
                 self._log.info("broker_said", text=line)
                 if not is_decided.is_set():

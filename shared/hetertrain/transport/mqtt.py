@@ -5,7 +5,7 @@ queues.
 and jitter, takes what ``publish`` queued, and hands what happens to one callback, which must only
 enqueue. Callbacks of paho never do work.
 
-MQTT 5, QoS 1, persistent session with an explicit expiry. The broker's PUBACK is reported as
+MQTT 5, QoS 1, and a session that ends with its connection. The broker's PUBACK is reported as
 ``Delivered`` and means no more than that the broker has the frame; a PUBACK that refuses is
 reported as ``Denied``. So is a refused subscription, which is retried with backoff: rights may be
 granted after the connection was made. Where a broker closes the connection instead, ``suspects``
@@ -36,8 +36,8 @@ from hetertrain.core.retry import RetryDelay
 from hetertrain.errors import LinkError
 from hetertrain.transport.backoff import SETTLED_SECONDS, Backoff
 from hetertrain.transport.dialect import STANDARD, dialect_of
+from hetertrain.transport.endpoint import KEEPALIVE_SECONDS, tls_context, trust_of
 from hetertrain.transport.endpoint import Endpoint as Endpoint
-from hetertrain.transport.endpoint import tls_context, trust_of
 from hetertrain.transport.frame_queue import FrameQueue
 from hetertrain.transport.link_error import (
     CREDENTIAL_ADVICE,
@@ -51,7 +51,6 @@ from hetertrain.transport.link_error import (
 from hetertrain.transport.suspects import Suspects
 from hetertrain.wire.events import Outgoing
 
-KEEPALIVE_SECONDS = 30
 REFUSALS = frozenset({0x86, 0x87, 0x8A, 0x8C})
 """CONNACK reason codes: bad user name or password, not authorised, banned, bad method."""
 MISSING_FEATURES = {0x84: "MQTT 5", 0x9A: "retained messages", 0x9B: "QoS 1"}
@@ -150,10 +149,8 @@ class Connection(threading.Thread):
         subscriptions: tuple[str, ...],
         on_event: Callable[[Event], None],
         will: Outgoing | None = None,
-        other_subscriptions: tuple[str, ...] = (),
         claim: Guard | None = None,
     ) -> None:
-        """Give up ``other_subscriptions``, which a session of an earlier life may still have."""
         super().__init__(name=f"mqtt-{endpoint.client_id}", daemon=True)
         self.bytes_up = 0
         self.bytes_down = 0
@@ -168,7 +165,7 @@ class Connection(threading.Thread):
         self.dialect = STANDARD
         """Of the broker that answered last."""
         self._subscriptions = subscriptions
-        self._given_up = set(other_subscriptions)
+        self._given_up: set[str] = set()
         self._added: tuple[str, ...] = ()
         self._asked: dict[int, tuple[str, ...]] = {}
         """Topics by the id of the request that subscribes to them."""
@@ -194,7 +191,6 @@ class Connection(threading.Thread):
         self._is_handing_over = False
         self._window = INFLIGHT_MAX
         self._is_ready = self._is_answered = self._is_revoked = False
-        self._has_session = endpoint.keeps_session
         self._is_taken_over = self._is_aborted = self._respells_will = False
         self._backoff = Backoff(is_prompt=endpoint.is_prompt)
         self._ready_at = 0.0
@@ -226,7 +222,7 @@ class Connection(threading.Thread):
     def stop(self, timeout_seconds: float = 5.0) -> None:
         """Deliver what is queued, disconnect and end the thread, within ``timeout_seconds``."""
         deadline = time.monotonic() + timeout_seconds
-        ends_session = not (self._endpoint.keeps_session and self._endpoint.session_seconds)
+        ends_session = not self._endpoint.session_seconds
         unsubscribes = ends_session and self.dialect.unsubscribes_first and self._is_ready
         if unsubscribes:
             self.resubscribe(())
@@ -261,8 +257,7 @@ class Connection(threading.Thread):
                 if (raw := self._client.socket()) is not None:
                     raw.close()
                 return
-            ending = None if self._endpoint.keeps_session else _expiry(PacketTypes.DISCONNECT, 0)
-            self._client.disconnect(properties=ending)
+            self._client.disconnect()
             self._client.loop_write()
         except Exception as error:
             # A fault of ours must not leave an owner that waits for a connection that is dead.
@@ -315,9 +310,9 @@ class Connection(threading.Thread):
             self._client.connect(
                 self._endpoint.host,
                 self._endpoint.port,
-                keepalive=KEEPALIVE_SECONDS,
-                clean_start=not self._has_session,
-                properties=_expiry(PacketTypes.CONNECT, self._endpoint.session_seconds),
+                keepalive=KEEPALIVE_SECONDS + bool(self._endpoint.session_seconds),
+                clean_start=not self._endpoint.keeps_session,
+                properties=_expiry(self._endpoint.session_seconds),
             )
         except (LinkError, OSError, ValueError) as error:
             self._fail(link_error(error, self._endpoint))
@@ -540,7 +535,7 @@ class Connection(threading.Thread):
         self._num_unsubscribing -= 1
 
     def _become_ready(self) -> None:
-        self._is_ready = self._has_session = True
+        self._is_ready = True
         self._ready_at = time.monotonic()
         self._backoff.stands()
         self._on_event(Connected(self.packet_bytes_max))
@@ -611,9 +606,9 @@ class Connection(threading.Thread):
             return
 
 
-def _expiry(packet_type: int, seconds: int) -> Properties:
+def _expiry(seconds: int) -> Properties:
     """Tell the broker how long to keep our session after the connection's end."""
-    properties = Properties(packet_type)  # type: ignore[no-untyped-call]  # paho
+    properties = Properties(PacketTypes.CONNECT)  # type: ignore[no-untyped-call]  # paho
     properties.SessionExpiryInterval = seconds
     return properties
 

@@ -52,7 +52,7 @@ class SingleInstance:
             return False
         events: queue.SimpleQueue[mqtt.Event] = queue.SimpleQueue()
         client_id = f"{self.endpoint.client_id}-claim-{secrets.token_hex(4)}"
-        endpoint = replace(self.endpoint, client_id=client_id, session_seconds=0)
+        endpoint = replace(self.endpoint, client_id=client_id)
         listener = mqtt.Connection(endpoint, (self.topic,), events.put)
         listener.start()
         try:

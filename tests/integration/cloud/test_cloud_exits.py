@@ -53,10 +53,10 @@ def test_the_broker_queues_nothing_for_a_client_id_that_never_returns(make, brok
     connection = make(settings)._connection
     connection.start()
     wait_until(lambda: connection._is_ready, "the session")
-    connection.stop(WAIT_SECONDS)
+    connection.abort()
+    connection.join(WAIT_SECONDS)
 
     assert not has_session(broker, connection._endpoint.client_id)
-    assert connection._endpoint.session_seconds <= 60, "after a kill"
 
 
 @pytest.mark.slow

@@ -66,7 +66,6 @@ class Pair:
             self.uplink.subscriptions,
             lambda event: self.events.put(("node", event)),
             self.uplink.will,
-            self.uplink.other_subscriptions,
         )
         self.aggregator = mqtt.Connection(
             mqtt.Endpoint(host=host, port=port, client_id="aggregator"),

@@ -24,6 +24,8 @@ class Heartbeat:
     least_seconds: float
     due_at: float = 0.0
     _sent_at: float = -inf
+    _regular_at: tuple[float, float] = (inf, inf)
+    """The time that ``ask_for_more`` has set, and the one that it has replaced."""
     _news_at: float = 0.0
     _said: object = None
     _unanswered_since: float = inf
@@ -56,6 +58,16 @@ class Heartbeat:
         if self._unanswered_since < inf:
             self._unanswered_since = inf
             self.due_at = min(self.due_at, self._sent_at + self.least_seconds)
+
+    def ask_for_more(self, at: float) -> None:
+        """Bring the next heartbeat forward to ``at``: the aggregator may have more to give."""
+        if at < self.due_at:
+            self._regular_at, self.due_at = (at, self.due_at), at
+
+    def postpone(self) -> None:
+        """Undo ``ask_for_more``, because more is arriving."""
+        if self._regular_at[0] == self.due_at:
+            self.due_at = self._regular_at[1]
 
     def notice(self, state: NodeState) -> None:
         """Bring a resting node's next heartbeat forward if it has news."""

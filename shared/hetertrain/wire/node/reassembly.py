@@ -15,8 +15,6 @@ from hetertrain.wire.bursts import BURST_BYTES
 from hetertrain.wire.transfer import RETRY_SECONDS_MIN, Receiver, chunks_in
 
 MODEL_BYTES_MAX = 1 << 32
-RESUME_SECONDS = 1.0
-"""A broker that kept our session sends by itself, so soon, what we have not acknowledged."""
 ASKED_MAX = 4
 
 
@@ -51,10 +49,13 @@ class Reassembly:
         """Give up all of it."""
         self._by_topic.clear()
 
-    def resume(self, now: float) -> None:
-        """The connection stands again."""
+    def resume(self, now: float) -> list[Missing]:
+        """Go on after a reconnect. Return the requests to send before the first heartbeat, so that
+        the aggregator does not answer that with chunks which have already arrived.
+        """
         for arrival in self._by_topic.values():
-            arrival.ask_at = now + RESUME_SECONDS
+            arrival.ask_at, arrival.num_asked = now, 0
+        return self.due(now)
 
     def begin(self, topic: str, begin: Begin, now: float, *, is_given: bool) -> None:
         """A content is announced: broadcast, which comes whole, or given, a window at a time.
@@ -64,9 +65,13 @@ class Reassembly:
         """
         if begin.size_bytes > MODEL_BYTES_MAX:
             raise FrameError("size", f"a model of {begin.size_bytes} bytes")
-        arrival = self._by_topic.get(topic)
-        if arrival is None or arrival.receiver.begin != begin:
-            arrival = self._by_topic[topic] = _Arrival(Receiver(begin), ask_at=float("inf"))
+        # A broadcast that a break has interrupted is given again, and keeps its chunks.
+        known = next((t for t, a in self._by_topic.items() if a.receiver.begin == begin), None)
+        arrival = self._by_topic[topic] = (
+            _Arrival(Receiver(begin), ask_at=float("inf"))
+            if known is None
+            else self._by_topic.pop(known)
+        )
         num_chunks = arrival.receiver.num_chunks
         arrival.num_expected = min(self.tier.window_chunks, num_chunks) if is_given else num_chunks
         # A repeated announcement brings no chunks, so it must not postpone the request for them.

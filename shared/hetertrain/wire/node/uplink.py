@@ -61,7 +61,7 @@ from hetertrain.wire.node.catch_up import CatchUp
 from hetertrain.wire.node.evaluation_client import Base, EvaluationClient, Fetched
 from hetertrain.wire.node.heartbeat import Heartbeat, paced_seconds
 from hetertrain.wire.node.log_share import LogShare
-from hetertrain.wire.node.reassembly import RESUME_SECONDS, Reassembly
+from hetertrain.wire.node.reassembly import Reassembly
 from hetertrain.wire.outdated import NOTICE
 from hetertrain.wire.planes import ANY_BASE, CandidatePlanes, Fetch, Planes
 from hetertrain.wire.reports import LogRequest
@@ -70,7 +70,10 @@ from hetertrain.wire.transfer import Sender, chunk_bytes_for
 
 HEARTBEAT_SECONDS = 2.0
 EARLY_MAX = 6
-"""So many differences wait for the model that they apply to: they take less than a model does."""
+"""This many differences may wait for the model that they apply to, and more while they take less
+memory than the model does."""
+FOLLOWING_SECONDS = 0.2
+"""Differences that are given together follow each other within this time."""
 Heard = (
     Model | Sync | Pull | JobOrder | Assignment | Verdict | Tier | Fetched | Invitation | Call
 ) | Receipt
@@ -128,7 +131,7 @@ class Uplink:
     """Number of the newest order."""
     _model: Model | None = None
     _digest: str = ""
-    _early: dict[str, memoryview] = field(default_factory=dict)
+    _early: dict[str, tuple[ModelContent, memoryview]] = field(default_factory=dict)
     """Differences to models that have not arrived yet, by the model that each applies to."""
     _send: list[Outgoing] = field(default_factory=list)
     _events: list[Heard | FrameRefused] = field(default_factory=list)
@@ -164,11 +167,6 @@ class Uplink:
         """The topics that the node publishes on."""
         has_job = self.state.job != topics.NO_JOB
         return (self._up, self._state_topic) if has_job else (self._state_topic,)
-
-    @property
-    def other_subscriptions(self) -> tuple[str, ...]:
-        """Topics that an earlier life of this node may have subscribed to."""
-        return tuple({self._down(name) for name in self.tiers} - set(self.subscriptions))
 
     @property
     def offered_bytes(self) -> int:
@@ -274,9 +272,10 @@ class Uplink:
             if sender.chunk_bytes != chunk_bytes_for(sender.chunk_bytes, packet_bytes_max):
                 # Another broker, with a lower limit: the transfer starts again.
                 self._sender = self._make_sender(sender.seq, sender.content)
-        self._reassembly.resume(now)
+        for missing in self._reassembly.resume(now):
+            self._publish(self._up, missing)
         if self._catch_up is not None:
-            self._catch_up.fetch.resume(now + RESUME_SECONDS)
+            self._catch_up.fetch.resume(now)
         self.evaluation.resume()
         return self.beat(now)
 
@@ -599,6 +598,8 @@ class Uplink:
         is_given = topic == topics.inbox(self.state.node)
         if is_given or topic == self._down(self.tier.name):
             self._reassembly.begin(topic, begin, now, is_given=is_given)
+            if is_given:
+                self._heartbeat.postpone()
         elif not topics.is_down(topic):  # Else it has left that tier or cell.
             raise FrameError("identity", f"a version on the misplaced topic {topic[:128]!r}")
 
@@ -606,9 +607,10 @@ class Uplink:
         arrived = self._reassembly.on_chunk(chunk, now)
         if arrived is not None:
             topic, content = arrived
+            seconds = 0.0 if self._model is None else FOLLOWING_SECONDS
             self._handle_arrived(content)
             if topic == topics.inbox(self.state.node):
-                self._heartbeat.due_at = now  # There may be more to be given.
+                self._heartbeat.ask_for_more(now + seconds)
 
     def _settle(self, verdict: Verdict, now: float) -> None:
         sender = self._sender
@@ -626,9 +628,13 @@ class Uplink:
         before = self._digest
         while content is not None:
             self._handle_model(content)
-            content = self._early.pop(self._digest, None)
-        if self._digest != before:
-            self._early.clear()  # What is left leads on from no model that will come.
+            content = self._next_early()
+        if self._digest != before and (held := self._model) is not None:
+            self._early = {base: e for base, e in self._early.items() if _is_ahead(e[0], held)}
+
+    def _next_early(self) -> memoryview | None:
+        early = self._early.pop(self._digest, None)
+        return None if early is None else early[1]
 
     def _handle_model(self, content: memoryview) -> None:
         # Its chunks were compared with the announced digest.
@@ -640,8 +646,9 @@ class Uplink:
         self._check_age(head)
         self._check_size(head)
         if head.base not in ("", ANY_BASE, self._digest):
-            if len(self._early) < EARLY_MAX:
-                self._early[head.base] = content
+            num_bytes = len(content) + sum(len(each) for _, each in self._early.values())
+            if len(self._early) < EARLY_MAX or num_bytes <= self.model_bytes:
+                self._early[head.base] = head, content
             return
         held = self.model
         is_newer = held is None or (head.version, head.local) > (held.version, held.local)
@@ -681,7 +688,7 @@ class Uplink:
             raise
         self._adopt(catch_up.head, checkpoint)
         self._heartbeat.due_at = now
-        self._handle_arrived(self._early.pop(self._digest, None))
+        self._handle_arrived(self._next_early())
 
     def _adopt(
         self, head: ModelContent, checkpoint: Checkpoint, difference: Decoded | None = None
@@ -696,3 +703,9 @@ class Uplink:
         self._note_return()
         self.version_floor = VersionFloor.of(self._model).newer(self.version_floor)
         self._events.append(replace(self._model, difference=difference))
+
+
+def _is_ahead(head: ModelContent, held: Model) -> bool:
+    """Tell whether a difference may still find its base: it is a later one of the same run."""
+    is_later = (head.version, head.local) > (held.version, held.local)
+    return is_later and head.config.run_id == held.config.run_id

@@ -59,11 +59,22 @@ SERVE_SECONDS = 0.1
 """A crowd that needs whole models is served a burst at a time, so often."""
 SERVED_MAX = 32
 """Nodes in one burst, however small the model: each answers with a heartbeat."""
+RESUMED_MAX = 256
 ORIGIN_POINTS = 32
 """A feed that starts from nothing rounds the model to this fraction of what it has learnt."""
 SPACING_PERIODS = 0.5
 """Versions of a large model are broadcast at least this share of a period apart. Each costs a node
 several passes over the model, and it needs only the one with its last update."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Given:
+    """The differences that a node was given last."""
+
+    models: tuple[str, ...]
+    """The digests of the models that they lead to, in order."""
+    goal: str
+    """The model from which on broadcasts reach the node; empty: that is not known yet."""
 
 
 @dataclass(slots=True)
@@ -97,8 +108,12 @@ class Broadcaster:
     """Numbers everything that goes out in chunks."""
     _served_until: dict[str, float] = field(default_factory=dict)
     """Until then a node has what it was given last under way."""
+    _given: dict[str, _Given] = field(default_factory=dict)
+    """Of the nodes that are catching up by differences."""
     _fetching: dict[str, int] = field(default_factory=dict)
     """The number of the content whose chunks each node asked for last."""
+    _resumed: dict[str, Missing] = field(default_factory=dict)
+    """The requests of nodes that have reconnected amid a content, from before their heartbeats."""
     _queued: dict[str, None] = field(default_factory=dict)
     """Nodes that wait for room in the cohort, and have no model yet, in their order."""
     _queued_at: float = 0.0
@@ -154,7 +169,9 @@ class Broadcaster:
         """
         if before is not None and before.tier != state.tier:
             self._leave(before.tier)
-        if before is not None and before.model != state.model:
+        given = self._given.get(state.node)
+        is_amid = given is not None and state.model in given.models[:-1]
+        if before is not None and before.model != state.model and not is_amid:
             self._served_until.pop(state.node, None)  # It has what it was given.
             self._rebuilding.pop(state.node, None)
         if state.role == GATEWAY_ROLE and not self._has_gateways:
@@ -175,9 +192,10 @@ class Broadcaster:
         if state.model == feed.digest:
             feed.behind.pop(state.node, None)
             self._served_until.pop(state.node, None)
+            self._given.pop(state.node, None)
             self._confirm_model(feed, state, now)
         elif now >= self._served_until.get(state.node, 0.0):
-            self._catch_up(feed, state, now)
+            self._catch_up(feed, state, now, is_back=before is None)
 
     hear = on_heartbeat  # Its name up to 0.3.0.
 
@@ -242,6 +260,7 @@ class Broadcaster:
     def forget(self, node: str) -> None:
         """A node is gone."""
         self._served_until.pop(node, None)
+        self._given.pop(node, None)
         self._fetching.pop(node, None)
         self._rebuilding.pop(node, None)
         self._queued.pop(node, None)
@@ -278,19 +297,38 @@ class Broadcaster:
         is_asked = feed.needs_snapshot or feed.sync is not None
         return feed.held is None or feed.newest != _key(self.model) or is_asked
 
-    def _catch_up(self, feed: TierFeed, state: NodeState, now: float) -> None:
-        """Give a node the difference that it misses, or see that it gets a whole model."""
-        difference = feed.after(state.model)
-        if difference is not None:
-            if now < difference.due_at:
-                return
-            is_far = self._rebuilds(state) and feed.is_scaled and feed.is_far(state.model)
-            offer = self._head_for(feed, state.node, now) if is_far else difference
-            self._give(feed, state.node, offer, now)
-        elif now >= feed.snapshot_until and not feed.needs_snapshot:
-            if not feed.behind:
-                feed.serve_at = now + GATHER_SECONDS
-            feed.behind[state.node] = None
+    def _catch_up(self, feed: TierFeed, state: NodeState, now: float, *, is_back: bool) -> None:
+        """Give a node the differences that it misses, or see that it gets a whole model.
+
+        The first difference goes alone, because the broker may be delivering all of them to an
+        older agent, whose session it has kept. If the node stops there, the rest follow a window at
+        a time: one for each round trip would not outpace the broadcasts.
+        """
+        node, difference = state.node, feed.after(state.model)
+        given = self._given.pop(node, None)
+        if difference is None:
+            if now >= feed.snapshot_until and not feed.needs_snapshot:
+                if not feed.behind:
+                    feed.serve_at = now + GATHER_SECONDS
+                feed.behind[node] = None
+            return
+        if given is not None and state.model == given.models[-1] != given.goal:
+            goal, offers = given.goal, feed.window_from(state.model, given.goal)
+        else:
+            goal = feed.digest if is_back else ""
+            offers = feed.window_from(state.model, difference.model) if is_back else []
+        if not offers and now < difference.due_at:
+            return
+        if self._rebuilds(state) and feed.is_scaled and feed.is_far(state.model):
+            self._give(feed, node, self._head_for(feed, node, now), now)
+            return
+        offers = offers or [difference]
+        for offer in offers:
+            self._give(feed, node, offer, now)
+        airtime = feed.tier.seconds_for(sum(len(offer.content) for offer in offers[:-1]))
+        self._served_until[node] += 2 * airtime
+        models = tuple(offer.model for offer in offers)
+        self._given[node] = _Given(models, feed.digest if models[-1] == feed.digest else goal)
 
     def _serve(self, feed: TierFeed, now: float) -> None:
         """Give those who need a whole model one: each alone, or by broadcast if most do."""
@@ -367,13 +405,22 @@ class Broadcaster:
         A node asks for more after each window, so a repeated window would double all later ones.
         """
         self.publish(topics.inbox(node), offer.begin)
-        is_fetching = self._fetching.get(node) == offer.begin.seq
-        self._send_to(feed, node, offer, () if is_fetching else range(offer.num_chunks), now)
+        indices: Sequence[int] = range(offer.num_chunks)
+        if (asked := self._resumed.pop(node, None)) and asked.seq == offer.begin.seq:
+            indices = missing_chunks(asked, offer.num_chunks)
+        elif self._fetching.get(node) == offer.begin.seq:
+            indices = ()
+        self._send_to(feed, node, offer, indices, now)
 
     def resend(self, node: str, asked: Missing, now: float) -> None:
         """Send the next chunks that a node misses; it asks again when it has them."""
         state = self.nodes.get(node)
         feed = None if state is None else self.feeds.get(state.tier)
+        self._resumed.pop(node, None)
+        if state is None and asked.payload:
+            self._resumed[node] = asked
+            if len(self._resumed) > RESUMED_MAX:
+                del self._resumed[next(iter(self._resumed))]
         if state is None or feed is None or feed.held is None:
             return  # Not heard yet; its heartbeat tells what it needs.
         if not asked.payload:

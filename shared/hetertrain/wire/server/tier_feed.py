@@ -118,6 +118,20 @@ class TierFeed:
         """Return the difference that leads on from ``model``."""
         return self._differences.get(model)
 
+    def window_from(self, model: str, goal: str) -> list[Offer]:
+        """Return the differences since ``model`` that fit into one window of bytes together. They
+        end at the model ``goal``, if they pass it.
+        """
+        offers: list[Offer] = []
+        num_bytes = 0
+        while model not in (goal, self.digest) and (offer := self.after(model)) is not None:
+            num_bytes += len(offer.content)
+            if num_bytes > self.tier.window_chunks * offer.begin.chunk_bytes:
+                break
+            offers.append(offer)
+            model = offer.model
+        return offers
+
     def leads_on(self, model: str) -> bool:
         """Whether differences lead from this model to what the tier holds, if it is not that."""
         return model == self.digest or model in self._differences

@@ -216,16 +216,20 @@ def test_topics_that_are_wanted_and_given_up_at_once_are_not_subscribed_to(
 
 
 @pytest.mark.parametrize(
-    ("keeps", "resumes", "first"),
-    [(True, True, b"old"), (False, True, b"new"), (True, False, b"new")],
+    ("before", "after", "first"),
+    [
+        ({"session_seconds": 60}, {"keeps_session": True}, b"old"),
+        ({}, {"keeps_session": True}, b"new"),
+        ({"session_seconds": 60}, {}, b"new"),
+    ],
 )
 def test_a_broker_saves_up_nothing_for_a_session_that_is_not_kept(
-    broker: Mosquitto, first: bytes, *, keeps: bool, resumes: bool
+    broker: Mosquitto, before: dict, after: dict, first: bytes
 ) -> None:
-    """The last case is a vehicle after a power cut: its session is left, and it starts clean."""
+    """The last case is an upgraded vehicle: its older agent has left a session."""
     with ExitStack() as stack:
 
-        def connect(client_id: str, topic: str, **settings: bool) -> tuple[mqtt.Connection, Any]:
+        def connect(client_id: str, topic: str, **settings: Any) -> tuple[mqtt.Connection, Any]:
             endpoint = mqtt.Endpoint(
                 host=broker.host, port=broker.port, client_id=client_id, **settings
             )
@@ -240,13 +244,13 @@ def test_a_broker_saves_up_nothing_for_a_session_that_is_not_kept(
                 continue
             return event.frame
 
-        node, events = connect("n0", "versions", keeps_session=keeps)
+        node, events = connect("n0", "versions", **before)
         assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Connected)
         node.stop()
         other, events = connect("other", "versions")
         other.publish((Outgoing("versions", b"old"),))
         assert frame(events) == b"old"
-        node, events = connect("n0", "else", keeps_session=resumes)
+        node, events = connect("n0", "else", **after)
         node.publish((Outgoing("else", b"new"),))
         assert frame(events) == first
 

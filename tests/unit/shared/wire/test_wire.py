@@ -89,8 +89,9 @@ class Tier1:
         self.run(2.0)
 
     def up(self, ready) -> None:
-        for item in ready.send:
-            self.down(self.aggregator.received(item.topic, item.frame, self.now))
+        # A link keeps the order: all frames arrive before those that their answers cause.
+        for answer in [self.aggregator.received(e.topic, e.frame, self.now) for e in ready.send]:
+            self.down(answer)
 
     def down(self, ready) -> None:
         for name in self.online:

@@ -441,7 +441,7 @@ def retained_of(cloud):
     """Return the topics of the heartbeats that the broker retains of the vehicle."""
     own = CloudSettings(state_directory=cloud.directory / "cloud", broker="mosquitto-acl")
     place = {"broker_host": "localhost", "broker_port": cloud.mosquitto.port}
-    endpoint = ConnectionSettings(**place, **own.credential(CONTROL)).endpoint("look").transient()
+    endpoint = ConnectionSettings(**place, **own.credential(CONTROL)).endpoint("look")
     events, found = queue.Queue(), set()
     connection = mqtt.Connection(endpoint, (topics.state(CAR), topics.state("last")), events.put)
     connection.start()
