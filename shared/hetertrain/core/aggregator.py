@@ -253,6 +253,7 @@ class Aggregator(Collector):
         match record:
             case Content():
                 self._accept(record)
+                self._refused.clear()  # They were reported when the bundle arrived.
                 return None
             case ConfigRecord(policy, weights, run_id, strategy):
                 self.adopt(policy, weights, run_id, strategy)

@@ -210,6 +210,8 @@ class Worker:
     _is_pulled: bool = False
     _sync: int | None = None
     _hold_until: float | None = None
+    _wake_at: float | None = None
+    """The timer that was asked for last. Each ``Ready`` replaces the driver's timer."""
 
     def handle(self, event: Event, now: float) -> Ready:
         """Take one event at time ``now`` (seconds of any monotonic clock)."""
@@ -227,7 +229,7 @@ class Worker:
             case NotStored():
                 self._take_back(now)
             case Sync() if self._sits_out(event):
-                return Ready(flushed=event.sync)
+                return Ready(flushed=event.sync, wake_at=self._wake_at)
             case Tick():
                 pass
             case _:
@@ -236,7 +238,9 @@ class Worker:
             interrupt = not self._is_interrupted and self._should_interrupt(now)
             self._is_interrupted = self._is_interrupted or interrupt
             return Ready(interrupt=interrupt)
-        return self._at_boundary(now)
+        ready = self._at_boundary(now)
+        self._wake_at = ready.wake_at
+        return ready
 
     def _sits_out(self, sync: Sync) -> bool:
         """Tell whether the node only answers a synchronisation: it takes turns, or its flush would
@@ -422,8 +426,9 @@ class Worker:
             self._resume()
         trains_on = self.state is State.FLUSHING and not self.policy.hold_at_sync
         if self._pauses or (self.state is not State.TRAINING and not trains_on):
-            retry_at = self._store_at if now < self._store_at else None
-            return Ready(publish, flushed, wake_at=self._hold_until or retry_at)
+            retry_at = max(self._store_at, self._refused_until)
+            wake_at = self._hold_until or (retry_at if now < retry_at else None)
+            return Ready(publish, flushed, wake_at=wake_at)
         return Ready(publish, flushed, self._train(now))
 
     @property

@@ -11,10 +11,11 @@ import pytest
 from hetertrain import codec
 from hetertrain.core.aggregation import gate
 from hetertrain.core.aggregation.gate import Seen
-from hetertrain.core.aggregation.relay import sums_of
+from hetertrain.core.aggregation.relay import bundle_of, sums_of
 from hetertrain.core.aggregation.update import Partial
 from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.events import NodeGone, SyncOrdered, Tick
+from hetertrain.core.frames import pack
 from hetertrain.core.gateway import Gateway
 from hetertrain.core.messages import Flushed, Outcome
 from hetertrain.core.policy import NORM_LIMIT_MEDIANS, SYNC_PRESETS, Statistics, WeightPolicy
@@ -367,3 +368,14 @@ def test_an_update_of_another_run_of_the_job_is_refused() -> None:
     assert verdict.outcome is Outcome.REJECTED
     partial = sums_of("gateway", 1, None, Partial(), "the run before")
     assert aggregator.handle(partial, 1.0).verdict.outcome is Outcome.REJECTED
+
+
+def test_a_replay_reports_no_refusal_of_a_bundle_again():
+    sound, foreign = make_update("n0", 1), replace(make_update("n1", 1), layout="other")
+    bundle = bundle_of("edge", 1, None, [pack(sound), pack(foreign)], "", {0: Statistics()})
+    assert [each.node for each in make_aggregator().handle(bundle, 0.0).refused] == ["n1"]
+    restarted = make_aggregator()
+
+    restarted.replay(bundle)
+
+    assert restarted.handle(Tick(), 0.0).refused == ()

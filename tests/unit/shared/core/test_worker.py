@@ -460,3 +460,31 @@ def test_a_turn_that_could_not_be_stored_is_tried_again():
     worker.handle(model(0), 0.0)
     worker.handle(trained(worker, 1.0), 1.0)
     assert worker.handle(Tick(), worker.handle(NotStored(), 1.0).wake_at).publish.steps == 5
+
+
+def test_a_synchronisation_that_a_worker_sits_out_keeps_its_retry():
+    worker = make_worker()
+    worker.handle(Invited(5), 0.0)
+    worker.handle(model(0), 0.0)
+    worker.handle(trained(worker, 1.0), 1.0)
+    retry_at = worker.handle(NotStored(), 1.0).wake_at
+
+    ready = worker.handle(Sync(sync=1, deadline_seconds=5.0), 1.0)
+
+    assert (ready.flushed, ready.wake_at) == (1, retry_at)
+    assert worker.handle(Tick(), retry_at).publish.steps == 5
+
+
+def test_a_resting_worker_wakes_to_repeat_a_rejected_update():
+    worker = make_worker()
+    worker.handle(Invited(5), 0.0)
+    worker.handle(model(0), 0.0)
+    update = worker.handle(trained(worker, 1.0), 1.0).publish
+    verdict = Verdict(
+        node=update.node, seq=update.seq, outcome=Outcome.REJECTED, reason=Reason.FULL
+    )
+
+    ready = worker.handle(verdict, 2.0)
+
+    assert ready.wake_at == 2.0 + HOLD_SECONDS
+    assert worker.handle(Tick(), ready.wake_at).publish is not None
