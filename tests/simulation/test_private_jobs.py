@@ -43,6 +43,7 @@ from hetertrain.wire.private import report_frame
 from hetertrain.wire.reports import LogLines, LogRequest
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain.wire.signing import signed
+from hetertrain_cloud.aggregator.private import recovery
 from hetertrain_cloud.aggregator.private.journal import read_journal, replay_private
 from hetertrain_cloud.backup.resume import mark_job
 from hetertrain_cloud.control.training.models import order_rollback
@@ -218,6 +219,24 @@ def test_a_cloud_that_is_killed_while_a_batch_is_opened_gets_the_same_answer(tmp
     world.trustee.is_down = True  # A replay asks nobody.
     found = replay_private(world.folder, LAYOUT)
     assert (found.is_clean, found.first_version, found.last_version) == (True, 0, 3)
+
+
+def test_sums_that_replay_to_another_model_begin_a_new_run(tmp_path, monkeypatch):
+    world = World(tmp_path, {"keep_journal": True}, epsilon=4).start()
+    world.online(5)
+    world.until(lambda: world.version == 1)
+    run_id, _ = world.cloud.newest
+    world.kill()
+    (world.folder / "checkpoints" / "version-00000001.safetensors").unlink(missing_ok=True)
+    repeat = recovery.repeat
+
+    def other_repeat(*arguments):
+        return (replace(each, vector=each.vector + 1) for each in repeat(*arguments))
+
+    monkeypatch.setattr(recovery, "repeat", other_repeat)
+
+    assert world.start().cloud.newest[0] > run_id
+    assert world.cloud.versions.history.row(2)["rolled_back_to"] == 0
 
 
 def test_a_vehicle_repeats_its_charged_report_after_a_kill_and_never_gets_a_refund(tmp_path):

@@ -197,13 +197,9 @@ class JobDriver:
         else:
             machine = restored(stored, layout)
         damaged: list[FrameError] = []
-        journal = self._inbox.since(machine.checkpoint.version) if source is None else ()
-        for _ in repeat(machine, journal, damaged.append):
-            pass
-        if source is None and machine.optimizer.config.is_custom:
-            row = versions.history.row(machine.checkpoint.version)
-            if row and row["digest"] != machine.checkpoint.digest():
-                damaged.append(FrameError("digest", "the strategy gives other models than before"))
+        if source is None:
+            cuts = repeat(machine, self._inbox.since(machine.checkpoint.version), damaged.append)
+            versions.verify(machine.checkpoint, (each.model.checkpoint for each in cuts))
         checkpoint, run_id = versions.recover(machine.checkpoint, machine.gate.run_id, damaged)
         if versions.rollback is not None:
             machine = new_machine(layout, checkpoint, policy, weights, run_id, self._strategy)

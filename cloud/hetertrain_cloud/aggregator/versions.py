@@ -1,14 +1,16 @@
 """The lifecycle of a job's versions, plain or private: recovery, rollback, restore, run ids,
 changes of code, checkpoints and history.
 
-A driver repeats its own journal on what ``load`` returns, and passes the result to ``recover``. It
-writes what that returns into its journal or a checkpoint, and then calls ``end_recovery``.
+A driver repeats its own journal on what ``load`` returns, lets ``verify`` see each version, and
+passes the result to ``recover``. It writes what that returns into its journal or a checkpoint, and
+then calls ``end_recovery``.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -29,6 +31,7 @@ from hetertrain_cloud.store import history
 from hetertrain_cloud.store.checkpoints import (
     BEST,
     EVALUATED,
+    OLDER,
     ROLLBACK_FILE,
     CheckpointStore,
     Stored,
@@ -40,6 +43,7 @@ from hetertrain_cloud.store.checkpoints import (
 )
 from hetertrain_cloud.store.code_record import Code
 from hetertrain_cloud.store.erasure import new_alias
+from hetertrain_cloud.store.mismatch_record import MISMATCH_NOTE, Mismatch
 from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, read_rollbacks, write_rollbacks
 
 
@@ -83,6 +87,8 @@ class JobVersions:
         self.change = CodeChange(code, self.history, self.checkpoints, self.files)
         self._best: Checkpoint | None = None
         """During recovery: the best model of the earlier code."""
+        self._verified: Checkpoint | None = None
+        """During recovery: the version to go back to, if the journal leads to a wrong model."""
         self._skips_journal = False
         is_untrained = not (newest or self.noted_version or self.is_restored)
         if self.change.is_due and is_untrained and kept_versions(self.checkpoints.directory) <= [0]:
@@ -111,6 +117,40 @@ class JobVersions:
         self._is_new = stored is None
         return stored
 
+    def verify(self, stored: Checkpoint, replayed: Iterable[Checkpoint]) -> Checkpoint:
+        """Compare the versions that a journal makes of ``stored`` with the history.
+
+        Return the last one. Unless that is the newest published model, ``recover`` goes back to the
+        newest version that is known to be right.
+        """
+        query = "SELECT version, digest FROM versions WHERE version > ?"
+        digests = dict(self.store.read(query, (stored.version,)))
+        found, verified, first_wrong = stored, stored, 0
+        for found in replayed:
+            if (digest := digests.get(found.version)) == found.digest():
+                verified, first_wrong = found, 0
+            elif digest is not None:
+                first_wrong = first_wrong or found.version
+        if not first_wrong and not self.is_restored:  # A backup's history may be the newer part.
+            first_wrong = min((each for each in digests if each > found.version), default=0)
+        if first_wrong:
+            self._verified = self._kept_after(verified.version, digests) or verified
+            at = self._wall_seconds()
+            mismatch = Mismatch(first_wrong, self._verified.version, at)
+            self.store.note(MISMATCH_NOTE, mismatch.note())
+            self._log.error("journal_mismatch", version=first_wrong, reason=mismatch.text)
+        return found
+
+    def _kept_after(self, version: int, digests: dict[int, str]) -> Checkpoint | None:
+        """Return a later version than this one that a clean stop has kept, if it is whole."""
+        folder = self.checkpoints.directory / OLDER
+        for later in (each for each in reversed(kept_versions(folder)) if each > version):
+            with suppress(StoreError):
+                model = read_model(checkpoint_path(folder, later), self._layout)
+                if model.digest() == digests.get(later):
+                    return model
+        return None
+
     def new_run_id(self, *before: str) -> str:
         """Name a run that begins now, after those ``before`` and the newest that was noted."""
         return later_run_id(self._run_id, self.noted_run_id, *before)
@@ -134,7 +174,9 @@ class JobVersions:
                 version_before=self.noted_version,
             )
         version = max(found.version, self.noted_version) + 1
-        older = self._ordered_rollback() or self._own_rollback()
+        older = self._ordered_rollback() or self._own_rollback() or self._verified
+        if self._verified is not None:
+            version = max(version, self._newest_known() + 1)
         if self.change.is_due:
             self._best = self.change.best() if keeps_best else None
             version = max(version, self._newest_known() + 1) + (self._best is not None)
@@ -206,7 +248,7 @@ class JobVersions:
                 self._log.warning("job_restored", version=model.version)
                 if model.version:  # Else the next start, too, meets versions of the lost run.
                     (self.directory / history.RESTORED_FILE).unlink()
-        self.rollback = self._best = None
+        self.rollback = self._best = self._verified = None
         self._log.info(
             "job_began" if self._is_new else "aggregator_recovered", version=model.version
         )

@@ -50,10 +50,9 @@ def recover_model(
     if stored is None:
         found, run_id = initial, versions.new_run_id(run_id)
     elif stored.snapshot.get("privacy") == snapshot(privacy, "")["privacy"]:
-        found = stored.checkpoint
         run_id = max(run_id, stored.snapshot["run_id"], versions.noted_run_id)
-        for each in repeat(found, journal.sums.values(), plan.terms, layout) if plan else ():
-            found = each
+        made = repeat(stored.checkpoint, journal.sums.values(), plan.terms, layout) if plan else ()
+        found = versions.verify(stored.checkpoint, made)
     else:
         raise SettingsError(
             f"the job in {versions.directory} has other privacy options, which cannot change: "

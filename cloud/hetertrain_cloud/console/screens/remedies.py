@@ -24,6 +24,7 @@ PAGES = {
     "trainers_failing": ("Show the errors", "nodes:read"),
     "nodes_held": ("Check the rules", "nodes:read"),
     "rollback_failed": ("Choose a version", "versions:write"),
+    "journal_mismatch": ("Check its versions", "jobs:read"),
     "updates_refused": ("Show refusals", "jobs:read"),
     "no_job": ("Create a job", "jobs:write"),
     "release_taken_back": ("Show what vehicles measured", "releases:read"),

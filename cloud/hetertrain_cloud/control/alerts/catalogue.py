@@ -92,6 +92,14 @@ CATALOGUE = {
         "An aggregator failed and was restarted in the last 10 minutes.",
         "The cloud's log has the cause. No acknowledged update is lost.",
     ),
+    "journal_mismatch": Entry(
+        "job",
+        "warning",
+        "In the last 24 hours, a job's journal replayed to another model than was published.",
+        "The job continues from its last verified version, and later updates are lost. Check that "
+        "a custom strategy is deterministic and unchanged, that the cloud's software is "
+        "unmodified, and that the disk is healthy.",
+    ),
     "job_stalled": Entry(
         "job",
         "warning",

@@ -23,6 +23,7 @@ from hetertrain_cloud.control.training.drift import standings_of
 from hetertrain_cloud.control.training.job_state import job_state
 from hetertrain_cloud.control.training.outliers import outliers
 from hetertrain_cloud.store.history import JobHistory
+from hetertrain_cloud.store.mismatch_record import MISMATCH_NOTE, Mismatch
 from hetertrain_cloud.text.refusal_help import explanation
 
 JOBS_MAX = 500
@@ -40,6 +41,7 @@ SILENT_SECONDS = 60.0
 REFUSED_SECONDS = 600.0
 COMPLETED = timedelta(hours=24)
 """A job that has completed while it diverged cannot recover, so its alert ends after this."""
+MISMATCH = timedelta(hours=24)
 PARKED_GAP_SECONDS = 3600.0
 """A job whose recent versions were ever this far apart trains on vehicles that get parked."""
 WITHOUT_NODES = {
@@ -77,6 +79,7 @@ def check(
         if _is_watched(job, now):
             yield from _worsening(plane, job)
         yield from _outliers(plane, job, now)
+        yield from mismatch_alerts(job.name, plane.history(job.name), now)
         yield from refusal_alerts(job.name, plane.history(job.name), now)
     if not jobs:
         yield raised("no_job", "There is no job yet.")
@@ -191,6 +194,15 @@ def _worsening(plane: ControlPlane, job: Job) -> Iterator[Alert]:
             severity=None if drift.is_replaceable else "info",
             advice=drift.advice,
         )
+
+
+def mismatch_alerts(job: str, history: JobHistory, now: datetime) -> Iterator[Alert]:
+    """Say that a job has lately gone back to a verified version when it started."""
+    if (found := Mismatch.read(history.notes([MISMATCH_NOTE]).get(MISMATCH_NOTE))) is not None:
+        since = datetime.fromtimestamp(found.at, UTC)
+        if now - since < MISMATCH:
+            text = f"When {job} restarted, {found.text}."
+            yield raised("journal_mismatch", text, name=job, since=since)
 
 
 def refusal_alerts(job: str, history: JobHistory, now: datetime) -> Iterator[Alert]:
