@@ -7,19 +7,29 @@ import re
 import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Any, Literal
 
-from hetertrain.csv_file import AMBIGUOUS_NUMBER, COMMA_NUMBER, MISSING, CsvFile, with_decimal_point
+from hetertrain.csv_file import CsvFile
+from hetertrain.csv_file.cells import (
+    AMBIGUOUS_NUMBER,
+    COMMA_NUMBER,
+    MISSING,
+    Mark,
+    with_decimal_point,
+)
 from hetertrain.errors import ColumnError, TableError
 from hetertrain.skipped import Skipped, report
 from hetertrain.text import printable, suggestion
 
 _THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{3})+(?:\.\d+)?")
-_POINTED = re.compile(r"[+\N{MINUS SIGN}-]?[1-9]\d{0,2}(?:\.\d{3})+-?")
+POINTED = re.compile(r"[+\N{MINUS SIGN}-]?[1-9]\d{0,2}(?:\.\d{3})+-?")
 """A whole number with points between its thousands."""
 _SPACED = re.compile(r"[+-]?[1-9]\d{0,2}(?:[ '\xa0\u202f\u2019]\d{3})+(?:[.,]\d+)?")
 """Thousands between spaces or apostrophes, which are never a decimal mark."""
+_ASCII = {0x2212: "-"} | {code: chr(code - 0xFEE0) for code in range(0xFF0B, 0xFF1A)}
+"""The minus sign, and full-width signs, marks and digits."""
 
 
 class AmbiguousNumberError(ValueError):
@@ -32,7 +42,7 @@ def parse_number(text: str, decimal: Literal[".", ","] | None = None) -> float:
     Raises:
         ValueError: it has none, or (``AmbiguousNumberError``) one of two.
     """
-    text = text.replace("\N{MINUS SIGN}", "-")
+    text = text if text.isascii() else text.translate(_ASCII)
     if text.endswith("-") and text[0].isdigit():  # As business software writes it.
         text = f"-{text[:-1]}"
     if _SPACED.fullmatch(text):
@@ -170,7 +180,13 @@ class Row(Mapping[str, Any]):
         return repr(dict(zip(self, self._cells, strict=True)))
 
 
-def read_table(path: Path | str, *, decimal: Literal[".", ","] | None = None) -> list[Row]:
+def read_table(
+    path: Path | str,
+    *,
+    decimal: Literal[".", ","] | None = None,
+    header_line: int | None = None,
+    trailing_separator: bool = False,
+) -> list[Row]:
     """Read the rows of a CSV or Parquet file.
 
     The encoding and the delimiter of a CSV file are detected. Rows that a logger did not finish are
@@ -180,6 +196,10 @@ def read_table(path: Path | str, *, decimal: Literal[".", ","] | None = None) ->
         path: the file. It is Parquet if its name ends in ``.parquet`` or ``.pq``, and else CSV.
         decimal: the file's decimal mark, which is detected by default. With ``","``, ``Row.number``
             reads ``18.334`` as 18334. With either mark, the cells' text stays as it is written.
+        header_line: the line of a CSV file that names the columns, from 1. By default it is
+            detected.
+        trailing_separator: whether empty cells beyond a CSV header's are known to be no sign of
+            shifted columns.
 
     Returns:
         A ``Row`` for each record, in the order of the file.
@@ -194,32 +214,51 @@ def read_table(path: Path | str, *, decimal: Literal[".", ","] | None = None) ->
         rows = read_table("data/trips.csv")
         litres = [row.number("litres") for row in rows if row["trip"] == "7"]
     """
+    check_dialect(decimal, header_line, trailing_separator)
+    if is_parquet(path := Path(path)):
+        if header_line or trailing_separator:
+            raise TableError("header_line and trailing_separator apply only to CSV files")
+        return list(_parquet_rows(path, decimal, as_decimals=False))
+    file = CsvFile(
+        path,
+        keeps_numbers=decimal is not None,
+        header_line=header_line,
+        trailing_separator=trailing_separator,
+    )
+    return list(_csv_rows(path, file, decimal))
+
+
+def check_dialect(decimal: object, header_line: object, trailing_separator: object) -> None:
+    """Raise ``TableError`` if one of these arguments of ``read_table`` is invalid."""
     if decimal not in (None, ".", ","):
         raise TableError(f'decimal must be "." or ",", not {decimal!r}')
-    return list(iter_table(Path(path), decimal=decimal))
+    if header_line is not None and (type(header_line) is not int or not 0 < header_line < 2**31):
+        raise TableError(f"header_line is a line's number, from 1, not {header_line!r}")
+    if not isinstance(trailing_separator, bool | None):
+        raise TableError(f"trailing_separator is True or False, not {trailing_separator!r}")
 
 
-def iter_table(
-    path: Path, *, as_decimals: bool = False, decimal: Literal[".", ","] | None = None
-) -> Iterator[Row]:
-    """Yield the rows of ``read_table`` one by one; its error may follow some of them.
+def iter_table(path: Path) -> Iterator[Row]:
+    """Yield a table's data row by row, without rows of units; its error may follow some of them.
 
-    ``as_decimals``: Parquet's narrow floats become their shortest decimals, 3.3 for 3.29999995.
+    Parquet's narrow floats become their shortest decimals, 3.3 for 3.29999995.
     """
-    records: Iterable[tuple[int, Sequence[Any]]]
     if is_parquet(path):
-        table = read_parquet(path)
-        columns = Columns(path, table.column_names, decimal)
-        cells = (_decimals(each) if as_decimals else each.to_pylist() for each in table.columns)
-        records = enumerate(zip(*cells, strict=True), 1)
-    else:
-        file = CsvFile(path, keeps_numbers=decimal is not None)
-        columns, records = Columns(path, file.columns, decimal), _reported(path, file)
-    return (Row(columns, line, cells) for line, cells in records)
+        return _parquet_rows(path, None, as_decimals=True)
+    file = CsvFile(path)
+    return islice(_csv_rows(path, file, None), len(file.rows_of_units), None)
 
 
-def _reported(path: Path, file: CsvFile) -> Iterator[tuple[int, list[str]]]:
-    yield from file.rows()
+def _parquet_rows(path: Path, decimal: Mark | None, *, as_decimals: bool) -> Iterator[Row]:
+    table = read_parquet(path)
+    columns = Columns(path, table.column_names, decimal)
+    cells = (_decimals(each) if as_decimals else each.to_pylist() for each in table.columns)
+    return (Row(columns, line, row) for line, row in enumerate(zip(*cells, strict=True), 1))
+
+
+def _csv_rows(path: Path, file: CsvFile, decimal: Mark | None) -> Iterator[Row]:
+    columns = Columns(path, file.columns, decimal)
+    yield from (Row(columns, line, cells) for line, cells in file.rows())
     report(Skipped(str(path), file.rows_skipped))
 
 
@@ -255,7 +294,7 @@ def read_parquet(path: Path) -> Any:
 
 
 def _is_pointed(cell: object) -> bool:
-    return isinstance(cell, str) and bool(_POINTED.fullmatch(cell.strip()))
+    return isinstance(cell, str) and bool(POINTED.fullmatch(cell.strip()))
 
 
 def _fold(name: str) -> str:

@@ -39,7 +39,8 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from hetertrain.inference import TABLE_OPTIONS, predictions
+    from hetertrain.inference import predictions
+    from hetertrain.logs.table_options import TABLE_OPTIONS
 
     names = ("config", "folder", "signals", "replay", "dbc", "calibrate", *TABLE_OPTIONS)
     options = {name: value for name in names if (value := getattr(arguments, name)) is not None}

@@ -10,9 +10,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib import import_module
+from itertools import islice
 from pathlib import Path
 
-from hetertrain.csv_file import COMPRESSIONS, POINT_NUMBER, CsvFile
+from hetertrain.csv_file import COMPRESSIONS, CsvFile
+from hetertrain.csv_file.cells import POINT_NUMBER
 from hetertrain.errors import SettingsError, StoreError, TableError
 from hetertrain.storage.outputs import replacing
 from hetertrain.tables import Columns, is_parquet, read_parquet
@@ -105,9 +107,11 @@ class _CsvRows:
         column = _vehicle_column(table, file.columns, by)
         self.converted = file.features
         self.owners: list[str] = []
-        self._header = _csv_line(file.columns)
+        # Without the units, a vehicle's miles would pass as kilometres.
+        above, below = file.units_above_header(), [cells for _, cells in file.rows_of_units]
+        self._header = b"".join(map(_csv_line, filter(None, (above, file.columns, *below))))
         self._lines: list[bytes] = []
-        for _, cells in file.rows():
+        for _, cells in islice(file.rows(), len(below), None):
             self.owners.append(cells[column].strip())
             self._lines.append(_csv_line(cells))
         self.rows_skipped = file.rows_skipped

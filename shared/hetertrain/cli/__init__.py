@@ -38,6 +38,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     if sys.platform == "win32" and isinstance(sys.stdout, io.TextIOWrapper):
         # Pipes and files get a code page such as cp1252, which lacks characters such as ε.
         sys.stdout.reconfigure(errors="backslashreplace")
+    elif isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding == "ascii":
+        # The locale C cannot print a unit such as °C. By default, Python replaces it in this way.
+        sys.stdout.reconfigure(encoding="utf-8", errors=sys.stdout.errors)
     try:
         try:
             return _run(list(sys.argv[1:] if argv is None else argv))

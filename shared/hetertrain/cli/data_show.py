@@ -6,7 +6,7 @@ import argparse
 import json
 import re
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from importlib.util import find_spec
 from pathlib import Path
@@ -26,7 +26,8 @@ FILES_SHOWN, POINTS = 20, 1500
 DATED_SECONDS = (1e8, 1e11)
 """Other times count from the start of a trip, or are nonsense."""
 _ARGUMENT = re.compile(
-    r"(?<!\S)(time_(column|unit|format)|source_column|(?<=pass )dbc)(?![\w/]|\.\w)"
+    r"(?<!\S)(time_(column|unit|format)|source_column|header_line|trailing_separator"
+    r"|(?<=pass )(dbc|decimal)|^decimal)(?![\w/]|\.\w)"
 )
 
 
@@ -65,6 +66,7 @@ def _run(arguments: argparse.Namespace) -> int:
         "signals": [each.figures() for _, each in sorted(survey.signals.items())],
         "files": survey.files,
         "skipped_files": skipped,
+        "left_out": list(survey.left_out.values()),
         "assumptions": [
             each | {"text": _with_flags(each["text"])}
             for each in sorted(survey.assumptions.values(), key=lambda each: not each["is_warning"])
@@ -85,13 +87,11 @@ def _survey(arguments: argparse.Namespace) -> tuple[Survey, dict[str, str]]:
     from hetertrain.cli.progress import track
     from hetertrain.logs.files import dbc_paths, read_log
     from hetertrain.logs.survey import Survey
-    from hetertrain.logs.table_options import TableOptions
+    from hetertrain.logs.table_options import TABLE_OPTIONS, TableOptions
     from hetertrain.signals.names import unknown_signal
 
     root, wanted, dbc = arguments.path, arguments.signal, dbc_paths(arguments.dbc)
-    table = TableOptions.of(
-        arguments.time_column, arguments.time_unit, arguments.time_format, arguments.source_column
-    )
+    table = TableOptions.of(**{name: getattr(arguments, name) for name in TABLE_OPTIONS})
     table.check_effect(paths := _logs(root))
     missing = list(wanted or ())
     survey = Survey(points=0 if arguments.plot is None else max(POINTS // len(paths), 2))
@@ -115,6 +115,9 @@ def _survey(arguments: argparse.Namespace) -> tuple[Survey, dict[str, str]]:
     if not survey.files:
         raise errors[0]
     if missing:
+        for column, reason in survey.left_out:
+            if column == missing[0]:
+                raise SignalError(f"there is no signal {column!r}: {reason}")
         raise SignalError(unknown_signal(missing[0], names))
     return survey, skipped
 
@@ -145,6 +148,18 @@ def add_table_arguments(parser: argparse.ArgumentParser) -> None:
         action="append",
         metavar="NAME",
         help="column that tells vehicles, trips or sensors apart, or '' for none; may be repeated",
+    )
+    parser.add_argument(
+        "--decimal", metavar="MARK", help="decimal mark of a table with cells such as 1,234: . or ,"
+    )
+    parser.add_argument(
+        "--header-line", type=int, metavar="N", help="line of a CSV file that names the columns"
+    )
+    parser.add_argument(
+        "--trailing-separator",
+        action="store_true",
+        default=None,
+        help="take empty cells beyond a CSV header's for no sign of shifted columns",
     )
 
 
@@ -188,9 +203,8 @@ def _plot(survey: Survey, title: str, path: Path) -> None:
 
 
 def _show(title: str, found: dict[str, Any]) -> None:
-    from hetertrain.skipped import Skipped
-
-    files, skipped = found["files"], found["skipped_files"]
+    """Print the result on standard output, and how it came about on standard error."""
+    files = found["files"]
     _say([title, ""])
     heads = ("signal", "unit", "samples", "Hz", "min", "mean", "max", "gaps")
     print_table(heads, map(_signal_row, found["signals"]))
@@ -198,7 +212,23 @@ def _show(title: str, found: dict[str, Any]) -> None:
     print_table(("file", "start (UTC)", "length", "signals"), map(_file_row, files[:FILES_SHOWN]))
     if len(files) > FILES_SHOWN:
         _say([f"and {many(len(files) - FILES_SHOWN, 'more file')}; --json lists all"])
-    _show_assumptions(found["assumptions"], len(files))
+    sys.stdout.flush()
+    sys.stderr.writelines(f"{printable(line)}\n" for line in _notes(found))
+
+
+def _notes(found: dict[str, Any]) -> Iterator[str]:
+    num_files = len(found["files"])
+    columns = [e | {"text": f"{e['column']}: {e['reason']}"} for e in found["left_out"]]
+    yield from _section("columns left out:", columns, num_files, len(columns))
+    for title, is_warning in (("warnings:", True), ("assumed:", False)):
+        notes = [each for each in found["assumptions"] if each["is_warning"] == is_warning]
+        yield from _section(title, notes, num_files, FILES_SHOWN)
+    yield from _skipped(found["files"], found["skipped_files"])
+
+
+def _skipped(files: list[dict[str, Any]], skipped: dict[str, str]) -> Iterator[str]:
+    from hetertrain.skipped import Skipped
+
     parts = [Skipped(each["file"], each["skipped_rows"], each["skipped_cells"]) for each in files]
     notes = [str(Skipped(name, reason=why)) for name, why in skipped.items()]
     notes += map(str, filter(None, parts))
@@ -207,22 +237,20 @@ def _show(title: str, found: dict[str, Any]) -> None:
         notes.insert(0, f"no samples in {many(empty, 'file')}: check --dbc and --signal")
     rows, cells = sum(each.rows for each in parts), sum(each.cells for each in parts)
     counts = (many(len(skipped), "file"), many(rows, "row"), many(cells, "cell"))
-    _say(["", "skipped: {}, {} and {}".format(*counts), *notes[:FILES_SHOWN]])
+    yield from ("", "skipped: {}, {} and {}".format(*counts), *notes[:FILES_SHOWN])
     if len(notes) > FILES_SHOWN:
-        _say([f"and {len(notes) - FILES_SHOWN:,} more; --json lists all"])
+        yield f"and {len(notes) - FILES_SHOWN:,} more; --json lists all"
 
 
-def _show_assumptions(assumptions: list[dict[str, Any]], num_files: int) -> None:
-    for title, is_warning in (("warnings:", True), ("assumed:", False)):
-        lines = []
-        for each in (each for each in assumptions if each["is_warning"] == is_warning):
-            first, *others = each["files"]
-            where = first + f" and {many(len(others), 'more file')}" * bool(others)
-            lines.append(f"  {where}: {each['text']}" if num_files > 1 else f"  {each['text']}")
-        if lines:
-            _say(["", title, *lines[:FILES_SHOWN]])
-        if len(lines) > FILES_SHOWN:
-            _say([f"  and {len(lines) - FILES_SHOWN:,} more; --json lists all"])
+def _section(title: str, notes: list[dict[str, Any]], num_files: int, shown: int) -> Iterator[str]:
+    if notes:
+        yield from ("", title)
+    for each in notes[:shown]:
+        first, *others = each["files"]
+        where = first + f" and {many(len(others), 'more file')}" * bool(others)
+        yield f"  {where}: {each['text']}" if num_files > 1 else f"  {each['text']}"
+    if len(notes) > shown:
+        yield f"  and {len(notes) - shown:,} more; --json lists all"
 
 
 def _signal_row(signal: dict[str, Any]) -> list[str]:

@@ -13,46 +13,24 @@ import io
 import re
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
 from typing import BinaryIO
 
 from hetertrain.csv_file.body import SAMPLE_ROWS, Body, Record, width_of
+from hetertrain.csv_file.cells import kind_of, with_decimal_point
 from hetertrain.csv_file.content import Content, PlainFile, not_text, plain_file, read_content
+from hetertrain.csv_file.header import Header, Typed, header_in, rows_below_header
+from hetertrain.csv_file.shifts import Shifts
 from hetertrain.errors import TableError
 
 SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
 COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zst": "zstandard"}
 BLOCK_BYTES = 4096
 """Buffers and disks write multiples of this."""
-MISSING = frozenset(("", "-", "na", "n/a", "#n/a", "nan", "null", "none"))
-"""How a missing number is written, in lower case."""
-
-_GROUPED = r"[1-9]\d{0,2}(?:[. \xa0\u202f]\d{3})+"
-COMMA_NUMBER = re.compile(rf"[+-]?(?:\d*|{_GROUPED}),\d+(?:[eE][+-]?\d+)?")
-POINT_NUMBER = re.compile(r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?")
-AMBIGUOUS_NUMBER = re.compile(r"[+-]?[1-9]\d{0,2}[.,]\d{3}")
-"""Its mark may separate decimals or thousands."""
-_TIME = re.compile(r"\d+(?::|[./-]\d+[./-])\d|.{,30} \d\d?:\d\d:\d\d")
 _TAIL_BYTES = 1 << 17
 _SEPARATOR_LINE = re.compile(r'"?sep=([^"\r\n])"?[,;\t]*\s*', re.IGNORECASE)
-_TO_POINT = str.maketrans(",", ".", ". \xa0\u202f")
-
-
-@dataclass(frozen=True, slots=True)
-class _Header:
-    separator: str
-    line: int
-    cells: list[str]
-    misfits: int = 0
-    """Sampled rows below it that have too many cells, or only one."""
-
-    @property
-    def rank(self) -> tuple[int, int, int]:
-        """Lowest for the likeliest header."""
-        return self.misfits, self.line, -len(self.cells)
 
 
 class CsvFile:
@@ -60,7 +38,8 @@ class CsvFile:
 
     With ``is_streamed``, a large plain file is not held in memory. Reading it then raises
     ``OSError`` if it was replaced meanwhile. ``content`` is read in place of the file. With
-    ``keeps_numbers``, decimal commas are neither detected nor rewritten.
+    ``keeps_numbers``, decimal commas are neither detected nor rewritten. ``header_line`` and
+    ``trailing_separator`` are those of ``read_table``.
 
     Raises:
         TableError: the file is unreadable, can be read in more than one way, or unpacks to more
@@ -75,12 +54,15 @@ class CsvFile:
         is_streamed: bool = False,
         content: Content | None = None,
         keeps_numbers: bool = False,
+        header_line: int | None = None,
+        trailing_separator: bool = False,
     ) -> None:
         self._path, self._keeps_numbers = path, keeps_numbers
+        self._trailing_separator = trailing_separator
         plain = plain_file(path) if is_streamed else None
         self.content: Content | PlainFile = content or plain or read_content(path, bytes_max)
         csv.field_size_limit(max(csv.field_size_limit(), min(len(self.content), 2**31 - 1)))
-        self._header = self._find_header()
+        self._header = self._find_header(header_line)
         self.columns = tuple(cell.strip() for cell in self._header.cells)
         self.separator, self.header_line = self._header.separator, self._header.line
         self.rows_skipped = 0
@@ -114,9 +96,35 @@ class CsvFile:
             yield line, cells
         self.rows_skipped = body.rows_skipped
 
+    @cached_property
     def first_rows(self) -> list[Record]:
-        """Return a sample of the rows as they are written, without a pass over the file."""
+        """A sample of the rows as they are written, without a pass over the file."""
         return list(islice(self._body(), SAMPLE_ROWS))
+
+    @cached_property
+    def rows_below_header(self) -> list[Record]:
+        """The first of the ``rows``, as far as they hold units or further names."""
+        return rows_below_header(self.first_rows)
+
+    @property
+    def rows_of_units(self) -> list[Record]:
+        """The ``rows_below_header`` if one has known units: others may be a table's text."""
+        typed, rows = Typed(self.first_rows), self.rows_below_header
+        return rows if any(typed.is_units(cells) for _, cells in rows) else []
+
+    def units_above_header(self) -> list[str] | None:
+        """Return a cell for each column, if the line above the header is a row of units."""
+        near = self._sample(self.separator, max(0, self.header_line - 3), 2)
+        if not (above := [cells for line, cells in near if line < self.header_line]):
+            return None
+        cells, width = above[-1], len(self.columns)
+        fits = width_of(cells) <= width <= len(cells)
+        return cells[:width] if fits and Typed(self.first_rows).is_units(cells) else None
+
+    @property
+    def has_surplus_cells(self) -> bool:
+        """Whether its rows end in a separator that the header lacks, and no argument says so."""
+        return self._shifts is not None and self._shifts.has_surplus
 
     def whole_lines(self, after: int) -> range | None:
         """Return which bytes of ``content`` lie below a line, and set ``rows_skipped``.
@@ -142,32 +150,34 @@ class CsvFile:
                 self.rows_skipped = 1
         return range(start, end)
 
-    def _sample(self, separator: str, after: int) -> list[Record]:
+    def _sample(self, separator: str, after: int, count: int = SAMPLE_ROWS) -> list[Record]:
         lines = (
             "" if "\0" in line else line
             for line in islice(_lines(self.content.open()), after, None)
         )
         reader = csv.reader(lines, delimiter=separator)
         records = ((after + reader.line_num, row) for row in reader if any(map(str.strip, row)))
-        return list(islice(records, SAMPLE_ROWS))
+        return list(islice(records, count))
 
-    def _find_header(self) -> _Header:
+    def _find_header(self, given: int | None) -> Header:
         first = _lines(self.content.open()).readline()
         if "\0" in first.rstrip("\0"):
             raise not_text(self._path)
         declared = _SEPARATOR_LINE.fullmatch(first)
         samples = {
-            each: self._sample(each, bool(declared))
+            each: self._sample(each, given - 1 if given else bool(declared))
             for each in (declared[1] if declared else SEPARATORS)
         }
+        if given and not any(line == given for rows in samples.values() for line, _ in rows[:1]):
+            raise self._error(given, "header_line names it, but it has no names")
         if not all(samples.values()):
             raise TableError(f"{self._path} is empty: a table needs a header row")
-        headers = [found for each in samples.items() if (found := _header_in(*each))]
+        headers = [h for each in samples.items() if (h := header_in(*each, is_first=bool(given)))]
         headers.sort(key=lambda header: header.rank)
         if not headers:  # One column, or rows that fit no header: reading them says which.
             separator = max(samples, key=lambda each: len(samples[each][0][1]))
             line, cells = samples[separator][0]
-            return _Header(separator, line, cells[: width_of(cells)])
+            return Header(separator, line, cells[: width_of(cells)])
         if len(headers) > 1 and headers[0].rank == headers[1].rank:
             both = " or by ".join(SEPARATORS[header.separator] for header in headers[:2])
             fix = "name the separator in a first line such as sep=;"
@@ -181,7 +191,29 @@ class CsvFile:
             _lines(io.BytesIO(utf8)) if utf8 else islice(_lines(whole.open()), header.line, None)
         )
         is_cut = len(whole) % BLOCK_BYTES == 0
-        return Body(self._path, lines, header.separator, (header.line, header.cells), is_cut)
+        shifts = self._shifts
+        return Body(
+            self._path, lines, header.separator, (header.line, header.cells), is_cut, shifts
+        )
+
+    @cached_property
+    def _shifts(self) -> Shifts | None:
+        if self._trailing_separator:
+            return None
+        (_, header), *sample = self._sample(self.separator, self.header_line - 1)
+        shifts = Shifts(
+            header if width_of(header) == len(self.columns) else self._header.cells,
+            [cells for _, cells in sample],
+        )
+        is_refused_anyway = any(width_of(cells) > len(self.columns) for _, cells in sample[:2])
+        if self.separator == "," and not is_refused_anyway and (name := shifts.split_column()):
+            raise self._error(
+                self.header_line,
+                f"the rows have more cells than this header, and {name!r} seems to have an "
+                "unquoted comma, as in 12,345, which shifts the later columns: quote such cells, "
+                "or set trailing_separator if the rows only end in a comma",
+            )
+        return shifts
 
     @cached_property
     def _comma_columns(self) -> list[int]:
@@ -202,8 +234,7 @@ class CsvFile:
                     seen["ambiguous point"],
                     "a point as in 1.234 may separate decimals or thousands, since line "
                     f"{(found | seen)['comma']} has a decimal comma: save the file with one "
-                    "decimal mark and without thousands separators. In a task, "
-                    'read_table(path, decimal=",") takes such points for thousands',
+                    "decimal mark, or pass decimal=',' to take such points for thousands",
                 )
         return numeric if has_commas else []
 
@@ -211,11 +242,10 @@ class CsvFile:
         """Return each kind's first line by mostly numeric column, and their numbers of texts."""
         kinds: dict[int, dict[str, int]] = {index: {} for index in range(len(self.columns))}
         texts, count = Counter[int](), 0
-        for line, cells in self._body():
-            if (count := count + 1) == 1 and is_units_row(cells):
-                continue
+        for line, cells in islice(self._body(), len(self.rows_below_header), None):
+            count += 1
             for index, seen in list(kinds.items()):
-                seen.setdefault(kind := _kind(cells[index].strip().removesuffix("-")), line)
+                seen.setdefault(kind := kind_of(cells[index].strip().removesuffix("-")), line)
                 if kind == "text":
                     texts[index] += 1
                     if texts[index] > max(SAMPLE_ROWS, count / 2):
@@ -226,46 +256,5 @@ class CsvFile:
         return TableError(f"{self._path}, line {line}: {problem}")
 
 
-def with_decimal_point(number: str) -> str:
-    """Rewrite a ``COMMA_NUMBER`` so that ``float`` reads it, keeping every digit."""
-    return number.translate(_TO_POINT)
-
-
-def is_units_row(cells: list[str]) -> bool:
-    """Tell whether a first row has neither a time nor a number, other than 1 for "no unit"."""
-    units = [cell.strip() for cell in cells[:1] + [each for each in cells[1:] if each != "1"]]
-    return not re.match(r"\d\d", units[0]) and not any(
-        _TIME.match(unit) or (unit.lower() not in MISSING and _kind(unit) != "text")
-        for unit in units
-    )
-
-
 def _lines(utf8: BinaryIO) -> io.TextIOWrapper:
     return io.TextIOWrapper(utf8, "utf-8", newline="")
-
-
-def _kind(cell: str) -> str:
-    if cell.isdigit() or cell.lower() in MISSING:
-        return "neutral"
-    if AMBIGUOUS_NUMBER.fullmatch(cell):
-        return "ambiguous point" if "." in cell else "neutral"
-    if POINT_NUMBER.fullmatch(cell):
-        return "point" if "." in cell else "neutral"
-    return "comma" if COMMA_NUMBER.fullmatch(cell) else "text"
-
-
-def _header_in(separator: str, sample: list[Record]) -> _Header | None:
-    """Return the first row that is as wide as most; None if this separator gives no table."""
-    widths = Counter(width_of(cells) for _, cells in sample[len(sample) // 2 :] if len(cells) > 1)
-    if not widths:
-        return None
-    usual = max(2, max(widths, key=lambda width: (widths[width], -width)))
-    for index, (line, cells) in enumerate(sample):
-        if (width := width_of(cells)) >= usual:
-            has_number = any(POINT_NUMBER.fullmatch(cell.strip()) for cell in cells)
-            fitting = sum(len(row) > 1 and width_of(row) <= width for _, row in sample[index:])
-            # Below other rows, it may be data that is wider than the real header.
-            if index and (has_number or fitting <= max(1, (len(sample) - index) / 2)):
-                return None
-            return _Header(separator, line, cells[:width], len(sample) - index - fitting)
-    return None

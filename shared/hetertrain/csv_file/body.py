@@ -9,6 +9,7 @@ from itertools import chain, pairwise
 from pathlib import Path
 
 from hetertrain.csv_file.cuts import could_start_row, is_whole_after_nul, looks_cut, looks_joined
+from hetertrain.csv_file.shifts import Shifts
 from hetertrain.errors import TableError
 
 SAMPLE_ROWS = 200
@@ -25,14 +26,21 @@ class Body:
     """One pass over ``lines``, which yields rows with one cell per column.
 
     ``is_cut``: a last row without a line end is unfinished, however it looks.
+    ``shifts``: finds the rows whose surplus is more than a trailing separator.
     """
 
     def __init__(
-        self, path: Path, lines: Iterator[str], separator: str, header: Record, is_cut: bool
+        self,
+        path: Path,
+        lines: Iterator[str],
+        separator: str,
+        header: Record,
+        is_cut: bool,
+        shifts: Shifts | None,
     ) -> None:
         self._path, self._source, self._separator, self._is_cut = path, lines, separator, is_cut
         self._header_line, self._header = header
-        self._width = len(self._header)
+        self._width, self._shifts = len(self._header), shifts
         self._above: deque[list[str]] = deque(maxlen=SAMPLE_ROWS)
         self._taken: list[str] = []
         """The lines of the row that is being parsed."""
@@ -85,7 +93,7 @@ class Body:
         first: TableError | None = None
         for line, cells, text in self._records():
             is_broken = isinstance(cells, csv.Error)
-            if isinstance(cells, list) and not any(map(str.strip, cells[self._width :])):
+            if isinstance(cells, list) and self._fits(cells):
                 count, previous = count + 1, None
                 yield line, cells, text
                 continue
@@ -98,6 +106,12 @@ class Body:
             first, misfits = first or previous, misfits + 1
         if first and (not count or misfits > max(1, count / ROWS_PER_MISFIT)):
             raise first
+
+    def _fits(self, cells: list[str]) -> bool:
+        if len(cells) <= self._width:
+            return True
+        is_shifted = self._shifts is not None and self._shifts.is_shifted(cells)
+        return not is_shifted and not any(map(str.strip, cells[self._width :]))
 
     def _records(self) -> Iterator[tuple[int, list[str] | csv.Error, str]]:
         """Yield each row's last line number, its cells, and that line."""
@@ -135,10 +149,17 @@ class Body:
         place = f"{self._path}, line {line}"
         if isinstance(cells, csv.Error):
             return TableError(f"{place}: unbalanced quotation marks ({cells})")
+        if len(cells) > self._width >= width_of(cells):
+            return TableError(
+                f"{place}: it has more cells than other rows, so its later columns may be shifted: "
+                f"quote cells that contain {self._separator!r}, or set trailing_separator if it "
+                "only ends in one"
+            )
         return TableError(
             f"{place}: expected {self._width} cells as in the header (line {self._header_line}), "
             f"found {width_of(cells)}: name every column, quote cells that contain "
-            f"{self._separator!r}, and remove lines that are not rows"
+            f"{self._separator!r}, and remove lines that are not rows. If the header is another "
+            "line, pass header_line"
         )
 
 

@@ -8,8 +8,9 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import islice, pairwise
 
-from hetertrain.csv_file import CsvFile, is_units_row
+from hetertrain.csv_file import CsvFile
 from hetertrain.csv_file.body import width_of
+from hetertrain.csv_file.cells import is_units_row
 from hetertrain.csv_file.content import EXPANDED_BYTES_FREE, Content
 from hetertrain.errors import LogError
 

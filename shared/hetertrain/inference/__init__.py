@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -14,13 +13,12 @@ from hetertrain.inference.owner import OwnerSettings
 from hetertrain.inference.prediction import Outcome, Prediction, Status
 from hetertrain.inference.stream import LiveStream
 from hetertrain.logging import configure_once
-from hetertrain.logs.table_options import TableOptions
+from hetertrain.logs.table_options import TABLE_OPTIONS
 from hetertrain.ota.released import releases_folder
 from hetertrain.systems import require_linux
 from hetertrain.wire.topics import check_name
 
 __all__ = ["Outcome", "Prediction", "Status", "predictions"]
-TABLE_OPTIONS = tuple(each.name for each in fields(TableOptions))
 
 
 def predictions(

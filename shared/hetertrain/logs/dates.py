@@ -11,6 +11,7 @@ import unicodedata
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import lru_cache
+from itertools import takewhile
 from typing import NamedTuple
 
 DAY_SECONDS = 86_400
@@ -41,6 +42,7 @@ _CLOCK = re.compile(
     r"\s*(?P<zone>Z|[A-Z]{2,4}[TCZK]\b)?(?:(?P<sign>[+-])(?P<zh>\d\d?):?(?P<zm>\d\d)?\b)?"
 )
 _CLOCK_WITHOUT_COLONS = re.compile(r"(?<=\d[ T_])(\d\d?)([-._])(\d\d)\2(\d\d)")
+_DOTTED_CLOCK = re.compile(r"([01]?\d|2[0-3])[.-][0-5]\d[.-]([0-5]\d)(?:[.,]\d+)?")
 _NUMERIC_DATE = re.compile(r"(?:[^\W\d]+\.?,? )?(\d{1,4})([-/._]) ?(\d\d?)\2 ?(\d{1,4})\.?")
 _DAYS = re.compile(r"(\d+) days?")
 _CHARACTERS_MAX = 80
@@ -69,9 +71,17 @@ def parse_moment(text: str, pattern: str = "") -> Moment | None:
     if ":" not in text:
         text = _CLOCK_WITHOUT_COLONS.sub(r"\1:\3:\4", text)
     if not (clock := _CLOCK.search(text)):
-        return Moment(days, 0.0) if (days := _days(text)) else None
+        return Moment(days, 0.0) if not text.isdecimal() and (days := _days(text)) else None
     date = f"{text[: clock.start()].rstrip('T_-,@ ')} {text[clock.end() :]}".strip(", ")
     return _with_clock(date, clock)
+
+
+def are_dotted_clocks(cells: list[str]) -> bool:
+    """Tell times such as ``14.05.09`` from dates: their last part runs past any month's days."""
+    matches = list(takewhile(bool, map(_DOTTED_CLOCK.fullmatch, cells)))
+    lasts = {int(each[2]) for each in matches if each}
+    is_last_running = len(lasts) > len({each[1] for each in matches if each})
+    return len(matches) == len(cells) and is_last_running and not lasts <= set(range(1, 32))
 
 
 def _with_clock(date: str, clock: re.Match[str]) -> Moment | None:
@@ -93,7 +103,8 @@ def _with_clock(date: str, clock: re.Match[str]) -> Moment | None:
 
 def _with_pattern(text: str, pattern: str) -> Moment | None:
     if pattern.startswith("%H%M%S") and text[:1].isdigit():  # A number loses its leading zeros.
-        text = "0" * (6 - len(text.partition(".")[0])) + text
+        text = text.replace(",", ".") if "," not in pattern else text
+        text = "0" * (6 - len(re.split("[.,]", text)[0])) + text
     for each in (pattern, pattern.replace(".%f", "")):
         with suppress(ValueError):
             moment = _moment(datetime.strptime(text, each))
@@ -111,6 +122,7 @@ def _moment(time: datetime) -> Moment:
 @lru_cache(maxsize=1024)
 def _days(date: str) -> tuple[float, ...]:
     date = re.sub(r"^(\d{4})[年년] ?(\d+)[月월] ?(\d+)[日일]$", r"\1-\2-\3", date)
+    date = re.sub(r"^(20\d\d)([01]\d)([0-3]\d)$", r"\1-\2-\3", date)
     if not (match := _NUMERIC_DATE.fullmatch(date)):
         days = (_with_month_name(date),) * len(ORDERS)
     else:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from hetertrain.errors import HetertrainError, LogError, SettingsError, install_advice
 from hetertrain.lean_imports import hidden
@@ -67,6 +67,9 @@ def read_log(
     time_unit: str | None = None,
     time_format: str | None = None,
     source_column: str | Iterable[str] | None = None,
+    decimal: Literal[".", ","] | None = None,
+    header_line: int | None = None,
+    trailing_separator: bool = False,
 ) -> Log:
     """Decode one log file into the raw samples of its signals, without resampling.
 
@@ -81,6 +84,11 @@ def read_log(
         time_format: the order in a table's dates (dmy, mdy or ymd), or a pattern of ``strptime``.
         source_column: one or more columns that tell a table's vehicles, trips or sensors apart. An
             empty text says that all rows have one source.
+        decimal: a table's decimal mark, for a cell such as ``1,234``. By default it is detected.
+        header_line: the line of a CSV file that names the columns, from 1. By default it is
+            detected.
+        trailing_separator: whether empty cells beyond a CSV header's are known to be no sign of
+            shifted columns.
 
     Returns:
         A ``Log``, in which each signal has its own ``times`` in seconds and its ``values``.
@@ -96,10 +104,20 @@ def read_log(
         (['Speed', 'Pedal'], 'km/h')
     """
     path, names = Path(path), [signals] if isinstance(signals, str) else signals
-    table = TableOptions.of(time_column, time_unit, time_format, source_column)
+    table = TableOptions.of(
+        time_column=time_column,
+        time_unit=time_unit,
+        time_format=time_format,
+        source_column=source_column,
+        decimal=decimal,
+        header_line=header_line,
+        trailing_separator=trailing_separator,
+    )
     table.check_effect([path])
     selection = Selection(None if names is None else frozenset(names), dbc_paths(dbc), table)
     with _typed_errors(path):
+        if path.suffix.lower() == ".vbo":
+            raise LogError("VBOX files are not supported: export the log as CSV")
         if (name := format_of(path)) is None:
             raise LogError(f"a log's name ends in one of {', '.join(suffixes())}")
         _check_file(path)

@@ -112,6 +112,11 @@ class Log:
     first_midnight: float = 0.0
     """The first date of a table that has dates and times of day in two columns; else 0. Its split
     keys count from there, so they are the same whether or not the dates can be read."""
+    left_out: Mapping[str, str] = field(default_factory=dict)
+    """The reason why each of a table's other columns gives no signal, by the column's name."""
+    drive: str = ""
+    """In an entry of ``sources``, a label that the parts of one vehicle share, such as its wheels.
+    Their trips of the same time have one key in the split."""
 
     def matches(self, name: str) -> list[Signal]:
         """Return all signals of the log that match a name.
@@ -149,6 +154,8 @@ class Log:
 
     def __getitem__(self, name: str) -> Signal:
         if (found := self.find(name)) is None:
+            if name in self.left_out:
+                raise SignalError(f"there is no signal {name!r}: {self.left_out[name]}")
             names = (n for each in self.sources.values() or [self] for n in each.names())
             raise SignalError(unknown_signal(name, names))
         return found

@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
@@ -42,6 +42,9 @@ def read_trips(
     time_unit: str | None = None,
     time_format: str | None = None,
     source_column: str | Iterable[str] | None = None,
+    decimal: Literal[".", ","] | None = None,
+    header_line: int | None = None,
+    trailing_separator: bool = False,
 ) -> Trips:
     """Read vehicle logs and recordings, and resample their signals into evenly sampled trips.
 
@@ -64,6 +67,11 @@ def read_trips(
         time_format: the order in a table's dates (dmy, mdy or ymd), or a pattern of ``strptime``.
         source_column: one or more columns that tell a table's vehicles, trips or sensors apart. An
             empty text says that all rows have one source.
+        decimal: a table's decimal mark, for a cell such as ``1,234``. By default it is detected.
+        header_line: the line of a CSV file that names the columns, from 1. By default it is
+            detected.
+        trailing_separator: whether empty cells beyond a CSV header's are known to be no sign of
+            shifted columns.
 
     Returns:
         At least one trip. Each trip's ``values`` are float32 of shape (rows, signals), with the
@@ -83,7 +91,15 @@ def read_trips(
         (20, 2)
     """
     require_linux("hetertrain.read_trips", MACOS)
-    table = TableOptions.of(time_column, time_unit, time_format, source_column)
+    table = TableOptions.of(
+        time_column=time_column,
+        time_unit=time_unit,
+        time_format=time_format,
+        source_column=source_column,
+        decimal=decimal,
+        header_line=header_line,
+        trailing_separator=trailing_separator,
+    )
     request = _Request.of(signals, rate, dbc_paths(dbc), hold_seconds, offsets or {}, table)
     files = _files(source)
     if files and isinstance(source, Path | str):  # In a fleet, only some nodes may have tables.
@@ -187,8 +203,9 @@ class _Request:
         stretches: list[Stretch] = []
         parts: list[Part] = []
         blocks, size, warnings = [], 0, list(log.warnings)
-        units = self.units
-        for raw in self._by_source(log, warnings):
+        units, places = self.units, dict[str, list[int]]()
+        for source in self._sources(log, warnings):
+            raw = [source[name] for name in self.names]
             units = tuple(unit or each.unit for unit, each in zip(units, raw, strict=True))
             signals = list(map(_converted, raw, self.names, units, self.offsets))
             pairs = zip(signals, self.holds, strict=True)
@@ -196,8 +213,10 @@ class _Request:
             own, rows = resample(signals, self.rate, holds)
             if (size := size + rows.size) > VALUES_MAX:
                 raise LogError(f"its sources give more than {VALUES_MAX:,} values: lower the rate")
-            first = _append_parts(parts, parts_of(raw, log.clock_start))
-            stretches += [each._replace(part=first + each.part) for each in own]
+            siblings = places.setdefault(source.drive, [])
+            indices = _add_parts(parts, parts_of(raw, log.clock_start), siblings)
+            siblings += set(indices).difference(siblings)
+            stretches += [each._replace(part=indices[each.part]) for each in own]
             blocks.append(rows)
             warnings += precision_warnings(
                 zip(self.names, (s.values for s in signals), strict=True)
@@ -210,12 +229,12 @@ class _Request:
         facts = {"stretches": stretches, "parts": parts, "units": units, "skipped": skipped}
         return facts, blocks[0] if len(blocks) == 1 else np.concatenate(blocks)
 
-    def _by_source(self, log: Log, warnings: list[str]) -> list[list[Signal]]:
-        """Return the signals of each source that has all of them, or else those of the file."""
+    def _sources(self, log: Log, warnings: list[str]) -> list[Log]:
+        """Return each source that has all signals, or else the whole file."""
         complete = [each for each in log.sources.values() if all(map(each.find, self.names))]
         if 0 < len(complete) < len(log.sources):
             warnings.append("Some of its vehicles or trips lack a signal, and are left out.")
-        return [[each[name] for name in self.names] for each in complete or [log]]
+        return complete or [log]
 
     def trips(
         self, keys: list[str], path: Path, first_part: int, stretches: list[Any], rows: Rows
@@ -234,12 +253,33 @@ def _converted(signal: Signal, name: str, unit: str, shift: float) -> Signal:
     return replace(signal, values=signal.values * factor + offset)
 
 
-def _append_parts(parts: list[Part], more: list[Part]) -> int:
-    """Append a source's parts, and return the index of its first. A short pause joins two."""
-    if parts and more and 0 <= more[0].began - parts[-1].ended <= PAUSE_SECONDS:
-        more[0] = parts.pop()._replace(ended=more[0].ended)
-    parts += more
-    return len(parts) - len(more)
+def _add_parts(parts: list[Part], more: list[Part], siblings: list[int]) -> list[int]:
+    """Add a source's parts to those of its file, and return the index of each.
+
+    A part joins the closest of the ``siblings`` that it overlaps: the parts of the same vehicle's
+    other sources. The first also joins the file's last after a short pause.
+    """
+    indices: list[int] = []
+    for part in more:
+        joined = [
+            n for n in siblings if parts[n].began <= part.ended and part.began <= parts[n].ended
+        ]
+        if parts and not indices and 0 <= part.began - parts[-1].ended <= PAUSE_SECONDS:
+            joined.append(len(parts) - 1)
+        if joined:
+            _, index = min(
+                (abs(parts[n].began - part.began) + abs(parts[n].ended - part.ended), n)
+                for n in joined
+            )
+            old = parts[index]
+            parts[index] = old._replace(
+                began=min(old.began, part.began), ended=max(old.ended, part.ended)
+            )
+        else:
+            index = len(parts)
+            parts.append(part)
+        indices.append(index)
+    return indices
 
 
 def _failure(reason: str, *, lacks_signal: bool = False) -> Decoded:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,6 +12,7 @@ import numpy as np
 from hetertrain.logs.log import Log, Samples, Signal
 from hetertrain.logs.precision import precision_warnings
 from hetertrain.signals.timing import JITTER_SECONDS, PAUSE_SECONDS, is_fresh
+from hetertrain.signals.units import standard_unit
 
 PERIODS_MAX = 3.0
 """A gap of more than this many usual periods is left out of the rate, and interrupts the plot."""
@@ -89,13 +90,19 @@ class Survey:
     """The first ``PLOTTED_MAX`` signals with samples."""
     assumptions: dict[str, dict[str, Any]] = field(default_factory=dict)
     """Each sentence about the files, as JSON with the files that it concerns."""
+    left_out: dict[tuple[str, str], dict[str, Any]] = field(default_factory=dict)
+    """Each column that gives no signal, as JSON with the reason and the files."""
 
     def add(self, name: str, log: Log, signals: dict[str, Signal]) -> None:
         """Add a file, with those of its signals that are to be shown, by name."""
         lost = precision_warnings(
             (s.name if log.sources else key, s.values) for key, s in signals.items()
         )
-        for text in dict.fromkeys((*log.assumptions, *log.warnings, *lost)):
+        for column, reason in log.left_out.items():
+            entry = {"column": column, "reason": reason, "files": []}
+            self.left_out.setdefault((column, reason), entry)["files"].append(name)
+        respelt = _respelt_units(signals.values())
+        for text in dict.fromkeys((*log.assumptions, *log.warnings, *lost, *respelt)):
             new = {"text": text, "is_warning": text in log.warnings or text in lost, "files": []}
             self.assumptions.setdefault(text, new)["files"].append(name)
         known = {key: _known(each) for key, each in signals.items()}
@@ -144,6 +151,16 @@ class Survey:
             found.gaps += zip(places[gaps].tolist(), np.diff(places)[gaps].tolist(), strict=True)
             breaks = _longest(~is_period, steps, self.points) + 1
             found.outline.append(_outline(places, values, breaks, self.points))
+
+
+def _respelt_units(signals: Iterable[Signal]) -> list[str]:
+    """Say how units in unusual capitals or with spaces are understood, since case can matter."""
+    pairs = {(each.unit, standard_unit(each.unit)) for each in signals}
+    return [
+        f"The unit {unit!r} is read as {standard}."
+        for unit, standard in sorted(pairs)
+        if unit != standard and unit.isascii() and (not unit.islower() or " " in unit)
+    ]
 
 
 def _known(signal: Signal) -> tuple[Samples, Samples]:

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain.csv_file import MISSING
-from hetertrain.errors import LogError
+from hetertrain.csv_file.cells import MISSING, Mark
 from hetertrain.logs.log import Samples
-from hetertrain.tables import AmbiguousNumberError, parse_number
+from hetertrain.tables import POINTED, AmbiguousNumberError, parse_number
 
 _TRUTH = {"true": 1.0, "false": 0.0}
 
@@ -32,6 +31,16 @@ class Numbers:
     lacks_zone: bool = False
     """Whether it has dates without a time zone."""
 
+    def at(self, rows: NDArray[np.intp]) -> Numbers:
+        """Return some of the rows."""
+        empty, invalid = (None if m is None else m[rows] for m in (self.is_empty, self.is_invalid))
+        return replace(self, values=self.values[rows], is_empty=empty, is_invalid=invalid)
+
+    @property
+    def num_invalid(self) -> int:
+        """The number of cells that are neither empty nor a number."""
+        return 0 if self.is_invalid is None else int(self.is_invalid.sum())
+
 
 @dataclass(frozen=True, slots=True)
 class Texts:
@@ -44,7 +53,7 @@ class Texts:
 Column = Numbers | Texts
 
 
-def number_in(cell: str) -> float | None:
+def number_in(cell: str, decimal: Mark | None = None) -> float | None:
     """Return a cell's value: None if it is empty, and infinity if it is no finite number.
 
     Raises:
@@ -52,8 +61,10 @@ def number_in(cell: str) -> float | None:
     """
     if (text := cell.strip().lower()) in MISSING:
         return math.nan if text == "nan" else None
+    if decimal == "," and POINTED.fullmatch(text):
+        text = text.replace(".", "")
     try:
-        return _TRUTH[text] if text in _TRUTH else parse_number(text)
+        return _TRUTH[text] if text in _TRUTH else parse_number(text, decimal)
     except AmbiguousNumberError:
         raise
     except ValueError:
@@ -90,23 +101,10 @@ def from_arrow(column: Any, *, may_be_infinite: bool = True) -> Column:
     return Numbers(column.to_numpy(), is_empty, None, unit, getattr(kind, "tz", "") is None)
 
 
-def as_numbers(column: Column, name: str) -> Numbers:
-    """Return the numbers in the column ``name``.
-
-    Raises:
-        LogError: a comma may separate decimals or thousands.
-    """
-    if isinstance(column, Numbers):
-        return column
-    try:
-        values = [number_in(cell) for cell in column.distinct]
-    except AmbiguousNumberError as error:
-        raise LogError(
-            f"a comma in {name!r} may separate decimals or thousands: save the file with decimal "
-            "points"
-        ) from error
-    is_empty = np.array([value is None for value in values], bool)[column.codes]
-    return _numbers(np.array(values, float)[column.codes], is_empty if is_empty.any() else None)
+def numbers_of(values: Sequence[float | None], codes: NDArray[np.integer[Any]]) -> Numbers:
+    """Return a column from the ``number_in`` each distinct cell, and each row's cell."""
+    is_empty = np.array([value is None for value in values], bool)[codes]
+    return _numbers(np.array(values, float)[codes], is_empty if is_empty.any() else None)
 
 
 def as_texts(column: Column) -> Texts:

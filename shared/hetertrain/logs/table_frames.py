@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hetertrain.csv_file import POINT_NUMBER
+from hetertrain.csv_file.cells import POINT_NUMBER
 from hetertrain.errors import LogError
 from hetertrain.logs.log import Log, Samples, Selection
 from hetertrain.logs.table_columns import Column, Numbers, as_texts

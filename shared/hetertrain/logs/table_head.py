@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from hetertrain.csv_file import MISSING, POINT_NUMBER
+from hetertrain.csv_file.cells import MISSING, POINT_NUMBER, with_ascii_brackets
 from hetertrain.errors import LogError
 from hetertrain.logs.dates import parse_moment
 from hetertrain.logs.log import Log
@@ -16,7 +16,12 @@ from hetertrain.signals.units import is_unit
 from hetertrain.text import printable
 
 _WITH_UNIT = re.compile(r"(.*\S)\s*(?:\[(?!\d+\])([^\[\]]*)\]|\((?!\d+\))([^()]*)\))|(.*) \[1\]")
-_ASCII_BRACKETS = str.maketrans("（）［］【】", "()[][]")  # noqa: RUF001
+_RACECAPTURE = re.compile(r'([^|]+)\|"?([^|"]*)"?(?:\|[-\d.]+){1,3}')
+"""A name, a unit, and a range and a rate."""
+_UNIT_IN_NAME = re.compile(
+    r"(?!.*[\W_]per[\W_]).+?[_ /](mph|km[/_]?h|kph|mps|deg_?[cf]|psi|kpa)", re.IGNORECASE
+)
+"""Only units that are no words, and whose quantity loggers state in different ones."""
 _PUNCTUATION = re.compile(r"[\W_]")
 
 
@@ -36,6 +41,7 @@ class Head:
         units: from a row of units or from metadata; empty where there is none.
         sample: returns the first cells of a column as text.
         unsampled: columns whose type rules out dates and labels, so that they need no sample.
+        parts: from a further header row, the part of the vehicle that each column belongs to.
     """
 
     def __init__(
@@ -44,6 +50,7 @@ class Head:
         units: Sequence[str],
         sample: Callable[[int], list[str]],
         unsampled: Collection[int] = (),
+        parts: Sequence[str] = (),
     ) -> None:
         self.headings = [each.strip() for each in headings]
         pairs = list(map(split_unit, self.headings))
@@ -51,7 +58,7 @@ class Head:
         self.names = [each.name for each in self.signals]
         self.units = [unit or own for (_, own), unit in zip(pairs, units, strict=True)]
         self.folded = [fold(name) for name, _ in pairs]
-        self.unsampled = unsampled
+        self.unsampled, self.parts = unsampled, parts
         self._sample, self._cells = sample, dict[int, list[str]]()
         self._is_harmful: dict[str, bool] = {}
 
@@ -96,7 +103,9 @@ def fold(name: str) -> str:
 def split_unit(heading: str) -> tuple[str, str]:
     """Return name and unit of ``Speed [km/h]`` or ``Speed (km/h)``; ``Cell[3]`` has no unit."""
     heading = heading.strip()
-    match = _WITH_UNIT.fullmatch(heading.translate(_ASCII_BRACKETS))
+    if match := _RACECAPTURE.fullmatch(heading):
+        return match[1], match[2]
+    match = _WITH_UNIT.fullmatch(with_ascii_brackets(heading))
     if not match:
         return heading, ""
     if match[4]:
@@ -105,12 +114,10 @@ def split_unit(heading: str) -> tuple[str, str]:
     return heading[: match.end(1)], unit.strip()
 
 
-def unit_in(cell: str) -> str:
-    """Return a cell of a row of units without its brackets. A dash means no unit."""
-    unit = cell.strip().translate(_ASCII_BRACKETS)
-    if unit.startswith(("(", "[")) and unit.endswith((")", "]")):
-        return unit[1:-1]
-    return "" if unit == "-" else unit
+def unit_in_name(name: str) -> str:
+    """Return the unit of a name such as ``speed_mph``, or an empty text."""
+    match = _UNIT_IN_NAME.fullmatch(name)
+    return match[1].replace("_", "") if match else ""
 
 
 def grouped_headings(groups: Sequence[str], names: Sequence[str]) -> list[str] | None:

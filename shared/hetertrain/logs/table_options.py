@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, fields
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from hetertrain.csv_file.cells import Mark
 from hetertrain.errors import SettingsError
 from hetertrain.log_formats import FORMATS, format_of
 from hetertrain.logs.dates import DAY_SECONDS, ORDERS
 from hetertrain.logs.split import recording_date
+from hetertrain.tables import check_dialect
 
 PER_SECOND = {
     **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1.0),
@@ -34,20 +36,28 @@ class TableOptions:
     time_unit: str | None = None
     time_format: str | None = None
     source_column: tuple[str, ...] | None = None
+    decimal: Mark | None = None
+    header_line: int | None = None
+    trailing_separator: bool | None = None
 
     @classmethod
     def of(
         cls,
+        *,
         time_column: str | None,
         time_unit: str | None,
         time_format: str | None,
         source_column: str | Iterable[str] | None,
+        decimal: Mark | None,
+        header_line: int | None,
+        trailing_separator: bool | None,
     ) -> TableOptions:
         """Check the arguments.
 
         Raises:
             SettingsError: one is invalid, or two contradict each other.
         """
+        check_dialect(decimal, header_line, trailing_separator)
         is_list = isinstance(source_column, Iterable) and not isinstance(source_column, str)
         names: list[Any] = list(source_column or ()) if is_list else [source_column]
         if not all(
@@ -61,7 +71,15 @@ class TableOptions:
             if time_unit:
                 raise SettingsError("pass either time_unit or a pattern as time_format")
         sources = None if source_column is None else tuple(filter(None, names))
-        return cls(time_column, time_unit and time_unit.casefold(), time_format, sources)
+        return cls(
+            time_column,
+            time_unit and time_unit.casefold(),
+            time_format,
+            sources,
+            decimal,
+            header_line,
+            trailing_separator or None,
+        )
 
     @property
     def pattern(self) -> str:
@@ -80,6 +98,7 @@ class TableOptions:
 
 
 NO_OPTIONS = TableOptions()
+TABLE_OPTIONS = tuple(each.name for each in fields(TableOptions))
 
 
 def _is_table(path: Path) -> bool:

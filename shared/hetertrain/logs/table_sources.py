@@ -16,14 +16,16 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain.csv_file import MISSING, POINT_NUMBER
+from hetertrain.csv_file.cells import MISSING, POINT_NUMBER, split_quantity
 from hetertrain.errors import LogError
 from hetertrain.logs.dates import parse_moment
 from hetertrain.logs.log import Samples, Signal
+from hetertrain.logs.split import DATED_SECONDS
 from hetertrain.logs.table_columns import Column, Texts, as_texts
 from hetertrain.logs.table_head import Head
 from hetertrain.signals.names import Origin
 from hetertrain.signals.timing import PAUSE_SECONDS
+from hetertrain.signals.units import is_unit
 
 GROUPS_MAX = 10_000
 """The most sources, or origins, in one table."""
@@ -34,6 +36,12 @@ _ORIGIN = re.compile(
     r"(?:(?:can)?(?:message|msg|bus|channel)|buschannel|(?:can|frame|arbitration)(?=id)|pgn|ecu|node"
     rf"|source|src|sourceaddress|sender|topic|sensor|module|interface|metric|measurement)({_ID})?"
 )
+_PART = re.compile(
+    r"(?:wheel|tyre|tire|axle|corner|side|cell|cylinder|motor|pack|probe|rad|achse|position|part)"
+    rf"(?:position|pos)?({_ID})?"
+)
+"""Sources with such a name, or with that of an origin, belong to one vehicle."""
+_OTHER_DRIVES = re.compile("driver|user|fahrer|boot|file|test|trial|experiment|^run$")
 _IDENTIFIER = re.compile(rf"(?i:(?:^|[\W_])(?:{_ID}|serial|address))$|[a-z](?:Id|ID|No)$")
 _WHOLE = re.compile(r"-?\d+(?:\.0)?")
 _STATES = frozenset(("true", "false", "on", "off", "yes", "no"))
@@ -45,6 +53,8 @@ _CHANGES_MIN = 4
 """Fewer changes of a label show no pattern."""
 _FREQUENT = 0.15
 """A label that returns in a larger share of the rows is hardly a state."""
+_PARTS_MAX, _SHARED = 8, 0.8
+"""So few sources that all span this share of a table's time are simultaneous."""
 _JUMP_RATIO = 4
 """Values jump if they differ this many times more between two labels than within one."""
 
@@ -67,19 +77,30 @@ class Grouping:
     ) -> None:
         self._head, self._chosen, self._is_long = head, chosen, is_long
         self._known: dict[int, re.Match[str]] = {}
+        self.sources: dict[int, Texts] = {}
         free = [n for n in range(len(head.names)) if n not in taken and n not in (chosen or ())]
         free = [n for n in free if head.units[n] in ("", "-")] if chosen is None or chosen else []
+        free = [
+            n
+            for n in free
+            if n in head.unsampled or self.has_codes(n) or not _are_quantities(head.cells(n))
+        ]
         for pattern in (_VEHICLE, _TRIP, _ORIGIN):
             self._known |= {n: match for n in free if (match := pattern.fullmatch(head.folded[n]))}
         suspects = [n for n in free if n not in self._known and self._may_have_labels(n)]
         suspects.sort(key=lambda n: (not self._is_identifier(n), _are_numbers(head.cells(n)[:1])))
         self.positions = [*(chosen or ()), *self._known, *suspects[:_SUSPECTS_MAX]]
-        self.sources: dict[int, Texts] = {}
+        self._parts: set[int] = set()
         self.origins: dict[int, Texts] = {}
         self._suspects: dict[int, Texts] = {}
 
     def _is_identifier(self, index: int) -> bool:
         return index in self._known or bool(_IDENTIFIER.search(self._head.names[index]))
+
+    def has_codes(self, index: int) -> bool:
+        """Tell whether a column's name says that a cell such as ``12 A`` is no quantity."""
+        is_named = _IDENTIFIER.search(self._head.names[index]) and not self._head.units[index]
+        return index in self.sources or bool(is_named)
 
     def _may_have_labels(self, index: int) -> bool:
         if self._is_identifier(index):
@@ -90,6 +111,8 @@ class Grouping:
             return len(set(cells)) < len(cells) and not parse_moment(cells[0])
         if not all(map(_WHOLE.fullmatch, cells)):
             return False
+        if _PART.fullmatch(self._head.folded[index]):
+            return True
         changes = sum(one != two for one, two in pairwise(cells))
         return self._is_long or (2 * len(set(cells)) <= len(cells) and changes > len(set(cells)))
 
@@ -104,9 +127,48 @@ class Grouping:
             if len(labels.distinct) > 1 or role is self.origins or is_chosen:
                 role[index] = labels
             if index in self.sources:  # Further columns are judged within one source.
+                if self._are_parts(index, labels, times, rows):
+                    self._parts.add(index)
                 rows = max(groups(self.sources.values()).values(), key=len)
         if self.sources:
             self._head.assume(f"Each value of {self._list(self.sources)} has trips of its own.")
+        if self._parts:
+            self._head.assume(
+                f"The values of {self._list(sorted(self._parts))} are parts of one vehicle, so "
+                "their trips of the same time stay on one side of the split."
+            )
+
+    def drive_of(self, source: Origin) -> str:
+        """Return the value of ``Log.drive`` for a source's labels."""
+        return ".".join(
+            s for n, s in zip(self.sources, source, strict=True) if n not in self._parts
+        )
+
+    def _are_parts(self, index: int, labels: Texts, times: Samples, rows: Any) -> bool:
+        """Tell whether labels are parts of one vehicle: by name, or as they span the same time."""
+        name, times, codes = self._head.folded[index], times[rows], labels.codes[rows]
+        if _VEHICLE.fullmatch(name) or _TRIP.fullmatch(name) or _OTHER_DRIVES.search(name):
+            return False
+        if not _Turns(times, codes).overlap and are_blocks(codes):
+            return False
+        if _PART.fullmatch(name) or _ORIGIN.fullmatch(name):
+            return True
+        if len(labels.distinct) > _PARTS_MAX:
+            return False
+        firsts, lasts = (np.full(len(labels.distinct), np.nan) for _ in range(2))
+        np.fmin.at(firsts, codes, times)
+        np.fmax.at(lasts, codes, times)
+        shared = np.fmin.reduce(lasts) - np.fmax.reduce(firsts)
+        share = 0 if index in (self._chosen or ()) else _SHARED
+        if not shared > share * (np.fmax.reduce(lasts) - np.fmin.reduce(firsts)):
+            return False
+        # Runs that each count from 0 span the same time too, but do not take turns.
+        if is_unclear := are_blocks(codes) and not (times >= DATED_SECONDS).any():
+            self._head.assume(
+                f"The values of {self._list([index])} have the same times without a date, and are "
+                "split as separate drives: name the column 'part' if they are simultaneous."
+            )
+        return not is_unclear
 
     def note_origins(self) -> None:
         """State that origins have told signals of one name apart."""
@@ -119,7 +181,10 @@ class Grouping:
     def _role(self, index: int, labels: Texts, times: Samples, rows: Any) -> dict[int, Texts]:
         """Check a known name against the rows: ``Bus`` or ``Vin`` may as well be a voltage."""
         if (match := self._known.get(index)) is None:
-            return self._suspects
+            is_block = are_blocks(labels.codes[rows]) and self._are_parts(
+                index, labels, times, rows
+            )
+            return self.sources if is_block else self._suspects
         if match.re is _ORIGIN:
             if len(self.origins) < _ORIGINS_MAX and self._is_origin(match, labels, times, rows):
                 return self.origins
@@ -285,6 +350,15 @@ def _changes_at_pauses(times: Samples, codes: Codes) -> bool:
 
 def _are_numbers(cells: Iterable[str]) -> bool:
     return all(each == _BLANK or POINT_NUMBER.fullmatch(each.replace(",", ".")) for each in cells)
+
+
+def _are_quantities(cells: list[str]) -> bool:
+    """Tell whether most cells are numbers that have a known unit or a fraction, and a suffix."""
+    if not any(split_quantity(cell)[1] for cell in cells[:2]):
+        return False
+    pairs = map(split_quantity, cells)
+    count = sum(bool(unit) and (is_unit(unit) or not number.isdecimal()) for number, unit in pairs)
+    return 10 * count > 9 * len(cells)
 
 
 def _labels(column: Column, *, is_chosen: bool) -> Texts | None:

@@ -10,13 +10,26 @@ from typing import Any
 import numpy as np
 
 from hetertrain.errors import LogError
-from hetertrain.logs.dates import DAY_SECONDS, ORDERS, parse_moment
+from hetertrain.logs.dates import DAY_SECONDS, ORDERS, are_dotted_clocks, parse_moment
 from hetertrain.logs.log import NO_TIME_ZONE, Samples, check_size
-from hetertrain.logs.table_columns import Column, Numbers, Texts, as_numbers, as_texts
-from hetertrain.logs.table_head import Head
+from hetertrain.logs.numeric_times import (
+    DAYS_UNTIL_1970,
+    FAST_STEP_DAYS,
+    SPREADSHEET_DAYS,
+    as_days,
+    as_packed,
+    stated_packing,
+    unpacked,
+)
+from hetertrain.logs.split import DATED_SECONDS
+from hetertrain.logs.table_columns import Column, Numbers, Texts, as_texts
+from hetertrain.logs.table_head import Head, fold
+from hetertrain.logs.table_laps import LAP, by_clock, by_laps, restarts
 from hetertrain.logs.table_options import PER_SECOND, TIME_UNITS, TableOptions
+from hetertrain.logs.table_values import TableValues
 from hetertrain.logs.time_column import find_time, numeric_date
 from hetertrain.signals.timing import PAUSE_SECONDS
+from hetertrain.signals.units import standard_unit
 
 _EPOCH_SECONDS = (946_684_800, 4_102_444_800)
 """The years 2000 to 2099."""
@@ -24,7 +37,6 @@ _EPOCH_UNITS = ("seconds", "milliseconds", "microseconds", "nanoseconds")
 _SLOW_MINUTES = (10, 15, 20, 30, 60, 120, 180, 240, 360, 720, 1440)
 """The usual periods of slow logs. Other large steps may be microseconds since a start."""
 _STEP_SECONDS_MAX = 950
-_SPREADSHEET_DAYS, _DAYS_UNTIL_1970 = (36_000, 73_000), 25_569
 _DOUBTFUL_STEP = 0.9
 """Smaller steps are hardly milliseconds: few tables have more than 1,000 rows a second."""
 _SETTLE_ORDER = "pass time_format as dmy, mdy or ymd"
@@ -33,17 +45,40 @@ _SETTLE_ORDER = "pass time_format as dmy, mdy or ymd"
 class TableTimes:
     """The time of a table. Finding it raises ``LogError`` as ``find_time`` does."""
 
-    def __init__(self, head: Head, options: TableOptions) -> None:
-        self._head, self._options = head, options
-        self.position, self._unit, self._date = find_time(head, options)
-        self.positions = {self.position} | ({self._date} if self._date is not None else set())
+    def __init__(self, head: Head, options: TableOptions, values: TableValues) -> None:
+        self._head, self._options, self._values = head, options, values
+        self.position, self._unit, self._date, self._is_clock, self._others = find_time(
+            head, options
+        )
+        self._lap = next((n for n, name in enumerate(head.folded) if LAP.fullmatch(name)), None)
         self._name = head.names[self.position] or "time"
+        self._heading = fold(head.headings[self.position] + self._unit)
         self.first_midnight = 0.0
         """The value of ``Log.first_midnight``, once ``seconds`` has run."""
 
+    @property
+    def positions(self) -> set[int]:
+        """The columns that make up the time. ``seconds`` may find that a date is one of them."""
+        return {self.position} | (
+            {self._date} if self._is_clock and self._date is not None else set()
+        )
+
     def labels(self) -> set[int]:
         """Return the columns that must be read as text."""
-        return self.positions if self._options.pattern else self.positions - {self.position}
+        dates = set() if self._date is None else {self._date}
+        return dates | {self.position} if self._options.pattern else dates
+
+    def witnesses(self) -> set[int]:
+        """Return the columns that may show that a restart of the time is only a new lap."""
+        if not self._may_restart():
+            return set()
+        return {*self._others} | (set() if self._lap is None else {self._lap})
+
+    def _may_restart(self) -> bool:
+        if not self._others and self._lap is None:
+            return False
+        first = next(iter(self._head.cells(self.position)), "")
+        return not (moment := parse_moment(first)) or not moment.days
 
     def seconds(self, columns: Mapping[int, Column], of_one: Any, unit: str = "") -> Samples:
         """Return each row's time, or NaN if it has none.
@@ -57,7 +92,8 @@ class TableTimes:
             LogError: the column has no times, or they can be read in more than one way.
         """
         column = columns[self.position]
-        numbers = as_numbers(column, self._name)
+        cells = self._values.parse(column, self.position)
+        numbers, stated = self._values.in_one_unit(cells, self._name, self._unit)
         check_size(num_samples=len(numbers.values))
         is_text = (
             isinstance(column, Texts) and np.isnan(numbers.values).sum() > len(column.codes) / 2
@@ -65,10 +101,14 @@ class TableTimes:
         if is_text or (self._options.pattern and not numbers.unit):
             times = self._from_text(as_texts(column))
         else:
-            times = self._from_numbers(numbers, of_one, unit)
+            times = self._from_numbers(numbers, of_one, stated, unit)
         if self._date is not None:
+            self._note_dates(self._date, times)
+        if self._date is not None and self._is_clock:
             times = self._with_dates(times, columns[self._date])
-        elif len(times) and (is_text or self._name == "SECONDS" or not times[0] <= times[-1]):
+        elif len(times) and (
+            is_text or self._is_clock or self._name == "SECONDS" or not times[0] <= times[-1]
+        ):
             times = self._over_midnight(times)
         if _is_mostly_unknown(times):
             advice = "that fit time_format" if self._options.time_format else "in a known format"
@@ -76,23 +116,87 @@ class TableTimes:
                 f"its column {self._name!r} has no times {advice}: pass time_column, or "
                 "time_format as a pattern such as '%d/%m/%Y %H:%M:%S'"
             )
+        return self._over_laps(times, columns)
+
+    def _note_dates(self, date: int, times: Samples) -> None:
+        head = self._head
+        dates, own = repr(head.names[date]), repr(head.names[self.position])
+        if self._is_clock:
+            head.assume(f"The dates in {dates} are added to the times in {own}.")
+        elif self._options.source_column is None and not (times >= DATED_SECONDS).any():
+            head.assume(
+                f"The dates in {dates} are not added to the numbers in {own}; "
+                f"source_column={dates} gives each day its own trips.",
+                is_harmful=len(set(head.cells(date))) > 1,
+            )
+
+    def _over_laps(self, times: Samples, columns: Mapping[int, Column]) -> Samples:
+        witnesses = sorted(self.witnesses() & columns.keys(), key=lambda n: n == self._lap)
+        if not witnesses or not len(restarts(times)) or (times >= DATED_SECONDS).any():
+            return times
+        for index in witnesses:
+            if index == self._lap:
+                shifted = by_laps(times, columns[index])
+            else:
+                shifted = by_clock(times, columns[index])
+            if shifted is not None:
+                self._head.assume(
+                    f"The column {self._name!r} restarts within a drive, and goes on counting by "
+                    f"{self._head.names[index]!r}."
+                )
+                return shifted
         return times
 
-    def _from_numbers(self, numbers: Numbers, of_one: Any, implied: str) -> Samples:
+    def _from_numbers(self, numbers: Numbers, of_one: Any, stated: str, implied: str) -> Samples:
         times, given = numbers.values, self._options.time_unit
-        unit = (numbers.unit or self._unit).casefold()
+        unit = (numbers.unit or stated).casefold()
+        unit = unit if unit in PER_SECOND else standard_unit(unit)
+        if self._options.time_format and self._date is None:
+            self._ignore("time_format", "needs none")
         if unit not in PER_SECOND:
+            if not (given or implied) and (scale := self._packing(times[of_one])):
+                self._is_clock = True
+                return unpacked(times / scale)
             unit = given or implied or self._infer_unit(times[of_one], unit)
         elif given and (numbers.unit or PER_SECOND[given] != PER_SECOND[unit]):
             self._ignore("time_unit", "states its own unit")
-        if self._options.time_format and self._date is None:
-            self._ignore("time_format", "needs none")
+        elif not given and PER_SECOND[unit] == 1 and as_packed(times[of_one], "") == (True, False):
+            self._doubt_count()
         if numbers.lacks_zone:
             self._head.assume(NO_TIME_ZONE)
-        if unit == "days" and (times > _SPREADSHEET_DAYS[0]).any():
+        if unit != "days":
+            return times if PER_SECOND[unit] == 1 else times / PER_SECOND[unit]
+        if (times > SPREADSHEET_DAYS[0]).any():
             self._head.assume("Its days are read as a spreadsheet's dates, in UTC.")
-            return np.round((times - _DAYS_UNTIL_1970) * DAY_SECONDS, 4)
-        return times if PER_SECOND[unit] == 1 else times / PER_SECOND[unit]
+            times = times - DAYS_UNTIL_1970
+        self._is_clock = self._is_clock or not ((times < 0) | (times >= 1)).any()
+        return np.round(times * DAY_SECONDS, 4)
+
+    def _packing(self, times: Samples) -> int:
+        """Return the steps in a second if one signal's times spell HHMMSS, and otherwise 0."""
+        if scale := stated_packing(self._heading, times):
+            return scale
+        first = next(iter(self._head.cells(self.position)), "")
+        for scale in (1, 1000):
+            is_likely, is_doubtful = as_packed(
+                times / scale if scale > 1 else times, first * (scale == 1)
+            )
+            if is_likely:
+                self._head.assume(
+                    f"The column {self._name!r} is read as HHMMSS; time_unit reads it as a count.",
+                    is_harmful=is_doubtful,
+                )
+                return scale
+            if is_doubtful and scale == 1:
+                self._doubt_count()
+        return 0
+
+    def _doubt_count(self) -> None:
+        self._head.assume(
+            f"The column {self._name!r} may be HHMMSS, but is read as a count: pass "
+            "time_format='%H%M%S.%f', or time_unit to confirm it.",
+            is_harmful=True,
+        )
 
     def _ignore(self, argument: str, reason: str) -> None:
         sentence = f"{argument} is not applied: the column {self._name!r} {reason}."
@@ -117,24 +221,26 @@ class TableTimes:
                 sentence += f"{unit} since 1970; time_unit sets another."
                 self._head.assume(sentence, is_harmful=not is_usual)
                 return unit
+        is_days, is_doubtful = as_days(middle, self._heading)
+        if is_days:
+            sentence += "a spreadsheet's days; time_unit sets another."
+            self._head.assume(sentence, is_harmful=is_doubtful)
+            return "days"
         if (middle == np.round(middle)).all():
             is_seconds = 3 * (steps == 1).sum() >= 2 * len(steps)
         else:
-            is_days = _SPREADSHEET_DAYS[0] < size < _SPREADSHEET_DAYS[1] and (
-                step < 5e-4 or math.isclose(step, 60 / DAY_SECONDS, rel_tol=0.01)
-            )
-            is_seconds = step < 5 and not is_days
+            is_seconds = step < 5 and not (is_doubtful and size > 1 and step < FAST_STEP_DAYS)
         if is_seconds and size < _EPOCH_SECONDS[0] and stated in ("", "-"):
-            is_doubtful = step > _DOUBTFUL_STEP
-            doubt = ", although it may be milliseconds" if is_doubtful else ""
+            other = "days" if is_doubtful else "milliseconds" * (step > _DOUBTFUL_STEP)
+            doubt = f", although it may be {other}" if other else ""
             self._head.assume(
-                f"{sentence}seconds{doubt}; time_unit settles it.", is_harmful=is_doubtful
+                f"{sentence}seconds{doubt}; time_unit settles it.", is_harmful=bool(doubt)
             )
             return "s"
         raise LogError(
             f"the unit of its time is unclear: pass time_unit ({TIME_UNITS}), or name the column "
-            f"'{self._name} [s]' or '{self._name} [ms]'. If its digits spell a date, pass "
-            "time_format"
+            f"'{self._name} [s]' or '{self._name} [ms]'. If its digits spell a date or a time "
+            "of day, pass time_format as a pattern such as '%H%M%S'"
         )
 
     def _from_text(self, column: Texts) -> Samples:
@@ -164,8 +270,10 @@ class TableTimes:
             pattern = [*re.split("[ T]?(?=%[HIM])", pattern, maxsplit=1), ""][part]
         days = np.full((len(column.distinct), len(ORDERS)), np.nan)
         seconds = np.full(len(column.distinct), np.nan)
+        is_dotted = part and not pattern and are_dotted_clocks(self._head.cells(self.position))
         for index, cell in enumerate(column.distinct):
             text = cell if part or pattern else numeric_date(cell.strip()) or cell
+            text = re.sub("[.-]", ":", text, count=2) if is_dotted else text
             if moment := parse_moment(text, pattern):
                 days[index], seconds[index] = moment.days or np.nan, moment.seconds
                 lacks_zone = lacks_zone or not moment.has_zone

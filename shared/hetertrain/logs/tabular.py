@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import unicodedata
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
 
+from hetertrain.csv_file.cells import split_quantity, unit_in
+from hetertrain.csv_file.header import states_unit
 from hetertrain.errors import LogError
+from hetertrain.logs.dates import parse_moment
 from hetertrain.logs.log import NEEDS_DBC, Log, Samples, Selection, Signal
-from hetertrain.logs.table_columns import Column, Numbers, Texts, as_numbers
+from hetertrain.logs.table_columns import Column, Mask, Numbers, Texts
 from hetertrain.logs.table_frames import FrameColumns
-from hetertrain.logs.table_head import Head, Name, signal_names, split_unit
+from hetertrain.logs.table_head import Head, Name, signal_names, split_unit, unit_in_name
 from hetertrain.logs.table_sources import Grouping, Rows, groups
 from hetertrain.logs.table_times import TableTimes
+from hetertrain.logs.table_values import Cells, TableValues
 from hetertrain.signals.names import Origin
 from hetertrain.signals.units import is_same_unit, is_unit
 
 _NAME_COLUMNS = ("signal", "signalname", "name", "path", "pid", "variable", "parameter", "channel")
 _VALUE_COLUMNS = ("physicalvalue", "value", "signalvalue", "val")
+_HAS_TEXT = "it holds text, not numbers"
 
 
 class Layout:
@@ -30,7 +36,9 @@ class Layout:
 
     def __init__(self, head: Head, selection: Selection, *, is_recording: bool = False) -> None:
         self._head, self._selection, self._is_recording = head, selection, is_recording
-        self._times = TableTimes(head, selection.table)
+        self._values = TableValues(head, selection.table.decimal)
+        self._times = TableTimes(head, selection.table, self._values)
+        self._left_out: dict[str, str] = {}
         self.time = self._times.position
         named = selection.table.source_column
         if is_recording and not named:
@@ -59,6 +67,8 @@ class Layout:
         if not has_others:
             raise LogError(NEEDS_DBC)
         sentence = "Its raw CAN frames are left out, and only its other columns are read"
+        for index in frames.positions - {self.time}:
+            self._left_out[self._head.names[index]] = "it belongs to raw CAN frames"
         advice = "." if self._selection.dbc else ": pass dbc to decode the frames."
         self._head.assume(sentence + advice)
         return None
@@ -71,7 +81,7 @@ class Layout:
 
     def needed(self) -> list[int]:
         """Return the columns that ``log`` needs."""
-        needed = self.labels() | {self.time}
+        needed = self.labels() | {self.time} | self._times.witnesses()
         if self._value is not None:
             needed.add(self._value)
         elif not self._frames:
@@ -88,21 +98,41 @@ class Layout:
         """
         if self._frames:
             log = self._frames.log(columns, self._times, self._selection, self._grouping)
+            self._leave_out_others("the table is read as raw CAN frames")
             log = replace(log, signals=[s for each in log.signals for s in self._by_origin(each)])
         elif self._name is not None and self._value is not None:
             log = self._long(columns, self._name, self._value)
+            self._leave_out_others(
+                f"only {self._head.names[self._value]!r} has the signals' values"
+            )
         else:
             log = self._wide(columns, numeric)
         if self._grouping.sources:
             log = self._by_source(log)
         self._grouping.check(s for each in log.sources.values() or [log] for s in each.signals)
         skipped, midnight = log.skipped_rows + rows_skipped, self._times.first_midnight
-        return self._head.annotate(replace(log, skipped_rows=skipped, first_midnight=midnight))
+        log = replace(log, skipped_rows=skipped, first_midnight=midnight, left_out=self._left_out)
+        return self._head.annotate(log)
 
     def _signal_columns(self) -> Iterator[int]:
+        taken = self._taken | self._times.positions
         for index, name in enumerate(self._head.names):
-            if name and index not in self._taken and not name.startswith("__index_level_"):
+            if name and index not in taken and not name.startswith("__index_level_"):
                 yield index
+
+    def _leave_out(self, index: int, reason: str) -> None:
+        """Note why a column gives no signal. A role as a label explains it better."""
+        head, name = self._head, self._head.names[index]
+        if index in self._grouping.sources:
+            reason = "it tells the sources apart"
+        elif index in self._grouping.origins:
+            reason = "it is a part of the signals' names"
+        is_unique = name and head.names.count(name) == 1
+        self._left_out[name if is_unique else f"column{index + 1}.{name}".rstrip(".")] = reason
+
+    def _leave_out_others(self, reason: str) -> None:
+        for index in self._signal_columns():
+            self._leave_out(index, reason)
 
     def _wants(self, name: Name) -> bool:
         """Tell whether a signal may be selected; its origin is known only from the rows."""
@@ -112,61 +142,121 @@ class Layout:
         return any(each.endswith(endings) for each in wanted)
 
     def _wide(self, columns: Mapping[int, Column], numeric: set[int]) -> Log:
-        head, grouping = self._head, self._grouping
+        head = self._head
         times = self._times.seconds(columns, slice(None), "s" * self._is_recording)
-        grouping.classify(columns, times)
+        self._grouping.classify(columns, times)
         num_undated = np.count_nonzero(undated := np.isnan(times))
         dated = np.flatnonzero(~undated) if num_undated else range(len(times))
         dated_times = times[dated] if len(dated) < len(times) else times
         signals, cells = [], 0
-        for index in (each for each in self._signal_columns() if each not in grouping.origins):
-            name, unit, alias = head.signals[index]
-            origin = (f"column{index + 1}",) if head.names.count(name) > 1 else ()
-            if index not in columns or not self._wants(head.signals[index]):
-                if index in numeric:
-                    signals.append(Signal(name, unit, origin=origin, alias=alias))
-                continue
-            column = as_numbers(columns[index], name)
-            invalid = 0 if column.is_invalid is None else int(column.is_invalid.sum())
-            if invalid and index not in numeric and np.isnan(column.values).all():
-                continue
-            rows, own_times = dated, dated_times
-            if column.is_empty is not None and not self._is_recording:
-                own_times = times[rows := np.flatnonzero(~(column.is_empty | undated))]
-            values = column.values[rows] if len(rows) < len(times) else column.values
-            signal = Signal(name, unit, own_times, values, origin, rows=rows, alias=alias)
-            signals += self._by_origin(signal)
-            cells += invalid
+        for index, name in enumerate(head.names):
+            if not name and index != self.time and head.cells(index):
+                self._leave_out(index, "it has no name")
+        for index in self._signal_columns():
+            signal, column = self._listed(index), None
+            if index in columns and self._wants(head.signals[index]):
+                column, unit = self._numbers(columns[index], index, signal.unit, undated)
+                signal = replace(signal, unit=unit)
+            if reason := self._why_no_signal(index, column, index in numeric):
+                self._leave_out(index, reason)
+            elif column is None:
+                signals.append(signal)
+            else:
+                rows, own_times = dated, dated_times
+                if column.is_empty is not None and not self._is_recording:
+                    own_times = times[rows := np.flatnonzero(~(column.is_empty | undated))]
+                values = column.values[rows] if len(rows) < len(times) else column.values
+                signals += self._by_origin(
+                    replace(signal, times=own_times, values=values, rows=rows)
+                )
+                cells += self._count_invalid(signal.name, column)
         return Log(signals, int(num_undated), cells)
 
+    def _listed(self, index: int) -> Signal:
+        """Return a column's signal without samples."""
+        head = self._head
+        name, unit, alias = head.signals[index]
+        parts = head.parts or [""] * len(head.names)
+        origin: Origin = (parts[index],) if parts[index] else ()
+        if head.names.count(name) > 1:
+            if origin and list(zip(parts, head.names, strict=True)).count((origin[0], name)) == 1:
+                alias = alias or f"column{index + 1}.{name}"
+            else:
+                origin = (f"column{index + 1}",)
+        # A live signal has no unit, so the name of its recording must not give it one.
+        unit = unit or ("" if self._is_recording else unit_in_name(name))
+        return Signal(name, unit, origin=origin, alias=alias)
+
+    def _numbers(self, column: Column, index: int, unit: str, undated: Mask) -> tuple[Numbers, str]:
+        """Return a column's numbers and unit. A row without a time may be one of units."""
+        name, cells = self._head.names[index], self._values.parse(column, index)
+        if self._is_recording or self._grouping.has_codes(index):  # Live text is no number either.
+            return cells.numbers, unit
+        numbers, unit = self._values.in_one_unit(cells, name, unit)
+        if isinstance(column, Texts) and 2 * numbers.num_invalid < len(column.codes):
+            others = (column.distinct[code] for code in np.unique(column.codes[undated]))
+            for other in map(unit_in, filter(states_unit, others)):
+                if not is_same_unit(unit := unit or other, other):
+                    raise LogError(f"a later row of units changes that of {name!r}: split it there")
+        return numbers, unit
+
+    def _why_no_signal(self, index: int, column: Numbers | None, is_numeric: bool) -> str:
+        if index in self._grouping.origins:
+            return _HAS_TEXT
+        if column is None:
+            is_text = not is_numeric
+        else:
+            is_text = bool(column.num_invalid and np.isnan(column.values).all())
+            is_text &= not (is_numeric and self._is_recording)
+        return _why_no_numbers(self._head.cells(index), self._head.units[index]) if is_text else ""
+
+    def _count_invalid(self, name: str, column: Numbers) -> int:
+        if count := column.num_invalid:
+            self._head.assume(f"Cells of {name!r} that hold no number are read as unknown.")
+        return count
+
     def _long(self, columns: Mapping[int, Column], name: int, value: int) -> Log:
-        names, column = columns[name], as_numbers(columns[value], self._head.names[value])
+        names, cells = columns[name], self._values.parse(columns[value], value)
         if not isinstance(names, Texts):
             heading = self._head.names[name]
             raise LogError(f"its column {heading!r} must have the signals' names as text")
-        stripped = {each: n for n, each in enumerate(dict.fromkeys(map(str.strip, names.distinct)))}
-        small = np.min_scalar_type(len(stripped))  # Sorts in linear time.
-        codes = np.array([stripped[each.strip()] for each in names.distinct], small)[names.codes]
+        spelt = self._spellings(names.distinct)
+        numbered = {each: n for n, each in enumerate(dict.fromkeys(spelt))}
+        small = np.min_scalar_type(len(numbered))  # Sorts in linear time.
+        codes = np.array([numbered[each] for each in spelt], small)[names.codes]
         order = np.argsort(codes, kind="stable")
-        by_name = np.split(order, np.bincount(codes, minlength=len(stripped)).cumsum()[:-1])
+        by_name = np.split(order, np.bincount(codes, minlength=len(numbered)).cumsum()[:-1])
         times = self._times.seconds(columns, max(by_name, key=len))
         self._grouping.classify(columns, times)
-        is_skipped = np.isnan(times)
-        if "" in stripped:
-            is_skipped[by_name[stripped[""]]] = True
-        is_omitted = is_skipped if column.is_empty is None else is_skipped | column.is_empty
+        is_skipped, is_empty = np.isnan(times), cells.numbers.is_empty
+        if "" in numbered:
+            is_skipped[by_name[numbered[""]]] = True
+        is_omitted = is_skipped if is_empty is None else is_skipped | is_empty
         found, omits = {}, is_omitted.any()
-        for heading, group in zip(stripped, by_name, strict=False):
-            rows = group[~is_omitted[group]] if omits else group
-            if _count_invalid(column, rows) < len(rows):  # Otherwise it is a signal of text.
+        for heading, group in zip(numbered, by_name, strict=False):
+            if len(rows := group[~is_omitted[group]] if omits else group):
                 found[heading] = rows
-        signals = list(self._long_signals(columns, found, times, column.values))
-        cells = sum(_count_invalid(column, s.places) for s in signals if s.places is not None)
-        return Log(signals, int(is_skipped.sum()), cells)
+            elif not is_skipped[group].all():
+                self._left_out[heading] = "it has no values"
+        read = list(self._long_signals(columns, found, times, cells))
+        return Log([each for each, _ in read], int(is_skipped.sum()), sum(n for _, n in read))
+
+    def _spellings(self, names: Sequence[str]) -> list[str]:
+        """Return each name without spaces. Two encodings of an accent give the same name."""
+        stripped = [each.strip() for each in names]
+        known, similar = set(stripped), dict[str, str]()
+        composed = (unicodedata.normalize("NFC", each) for each in stripped)
+        spelt = [new if new in known else old for old, new in zip(stripped, composed, strict=True)]
+        for name in spelt:
+            plain = unicodedata.normalize("NFKC", name).casefold().rstrip(".")
+            if (first := similar.setdefault(plain, name)) != name:
+                self._head.assume(f"The names {first!r} and {name!r} are read as two signals.")
+        return spelt
 
     def _long_signals(
-        self, columns: Mapping[int, Column], found: dict[str, Rows], times: Samples, values: Samples
-    ) -> Iterator[Signal]:
+        self, columns: Mapping[int, Column], found: dict[str, Rows], times: Samples, cells: Cells
+    ) -> Iterator[tuple[Signal, int]]:
+        """Yield each signal with the number of its invalid cells."""
         names = signal_names(list(found), list(map(split_unit, found)), [""] * len(found))
         common = "" if self._value is None else self._head.signals[self._value].unit
         for each, all_rows in zip(names, found.values(), strict=True):
@@ -176,10 +266,16 @@ class Layout:
                 has_parentheses = alias.endswith((")", "\N{FULLWIDTH RIGHT PARENTHESIS}"))
                 if unit and has_parentheses and own != unit and not is_unit(own):
                     name, alias = alias, name  # As in "Altitude (GPS)", which is in metres.
-                signal = Signal(name, unit or own or common, origin=origin, alias=alias)
+                unit = unit or own or common or unit_in_name(name)
+                if self._wants(each) or cells.numbers.is_invalid is not None:
+                    numbers, unit = self._values.in_one_unit(cells, name, unit, rows)
+                    if numbers.num_invalid == len(rows):
+                        self._left_out[name] = _HAS_TEXT
+                        continue
+                signal = Signal(name, unit, origin=origin, alias=alias)
                 if self._wants(each):
-                    signal = replace(signal, times=times[rows], values=values[rows], rows=rows)
-                yield signal
+                    signal = replace(signal, times=times[rows], values=numbers.values, rows=rows)
+                yield signal, self._count_invalid(name, numbers) if self._wants(each) else 0
 
     def _unit_of(self, columns: Mapping[int, Column], rows: Rows, name: Name) -> str:
         if self._unit is None or not isinstance(units := columns.get(self._unit), Texts):
@@ -215,7 +311,10 @@ class Layout:
             if (places := signal.places) is not None:
                 for source, rows in groups(labels, places).items():
                     signals[source].append(_part(signal, places, rows))
-        sources = {".".join(source): Log(own + unread) for source, own in signals.items()}
+        sources = {
+            ".".join(source): Log(own + unread, drive=self._grouping.drive_of(source))
+            for source, own in signals.items()
+        }
         are_blocks = all(rows[-1] - rows[0] < len(rows) for rows in all_rows.values())
         if are_blocks and not self._selection.table.source_column:
             return replace(log, sources=sources)
@@ -223,8 +322,17 @@ class Layout:
         return replace(log, signals=named + unread, sources=sources)
 
 
-def _count_invalid(column: Numbers, rows: Rows) -> int:
-    return 0 if column.is_invalid is None else int(column.is_invalid[rows].sum())
+def _why_no_numbers(cells: list[str], unit: str) -> str:
+    """Describe a column by its first cells, without quoting one."""
+    if not cells:
+        return "it holds no numbers"
+    if parse_moment(cells[0]):
+        return "it holds dates or times, and another column is the time"
+    if split_quantity(cells[0])[1]:
+        if unit:
+            return f"its numbers have suffixes that cannot be converted to {unit!r}"
+        return "its numbers have suffixes that may be no units: state the unit in its heading"
+    return _HAS_TEXT
 
 
 def _part(signal: Signal, places: Rows, rows: Rows) -> Signal:

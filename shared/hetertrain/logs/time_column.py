@@ -9,11 +9,11 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from hetertrain.csv_file import POINT_NUMBER
+from hetertrain.csv_file.cells import POINT_NUMBER
 from hetertrain.errors import LogError
-from hetertrain.logs.dates import DAY_SECONDS, parse_moment
+from hetertrain.logs.dates import DAY_SECONDS, are_dotted_clocks, parse_moment
 from hetertrain.logs.log import Samples
-from hetertrain.logs.table_head import Head
+from hetertrain.logs.table_head import Head, fold, split_unit
 from hetertrain.logs.table_options import PER_SECOND, TableOptions
 from hetertrain.signals.units import is_unit
 
@@ -21,15 +21,17 @@ _EPOCH = re.compile(r"1\d{9}(\d{3}){0,3}([.,]\d+)?")
 _UNIT = f"(?P<unit>{'|'.join(PER_SECOND)})?"
 _PLAIN = re.compile(
     r"(?:(?:unix|epoch|utc|elapsed|relative|abs)?(?:timestamp|time)|datetime|zeit(?:stempel)?)"
-    rf"(?:utc|epoch|unix)?{_UNIT}"
+    rf"(?:utc|epoch|unix)?(?:hhmmss[sfm]*)?{_UNIT}"
 )
-_SHORT = re.compile(rf"(?:ts|t|epoch|utc|elapsed|date){_UNIT}")
+_SHORT = re.compile(rf"(?:ts|t|epoch|utc|elapsed|date|datum|(?:utc)?hhmmss){_UNIT}")
 _ONLY_UNIT = re.compile(r"(?P<unit>seconds|millis|milliseconds)")
 _LOOSE = re.compile(
     r"(?:(?:device|system|log|logger|local|gps|sample|session|record|up)time(?:stamp)?|stamp"
-    rf"|(?:recorded|logged|measured|created)at|timeoffset|uhrzeit|tiempo){_UNIT}"
+    rf"|(?:recorded|logged|measured|created)at|timeoffset|uhrzeit|tiempo|interval|(?:absolute|total|lap)time){_UNIT}"
 )
 """These four match folded names. The likeliest is first."""
+_CLOCK_NAME = re.compile("time|zeit|stamp|elapsed|utc|epoch")
+_CLOCKS_MAX = 3
 _DATE_NAME = re.compile(r"(?:utc|gps|local|log)?(?:date|datum|day|tag|fecha)(?:utc|local)?")
 
 Kind = Literal["date", "clock", "both"]
@@ -43,6 +45,10 @@ class TimeColumn(NamedTuple):
     """The unit that the table states, if any."""
     date: int | None
     """The position of a separate column of dates."""
+    is_clock: bool
+    """Whether its text shows times of day. Numbers may still turn out to be such."""
+    others: list[int]
+    """Further columns that may be clocks."""
 
 
 def find_time(head: Head, options: TableOptions) -> TimeColumn:
@@ -57,20 +63,20 @@ def find_time(head: Head, options: TableOptions) -> TimeColumn:
         index = _choose(head, kinds)
     else:
         index = head.chosen(options.time_column, "time_column")
-    date = _date_column(head, kinds, index)
-    if date is not None:
-        dates, times = (repr(head.names[each]) for each in (date, index))
-        if kinds.get(index) == "clock" or options.pattern:
-            head.assume(f"The dates in {dates} are added to the times in {times}.")
-        else:
-            if options.source_column is None and not (_seconds(head, index) > 1e9).any():
-                head.assume(
-                    f"The dates in {dates} are not added to the numbers in {times}; "
-                    f"source_column={dates} gives each day its own trips.",
-                    is_harmful=len(set(head.cells(date))) > 1,
-                )
-            date = None
-    return TimeColumn(index, head.units[index] or _suffix(head, index), date)
+    named = (n for n, name in enumerate(head.folded) if _CLOCK_NAME.search(name) and n not in kinds)
+    clocks = [n for n in (*named, *kinds) if n != index and kinds.get(n) != "date"]
+    return TimeColumn(
+        index,
+        head.units[index] or _suffix(head, index),
+        _date_column(head, kinds, index),
+        kinds.get(index) == "clock" or bool(options.pattern),
+        [n for n in clocks if n in head.unsampled or _advances(head, n)][:_CLOCKS_MAX],
+    )
+
+
+def is_time_name(heading: str) -> bool:
+    """Tell whether a heading is one of the usual names of a time."""
+    return bool(_PLAIN.fullmatch(fold(split_unit(heading)[0])))
 
 
 def numeric_date(cell: str) -> str:
@@ -89,6 +95,7 @@ def _choose(head: Head, kinds: dict[int, Kind]) -> int:
     if plain := [n for n in plain if n in kinds or not timed or _rises(head, n)]:
         return _only(head, plain)
     short = [n for n in _named(head, _SHORT) if kinds.get(n) != "date"]
+    short = [n for n in short if len(set(head.cells(n))) > 1] or short
     capital = [n for n in short if n not in kinds and re.fullmatch("T[sh]?", head.names[n])]
     capital = [n for n in capital if head.units[n] not in PER_SECOND]
     if not timed and short and all(head.folded[n] == "t" for n in short):
@@ -105,7 +112,8 @@ def _choose(head: Head, kinds: dict[int, Kind]) -> int:
     )
     if not (found := next(filter(None, candidates), None)):
         raise LogError(
-            f"it has no column named time or timestamp, {head.listing()}: pass time_column"
+            f"it has no column named time or timestamp, {head.listing()}: pass time_column, "
+            "or header_line if another line of a CSV file names the columns"
         )
     index = _only(head, found)
     sentence = f"The column {head.names[index]!r} is read as the time; time_column chooses another."
@@ -152,7 +160,8 @@ def _date_column(head: Head, kinds: dict[int, Kind], time: int) -> int | None:
 
 
 def _kind(head: Head, index: int, pattern: str) -> Kind | None:
-    cells = head.cells(index)
+    if are_dotted_clocks(cells := head.cells(index)):
+        return "clock"
     cells = cells[:: len(cells) // 5 + 1] + cells[-1:]
     if cells and _DATE_NAME.fullmatch(head.folded[index]) and all(map(numeric_date, cells)):
         return "date"
@@ -180,6 +189,10 @@ def _seconds(head: Head, index: int) -> Samples:
 def _rises(head: Head, index: int) -> bool:
     steps = np.diff(_seconds(head, index))
     return not len(steps) or bool((steps > 0).sum() > 4 * (steps < 0).sum())
+
+
+def _advances(head: Head, index: int) -> bool:
+    return len(_seconds(head, index)) > 1 and _rises(head, index)
 
 
 def _fits(head: Head, index: int, timed: list[int]) -> bool:

@@ -49,7 +49,7 @@ _SPELLINGS = {
     "km/h": "kph|kmh|kmph",
     "mi/h": "mph",
     "m/s": "m/s|mps|ms-1",
-    "m/s2": "m/s/s|m/ss|mps2|ms-2",
+    "m/s2": "m/s2|m/s/s|m/ss|mps2|ms-2",
     "kn": "knots?|kts?",
     "m": "meters?|metres?|м",
     "mm": "millimet(er|re)s?",
@@ -114,6 +114,11 @@ def conversion(name: str, unit: str, target: str) -> tuple[float, float]:
 def is_unit(text: str) -> bool:
     """Tell whether a text is a unit that can be converted."""
     return bool(text) and any(_standard(text) in factors for factors in _QUANTITIES)
+
+
+def standard_unit(text: str) -> str:
+    """Return a unit that can be converted in its standard spelling, and any other text as it is."""
+    return _standard(text) if is_unit(text) else text
 
 
 def is_same_unit(one: str, other: str) -> bool:

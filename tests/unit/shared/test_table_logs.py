@@ -99,7 +99,7 @@ def test_a_regular_file_is_not_parsed_in_python(tmp_path, monkeypatch, form):
     [
         (wide(stamp=lambda t: int(t * 1000)), r"name the column 'time \[s\]' or 'time \[ms\]'"),
         (wide(stamp=lambda t: 2 * 10**9 + int(t * 1e6)), "unit of its time is unclear"),
-        (wide(stamp=lambda t: 46023 + t / 86400), "unit of its time is unclear"),
+        (wide(stamp=lambda t: 46023 + t / 2500), "unit of its time is unclear"),
         (wide("time [ticks]"), "unit of its time is unclear"),
         (wide(stamp=lambda t: f"01/02/2026 00:00:{t:05.2f}"), "has no times"),
         (wide("distance"), "no column named time"),

@@ -22,7 +22,7 @@ from typing import Any
 
 import numpy as np
 
-from hetertrain.csv_file import AMBIGUOUS_NUMBER
+from hetertrain.csv_file.cells import AMBIGUOUS_NUMBER, split_quantity
 from hetertrain.errors import HetertrainError, SignalError, TableError
 from hetertrain.log_formats import FORMATS, format_of
 from hetertrain.logs.files import read_log
@@ -58,6 +58,8 @@ class Numbers:
     ambiguous: set[str] = field(default_factory=set)
     """Columns with a cell such as ``1,234``. They are empty: skipping those cells, or their file,
     would drop the large values."""
+    suffixed: set[str] = field(default_factory=set)
+    """A table's columns with a cell such as ``13.5 V``, which only the reader of logs converts."""
     num_files: int = 0
     skipped_rows: int = 0
     skipped_cells: int = 0
@@ -194,7 +196,7 @@ def _read_file(path: Path, names: Sequence[str] | None, dbc: Sequence[Path]) -> 
         table = _read_table(path, names)
     except TableError as error:
         failure = error
-    if names is not None and table.columns:
+    if names is not None and table.columns and not table.suffixed:
         return table
     try:
         log = _read_log(path, names, dbc)
@@ -205,6 +207,7 @@ def _read_file(path: Path, names: Sequence[str] | None, dbc: Sequence[Path]) -> 
         if failure is not None:
             raise failure from None
         return table
+    table.columns |= {n: log.columns[n] for n in table.suffixed if log.columns.get(n)}
     if failure is None and log.columns.keys() <= table.columns.keys():
         return table
     log.columns |= {name: each for name, each in table.columns.items() if each}
@@ -245,6 +248,8 @@ def _read_table(path: Path, names: Sequence[str] | None) -> Numbers:
                     found.columns[name].append(value)
             except TableError:
                 texts[name] += 1
+                if split_quantity(str(row[name]))[1]:
+                    found.suffixed.add(name)
                 if AMBIGUOUS_NUMBER.fullmatch(str(row[name]).strip().lstrip("\N{MINUS SIGN}")):
                     found.ambiguous.add(name)
                     usable = [each for each in usable if each != name]
@@ -255,7 +260,7 @@ def _read_table(path: Path, names: Sequence[str] | None) -> Numbers:
 def _rows(path: Path, counts: Numbers) -> Iterator[Row]:
     reports: list[Skipped] = []
     with listening(reports.append):
-        yield from iter_table(path, as_decimals=True)
+        yield from iter_table(path)
     counts.skipped_rows = sum(each.rows for each in reports)
 
 

@@ -10,44 +10,58 @@ import math
 import os
 import re
 from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from hetertrain.csv_file import AMBIGUOUS_NUMBER, COMMA_NUMBER, POINT_NUMBER, CsvFile, is_units_row
-from hetertrain.csv_file.body import SAMPLE_ROWS, Record
+from hetertrain.csv_file import CsvFile
+from hetertrain.csv_file.body import SAMPLE_ROWS
+from hetertrain.csv_file.cells import (
+    AMBIGUOUS_NUMBER,
+    COMMA_NUMBER,
+    POINT_NUMBER,
+    Mark,
+    split_quantity,
+)
 from hetertrain.csv_file.content import Content, PlainFile
 from hetertrain.csv_file.sections import join_sections
 from hetertrain.errors import TableError
 from hetertrain.logs.log import BYTES_MAX, Log, Selection, check_size
 from hetertrain.logs.table_columns import Column, Numbers, Texts, from_arrow, number_in
-from hetertrain.logs.table_head import Head, grouped_headings, unit_in
+from hetertrain.logs.table_head import Head
+from hetertrain.logs.table_header_rows import read_head
 from hetertrain.logs.tabular import Layout
 from hetertrain.signals.units import is_unit
 from hetertrain.tables import AmbiguousNumberError
 
 _RECORDING = re.compile(r"\d{8}-.*\.csv\.gz")
 _ISO = re.compile(r"\d{4}-\d\d-\d\d[T ][\d:.]+(Z|[+-][\d:]+)?")
-_NAME = re.compile(r"\s*[^\W\d]{4}")
-"""A cell that starts with a word this long is more likely a name than an unknown unit."""
 _BATCH_ROWS = 4096
 
 
 def read(path: Path, selection: Selection) -> Log:
-    """Read the selected columns. Units stand in the header or in the row below it."""
-    file = CsvFile(path, BYTES_MAX, is_streamed=True)
+    """Read the selected columns. Units stand in the header, in a row beside it, or in the cells."""
+    options = selection.table
+    open_file = partial(
+        CsvFile,
+        path,
+        keeps_numbers=options.decimal is not None,
+        trailing_separator=bool(options.trailing_separator),
+    )
+    file = open_file(BYTES_MAX, is_streamed=True, header_line=options.header_line)
     if not (joined := join_sections(file, 2 * SAMPLE_ROWS)):
         table = _Table(path, file, selection)
         if log := table.read_regular():
             return log
         if not (joined := join_sections(file)):
             return table.read_any()
-    table = _Table(path, CsvFile(path, content=joined[0]), selection)
+    table = _Table(path, open_file(content=joined[0]), selection)
     table.head.assume("Its columns change at a repeated header, and are matched by name.")
     log = table.read_regular() or table.read_any()
     return replace(log, skipped_rows=log.skipped_rows + joined[1])
@@ -57,48 +71,23 @@ class _Table:
     """A file whose layout has been found from its first rows."""
 
     def __init__(self, path: Path, file: CsvFile, selection: Selection) -> None:
-        self._file, self._after = file, file.header_line
-        first = file.first_rows()
-        headings, units, is_doubtful = self._read_header(first)
-        rows = [cells for line, cells in first if line > self._after]
-        sample = [[row[n].strip() for row in rows if row[n]] for n in range(len(units))]
-        self.head = Head(headings, units, sample.__getitem__)
-        if headings != file.columns:
-            self.head.assume("Its two header rows are joined into names of the form Group.Name.")
-        if is_doubtful:
-            self.head.assume(
-                "The row below its header seems to hold names, but only the header names the "
-                "signals: merge the two rows to use both.",
-                is_harmful=True,
-            )
+        self._file, self._decimal = file, selection.table.decimal
+        below = file.rows_below_header
+        self._after = below[-1][0] if below else file.header_line
+        rows = [cells for _, cells in file.first_rows[len(below) :]]
+        sample = [[row[n].strip() for row in rows if row[n]] for n in range(len(file.columns))]
+        self.head: Head = read_head(file, sample, is_certain=bool(selection.table.header_line))
         self._sample = [self.head.cells(n) or cells for n, cells in enumerate(sample)]
         self._numeric = {n for n, c in enumerate(sample) if not c or any(map(_is_number, c))}
         is_recording = bool(_RECORDING.fullmatch(path.name)) and file.columns[0] == "time"
         self._layout = Layout(self.head, selection, is_recording=is_recording)
 
-    def _read_header(self, first: list[Record]) -> tuple[Sequence[str], list[str], bool]:
-        """Pass the header. Return the headings, the units, and whether names may be left out."""
-        headings: Sequence[str] = self._file.columns
-        no_units = [""] * len(headings)
-        if not first or not is_units_row(first[0][1]):
-            return headings, no_units, False
-        self._after, second = first[0]
-        units = list(map(unit_in, second))
-        if any(map(is_unit, units)):
-            return headings, units, False
-        is_doubtful = any(map(_NAME.match, second))
-        if grouped := grouped_headings(headings, second):
-            headings, units, is_doubtful = grouped, no_units, False
-        if len(first) > 1:
-            line, third = first[1]
-            if is_units_row(third) and any(is_unit(unit_in(cell)) for cell in third):
-                self._after, units = line, list(map(unit_in, third))
-        return headings, units, is_doubtful
-
     def read_regular(self) -> Log | None:
         """Parse with pyarrow. After None, ``read_any`` reads the file or names the cause."""
         with suppress(ImportError, TableError):
-            if columns := _parse_regular(self._file, self._after, self._sample, self._layout):
+            if columns := _parse_regular(
+                self._file, self._after, self._sample, self._layout, self._decimal
+            ):
                 return self._layout.log(columns, self._numeric, self._file.rows_skipped)
         return None
 
@@ -110,13 +99,14 @@ class _Table:
 
 def _is_number(cell: str) -> bool:
     try:
-        return number_in(cell) not in (None, math.inf)
+        number, suffix = split_quantity(cell)
+        return number_in(number if is_unit(suffix) else cell) not in (None, math.inf)
     except AmbiguousNumberError:
         return True
 
 
 def _parse_regular(
-    file: CsvFile, after: int, sample: list[list[str]], layout: Layout
+    file: CsvFile, after: int, sample: list[list[str]], layout: Layout, decimal: Mark | None
 ) -> dict[int, Column] | None:
     """Return the needed columns; None if a row or a cell is unlike those of the sample."""
     import pyarrow as pa
@@ -129,7 +119,9 @@ def _parse_regular(
         for cells in sample
         for cell in cells
     )
-    if file.may_have_decimal_commas and not has_commas:
+    if decimal:
+        has_commas = decimal == ","
+    elif file.may_have_decimal_commas and not has_commas:
         return None  # Only the whole file tells what 1.234 means.
     kinds: dict[str, Any] = {}
     needed, labels = layout.needed(), layout.labels()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import io
 import json
 import subprocess
 import sys
@@ -35,10 +36,10 @@ def test_a_folder_shows_each_signals_rate_range_and_gaps_and_what_was_skipped(lo
     assert list(found["skipped_files"]) == ["damaged.blf"]
 
     assert main(logs) == 0
-    text = " ".join(capsys.readouterr().out.split())
+    text, notes = (" ".join(each.split()) for each in capsys.readouterr())
     assert "Speed km/h 200 10 10 20 30 1, longest 7 seconds" in text
     assert "a.log 2023-11-14 22:13:20 17 seconds" in text
-    assert "skipped: 1 file, 1 row and 0 cells damaged.blf: skipped the file" in text
+    assert "skipped: 1 file, 1 row and 0 cells damaged.blf: skipped the file" in notes
 
 
 def test_what_cannot_be_shown_is_an_error_that_names_its_cause(logs, tmp_path, capsys):
@@ -101,7 +102,7 @@ def test_each_assumption_is_stated_once_and_names_the_flag_that_settles_it(tmp_p
     assert main(words) != 0
     assert "pass --source-column='corner'" in capsys.readouterr().err
     assert main([*words, "--source-column=corner"]) == 0
-    text = capsys.readouterr().out
+    text = capsys.readouterr().err
     assert (text.count("--time-unit"), "a.csv and 2 more files" in text) == (1, True)
     assert main([*words, "--source-column=corner", "--time-unit=ms", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
@@ -109,7 +110,49 @@ def test_each_assumption_is_stated_once_and_names_the_flag_that_settles_it(tmp_p
     notes = [
         (n["is_warning"], "offsets" in n["text"], len(n["files"])) for n in found["assumptions"]
     ]
-    assert notes == [(True, True, 3), (False, False, 3)]
+    assert notes == [(True, True, 3), (False, False, 3), (False, False, 3)]
+
+
+def test_every_column_that_is_left_out_is_named_beside_the_same_result(tmp_path, capsys):
+    path, notes = tmp_path / "a.csv", [f"note{n}" for n in range(25)]
+    path.write_text("time [s],u [V]\n0,12.5\n1,12.75\n")
+    assert main(["data", "show", str(path)]) == 0
+    plain = capsys.readouterr().out
+    path.write_text(f"time [s],u,{','.join(notes)}\n0,12.5 V{',a' * 25}\n1,12.75 V{',b' * 25}\n")
+    assert main(["data", "show", str(path)]) == 0
+    result, told = capsys.readouterr()
+    assert result == plain
+    assert all(f"  {each}: it holds text" in told for each in notes)
+    assert main(["data", "show", str(path), "--json"]) == 0
+    first = {"column": "note0", "reason": "it holds text, not numbers", "files": ["a.csv"]}
+    assert json.loads(capsys.readouterr().out)["left_out"][0] == first
+    assert main(["data", "show", str(path), "--signal=note3"]) != 0
+    assert "'note3': it holds text" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("content", "flag"),
+    [
+        ("time [s];x\n0;1,234\n", "--decimal=."),
+        ("time [s],x,y\n0,1,234,\n", "--trailing-separator"),
+        ("lap,time\n1,2.5\ntime [s],x\n0,1\n1,1\n2,1\n", "--header-line=3"),
+    ],
+)
+def test_a_refused_table_names_the_flag_that_settles_it(tmp_path, capsys, content, flag):
+    (path := tmp_path / "a.csv").write_text(content)
+    assert main(["data", "show", str(path)]) != 0
+    assert flag.partition("=")[0] in capsys.readouterr().err
+    assert main(["data", "show", str(path), flag]) == 0
+
+
+def test_units_are_shown_in_the_locale_c_and_odd_spellings_are_explained(
+    tmp_path, capsys, monkeypatch
+):
+    (path := tmp_path / "a.csv").write_text("time [s],x [°C],y [M/S2]\n0,1,2\n", encoding="utf-8")
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(written := io.BytesIO(), "ascii"))
+    assert main(["data", "show", str(path)]) == 0
+    assert "°C" in written.getvalue().decode()
+    assert "'M/S2' is read as m/s2" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("hold", "gaps"), [(2.5, 4), (25, 1), (30, 0)])

@@ -112,7 +112,7 @@ def test_times_of_day_stay_readable_beside_an_ambiguous_date(table):
         ("time", "06/01/2026 00:00:{:02}".format, "time_format", "mdy", JUNE),
         ("time", "2026/152 0h0m{}".format, "time_format", "%Y/%j %Hh%Mm%S", JUNE),
         ("time", "{}000".format, "time_unit", "ms", 0),
-        ("time", lambda n: 46174 + n / 86400, "time_unit", "days", JUNE),
+        ("time [ticks]", lambda n: n / 86400 + 3, "time_unit", "days", 3 * 86400),
         ("tick", str, "time_column", "Tick", 0),
     ],
 )
