@@ -44,10 +44,10 @@ def read_head(file: CsvFile, sample: list[list[str]], *, is_certain: bool) -> He
                 )
                 notes[sentence] = True
             units, lower = units or lower[0], []
+    if units:
+        notes["A row beside its names is read as their units."] = False
     units = [unit_in(cell) for cell in units or [""] * len(headings)]
     notes |= dict.fromkeys(_doubts(headings, units), True)
-    if file.has_surplus_cells:
-        notes["Its rows have an empty cell more than its header, which is left out."] = False
     if not is_certain:
         _check_later_names(file)
     units = [each if each == "1" or not POINT_NUMBER.fullmatch(each) else "" for each in units]

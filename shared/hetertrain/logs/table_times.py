@@ -123,7 +123,10 @@ class TableTimes:
         dates, own = repr(head.names[date]), repr(head.names[self.position])
         if self._is_clock:
             head.assume(f"The dates in {dates} are added to the times in {own}.")
-        elif self._options.source_column is None and not (times >= DATED_SECONDS).any():
+            return
+        if all(map(str.isdecimal, head.cells(date))):
+            head.assume(f"The numbers in {dates} seem to be dates, and are read as they stand.")
+        if self._options.source_column is None and not (times >= DATED_SECONDS).any():
             head.assume(
                 f"The dates in {dates} are not added to the numbers in {own}; "
                 f"source_column={dates} gives each day its own trips.",

@@ -143,6 +143,8 @@ class TableValues:
             unit := _common_unit(name, totals, written, int(np.isfinite(numbers.values).sum()))
         ):
             return numbers, stated
+        if unit != stated:
+            self._head.assume(f"The unit of {name!r} is taken from its cells.")
         scales = {"": (1.0, 0.0)} | {each: _scale(each, unit) for each in totals}
         if any(scale != (1, 0) and scale[0] > 0 for scale in scales.values()):
             self._head.assume(

@@ -77,6 +77,8 @@ class _Table:
         rows = [cells for _, cells in file.first_rows[len(below) :]]
         sample = [[row[n].strip() for row in rows if row[n]] for n in range(len(file.columns))]
         self.head: Head = read_head(file, sample, is_certain=bool(selection.table.header_line))
+        if file.has_surplus_cells:
+            self.head.assume("Its rows have an empty cell more than its header, which is left out.")
         self._sample = [self.head.cells(n) or cells for n, cells in enumerate(sample)]
         self._numeric = {n for n, c in enumerate(sample) if not c or any(map(_is_number, c))}
         is_recording = bool(_RECORDING.fullmatch(path.name)) and file.columns[0] == "time"

@@ -127,5 +127,10 @@ def test_fine_seconds_are_no_days(table, start, step):
     )
 
 
+def test_day_numbers_beside_a_count_of_seconds_are_pointed_out(table):
+    log = read_log(table("time [s],date", [f"0,{JUNE_DAYS}", f"1,{JUNE_DAYS}"]))
+    assert "'date' seem to be dates" in log.assumptions[0]
+
+
 def test_a_date_without_separators_may_precede_the_time(table):
     assert times(table("time,x", ["20260601-00:00:01.500,1"])) == [JUNE + 1.5]

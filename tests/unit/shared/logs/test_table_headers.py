@@ -52,6 +52,7 @@ def test_a_row_of_units_that_contradicts_a_heading_is_reported(tmp_path):
 def test_a_scale_in_the_row_of_units_is_reported(tmp_path):
     log = read_log(write(tmp_path / "a.csv", f"{NAMES}\ns,mph,degF,0.1", DATA))
     assert (log["speed"].unit, log["ratio"].unit) == ("mph", "")
+    assert "read as their units" in log.assumptions[0]
     assert "not applied as scales" in log.warnings[0]
 
 

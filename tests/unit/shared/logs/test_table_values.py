@@ -69,7 +69,8 @@ def test_a_column_without_numbers_is_named_with_the_reason(table, heading, cells
 @pytest.mark.parametrize(("name", "unit"), [("Vin", "V"), ("Trip", "km"), ("Current", "A")])
 def test_whole_numbers_with_a_unit_are_no_labels(table, name, unit):
     log = column(table, name, f"12{unit}|14{unit}")
-    assert (log[name].values.mean(), log.sources, log.assumptions) == (13, {}, ())
+    assert (log[name].values.mean(), log.sources) == (13, {})
+    assert log.assumptions == (f"The unit of {name!r} is taken from its cells.",)
 
 
 def test_each_signal_of_a_long_table_has_its_own_unit(table):
