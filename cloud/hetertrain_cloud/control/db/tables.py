@@ -126,6 +126,10 @@ class User(Table):
     rechecked_at: Mapped[datetime | None] = mapped_column(UtcTime)
     """When a replica last began to ask the provider."""
     recheck_error: Mapped[str | None] = mapped_column(Text)
+    groups_sent_for: Mapped[str | None] = mapped_column(_DIGEST)
+    """The ``Identity.groups_request`` of the answer that last confirmed the user."""
+    groups_omitted_for: Mapped[str | None] = mapped_column(_DIGEST)
+    """That of a later answer without the groups claim, for which the user is suspended."""
 
     __table_args__ = (Index("ix_user_account_identity", "issuer", "subject", unique=True),)
 

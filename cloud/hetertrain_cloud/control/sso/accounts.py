@@ -9,7 +9,7 @@ import secrets
 import unicodedata
 from datetime import datetime, timedelta
 
-from sqlalchemy import select
+from sqlalchemy import exists, select
 
 from hetertrain.logging import get_logger
 from hetertrain_cloud.control import users
@@ -61,8 +61,14 @@ def _free_name(change: Change, nickname: str) -> str:
     return next(name for name in names if change.transaction.get(User, name) is None)
 
 
-def confirm(change: Change, user: User, role: str, asked_at: datetime) -> None:
-    """Record that the provider, when it was asked, gave a locked user this role."""
+def confirm(change: Change, user: User, identity: Identity, role: str, asked_at: datetime) -> None:
+    """Record that the provider, when it was asked, gave a locked user this role.
+
+    If it had omitted the user's groups under the same settings, their earlier access ends first.
+    """
+    if user.groups_omitted_for == identity.groups_request:
+        end_access(change, user, "the user had no group for a time")
+    user.groups_sent_for, user.groups_omitted_for = identity.groups_request, None
     user.confirmed_at, user.recheck_error = asked_at, None
     if user.role != role:
         with change.to(user, "user_changed"):
@@ -72,14 +78,25 @@ def confirm(change: Change, user: User, role: str, asked_at: datetime) -> None:
 def deny(change: Change, user: User, identity: Identity) -> None:
     """Take the access of a locked user whose identity has no role.
 
-    A missing groups claim can be a mistake in the configuration, which would affect all users. So
-    it only suspends their sessions and tokens.
+    Keycloak and Okta omit the groups claim for a user without groups. A wrong setting looks the
+    same, so the user is only suspended until these settings have yielded the claim for some user.
     """
+    has_worked = select(exists().where(User.groups_sent_for == identity.groups_request))
     if identity.groups is not None:
         end_access(change, user, "none of the user's groups has a role")
-    elif user.sso_grant is not None:
+    elif identity.has_too_many_groups:
+        _suspend(change, user, "the user has too many groups for the identity provider to send")
+    elif change.transaction.scalar(has_worked):
+        end_access(change, user, "the identity provider no longer sends groups for the user")
+    else:
+        user.groups_omitted_for = identity.groups_request
+        _suspend(change, user, "the identity provider sent no groups claim")
+
+
+def _suspend(change: Change, user: User, reason: str) -> None:
+    if user.sso_grant is not None:
         user.confirmed_at = change.now - users.CONFIRMATION_LIFETIME
-        note_failure(user, "the identity provider sent no groups claim")
+        note_failure(user, reason)
 
 
 def note_failure(user: User, reason: str) -> None:

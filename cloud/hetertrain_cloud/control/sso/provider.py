@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import logging
 import re
 import ssl
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
@@ -27,6 +29,7 @@ CLOCK_SKEW_SECONDS = 60
 USEFUL_SCOPES = ("profile", "email", "groups", "offline_access")
 AUTHENTICATION_METHODS = ("client_secret_basic", "client_secret_post")
 REASON_CHARACTERS_MAX = 300
+GOOGLE_ISSUER = "https://accounts.google.com"
 _GRANT_ENDED = ("invalid_grant", "interaction_required", "login_required", "consent_required")
 _SUBJECT = re.compile(r"[ -~]{1,255}")
 """A subject has at most 255 ASCII characters (OpenID Connect Core, 2)."""
@@ -67,19 +70,23 @@ class Provider:
         )
         with _problems("reading the metadata of sso_issuer"):
             self._metadata = self._client.load_server_metadata()
-            _check_endpoints(self._metadata)
+            check_metadata(self._metadata)
             methods = self._metadata.get("token_endpoint_auth_methods_supported") or ()
             usable = [each for each in AUTHENTICATION_METHODS if each in methods]
             if secret and usable:
                 self._client.client_kwargs["token_endpoint_auth_method"] = usable[0]
 
+    @property
+    def scopes(self) -> Collection[str]:
+        """The scopes that the provider advertises, or else those that most providers know."""
+        return self._metadata.get("scopes_supported") or ("profile", "offline_access")
+
     def authorization_url(self, redirect_uri: str, parameters: Mapping[str, str]) -> str:
         """Return where to send the browser. ``parameters`` has state, nonce and code_verifier."""
         with _problems("preparing the sign-in"):
             # Providers refuse scopes that they do not know.
-            advertised = self._metadata.get("scopes_supported") or ("profile", "offline_access")
-            chosen = (self._settings.sso_scopes or "").split()
-            scopes = ["openid", *(chosen or (each for each in USEFUL_SCOPES if each in advertised))]
+            known = (each for each in USEFUL_SCOPES if each in self.scopes)
+            scopes = ["openid", *((self._settings.sso_scopes or "").split() or known)]
             scope = " ".join(dict.fromkeys(scopes))
             request = self._client.create_authorization_url(redirect_uri, scope=scope, **parameters)
             return str(request["url"])
@@ -96,11 +103,13 @@ class Provider:
             claims = self._client.parse_id_token(tokens, nonce, leeway=CLOCK_SKEW_SECONDS)
             if claims is None or not _SUBJECT.fullmatch(claims["sub"]):
                 raise AuthlibBaseError("invalid_token", "it is missing, or has no valid subject")
-            grant = None
+            grant, scopes = None, self._settings.sso_scopes
             if refresh_token := tokens.get("refresh_token"):
                 original = {name: claims[name] for name in ("iss", "sub", "aud", "nonce")}
-                grant = Grant(refresh_token=refresh_token, original=original, signed_in_at=now)
-        return self._identity(tokens, claims), grant
+                grant = Grant(
+                    refresh_token=refresh_token, original=original, signed_in_at=now, scopes=scopes
+                )
+        return self._identity(tokens, claims, scopes), grant
 
     def refresh(self, grant: Grant, store: Callable[[Grant], None]) -> Identity | None:
         """Return a user's current identity, or None if the provider has ended the grant.
@@ -125,23 +134,34 @@ class Provider:
             claims = self._client.parse_refreshed_id_token(
                 tokens, grant.original, leeway=CLOCK_SKEW_SECONDS
             )
-        return self._identity(tokens, claims or grant.original)
+            if claims is None and not self._metadata.get("userinfo_endpoint"):
+                # Such an answer says nothing about groups, so it must not pass for their removal.
+                raise ValueError("the answer has no ID token, and there is no UserInfo endpoint")
+        return self._identity(tokens, claims or grant.original, grant.scopes)
 
-    def _identity(self, tokens: Mapping[str, Any], claims: Mapping[str, Any]) -> Identity:
+    def _identity(
+        self, tokens: Mapping[str, Any], claims: Mapping[str, Any], scopes: str | None
+    ) -> Identity:
         """Complete an ID token's claims: some providers give groups or names only as UserInfo."""
         claim, merged = self._settings.sso_groups_claim, claims
+        request = json.dumps(
+            [self._settings.sso_issuer, self._settings.sso_client_id, scopes, claim]
+        )
         with _problems("reading the user's groups"):
             is_complete = _groups(claims, claim) is not None and _nickname(claims)
             if not is_complete and self._metadata.get("userinfo_endpoint"):
                 # Authlib compares the answer's subject with that of "userinfo".
                 access = {name: tokens[name] for name in ("access_token", "token_type")}
                 merged = {**self._client.userinfo(token=access | {"userinfo": claims}), **claims}
-            auth_time = claims.get("auth_time")
+            auth_time, groups = claims.get("auth_time"), _groups(merged, claim)
+            elsewhere = merged.get("_claim_names") or ()  # OpenID Connect Core, 5.6.2
             return Identity(
                 issuer=claims["iss"],
                 subject=claims["sub"],
                 nickname=_nickname(merged),
-                groups=_groups(merged, claim),
+                groups=groups,
+                groups_request=hashlib.sha256(request.encode()).hexdigest(),
+                has_too_many_groups=groups is None and claim in elsewhere,
                 authenticated_at=datetime.fromtimestamp(auth_time, UTC) if auth_time else None,
             )
 
@@ -153,7 +173,26 @@ def _ends_grant(error: AuthlibBaseError) -> bool:
     return error.error in _GRANT_ENDED
 
 
-def _check_endpoints(metadata: Mapping[str, Any]) -> None:
+def check_metadata(metadata: Mapping[str, Any]) -> None:
+    """Check that a provider's discovery document allows single sign-on.
+
+    Raises:
+        ProblemError: 403, the provider is Google, or has no signing key.
+        ValueError: an endpoint is missing or insecure.
+    """
+    if metadata.get("issuer") == GOOGLE_ISSUER:
+        text = (
+            "Google is not supported, because it sends no groups: ask an admin to put a provider "
+            "such as Keycloak in front of it"
+        )
+        raise ProblemError(403, "sso_refused", text)
+    algorithms = metadata.get("id_token_signing_alg_values_supported")
+    if algorithms and all(each.startswith("HS") or each == "none" for each in algorithms):
+        text = (
+            "the identity provider signs ID tokens only with the client secret: ask an admin to "
+            "choose a signing key for this application at the provider"
+        )
+        raise ProblemError(403, "sso_refused", text)
     optional = ("userinfo_endpoint",) if metadata.get("userinfo_endpoint") else ()
     for name in ("authorization_endpoint", "token_endpoint", "jwks_uri", *optional):
         if not is_secure_url(str(metadata.get(name))):

@@ -111,7 +111,7 @@ class Round:
             elif identity is None:
                 accounts.end_access(change, user, "the user's refresh token is no longer valid")
             elif role := self._party.settings.role_of(identity.groups or frozenset()):
-                accounts.confirm(change, user, role, asked_at)
+                accounts.confirm(change, user, identity, role, asked_at)
             else:
                 accounts.deny(change, user, identity)
 

@@ -83,7 +83,8 @@ def finish(plane: ControlPlane, attempt: Attempt, code: str) -> str | Attempt:
     """
     party, asked_at = party_of(plane), plane.now()
     with _calling_provider():
-        identity, grant = party.connect().redeem(
+        provider = party.connect()
+        identity, grant = provider.redeem(
             code,
             redirect_uri=attempt.redirect_uri,
             verifier=attempt.verifier,
@@ -92,7 +93,7 @@ def finish(plane: ControlPlane, attempt: Attempt, code: str) -> str | Attempt:
         )
     role = _require_role(plane, identity)
     if grant is None:
-        return _with_consent(attempt)
+        return _with_consent(attempt, knows_offline_access="offline_access" in provider.scopes)
     if attempt.reauthenticates and not users.is_recent(identity.authenticated_at, asked_at):
         text = (
             "the identity provider did not confirm a new login: let it send a current auth_time "
@@ -103,8 +104,8 @@ def finish(plane: ControlPlane, attempt: Attempt, code: str) -> str | Attempt:
         user = accounts.find(change, identity) or accounts.create(change, identity, role)
         if not user.is_active:
             raise ProblemError(403, "user_inactive", f"an admin has deactivated {user.name}")
+        accounts.confirm(change, user, identity, role, asked_at)  # It may delete an older grant.
         user.sso_grant = party.encrypt(GRANT_PURPOSE, grant)
-        accounts.confirm(change, user, role, asked_at)
         if attempt.challenge is not None:
             return accounts.issue_code(change, user, attempt.challenge, identity)
         return users.begin_session(change, user, identity.authenticated_at)[1]
@@ -122,24 +123,35 @@ def _require_role(plane: ControlPlane, identity: Identity) -> str:
         if (user := accounts.find(change, identity)) is not None:
             accounts.deny(change, user, identity)
     name = (identity.nickname or identity.subject)[:100]
-    if identity.groups is None:
+    if identity.has_too_many_groups:
+        text = (
+            "you have too many groups for the identity provider to send, so you have no role: ask "
+            "an admin to let it send only this application's groups"
+        )
+    elif identity.groups is None:
         text = (
             f"the identity provider sent no claim {settings.sso_groups_claim!r}, so you have no "
             "role: ask an admin to check your groups, sso_groups_claim and sso_scopes"
         )
-        raise ProblemError(403, "sso_no_role", text)
-    text = f"you signed in as {name!r}, but none of your groups has a role here: ask an admin"
+    else:
+        text = f"you signed in as {name!r}, but none of your groups has a role here: ask an admin"
     raise ProblemError(403, "sso_no_role", text)
 
 
-def _with_consent(attempt: Attempt) -> Attempt:
+def _with_consent(attempt: Attempt, *, knows_offline_access: bool) -> Attempt:
     # Strict providers issue a refresh token only after prompt=consent (OpenID Connect Core, 11).
     # The first attempt omits it, because companies often forbid their users to give consent.
     if attempt.asks_consent:
         text = (
             "the identity provider issued no refresh token, which is needed to notice a user's "
-            "removal: ask an admin to allow the grant refresh_token and the scope offline_access"
+            "removal: ask an admin to allow the grant refresh_token"
         )
+        if knows_offline_access:
+            text += " and the scope offline_access"
+        else:
+            text += (
+                ". A provider that needs a parameter of its own, such as Google, is not supported"
+            )
         raise ProblemError(403, "sso_refused", text)
     kept = attempt.model_dump(exclude={"state", "nonce", "verifier", "asks_consent"})
     return Attempt(**kept, asks_consent=True)

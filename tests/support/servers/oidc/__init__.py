@@ -74,6 +74,10 @@ class IdentityProvider:
         account = {"preferred_username": subject, "groups": groups} | claims
         self.behave(accounts=self._state["accounts"] | {subject: account})
 
+    def omit_groups(self, subject: str) -> None:
+        """Remove a user's last group as Keycloak and Okta do, which then send no claim."""
+        self.behave(accounts=self._state["accounts"] | {subject: {"preferred_username": subject}})
+
     def remove_account(self, subject: str) -> None:
         self.behave(accounts=self._state["accounts"] | {subject: None})
 

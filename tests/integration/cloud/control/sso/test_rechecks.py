@@ -16,7 +16,7 @@ from tests.support.servers.oidc import SECRET
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("removal", ["remove_account", "set_account"])
+@pytest.mark.parametrize("removal", ["remove_account", "set_account", "omit_groups"])
 def test_removal_at_the_provider_ends_sessions_and_tokens_for_good(any_bench, provider, removal):
     company = Company(any_bench, provider)
     session = company.session("kim")
@@ -27,6 +27,7 @@ def test_removal_at_the_provider_ends_sessions_and_tokens_for_good(any_bench, pr
     assert not provider.requests(grant_type="refresh_token")
     company.recheck(0.2)
     assert not any(map(me, (session, token, child)))
+    assert "sso_recheck_failed" not in company.listed("alerts", "code")
     provider.set_account("kim", "operators")
     assert me(company.session("kim"))["name"] == "kim.sso"
     assert not any(map(me, (session, token, child)))
@@ -75,6 +76,92 @@ def test_a_misspelt_groups_claim_suspends_at_once_but_revokes_nothing(company):
     refusal(company.attempt("kim"))
     company.configure()
     company.recheck(1.1)
+    assert me(token)
+
+
+def is_revoked(token):
+    answer = token.get("/api/v1/me")
+    return answer.is_error and code(answer) == "credential_invalid"
+
+
+@pytest.mark.parametrize("days", [0, 31])
+def test_a_sign_in_without_the_last_group_revokes_at_once(company, provider, days):
+    token = company.token(company.session("kim"))
+    company.recheck(days * 24 * 60)  # After 30 days, no refresh token is left to check.
+    provider.omit_groups("kim")
+    refusal(company.attempt("kim"))
+    assert is_revoked(token)
+
+
+def test_the_last_group_is_missed_after_a_restart_with_other_roles(provider, tmp_path):
+    with control_plane(tmp_path) as bench:
+        company = Company(bench, provider)
+        headers = company.token(company.session("kim")).headers
+    provider.omit_groups("kim")
+    with control_plane(tmp_path) as bench:
+        company, token = Company(bench, provider), bench.client(None)
+        token.headers = headers
+        company.configure(sso_viewer_groups=("everyone",))
+        assert me(token)
+        company.recheck()
+        assert is_revoked(token)
+
+
+@pytest.mark.parametrize("proof", ["colleague", "recheck", "sign-in", "earlier setting"])
+def test_a_removal_under_an_untried_setting_revokes_once_that_is_proven(company, provider, proof):
+    token = company.token(company.session("kim"))
+    company.configure(sso_groups_claim="realm_access.roles")
+    provider.omit_groups("kim")
+    company.recheck()
+    assert code(token.get("/api/v1/me")) == "sso_unconfirmed"
+    subject = "lee" if proof == "colleague" else "kim"
+    if proof == "earlier setting":
+        company.configure()
+    else:
+        provider.set_account(subject, realm_access={"roles": ["operators"]})
+    if proof in ("colleague", "sign-in"):
+        session = company.session(subject)
+        company.recheck(20)
+        assert me(session)
+    company.recheck()
+    assert is_revoked(token)
+    assert "sso_recheck_failed" not in company.listed("alerts", "code")
+
+
+def test_wrong_scopes_revoke_nothing_though_older_grants_still_have_the_claim(company):
+    token = company.token(company.session("kim"))
+    company.configure(sso_scopes="profile")
+    company.recheck()
+    assert "no claim 'groups'" in refusal(company.attempt("kim"))
+    company.configure()
+    company.recheck()
+    assert me(token)
+
+
+def test_too_many_groups_for_a_token_suspend_but_revoke_nothing(company, provider):
+    provider.configure(has_userinfo=False)
+    token = company.token(company.session("kim"))
+    provider.behave(claims={"groups": None, "_claim_names": {"groups": "src1"}})
+    company.recheck()
+    assert me(token) is None
+    assert "too many groups" in str(company.listed("alerts", "text"))
+    assert "too many groups" in refusal(company.attempt("kim"))
+    provider.behave(claims=None)
+    company.recheck()
+    assert me(token)
+    provider.behave(claims={"groups": None, "_claim_names": {"address": "src1"}})
+    company.recheck()
+    assert is_revoked(token)
+
+
+def test_a_refresh_without_any_claims_revokes_nothing(company, provider):
+    provider.configure(has_userinfo=False)
+    token = company.token(company.session("kim"))
+    provider.behave(omits_id_token=True)
+    company.recheck(20)
+    assert "no ID token" in str(company.listed("alerts", "text"))
+    provider.behave(omits_id_token=False)
+    company.recheck()
     assert me(token)
 
 

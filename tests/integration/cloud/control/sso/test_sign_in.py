@@ -4,10 +4,13 @@ import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import httpx2
 import pytest
 
 from hetertrain_cloud.console.sso import ATTEMPTS_MAX, START
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
+from hetertrain_cloud.control.db.problems import ProblemError
+from hetertrain_cloud.control.sso.provider import check_metadata
 from hetertrain_cloud.control.sso.relying_party import RelyingParty
 from hetertrain_cloud.control.sso.settings import DISCOVERY_PATH
 from hetertrain_cloud.control.sso.sign_in import WAITING_MAX
@@ -73,6 +76,32 @@ def test_an_invalid_answer_is_named_and_creates_no_account(company, provider, be
     provider.behave(**behaviour)
     assert said in refusal(company.attempt("kim"))
     assert company.listed("users", "name") == ["a-admin"]
+
+
+def metadata_of(provider):
+    return httpx2.get(provider.issuer + DISCOVERY_PATH, verify=provider.tls).json()
+
+
+def test_a_provider_without_a_signing_key_is_told_to_choose_one(company, provider):
+    metadata = metadata_of(provider) | {"id_token_signing_alg_values_supported": ["HS256"]}
+    provider.behave(**answers(DISCOVERY_PATH, 200, metadata))
+    assert "choose a signing key" in refusal(company.attempt("kim"))
+    metadata["id_token_signing_alg_values_supported"].append("RS256")
+    provider.behave(**answers(DISCOVERY_PATH, 200, metadata))
+    assert me(company.session("kim"))
+
+
+def test_no_scope_is_advised_that_the_provider_lacks(company, provider):
+    provider.configure(refresh="never")
+    assert "allow the grant refresh_token and the scope" in refusal(company.attempt("kim"))
+    metadata = metadata_of(provider) | {"scopes_supported": ["openid", "groups"]}
+    provider.behave(**answers(DISCOVERY_PATH, 200, metadata))
+    assert "such as Google, is not supported" in refusal(company.attempt("kim"))
+
+
+def test_google_is_named_as_unsupported(provider):
+    with pytest.raises(ProblemError, match="Google is not supported"):
+        check_metadata(metadata_of(provider) | {"issuer": "https://accounts.google.com"})
 
 
 def test_a_wrong_configuration_is_named(company, provider):
