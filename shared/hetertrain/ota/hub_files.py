@@ -20,7 +20,8 @@ HUGGING_FACE, TORCH = ".hetertrain/huggingface", ".hetertrain/torch"
 """Folders of a package. They cannot be a task's own, whose hidden files are not packed."""
 _CHECKPOINTS = "hub/checkpoints"
 _CACHE_VARIABLES = ("HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "TRANSFORMERS_CACHE")
-_TOKEN = re.compile(rb"\bhf_[A-Za-z0-9]{34}\b")
+_TOKEN = re.compile(rb"\b(?:(?:hf|hf_oauth|api_org)_[A-Za-z0-9]{30}|hf_jwt_eyJ)")
+"""The beginning of a user's, an OAuth or an organisation's token, or of a JSON Web Token."""
 _TEXT_BYTES_MAX = 1 << 20
 
 
