@@ -99,7 +99,7 @@ _FOLDERS = {
     ("hetertrain_vehicle", "hetertrain_vehicle.ota"): "assignment model_slot releases trust",
     ("hetertrain_vehicle", "hetertrain_vehicle.rules"): ("budgets network_type permission"),
     ("hetertrain_vehicle", "hetertrain_vehicle.training"): (
-        "cpu_limit device trainer trainer_process trainer_supervisor watchdog"
+        "cpu_limit trainer trainer_process trainer_supervisor watchdog"
     ),
 }
 """The modules that went from one package to another."""
@@ -109,6 +109,8 @@ MOVED = {
         for (old, new), names in _FOLDERS.items()
         for name in names.split()
     },
+    "hetertrain_vehicle.device": "hetertrain.task.device",
+    "hetertrain_vehicle.training.device": "hetertrain.task.device",
     "hetertrain_vehicle.training.proximal": "hetertrain.task.proximal",
     "hetertrain_lab.bench.secured_cloud": "hetertrain_lab.bench.launcher",
     "hetertrain.logs.units": "hetertrain.signals.units",

@@ -255,16 +255,19 @@ class SignalTask(Task):
         import torch
         from torch.utils.data import DataLoader
 
+        from hetertrain.task.device import called_on_device, move
+
         if node is None:
             return {}
         held_out: Any = self.windows(node, held_out=True)
         sums = dict.fromkeys(("loss",) if self.target is None else TARGET_METRICS, 0.0)
-        with torch.no_grad():
+        with torch.no_grad(), called_on_device(model) as device:
             for batch in DataLoader(held_out, self.batch_size):
                 if self.target is None:
-                    sums["loss"] += float(self.loss(model, batch)) * len(batch)
+                    sums["loss"] += float(self.loss(model, move(batch, device))) * len(batch)
                 else:
-                    errors = predict_target(model, batch[0]).cpu().double() - batch[1]
+                    predicted = predict_target(model, move(batch[0], device))
+                    errors = predicted.cpu().double() - batch[1]
                     sums["mae"] += float(errors.abs().sum())
                     sums["mse"] += float(errors.square().sum())
         means = {name: total / (len(held_out) or nan) for name, total in sums.items()}

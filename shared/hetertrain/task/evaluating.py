@@ -44,7 +44,7 @@ def evaluate(
     """
     import torch
 
-    with _preserved(model), _seeded():
+    with _preserved(model), _seeded(model):
         model.eval()
         returned = task.evaluate(model, node)
         with torch.no_grad():  # Else torch warns when a loss becomes a number.
@@ -84,14 +84,12 @@ def _preserved(model: nn.Module) -> Iterator[None]:
 
 
 @contextmanager
-def _seeded() -> Iterator[None]:
-    import torch
+def _seeded(model: nn.Module) -> Iterator[None]:
+    from hetertrain.task.device import forked_rng
 
     python, numpy = random.getstate(), np.random.get_state()
-    devices = range(torch.cuda.device_count()) if torch.cuda.is_initialized() else ()  # type: ignore[no-untyped-call]  # torch leaves it untyped
     try:
-        with torch.random.fork_rng(devices):
-            torch.default_generator.manual_seed(MODEL_SEED)
+        with forked_rng(model, MODEL_SEED):
             random.seed(MODEL_SEED)
             np.random.seed(MODEL_SEED)
             yield

@@ -225,7 +225,9 @@ class Task(ABC):
         examples.
 
         Args:
-            model: the model to evaluate, in eval mode. Gradients are not switched off.
+            model: the model to evaluate, in eval mode. Gradients are not switched off. On a GPU,
+                a call of the whole model takes and returns CPU tensors, but its submodules,
+                parameters and buffers stay on the GPU.
             node: the node whose held-out data is used, or None for the cloud's data.
 
         Returns:

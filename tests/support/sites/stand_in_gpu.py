@@ -69,7 +69,7 @@ def run(operation, args, kwargs):
 class Driver(backend_registration._DummyBackendModule):
     """What ``torch.cuda`` is for CUDA."""
 
-    uuid = ""
+    uuid, seed = "", None
 
     def get_device_properties(self, _device):
         return SimpleNamespace(uuid=self.uuid)
@@ -78,9 +78,16 @@ class Driver(backend_registration._DummyBackendModule):
         return FREE_BYTES, FREE_BYTES
 
     def synchronize(self, *_):
-        """Nothing is asynchronous, and the random numbers are the CPU's."""
+        """Nothing is asynchronous."""
 
-    get_rng_state = set_rng_state = synchronize
+    def get_rng_state(self, *_):
+        """Return the last seed. The random numbers themselves are the CPU's."""
+        return self.seed
+
+    def set_rng_state(self, seed, *_):
+        self.seed = seed
+
+    manual_seed_all = set_rng_state
 
 
 @cache

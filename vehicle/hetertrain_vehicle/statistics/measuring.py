@@ -49,8 +49,8 @@ def measure(order: Order) -> float:
 
     from hetertrain.core.results.evaluation import Result
     from hetertrain.task import Node, evaluate, load_model, load_task, read_weights
+    from hetertrain.task.device import called_from_processor, device_of, find_device
     from hetertrain.task.weights import PARAMETERS_KEY
-    from hetertrain_vehicle.training.device import called_from_processor, device_of, find_device
 
     torch.set_num_threads(order.threads)
     task = load_task(order.task, json.loads(read_weights(order.model)[1].get(PARAMETERS_KEY, "{}")))

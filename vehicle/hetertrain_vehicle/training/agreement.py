@@ -20,7 +20,7 @@ from hetertrain.core.results.evaluation import Result, choose_headline
 from hetertrain.core.results.metrics import METRICS_MAX
 from hetertrain.core.results.outliers import AGREEMENT, agreement
 from hetertrain.task import Node, Task, evaluate
-from hetertrain_vehicle.training.device import called_from_processor
+from hetertrain.task.device import called_from_processor
 
 SECONDS_MAX = 10.0
 """An evaluation that took longer is not repeated."""

@@ -38,9 +38,9 @@ from hetertrain.task import (
     read_tensors,
     write_tensors,
 )
+from hetertrain.task.device import called_from_processor
 from hetertrain.task.failures import causes, definition_of, describe
 from hetertrain.task.private import SUITABILITY_KEY, examine
-from hetertrain_vehicle.training.device import called_from_processor
 from hetertrain_vehicle.training.eager_optimizers import defer_compiler
 from hetertrain_vehicle.training.trainer import Trainer, start_trainer
 from hetertrain_vehicle.training.trainer_state import TrainerState

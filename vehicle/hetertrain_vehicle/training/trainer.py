@@ -53,6 +53,7 @@ from hetertrain.task import (
     read_tensors,
     write_tensors,
 )
+from hetertrain.task.device import called_from_processor, device_of, find_device, forked_rng, move
 from hetertrain.task.private import private_sgd, with_frozen
 from hetertrain.task.proximal import ProximalTerm
 from hetertrain.transport.pipe import (
@@ -61,7 +62,6 @@ from hetertrain.transport.pipe import (
 from hetertrain_vehicle.training.agreement import probe
 from hetertrain_vehicle.training.batches import Batches, Position
 from hetertrain_vehicle.training.changes import Changes
-from hetertrain_vehicle.training.device import called_from_processor, device_of, find_device, move
 from hetertrain_vehicle.training.master_weights import MasterWeights, optimizers_of
 from hetertrain_vehicle.training.modes import Modes
 from hetertrain_vehicle.training.own_buffers import OwnBuffers
@@ -313,7 +313,7 @@ class Trainer:
         trainer, began = self, time.process_time()
         try:
             if command.parameters != self.parameters:
-                with torch.random.fork_rng(()):
+                with forked_rng(self.model):
                     trainer = self.with_parameters(command.parameters)
             trainer.load(vector, np.asarray(command.integers, np.int64))
             started = time.monotonic()
@@ -376,7 +376,7 @@ class Trainer:
         try:
             model = self.model
             if self._is_loaded:
-                with torch.random.fork_rng(()):
+                with forked_rng(self.model):
                     task = make_task(type(self.task), json.loads(self.parameters))
                     model = build_model(task, self.node, self.model_seed)
             self.layout.flatten(read_tensors(model), vector)
@@ -423,7 +423,7 @@ class Trainer:
 
     def _usual_model(self) -> nn.Module:
         """Build the model without a node, and with default parameters."""
-        with torch.random.fork_rng(()):
+        with forked_rng(self.model):
             try:
                 return build_model(make_task(type(self.task), {}), None, self.model_seed)
             except Exception:  # It may need the cloud's files: then nothing is known to differ.

@@ -39,6 +39,7 @@ from hetertrain.task import (
     find_task,
     layout_of,
 )
+from hetertrain.task.device import find_device
 from hetertrain.transport.pipe import (
     TRACEBACK_CHARACTERS_MAX,
     DataChanged,
@@ -49,7 +50,6 @@ from hetertrain.transport.pipe import (
 from hetertrain_vehicle.training.allocator import keep_freed_memory
 from hetertrain_vehicle.training.cpu_limit import CpuLimit
 from hetertrain_vehicle.training.data_watch import SCAN_SECONDS, DataWatch
-from hetertrain_vehicle.training.device import find_device
 from hetertrain_vehicle.training.private_step import private_delta
 from hetertrain_vehicle.training.trainer import Trainer, start_trainer
 from hetertrain_vehicle.training.trainer_state import TrainerState

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections import UserDict
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from copy import copy
 from typing import Any
 
@@ -18,6 +19,7 @@ from torch import nn
 from hetertrain.errors import TrainError
 
 AUTO = "auto"
+_stays_on_device = ContextVar("stays_on_device", default=False)
 
 
 def find_device(name: str) -> str:
@@ -69,10 +71,10 @@ def called_from_processor(model: nn.Module) -> Iterator[None]:
     device = device_of(model)
 
     def take(_model: nn.Module, inputs: Any, named: Any) -> Any:
-        return move(inputs, device), move(named, device)
+        return None if _stays_on_device.get() else (move(inputs, device), move(named, device))
 
     def give(_model: nn.Module, _inputs: Any, output: Any) -> Any:
-        return move(output, "cpu")
+        return None if _stays_on_device.get() else move(output, "cpu")
 
     hooks = (
         model.register_forward_pre_hook(take, with_kwargs=True),
@@ -83,3 +85,32 @@ def called_from_processor(model: nn.Module) -> Iterator[None]:
     finally:
         for hook in hooks:
             hook.remove()
+
+
+@contextmanager
+def called_on_device(model: nn.Module) -> Iterator[torch.device]:
+    """Suspend ``called_from_processor`` for code that moves its batches to the yielded device."""
+    token = _stays_on_device.set(True)
+    try:
+        yield device_of(model)
+    finally:
+        _stays_on_device.reset(token)
+
+
+@contextmanager
+def forked_rng(model: nn.Module, seed: int | None = None) -> Iterator[None]:
+    """Restore torch's generators afterwards: the CPU's, and those of the devices in use.
+
+    ``torch.manual_seed``, and so ``build_model``, seeds all devices. With a ``seed``, the
+    generators begin the block from that seed.
+    """
+    devices = {each.device for each in model.parameters() if each.device.type != "cpu"}
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]  # torch leaves it untyped
+        devices |= {torch.device("cuda", index) for index in range(torch.cuda.device_count())}
+    with torch.random.fork_rng(()), ExitStack() as forks:
+        for device in devices:
+            forks.enter_context(torch.random.fork_rng([device], device_type=device.type))
+        if seed is not None:
+            # A GPU that is not in use yet would keep the seed for later.
+            (torch.manual_seed if devices else torch.default_generator.manual_seed)(seed)
+        yield
