@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from typing import Any
-from urllib.parse import quote
 
 import httpx2
 from fastapi import FastAPI
 
+from hetertrain.errors import ControlError
 from hetertrain.identity.control import json_request
+from hetertrain.url_paths import check_path
 from hetertrain_cloud.console import words
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
 
@@ -32,7 +33,7 @@ class ProblemAnswer(Exception):  # noqa: N818  # what the API calls it
 
 
 class ApiClient:
-    """Calls the API with one session."""
+    """Calls the API with one session. A path that contains a name comes from ``url_path``."""
 
     def __init__(self, app: FastAPI, session: str, address: str) -> None:
         """``address`` is the browser's, for limits on how often it may call."""
@@ -46,14 +47,13 @@ class ApiClient:
         )
 
     async def get(self, path: str, **query: object) -> Any:
-        """Ask for something; what is None or empty in ``query`` is left out. A path is written as
-        it reads, whatever things are called.
+        """Ask for something; what is None or empty in ``query`` is left out.
 
         Raises:
             ProblemAnswer: the API refused.
         """
         given = {name: _text(value) for name, value in query.items() if value not in (None, "")}
-        return _answer(await self._http.get(quote(path), params=given))
+        return _answer(await self._http.get(_checked(path), params=given))
 
     async def has(self, path: str) -> bool:
         """Tell whether there is a file, and have it made ready, without its content.
@@ -61,7 +61,7 @@ class ApiClient:
         Raises:
             ProblemAnswer: the API refused.
         """
-        response = await self._http.head(quote(path))
+        response = await self._http.head(_checked(path))
         if response.status_code != httpx2.codes.NOT_FOUND:
             _answer(response)
         return response.is_success
@@ -75,7 +75,18 @@ class ApiClient:
             ProblemAnswer: the API refused.
         """
         headers = {} if if_match is None else {"If-Match": f'"{if_match}"'}
-        return _answer(await self._http.request(method, quote(path), **json_request(body, headers)))
+        return _answer(
+            await self._http.request(method, _checked(path), **json_request(body, headers))
+        )
+
+
+def _checked(path: str) -> str:
+    try:
+        check_path(path)
+    except ControlError as error:
+        detail = str(error).removeprefix(f"{error.problem}: ")
+        raise ProblemAnswer(422, error.problem, detail, (("path.name", detail),)) from error
+    return path
 
 
 def _text(value: object) -> str:

@@ -92,10 +92,16 @@ class Gate:
             await self._app(scope, receive, _page_sender(sender))
         elif scope["type"] == "http" and "text/html" in headers.get("accept", ""):
             query = scope["query_string"].decode("latin-1")
-            wanted = quote(path + (f"?{query}" if query else ""))
+            wanted = quote(quoted_path(scope) + (f"?{query}" if query else ""))
             await RedirectResponse(f"{LOGIN}?next={wanted}", 303)(scope, receive, send)
         else:
             await _refuse(scope, receive, send, 401, f"log in at {LOGIN}")
+
+
+def quoted_path(scope: Scope) -> str:
+    """Return a request's path as the browser wrote it. Decoded, a name's ``#`` would end it."""
+    raw: bytes | None = scope.get("raw_path")  # ASGI servers may omit it.
+    return quote(raw, safe="/%") if raw else quote(scope["path"])
 
 
 def session_of(headers: Headers) -> str:

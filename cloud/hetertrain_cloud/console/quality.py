@@ -8,6 +8,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import charts, words
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.elements import Region, tag
@@ -48,7 +49,7 @@ def marked(job: Job) -> list[tuple[str, int]]:
 
 async def read_curve(api: ApiClient, job: Job, points: int) -> Rows:
     """Read about this many of a job's measurements, always with those of its marked versions."""
-    path = f"/jobs/{job['name']}/metrics"
+    path = url_path("jobs", job["name"], "metrics")
     rows = {row["version"]: row for row in await api.get(path, points=points)}
     for version in {version for _, version in marked(job)} - rows.keys():
         rows |= {row["version"]: row for row in await api.get(path, after=version - 1, limit=1)}

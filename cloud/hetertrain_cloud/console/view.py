@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
-from urllib.parse import quote, urlencode
+from urllib.parse import urlencode
 
 from fastapi import Request
 from nicegui import ui
@@ -22,7 +22,7 @@ from hetertrain_cloud.console.client import ApiClient, ProblemAnswer
 from hetertrain_cloud.console.connection import KEEP_SECONDS, Connection
 from hetertrain_cloud.console.elements import Region, button, empty, icon, link, tag
 from hetertrain_cloud.console.forms import Dialog, Field
-from hetertrain_cloud.console.gate import LOGIN, MOUNT
+from hetertrain_cloud.console.gate import LOGIN, MOUNT, quoted_path
 
 LIVE_SECONDS = 2.0
 COUNT_SECONDS = 15.0
@@ -72,9 +72,9 @@ class View:
         self._client.on_exception(self._fail)
         self.path: dict[str, str] = {k: str(v) for k, v in request.path_params.items()}
         self.query = dict(request.query_params)
-        self.here = request.url.path
+        self.here = quoted_path(request.scope)
         """The address of the page, without what it asks for."""
-        self._query, self._shown = request.query_params, request.url.query
+        self._query, self._shown = request.query_params, str(request.query_params)
         self.origin = f"{request.url.scheme}://{request.url.netloc}"
         """Where the browser found the control plane."""
         self.name = ""
@@ -260,7 +260,7 @@ class View:
     def download(self, path: str) -> None:
         """Let the browser load a file of the API: its session is good for that, too."""
         # An address that begins with a slash is looked for below the console.
-        self._client.download(f"/../api/v1{quote(path)}")
+        self._client.download(f"/../api/v1{path}")
 
     def _frame(self, mode: DarkMode) -> None:
         client = self._client
@@ -378,10 +378,10 @@ def _badge(num: int) -> None:
 
 def to(path: str, **query: object) -> str:
     """Return the address of a screen; what is None or empty in ``query`` is left out, and a list
-    stands there as often as it has items.
+    stands there as often as it has items. A path that contains a name comes from ``url_path``.
     """
     given = {name: value for name, value in query.items() if value not in (None, "")}
-    return f"{MOUNT}{quote(path)}" + (f"?{urlencode(given, doseq=True)}" if given else "")
+    return f"{MOUNT}{path}" + (f"?{urlencode(given, doseq=True)}" if given else "")
 
 
 def crumbs(*above: tuple[str, str], here: str) -> None:
@@ -399,7 +399,7 @@ def tabs(label: str, paths: dict[str, str], view: View) -> None:
         return
     with tag("nav", "", "tabs", aria_label=label):
         for text, path in paths.items():
-            current = {"aria_current": "page"} if to(path) == quote(view.here) else {}
+            current = {"aria_current": "page"} if to(path) == view.here else {}
             tag("a", text, "tab", href=to(path), **current)
 
 

@@ -13,6 +13,7 @@ from typing import Any
 from hetertrain.cli import Command
 from hetertrain.errors import SettingsError
 from hetertrain.text import printable
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator.login import URL_VARIABLE, connect
 
 LIST_PAGE, LIST_DEFAULT = 200, 1000
@@ -54,6 +55,11 @@ def command(name: str, text: str, run: Run, *arguments: Argument, is_list: bool 
     return Command(name=name, help=text, run=main, add_arguments=add)
 
 
+def _filled(path: str, a: argparse.Namespace) -> str:
+    """Put the arguments into a path such as ``/jobs/{name}/start``."""
+    return url_path(*(segment.format_map(vars(a)) for segment in path.split("/")[1:]))
+
+
 def _given(arguments: Sequence[Argument], path: str, a: argparse.Namespace) -> Row:
     """Return the values of arguments that are given and that the path does not name."""
     names = (o.get("dest") or n[0].lstrip("-").replace("-", "_") for n, o in arguments)
@@ -77,7 +83,7 @@ def call(
     method, path = call.split()
 
     def run(client: Any, a: argparse.Namespace) -> None:
-        where, body = path.format_map(vars(a)), _given(arguments, path, a)
+        where, body = _filled(path, a), _given(arguments, path, a)
         if method == "DELETE":
             client.delete(where)
             return
@@ -112,7 +118,7 @@ def listing(
     """
 
     def run(client: Any, a: argparse.Namespace) -> None:
-        where, query = path.format_map(vars(a)), _given(arguments, path, a)
+        where, query = _filled(path, a), _given(arguments, path, a)
         found = list(_all(client, where, query, a.limit + 1))
         rows = found[: a.limit]
         if a.json:

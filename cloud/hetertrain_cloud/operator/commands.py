@@ -9,6 +9,7 @@ from typing import Any
 from hetertrain.cli import PARAMETERS, Command, KeyValues
 from hetertrain.core.messages import Reason
 from hetertrain.storage.outputs import check_file
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator.broker_definitions import BROKER_DEFINITIONS
 from hetertrain_cloud.operator.calls import (
     Row,
@@ -87,7 +88,7 @@ def _is_downloaded_model(path: Path) -> bool:
 
 def _download(client: Any, a: argparse.Namespace) -> None:
     check_file(a.to, _is_downloaded_model)
-    num_bytes = client.download(f"/jobs/{a.job}/versions/{a.version}/model", a.to)
+    num_bytes = client.download(url_path("jobs", a.job, "versions", a.version, "model"), a.to)
     show(a, {"file": str(a.to), "bytes": num_bytes})
 
 
@@ -110,7 +111,7 @@ def _count_software(client: Any, a: argparse.Namespace) -> None:
 
 
 def _remove_cell(client: Any, a: argparse.Namespace) -> None:
-    client.ask("DELETE", f"/cells/{a.name}", query={"force": a.force})
+    client.ask("DELETE", url_path("cells", a.name), query={"force": a.force})
 
 
 def _verify(client: Any, a: argparse.Namespace) -> int:
@@ -132,7 +133,10 @@ def _change_user(client: Any, a: argparse.Namespace) -> None:
     if a.new_password_file is not None:
         body["password"] = read_password(a.new_password_file, "")
     with reauthenticated(client, a) as (admin, own_password):
-        show(a, admin.change("PATCH", f"/users/{a.name}", body | {"own_password": own_password}))
+        show(
+            a,
+            admin.change("PATCH", url_path("users", a.name), body | {"own_password": own_password}),
+        )
 
 
 NAME = argument("name", help="its name")

@@ -7,6 +7,7 @@ import sys
 from typing import Any
 
 from hetertrain.text import printable
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator.calls import Row, argument, command, print_json, print_table
 from hetertrain_cloud.operator.summaries import node_row
 from hetertrain_cloud.text import field_text
@@ -15,8 +16,8 @@ ROWS_MAX, BAR_CHARACTERS = 20, 30
 
 
 def _show_field(client: Any, a: argparse.Namespace) -> None:
-    field = client.get(f"/releases/{a.name}")["field"]
-    history = client.get(f"/releases/{a.name}/field")["items"]
+    field = client.get(url_path("releases", a.name))["field"]
+    history = client.get(url_path("releases", a.name, "field"))["items"]
     if a.json:
         print_json(field | {"history": history})
         return

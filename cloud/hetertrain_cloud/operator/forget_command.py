@@ -8,6 +8,7 @@ from time import monotonic, sleep
 from typing import Any
 
 from hetertrain.errors import ControlError
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator.calls import argument, command, show
 
 WAIT_SECONDS, POLL_SECONDS = 60.0, 2.0
@@ -19,7 +20,7 @@ def _forget(client: Any, a: argparse.Namespace) -> None:
         sys.stderr.flush()
         if not sys.stdin.isatty() or sys.stdin.readline().strip() != a.name:
             raise ControlError("not_confirmed", "nothing was erased: type the name, or give --yes")
-    path, deadline, said = f"/nodes/{a.name}/forget", monotonic() + WAIT_SECONDS, ""
+    path, deadline, said = url_path("nodes", a.name, "forget"), monotonic() + WAIT_SECONDS, ""
     while (erasure := client.post(path))["pending"] and monotonic() < deadline:
         if (parts := ", ".join(erasure["pending"])) != said:
             sys.stderr.write(f"waiting for: {(said := parts)}\n")

@@ -57,6 +57,7 @@ from hetertrain.systems import MACOS, require_linux, system_name
 from hetertrain.task import Node
 from hetertrain.task.private import origin_of
 from hetertrain.text import printable, suggestion
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.control.db.json_values import TOO_DEEP, first_unfit
 from hetertrain_cloud.operator.login import login_file
 from hetertrain_cloud.operator.scaling import scaling_parameters
@@ -344,7 +345,7 @@ def create_job(client: Any, a: argparse.Namespace) -> Any:
             "vehicles that have recorded nothing yet. If they have logs, or when they have driven "
             f"enough, run hetertrain job start {a.name}"
         )
-    return client.post(f"/jobs/{a.name}/start") if a.start else job
+    return client.post(url_path("jobs", a.name, "start")) if a.start else job
 
 
 def _add_code(client: Any, a: argparse.Namespace, specification: Any) -> None:
@@ -451,7 +452,7 @@ def change_job(client: Any, a: argparse.Namespace) -> Any:
     stay. With other code, wait until the job's model has it.
     """
     a = argparse.Namespace(**CHANGE_DEFAULTS | vars(a))
-    given, known = _specification(a), client.get(f"/jobs/{a.name}")
+    given, known = _specification(a), client.get(url_path("jobs", a.name))
     before = known["specification"]
     wanted = before | given | {"parameters": before["parameters"] | given["parameters"]}
     for name in a.unset:
@@ -471,8 +472,8 @@ def change_job(client: Any, a: argparse.Namespace) -> Any:
     _add_code(client, a, wanted)
     # Checking code takes a while, in which others may have changed other options.
     changed = {name: value for name, value in wanted.items() if before.get(name) != value}
-    before = client.get(f"/jobs/{a.name}")["specification"]
-    job = client.change("PUT", f"/jobs/{a.name}", before | changed)
+    before = client.get(url_path("jobs", a.name))["specification"]
+    job = client.change("PUT", url_path("jobs", a.name), before | changed)
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.get("model_warnings", ()))
     sys.stderr.writelines(f"{line}\n" for line in _effects(before, job))
     return _wait_for_code(client, job)
@@ -483,7 +484,7 @@ def _wait_for_code(client: Any, job: Any) -> Any:
     give_up_at = time.monotonic() + CODE_SECONDS
     while job["waiting_for"]["code"] == "code_changing" and time.monotonic() < give_up_at:
         time.sleep(POLL_SECONDS)
-        job = client.get(f"/jobs/{job['name']}")
+        job = client.get(url_path("jobs", job["name"]))
     if job["waiting_for"]["code"] == "code_failed":
         raise TaskError(printable(job["waiting_for"]["text"]))
     return job
@@ -534,7 +535,7 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
                 f"hetertrain release sign {release['name']}"
             )
         time.sleep(POLL_SECONDS)
-        release = client.get(f"/releases/{release['name']}")
+        release = client.get(url_path("releases", release["name"]))
     if release["state"] == "failed":
         raise TaskError(f"{release['name']} cannot be exported: {release['reason']}")
     _warn_of(release, said)  # Only the export shows the task's input.
@@ -568,7 +569,7 @@ def _wait_for_end(client: Any, name: str, seconds: float) -> None:
     ends = [n for n, each in declared if each.section == Section.END and each.jobs != "private"]
     give_up_at, said = time.monotonic() + seconds, ""
     while True:
-        job = client.get(f"/jobs/{name}")
+        job = client.get(url_path("jobs", name))
         if job["state"] == "completed" or job["state"] == job["wanted"] == "stopped":
             return
         if not any(map(job["specification"].get, (*ends, "privacy"))):  # A private job always ends.
@@ -590,7 +591,7 @@ def _wait_for_end(client: Any, name: str, seconds: float) -> None:
 
 def sign_release(client: Any, a: argparse.Namespace) -> Any:
     """Sign a release that somebody else has created."""
-    release = client.get(f"/releases/{a.name}")
+    release = client.get(url_path("releases", a.name))
     asked = {name: release[name] for name in ("job", "version", "watch")}
     _warn_of(release)
     return _sign(client, release, Keys.here().signer(a.publisher), asked)
@@ -616,7 +617,7 @@ def _sign(client: Any, release: Any, keys: Signer, asked: Mapping[str, Any]) -> 
         "publishers": base64.b64encode(signed.publishers).decode(),
         "signature": base64.b64encode(signed.signature).decode(),
     }
-    return client.ask("PUT", f"/releases/{release['name']}/signature", body=body).json()
+    return client.ask("PUT", url_path("releases", release["name"], "signature"), body=body).json()
 
 
 def add_fleet_key(made: dict[str, Any]) -> dict[str, Any]:

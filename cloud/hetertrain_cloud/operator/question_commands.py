@@ -12,6 +12,7 @@ from hetertrain.cli import KeyValues
 from hetertrain.errors import ControlError, SettingsError, StoreError
 from hetertrain.storage.outputs import check_file
 from hetertrain.text import printable
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator import question_plot
 from hetertrain_cloud.operator.calls import (
     Row,
@@ -44,11 +45,11 @@ def _ask(client: Any, a: argparse.Namespace) -> None:
 
 
 def _evaluate(client: Any, a: argparse.Namespace) -> None:
-    version = client.get(f"/jobs/{a.job}")["version"] if a.version is None else a.version
+    version = client.get(url_path("jobs", a.job))["version"] if a.version is None else a.version
     if version is None:
         raise ControlError("version_unknown", f"{a.job} has no version yet")
     body = {n: getattr(a, n) for n in _EVALUATION_OPTIONS.split() if getattr(a, n) is not None}
-    path, a.plot = f"/jobs/{a.job}/versions/{version}", None
+    path, a.plot = url_path("jobs", a.job, "versions", version), None
     _preview_and_ask(client, a, body, f"{path}/evaluation-previews", f"{path}/evaluations")
 
 
@@ -79,17 +80,17 @@ def _preview_and_ask(
 
 def _show(client: Any, a: argparse.Namespace) -> None:
     _check_plot(a.plot)
-    question = client.get(f"/questions/{a.name}")
+    question = client.get(url_path("questions", a.name))
     _report(a, _wait(client, question) if a.wait else question)
 
 
 def _close(client: Any, a: argparse.Namespace) -> None:
     _check_plot(a.plot)
-    _report(a, _wait(client, client.post(f"/questions/{a.name}/close")))
+    _report(a, _wait(client, client.post(url_path("questions", a.name, "close"))))
 
 
 def _cancel(client: Any, a: argparse.Namespace) -> None:
-    question = client.post(f"/questions/{a.name}/cancel")
+    question = client.post(url_path("questions", a.name, "cancel"))
     if a.json:
         print_json(question)
     else:
@@ -116,7 +117,7 @@ def _wait(client: Any, question: Row) -> Row:
             _say(sys.stderr, said := status)
         sleep(POLL_SECONDS)
         try:
-            question, heard_at = client.get(f"/questions/{name}"), monotonic()
+            question, heard_at = client.get(url_path("questions", name)), monotonic()
         except ControlError as error:
             is_outage = error.problem in ("control_unreachable", "store_unavailable")
             if not is_outage or monotonic() > heard_at + OUTAGE_SECONDS:

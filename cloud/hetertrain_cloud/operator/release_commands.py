@@ -10,6 +10,7 @@ from typing import Any
 from hetertrain.cli import KeyValues
 from hetertrain.errors import ControlError
 from hetertrain.text import printable
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator.calls import argument, call, command, listing, print_json
 from hetertrain_cloud.operator.field_command import FIELD_COMMAND, release_row, vehicle_row
 from hetertrain_cloud.operator.publishing import create_release, sign_release
@@ -70,7 +71,7 @@ def _sign_release(client: Any, a: argparse.Namespace) -> None:
 
 
 def _release(client: Any, a: argparse.Namespace) -> None:
-    show_release(a, client.get(f"/releases/{a.name}"))
+    show_release(a, client.get(url_path("releases", a.name)))
 
 
 def _share(text: str) -> float:

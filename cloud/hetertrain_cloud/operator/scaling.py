@@ -11,6 +11,7 @@ from typing import Any
 from hetertrain.config import read_text
 from hetertrain.errors import SettingsError
 from hetertrain.text import printable
+from hetertrain.url_paths import url_path
 from hetertrain.wire import topics
 from hetertrain_cloud.operator.login import connect
 
@@ -70,6 +71,6 @@ def _read(source: str, client: Any) -> Any:
     if source.lower().endswith(".json") or not topics.is_name(source):
         return json.loads(read_text(Path(source), "the result of a question"))
     if client is not None:
-        return client.get(f"/questions/{source}")
+        return client.get(url_path("questions", source))
     with connect(argparse.Namespace(url=None)) as own:
-        return own.get(f"/questions/{source}")
+        return own.get(url_path("questions", source))

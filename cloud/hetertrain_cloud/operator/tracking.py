@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from hetertrain.errors import ControlError, SettingsError, TransportError, install_advice
+from hetertrain.url_paths import url_path
 
 LOOK_SECONDS = 5.0
 METRICS_MAX = 5000
@@ -277,13 +278,13 @@ def follow(client: Any, job: str, tracker: Tracker) -> int:
     """Bring a tracker up to date; return how many measurements were new or changed."""
     from hetertrain_cloud.store.checkpoints import metadata_of  # Too slow to import for --help.
 
-    shown = client.get(f"/jobs/{job}")
+    shown = client.get(url_path("jobs", job))
     if shown.get("headline"):
         tracker.describe(shown["headline"])
     count = tracker.log(list(_rows_after(client, job, tracker.version)))
     for version in shown["promoted"]:
         if not tracker.has(version):
-            path = f"/jobs/{job}/versions/{version}"
+            path = url_path("jobs", job, "versions", version)
             with tempfile.TemporaryDirectory(prefix="hetertrain-track-") as folder:
                 model = Path(folder) / "model.safetensors"
                 client.download(f"{path}/model", model)
@@ -295,7 +296,7 @@ def follow(client: Any, job: str, tracker: Tracker) -> int:
 
 def _rows_after(client: Any, job: str, after: int) -> Iterator[Row]:
     while True:
-        page = client.get(f"/jobs/{job}/metrics", after=after, limit=METRICS_MAX)
+        page = client.get(url_path("jobs", job, "metrics"), after=after, limit=METRICS_MAX)
         rows = [row for row in page if row["version"] > after]  # An older cloud ignores `after`.
         yield from rows
         if len(rows) < METRICS_MAX:
@@ -316,7 +317,7 @@ def run_track(client: Any, a: argparse.Namespace) -> None:
     with suppress(KeyboardInterrupt):
         while True:
             try:
-                job = client.get(f"/jobs/{a.job}")
+                job = client.get(url_path("jobs", a.job))
                 if tracker is None or job["created_at"] != created_at:
                     tracker, created_at = _open_tracker(a, job["created_at"]), job["created_at"]
                 follow(client, a.job, tracker)

@@ -28,6 +28,7 @@ from hetertrain.identity.control import ControlClient
 from hetertrain.identity.enrolment import enrol
 from hetertrain.live.table import LATITUDE, LONGITUDE
 from hetertrain.storage.outputs import replacing
+from hetertrain.url_paths import url_path
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE
 from hetertrain_cloud.control.settings import CloudSettings
@@ -163,7 +164,7 @@ def start_all(client: ControlClient, fleet: Fleet, ends: ExitStack) -> None:
         # The job would reach its plateau within minutes, and leave nothing to watch.
         specification = {"task": plan.task, "policy": policy, "pacing": "fixed"}
         client.post("/jobs", {"name": job, "specification": specification})
-        client.post(f"/jobs/{job}/start")
+        client.post(url_path("jobs", job, "start"))
     for edge in plan.edges():
         fleet.start_edge(edge)
     files = [plan.directory / "signals" / f"{vehicle.node}.json" for vehicle in vehicles]

@@ -24,6 +24,7 @@ import httpx2
 from hetertrain.errors import ControlError, CredentialError, SettingsError
 from hetertrain.identity.security import fingerprint
 from hetertrain.storage.files import reserved_temporary, write_whole
+from hetertrain.url_paths import check_path, url_path
 
 STORED_BYTES_PER_SECOND = 1 << 20
 """An upload is answered once it is in the store, which may be as slow as this."""
@@ -35,7 +36,10 @@ _LOOPBACK = ("127.0.0.1", "localhost", "::1")
 
 
 class ControlClient:
-    """A client of one control plane, for the time of a ``with`` block."""
+    """A client of one control plane, for the time of a ``with`` block.
+
+    Its methods take a path below ``/api/v1``. One that contains a name comes from ``url_path``.
+    """
 
     def __init__(
         self,
@@ -90,7 +94,7 @@ class ControlClient:
         of ``bytes_max`` at most. See ``get``.
         """
         try:
-            return _bounded(self._http, "POST", PREFIX + path, body, bytes_max)
+            return _bounded(self._http, "POST", _api_path(path), body, bytes_max)
         except httpx2.HTTPError as error:
             raise _unreachable(self.url, error) from error
 
@@ -117,7 +121,7 @@ class ControlClient:
     def download(self, path: str, target: Path) -> int:
         """Write what is at ``path`` into a file, whole or not at all; return its bytes."""
         try:
-            with self._http.stream("GET", PREFIX + path) as response:
+            with self._http.stream("GET", _api_path(path)) as response:
                 if response.is_error:
                     response.read()
                     raise _refusal(response)
@@ -135,7 +139,8 @@ class ControlClient:
                 seconds = file.seek(0, io.SEEK_END) / STORED_BYTES_PER_SECOND
                 timeout.read = (timeout.read or TIMEOUT_SECONDS) + seconds
                 file.seek(0)
-                response = self._http.put(f"{PREFIX}/files/{name}", content=file, timeout=timeout)
+                path = _api_path(url_path("files", name))
+                response = self._http.put(path, content=file, timeout=timeout)
         except httpx2.HTTPError as error:
             raise _unreachable(self.url, error) from error
         if response.is_error:
@@ -156,8 +161,8 @@ class ControlClient:
         try:
             response = self._http.request(
                 method,
-                PREFIX + path,
-                params={name: str(value) for name, value in given.items()},
+                _api_path(path),
+                params={k: str(v).encode(errors="replace").decode() for k, v in given.items()},
                 **json_request(body, headers),
             )
         except httpx2.HTTPError as error:
@@ -165,6 +170,11 @@ class ControlClient:
         if response.is_error:
             raise _refusal(response)
         return response
+
+
+def _api_path(path: str) -> str:
+    check_path(path)
+    return PREFIX + path
 
 
 def is_secure_url(url: str) -> bool:

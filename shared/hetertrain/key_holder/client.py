@@ -39,6 +39,7 @@ from hetertrain.privacy.reports import (
     read_answer,
 )
 from hetertrain.text import printable
+from hetertrain.url_paths import url_path
 
 TIMEOUT_SECONDS = 20.0
 SECONDS_PER_VALUE, SECONDS_PER_REPORT = 2e-4, 5e-3
@@ -115,7 +116,9 @@ class KeyHolderClient:
         size = plan.terms.size
         per_report = SECONDS_PER_REPORT + size * SECONDS_PER_MASKED_VALUE
         seconds = size * SECONDS_PER_VALUE + len(envelopes) * per_report
-        content = self._ask("POST", f"/v1/plans/{plan.digest}/batches", request.encode(), seconds)
+        content = self._ask(
+            "POST", url_path("v1", "plans", plan.digest, "batches"), request.encode(), seconds
+        )
         with self._verifying():
             answer = read_answer(plan, content)
             if answer.batch != batch_digest(envelopes):
@@ -124,7 +127,7 @@ class KeyHolderClient:
 
     def end(self, plan: Plan) -> None:
         """Have the plan's key deleted; see ``KeyHolderPort``."""
-        self._ask("DELETE", f"/v1/plans/{plan.digest}", b"")
+        self._ask("DELETE", url_path("v1", "plans", plan.digest), b"")
 
     def _trust(self) -> tuple[str, ssl.SSLContext]:
         if trusted := self._trusted:

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable
 from unittest.mock import patch
+from urllib.parse import urlencode
 
 from fastapi import Request
 from nicegui import Client, ui
@@ -39,17 +40,28 @@ class Visit:
         """Return the elements of a CSS class."""
         return [each for each in self.content.descendants() if style in each.classes]
 
-    async def click(self, label: str) -> None:
+    async def click(self, label: str, style: str = "button") -> None:
         """Click the last button with a label, which is a dialog's if one is open."""
-        button = [each for each in self.having("button") if text_of(each) == label][-1]
+        button = [each for each in self.having(style) if text_of(each) == label][-1]
         (listener,) = button._event_listeners.values()
         if inspect.isawaitable(result := listener.handler()):
             await result
 
+    async def unfold(self, summary: str) -> None:
+        """Open the ``details`` element with this summary."""
+        folds = (each for each in self.content.descendants() if each.tag == "details")
+        fold = next(each for each in folds if text_of(each).startswith(summary))
+        (listener,) = fold._event_listeners.values()
+        opened = GenericEventArguments(sender=fold, client=fold.client, args={"newState": "open"})
+        await listener.handler(opened)
+
+    def field(self, label: str) -> Field:
+        fields = (each for each in self.content.descendants() if isinstance(each, Field))
+        return next(each for each in fields if each.props["label"] == label)
+
     def fill(self, label: str, value: str) -> None:
         """Enter a value into a field."""
-        fields = (each for each in self.content.descendants() if isinstance(each, Field))
-        field = next(each for each in fields if each.props["label"] == label)
+        field = self.field(label)
         field._take(GenericEventArguments(sender=field, client=field.client, args=value))
 
 
@@ -58,11 +70,13 @@ def visit(
     screen: Screen,
     act: Callable[[Visit], Awaitable[None]] | None = None,
     role: str = "admin",
+    query: dict[str, object] | None = None,
     **path: str,
 ) -> str:
     """Build a screen as a user of a role, ``act`` on it, and return its text."""
     api = ApiClient(bench.app, bench.log_in(role).cookies[SESSION_COOKIE], "192.0.2.1")
-    scope = {"type": "http", "path": "/", "headers": [], "query_string": b"", "path_params": path}
+    scope = {"type": "http", "path": "/", "headers": [], "path_params": path}
+    scope["query_string"] = urlencode(query or {}, doseq=True).encode()
 
     async def run() -> str:
         with Client(ui.page("/visit")) as client, patch.object(ui, "timer"):

@@ -14,13 +14,13 @@ from hetertrain_cloud.operator.commands import COMMANDS
 def printed(monkeypatch, capsys):
     """Run a command against a cloud that has one answer."""
 
-    def run(name, arguments, answer):
+    def run(name, arguments, answer, stream="out"):
         answer = {"items": answer, "next_cursor": None} if isinstance(answer, list) else answer
         cloud = SimpleNamespace(get=lambda *_, **__: answer)
         monkeypatch.setattr(calls, "connect", lambda _: nullcontext(cloud))
         command, parser = next(c for c in COMMANDS if c.name == name), argparse.ArgumentParser()
         command.add_arguments(parser)
         command.run(parser.parse_args(arguments.split()))
-        return capsys.readouterr().out
+        return getattr(capsys.readouterr(), stream)
 
     return run

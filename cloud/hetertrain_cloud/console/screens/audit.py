@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.elements import (
     Copy,
@@ -37,9 +38,8 @@ FILTERS = (
 def changed_thing(entry: Entry) -> dict[str, str]:
     """Return a cell with the way to what was changed, if it has a page."""
     name, kind = entry["object"], entry["kind"]
-    return {"text": name} | (
-        {"href": to(f"/{kind}s/{name}")} if kind in ("node", "job", "release", "question") else {}
-    )
+    has_page = kind in ("node", "job", "release", "question")
+    return {"text": name} | ({"href": to(url_path(f"{kind}s", name))} if has_page else {})
 
 
 COLUMNS = (

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.elements import card
 from hetertrain_cloud.console.list_screen import Action, Column, List
@@ -56,15 +57,27 @@ def cell_list(view: View) -> List:
 
     def drain(cell: Cell) -> None:
         text = "Its vehicles move to other cells, and it forwards its backlog to the cloud."
-        ask(f"Drain {cell['name']}?", text, "Drain", "POST", f"/cells/{cell['name']}/drain")
+        ask(
+            f"Drain {cell['name']}?",
+            text,
+            "Drain",
+            "POST",
+            url_path("cells", cell["name"], "drain"),
+        )
 
     def resume(cell: Cell) -> None:
         text = "Its share of the vehicles returns to it."
-        ask(f"Resume {cell['name']}?", text, "Resume", "POST", f"/cells/{cell['name']}/resume")
+        ask(
+            f"Resume {cell['name']}?",
+            text,
+            "Resume",
+            "POST",
+            url_path("cells", cell["name"], "resume"),
+        )
 
     def remove(cell: Cell) -> None:
         text = "Its gateways are decommissioned. If it is restarted, it enrols again."
-        ask(f"Remove {cell['name']}?", text, "Remove", "DELETE", f"/cells/{cell['name']}")
+        ask(f"Remove {cell['name']}?", text, "Remove", "DELETE", url_path("cells", cell["name"]))
 
     actions = [
         Action("Drain", drain, lambda cell: not cell["is_to_drain"] and cell["state"] != "drained"),

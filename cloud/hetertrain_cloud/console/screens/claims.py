@@ -12,6 +12,7 @@ from typing import Any
 
 import segno
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import forms, words
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.elements import (
@@ -200,7 +201,7 @@ class Enrolment:
         self._lists.append(expiring)
 
     async def _order(self, action: str, done: str, node: Mapping[str, Any]) -> None:
-        request = self._view.api.send("POST", f"/nodes/{node['name']}/{action}")
+        request = self._view.api.send("POST", url_path("nodes", node["name"], action))
         if await self._view.attempt(request, f"{node['name']} {done}."):
             await self._refresh()
 
@@ -211,7 +212,7 @@ class Enrolment:
 
     def _revoke(self, claim: Claim) -> None:
         async def do() -> None:
-            request = self._view.api.send("DELETE", f"/claims/{claim['id']}")
+            request = self._view.api.send("DELETE", url_path("claims", claim["id"]))
             if await self._view.attempt(request, "The claim is revoked."):
                 await self._refresh()
 
@@ -307,7 +308,7 @@ class ClaimForm:
 
             async def look() -> None:
                 try:
-                    now = await self._view.api.get(f"/claims/{claim['id']}")
+                    now = await self._view.api.get(url_path("claims", claim["id"]))
                 except ProblemAnswer:
                     return  # It is tried again, and the page itself says what is wrong.
                 joined.show(now)

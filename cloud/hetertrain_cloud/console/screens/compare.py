@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.charts import (
     COLOURS,
@@ -56,7 +57,7 @@ def _best_row(job: Mapping[str, Any]) -> dict[str, Any]:
     return {
         "key": job["name"],
         "title": evaluations.metric_title(metric, job["headline"]),
-        "job": {"text": job["name"], "href": to(f"/jobs/{job['name']}")},
+        "job": {"text": job["name"], "href": to(url_path("jobs", job["name"]))},
         "best": evaluations.headline_cell(metric, job["best_metrics"], job["best_evaluation"]),
         "version": job["best"],
         "after": job["reached"].get("elapsed_seconds"),
@@ -102,7 +103,7 @@ class Compare:
             for job, colour in zip(self._jobs, COLOURS, strict=False):
                 with tag("li", "", "chip"):
                     tag("span", "", "dot").style(f"background: {colour}")
-                    link(job, to(f"/jobs/{job}"))
+                    link(job, to(url_path("jobs", job)))
                     if len(self._jobs) > 1:
                         others = [name for name in self._jobs if name != job]
                         end = {"href": to("/compare", jobs=others), "aria_label": f"Remove {job}"}
@@ -114,16 +115,18 @@ class Compare:
             self._view.go("/compare", jobs=[*self._jobs, job])
 
     async def _read_job(self, name: str) -> dict[str, Any]:
-        job, rows = await self._view.api.get(f"/jobs/{name}"), []
+        job, rows = await self._view.api.get(url_path("jobs", name)), []
         if job["best"] is not None:  # A thinned curve may lack the best version.
-            rows = await self._view.api.get(f"/jobs/{name}/metrics", after=job["best"] - 1, limit=1)
+            rows = await self._view.api.get(
+                url_path("jobs", name, "metrics"), after=job["best"] - 1, limit=1
+            )
         return {**job, "reached": rows[0] if rows else {}}
 
     async def _refresh(self) -> None:
         jobs = []
         for job in self._jobs:
             try:
-                path = f"/jobs/{job}/metrics"
+                path = url_path("jobs", job, "metrics")
                 self._runs[job] = await self._view.api.get(path, points=CURVE_POINTS)
                 jobs.append(await self._read_job(job))
             except ProblemAnswer as problem:

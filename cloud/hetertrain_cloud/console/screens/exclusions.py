@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console.elements import Region, button, card, link, tag
 from hetertrain_cloud.console.forms import Field
 from hetertrain_cloud.console.view import View, to
@@ -34,16 +35,18 @@ class ExcludedVehicles:
             tag("p", "None. Training and evaluation ignore an excluded vehicle.", "note")
         for each in excluded:
             with tag("div", "", "row"):
-                link(each["node"], to(f"/nodes/{each['node']}"))
+                link(each["node"], to(url_path("nodes", each["node"])))
                 if (version := each["sound_version"]) is not None:
                     text = f"Roll back to version {version:,} to undo its work"
-                    link(text, to(f"/jobs/{self._job}/versions/{version}"))
+                    link(text, to(url_path("jobs", self._job, "versions", version)))
 
     async def _send(self, action: str) -> None:
         if not (node := str(self._node.value).strip()):
             self._node.complain("Enter a vehicle's name.")
             return
-        request = self._view.api.send("POST", f"/jobs/{self._job}/{action}", {"nodes": [node]})
+        request = self._view.api.send(
+            "POST", url_path("jobs", self._job, action), {"nodes": [node]}
+        )
         if await self._view.attempt(request, f"{node} will be {action}d within seconds."):
             self._node.set("")
             await self._changed()

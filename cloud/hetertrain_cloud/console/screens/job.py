@@ -8,6 +8,7 @@ from typing import Any
 
 from nicegui import ui
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import evaluations, quality, words
 from hetertrain_cloud.console.charts import (
     ACROSS,
@@ -178,7 +179,7 @@ def axis_field(on_value: Any) -> Field:
 async def build(view: View) -> None:
     """Make the screen."""
     name = view.path["name"]
-    path = f"/jobs/{name}"
+    path = url_path("jobs", name)
     first = await view.api.get(path)
     options = (await form_of(view.api)).options
 

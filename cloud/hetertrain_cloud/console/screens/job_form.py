@@ -7,6 +7,7 @@ from typing import Any
 
 from nicegui.element import Element
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.elements import (
@@ -313,8 +314,8 @@ async def build_new(view: View) -> None:
 
         async def go_on() -> None:
             if is_started:
-                await view.attempt(view.api.send("POST", f"/jobs/{chosen}/start"))
-            view.go(f"/jobs/{chosen}")
+                await view.attempt(view.api.send("POST", url_path("jobs", chosen, "start")))
+            view.go(url_path("jobs", chosen))
 
         if warnings := job["model_warnings"]:
             text = " ".join(map(words.sentence, warnings))
@@ -332,7 +333,7 @@ async def build_new(view: View) -> None:
 async def build_edit(view: View) -> None:
     """Make the screen that changes a job."""
     name = view.path["name"]
-    path = f"/jobs/{name}"
+    path = url_path("jobs", name)
     job = await view.api.get(path)
     form = await form_of(view.api, name)
     crumbs(("Jobs", "/jobs"), (name, path), here="edit")

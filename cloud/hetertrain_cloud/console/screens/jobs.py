@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.elements import Stat, Tone, callout, card, link, pill, tag
 from hetertrain_cloud.console.list_screen import Action, Column, List
@@ -58,7 +59,7 @@ def job_actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Ac
 
     async def order(action: str, job: Job) -> None:
         done = {"start": "will start", "pause": "will pause", "stop": "will stop"}[action]
-        request = view.api.send("POST", f"/jobs/{job['name']}/{action}")
+        request = view.api.send("POST", url_path("jobs", job["name"], action))
         if await view.attempt(request, f"{job['name']} {done} within seconds."):
             await changed()
 
@@ -68,7 +69,7 @@ def job_actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Ac
 
     def delete(job: Job) -> None:
         async def do() -> None:
-            if await view.attempt(view.api.send("DELETE", f"/jobs/{job['name']}")):
+            if await view.attempt(view.api.send("DELETE", url_path("jobs", job["name"]))):
                 view.go("/jobs")
 
         text = "Its versions, models and history are deleted permanently."
@@ -183,13 +184,15 @@ def traffic(live: Mapping[str, Any]) -> list[Stat]:
 
 def job_tabs(view: View, name: str) -> None:
     """Show the way between the screens of one job."""
-    job = f"/jobs/{name}"
+    job = url_path("jobs", name)
     paths = {"Status": job, "Versions": f"{job}/versions", "Refusals": f"{job}/refusals"}
     tabs(name, paths, view)
 
 
 COLUMNS = (
-    Column("Job", lambda job: {"text": job["name"], "href": to(f"/jobs/{job['name']}")}, "link"),
+    Column(
+        "Job", lambda job: {"text": job["name"], "href": to(url_path("jobs", job["name"]))}, "link"
+    ),
     Column(
         "State",
         lambda job: {"text": state_word(job), "tone": TONES.get(job["state"], "quiet")},

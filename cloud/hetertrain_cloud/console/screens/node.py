@@ -8,6 +8,7 @@ from typing import Any
 
 from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.text import epsilon_text
+from hetertrain.url_paths import url_path
 from hetertrain.wire.topics import NO_JOB
 from hetertrain_cloud.console import forms, words
 from hetertrain_cloud.console.client import ProblemAnswer
@@ -148,7 +149,7 @@ def groups(node: Node) -> dict[str, dict[str, Any]]:
         updates, size = live["backlog_updates"], words.size(live["backlog_bytes"])
         backlog = f"{words.many(updates, 'update')}, {size}" if updates else "empty"
         failed = words.many(live["train_failures"], "time")
-        to_job = partial(link, live["job"], to(f"/jobs/{live['job']}"))
+        to_job = partial(link, live["job"], to(url_path("jobs", live["job"])))
         metrics = figure_text.listed(live["metrics"])
         if metrics and live["measured"] >= 0:
             metrics += f" (version {live['measured']:,})"
@@ -214,7 +215,7 @@ def show_releases(releases: list[dict[str, Any]]) -> None:
             tag("p", "The node reports no release.", "muted")
         for each in releases:
             with tag("div", "", "row"):
-                link(each["name"], to(f"/releases/{each['name']}"))
+                link(each["name"], to(url_path("releases", each["name"])))
                 tag("span", f"version {each['version']:,}")
                 pill(words.plain(each["state"]), VEHICLE_TONES.get(each["state"], "quiet"))
             if each["why"]:
@@ -249,7 +250,7 @@ class OneNode:
     def __init__(self, view: View) -> None:
         self._view = view
         self._name = view.path["name"]
-        self._path = f"/nodes/{self._name}"
+        self._path = url_path("nodes", self._name)
         self._node: dict[str, Any] = {}
 
     async def build(self) -> None:
@@ -326,7 +327,9 @@ class OneNode:
             return
         asked = {"node": self._name, "limit": REFUSALS}
         try:
-            self._refused.show(await self._view.api.get(f"/jobs/{live['job']}/refusals", **asked))
+            self._refused.show(
+                await self._view.api.get(url_path("jobs", live["job"], "refusals"), **asked)
+            )
         except ProblemAnswer as problem:
             if problem.status != 404:  # A node may name a job that does not exist here.
                 raise
@@ -343,7 +346,7 @@ class OneNode:
         name = self._name
 
         async def order(action: str, done: str) -> None:
-            request = self._view.api.send("POST", f"{self._path}/{action}")
+            request = self._view.api.send("POST", self._path + url_path(action))
             node = await self._view.attempt(request)
             if node and node["warning"]:
                 self._view.say(f"{name} {done}, but {node['warning']}.", is_bad=True)

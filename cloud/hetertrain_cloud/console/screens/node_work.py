@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from hetertrain.core.rules.recording import Status
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import charts, words
 from hetertrain_cloud.console.elements import (
     Region,
@@ -38,7 +39,7 @@ def show_recordings(recordings: Sequence[Mapping[str, Any]]) -> None:
             tag("p", "No job asks this vehicle to record signals.", "muted")
         for each in recordings:
             with tag("div", "", "row"):
-                link(each["job"], to(f"/jobs/{each['job']}"))
+                link(each["job"], to(url_path("jobs", each["job"])))
                 pill(words.plain(each["status"]), TONES.get(each["status"], "quiet"))
                 tag("span", words.sentence(each["text"]))
             span = "not reported"

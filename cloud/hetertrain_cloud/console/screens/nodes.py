@@ -10,6 +10,7 @@ from typing import Any
 
 from nicegui.events import GenericEventArguments
 
+from hetertrain.url_paths import url_path
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.console import forms, words
 from hetertrain_cloud.console.bulk import ChosenNodes
@@ -54,7 +55,7 @@ def work_shares(by_doing: Mapping[str, int]) -> None:
 
 def node_cell(name: str) -> dict[str, str]:
     """Return a cell with the way to a node."""
-    return {"text": name, "href": to(f"/nodes/{name}")}
+    return {"text": name, "href": to(url_path("nodes", name))}
 
 
 def cell_cell(name: str) -> dict[str, str]:
@@ -135,7 +136,9 @@ def places(found: Sequence[Mapping[str, Any]]) -> dict[str, tuple[str, list[dict
         colour = f"var(--fill-{words.doing_tone(each['doing'])})"
         _, nodes = groups.setdefault(words.plain(each["doing"]), (colour, []))
         place = [each["longitude"], each["latitude"]]
-        nodes.append({"name": each["node"], "value": place, "href": to(f"/nodes/{each['node']}")})
+        nodes.append(
+            {"name": each["node"], "value": place, "href": to(url_path("nodes", each["node"]))}
+        )
     return groups
 
 
@@ -243,7 +246,7 @@ class Nodes:
 
         async def keep() -> None:
             chosen = str(name.value).strip()
-            request = ("PUT", f"/me/filters/{chosen or '-'}")
+            request = ("PUT", url_path("me", "filters", chosen))
             body = {"query": self._list.query}
             if await forms.send(self._view, {"name": name}, request, body) is not None:
                 dialog.close()
@@ -253,7 +256,7 @@ class Nodes:
         dialog.buttons("Save", keep)
 
     async def _forget(self, name: str) -> None:
-        if await self._view.attempt(self._view.api.send("DELETE", f"/me/filters/{name}")):
+        if await self._view.attempt(self._view.api.send("DELETE", url_path("me", "filters", name))):
             await self._read_saved()
             await self._list.refresh()
 

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Any
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import evaluations, quality, words
 from hetertrain_cloud.console.charts import (
     TIME,
@@ -62,7 +63,7 @@ class JobCard:
         with card():
             with tag("div", "", "row"):
                 with tag("h2"):
-                    link(name, to(f"/jobs/{name}"))
+                    link(name, to(url_path("jobs", name)))
                 self._state = Region(state_pill, name="span")
             self._status = Region(show_status)
             self._notices = Region(partial(show_findings, view, changed), "stack")

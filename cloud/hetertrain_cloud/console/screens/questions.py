@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import forms, words
 from hetertrain_cloud.console.elements import (
     Copy,
@@ -43,7 +44,7 @@ ABOUT = {
 
 def _name(question: Json) -> dict[str, str]:
     names = ", ".join(column["name"] for column in question["columns"])
-    where = to(f"/questions/{question['name']}")
+    where = to(url_path("questions", question["name"]))
     is_table = not question["evaluation"]
     note = f"{question['file']}: {names}" if is_table else evaluation_text.subject(question)
     return {"text": question["name"], "href": where, "note": note}
@@ -70,10 +71,10 @@ def actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Action
     """Return what the viewer can do to a question."""
 
     def order(word: str, text: str, question: Json) -> None:
-        path, is_deleted = f"/questions/{question['name']}", word == "Delete"
+        path, is_deleted = url_path("questions", question["name"]), word == "Delete"
 
         async def do() -> None:
-            request = ("DELETE", path) if is_deleted else ("POST", f"{path}/{word.lower()}")
+            request = ("DELETE", path) if is_deleted else ("POST", path + url_path(word.lower()))
             if await view.attempt(view.api.send(*request), "Request accepted."):
                 if is_deleted:
                     view.go("/questions")
@@ -142,7 +143,7 @@ def new_evaluation(view: View, job: str, version: int) -> None:
                 "Labels, one per line", kind="textarea", hint="KEY=VALUE. Empty: all vehicles."
             ),
         }
-    path = f"/jobs/{job}/versions/{version}"
+    path = url_path("jobs", job, "versions", version)
     _review(view, dialog, fields, f"{path}/evaluation-previews", f"{path}/evaluations")
 
 
@@ -169,7 +170,7 @@ def _review(
                 {"allow_swamped": preview["is_swamped"]} if preview["evaluation"] else {}
             )
             if made := await forms.send(view, fields, ("POST", path), asked, about=ABOUT):
-                view.go(f"/questions/{made['name']}")
+                view.go(url_path("questions", made["name"]))
 
         confirmation.buttons(f"Ask{' anyway' if preview['is_swamped'] else ''}, and spend ε", ask)
 
@@ -239,10 +240,10 @@ async def build(view: View) -> None:
 async def build_one(view: View) -> None:
     """Make a question's page."""
     name = view.path["name"]
-    await view.api.get(f"/questions/{name}")  # An unknown one gets the usual page.
+    await view.api.get(url_path("questions", name))  # An unknown one gets the usual page.
 
     async def refresh() -> None:
-        question = await view.api.get(f"/questions/{name}")
+        question = await view.api.get(url_path("questions", name))
         orders.show({"name": name, "state": question["state"]})
         content.show(question)
 
@@ -290,7 +291,10 @@ def _question(question: Json) -> None:
 
 def _subject_link(question: Json) -> None:
     asked = question["evaluation"]
-    link(evaluation_text.subject(question), to(f"/jobs/{asked['job']}/versions/{asked['version']}"))
+    link(
+        evaluation_text.subject(question),
+        to(url_path("jobs", asked["job"], "versions", asked["version"])),
+    )
 
 
 def _metric(question: Json, figures: Json) -> None:

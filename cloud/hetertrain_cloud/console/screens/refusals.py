@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.elements import Region, card, link, tag, with_code
 from hetertrain_cloud.console.list_screen import Column, Filter, List
@@ -46,7 +47,7 @@ def show_reasons(shown: tuple[str, Sequence[Mapping[str, Any]]]) -> None:
             with tag("li", "", "line"):
                 tag("strong", f"{each['count']:,}")
                 with tag("div"):
-                    address = to(f"/jobs/{job}/refusals", reason=each["reason"])
+                    address = to(url_path("jobs", job, "refusals"), reason=each["reason"])
                     link(words.plain(each["reason"]).capitalize(), address)
                     tag("p", words.sentence(each["explanation"]))
                     if each["advice"]:
@@ -56,8 +57,8 @@ def show_reasons(shown: tuple[str, Sequence[Mapping[str, Any]]]) -> None:
 async def build(view: View) -> None:
     """Make the screen."""
     name = view.path["name"]
-    await view.api.get(f"/jobs/{name}")
-    crumbs(("Jobs", "/jobs"), (name, f"/jobs/{name}"), here="refusals")
+    await view.api.get(url_path("jobs", name))
+    crumbs(("Jobs", "/jobs"), (name, url_path("jobs", name)), here="refusals")
     view.head(name)
     job_tabs(view, name)
     reasons_card = card("Reasons")
@@ -75,7 +76,7 @@ async def build(view: View) -> None:
         refusals = List(
             view,
             "Refusals, newest first",
-            partial(view.api.get, f"/jobs/{name}/refusals"),
+            partial(view.api.get, url_path("jobs", name, "refusals")),
             COLUMNS,
             key="number",
             nothing=("Nothing was refused", "Every update received was usable."),

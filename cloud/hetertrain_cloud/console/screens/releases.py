@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, cast
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.alert_box import Details, Remedy, alert_box
 from hetertrain_cloud.console.elements import (
@@ -89,12 +90,14 @@ def stage_text(release: Release) -> str:
 COLUMNS = (
     Column(
         "Release",
-        lambda each: {"text": each["name"], "href": to(f"/releases/{each['name']}")},
+        lambda each: {"text": each["name"], "href": to(url_path("releases", each["name"]))},
         "link",
     ),
     Column("State", state_cell, "pill"),
     Column("In the field", lambda each: field_text.brief(each["field"]) or "none reported"),
-    Column("Job", lambda each: {"text": each["job"], "href": to(f"/jobs/{each['job']}")}, "link"),
+    Column(
+        "Job", lambda each: {"text": each["job"], "href": to(url_path("jobs", each["job"]))}, "link"
+    ),
     Column("Version", "version", "number"),
     Column("Offered to", stage_text),
     Column("Passed", "good", "number"),
@@ -167,12 +170,15 @@ class JobLinks:
     def _show_best(self, version: int | None) -> None:
         if version is not None:
             tag("span", "Best:", "muted")
-            link(f"version {version:,}", to(f"/jobs/{self._job}/versions/{version}"))
+            link(f"version {version:,}", to(url_path("jobs", self._job, "versions", version)))
 
     def _show_releases(self, releases: Sequence[Release]) -> None:
         tag("span", "Release:" if releases else "No release yet", "muted")
         for each in releases:
-            link(f"{each['name']} (version {each['version']:,})", to(f"/releases/{each['name']}"))
+            link(
+                f"{each['name']} (version {each['version']:,})",
+                to(url_path("releases", each["name"])),
+            )
             show_state(each)
 
 
@@ -191,7 +197,7 @@ SCREEN = Screen("/releases", "Releases", build, "releases:read", "Releases", "Re
 
 async def take_back(view: View, changed: Callable[[], Awaitable[object]], release: Release) -> None:
     """Ask for a reason, and take a release back."""
-    fallback = (await view.api.get(f"/releases/{release['name']}"))["fallback"]
+    fallback = (await view.api.get(url_path("releases", release["name"])))["fallback"]
     with Dialog(view, f"Take {release['name']} back?") as dialog:
         tag("p", "Vehicles that use it give it up as soon as their rules allow.")
         if fallback:
@@ -199,7 +205,7 @@ async def take_back(view: View, changed: Callable[[], Awaitable[object]], releas
         reason = Field("Reason", required=True)
 
     async def do() -> None:
-        path = f"/releases/{release['name']}/take-back"
+        path = url_path("releases", release["name"], "take-back")
         if await view.attempt(view.api.send("POST", path, {"reason": str(reason.value)})):
             dialog.close()
             await changed()
@@ -211,7 +217,7 @@ def release_actions(view: View, changed: Callable[[], Awaitable[object]]) -> lis
     """Return what the viewer may do to a release."""
 
     async def approve(release: Release) -> None:
-        request = view.api.send("POST", f"/releases/{release['name']}/approve")
+        request = view.api.send("POST", url_path("releases", release["name"], "approve"))
         if await view.attempt(request, f"{release['name']} is rolling out."):
             await changed()
 
@@ -278,7 +284,7 @@ def show_field_news(view: View, release: Release) -> None:
     if field["outliers"]:
         text = f"Recent {field['metric']} is far from the fleet's on {field_text.outliers(field)}."
         node = next(iter(field["outliers"]))
-        check = Remedy(f"Check {node}", to(f"/nodes/{node}"))
+        check = Remedy(f"Check {node}", to(url_path("nodes", node)))
         _alert(view, "Release outlier", text, CATALOGUE["release_outlier"].advice, check)
     if field["kept"]:
         advice = f"Find the cause of the failures in the table of vehicles. {replace}"
@@ -312,7 +318,7 @@ def show_held_out(origin: Mapping[str, Any]) -> None:
 def show_facts(release: Release) -> None:
     """Show what a release is, and who answers for it."""
     job, version = release["job"], release["version"]
-    origin, address = release["origin"], to(f"/jobs/{job}/versions/{version}")
+    origin, address = release["origin"], to(url_path("jobs", job, "versions", version))
     labels = ", ".join(words.label_texts(release["labels"])) or "all vehicles"
     facts(
         {
@@ -349,7 +355,7 @@ def group_rows(groups: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
 async def build_one(view: View) -> None:
     """Make the screen of one release."""
     name = view.path["name"]
-    path = f"/releases/{name}"
+    path = url_path("releases", name)
     release = await view.api.get(path)
     origin = release["origin"]
     crumbs(("Releases", "/releases"), here=name)

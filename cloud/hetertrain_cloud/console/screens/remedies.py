@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console.alert_box import Remedy
 from hetertrain_cloud.console.screens.jobs import job_actions
 from hetertrain_cloud.console.screens.releases import take_back
@@ -53,10 +54,10 @@ def place(alert: Alert) -> tuple[str, str]:
     """Return the address where something can be done about an alert, and what it is called."""
     kind, name, code = alert["kind"], alert["name"], alert["code"]
     if node := alert.get("node"):
-        return to(f"/nodes/{node}"), f"Show {node}"
+        return to(url_path("nodes", node)), f"Show {node}"
     special = {
-        "updates_refused": (to(f"/jobs/{name}/refusals"), "Show refusals"),
-        "rollback_failed": (to(f"/jobs/{name}/versions"), "Show versions"),
+        "updates_refused": (to(url_path("jobs", name, "refusals")), "Show refusals"),
+        "rollback_failed": (to(url_path("jobs", name, "versions")), "Show versions"),
         "job_stalled": (to("/nodes", job=name), "Show its nodes"),
         "trainers_failing": (to("/nodes", job=name, doing="train_failed"), "Show these nodes"),
         "nodes_held": (to("/nodes", job=name), "Show its nodes"),
@@ -69,7 +70,8 @@ def place(alert: Alert) -> tuple[str, str]:
     if code in CATALOGUE and (page := CATALOGUE[code].page):
         return to(page), "Create a job" if code == "no_job" else f"Show {page.lstrip('/')}"
     if kind in ("node", "job", "release"):
-        return to(f"/{kind}s/{name}" if name else f"/{kind}s"), f"Show {name or f'{kind}s'}"
+        kinds = f"{kind}s"
+        return to(url_path(kinds, name) if name else url_path(kinds)), f"Show {name or kinds}"
     return to("/settings"), "Show settings"
 
 
@@ -100,7 +102,7 @@ def remedy_of(view: View, alert: Alert, changed: Changed) -> Remedy | None:
 
 def _exclude(view: View, job: str, node: str, changed: Changed) -> None:
     async def do() -> None:
-        request = view.api.send("POST", f"/jobs/{job}/exclude", {"nodes": [node]})
+        request = view.api.send("POST", url_path("jobs", job, "exclude"), {"nodes": [node]})
         if await view.attempt(request, f"{node} will be excluded within seconds."):
             await changed()
 

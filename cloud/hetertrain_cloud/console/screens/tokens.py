@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import forms
 from hetertrain_cloud.console.elements import Copy, Region, button, callout, card, tag
 from hetertrain_cloud.console.forms import Dialog, Field
@@ -42,7 +43,7 @@ def token_list(view: View, user: str = "", *, may_revoke: bool) -> List:
 
     def revoke(token: Token) -> None:
         async def do() -> None:
-            request = view.api.send("DELETE", f"/tokens/{token['id']}")
+            request = view.api.send("DELETE", url_path("tokens", token["id"]))
             if await view.attempt(request, "The token is revoked."):
                 await tokens.refresh()
 

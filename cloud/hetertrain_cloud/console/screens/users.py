@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import forms
 from hetertrain_cloud.console.elements import Tone, button, card, link, tag
 from hetertrain_cloud.console.forms import Dialog, Field
@@ -123,7 +124,7 @@ class Users:
 
         async def send() -> None:
             body = {name: field.value for name, field in fields.items()} | given
-            request = ("PATCH", f"/users/{user['name']}")
+            request = ("PATCH", url_path("users", user["name"]))
             about = forms.ABOUT_OWN_PASSWORD | {"last_admin": "role"}
             revision = user["revision"]
             if not await forms.send(

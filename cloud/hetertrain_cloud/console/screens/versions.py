@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.charts import Plot, bars
 from hetertrain_cloud.console.client import ProblemAnswer
@@ -64,7 +65,7 @@ def columns(
 
     def number(version: Version) -> dict[str, str]:
         value = version["version"]
-        return {"text": f"{value:,}", "href": to(f"/jobs/{job}/versions/{value}")}
+        return {"text": f"{value:,}", "href": to(url_path("jobs", job, "versions", value))}
 
     return (
         Column("Version", number, "link"),
@@ -124,7 +125,7 @@ class VersionActions:
         return bool(self.can_continue and version["is_kept"] and version["version"] != self.newest)
 
     def _path(self, version: Version, more: str) -> str:
-        return f"/jobs/{self._job}/versions/{version['version']}/{more}"
+        return url_path("jobs", self._job, "versions", version["version"], more)
 
     async def _has_model(self, version: Version) -> bool:
         """Tell whether its model is kept, and if so, have it made ready."""
@@ -176,7 +177,7 @@ def show_rollback(text: str) -> None:
 async def build(view: View) -> None:
     """Make the screen."""
     name = view.path["name"]
-    path, asked = f"/jobs/{name}", {"is_kept": True}
+    path, asked = url_path("jobs", name), {"is_kept": True}
     first = await view.api.get(path)
     is_private = first["specification"]["privacy"] is not None
     crumbs(("Jobs", "/jobs"), (name, path), here="versions")
@@ -254,7 +255,10 @@ RESULTS = (
 PRIVATE_RESULTS = (
     Column(
         "Question",
-        lambda each: {"text": each["question"], "href": to(f"/questions/{each['question']}")},
+        lambda each: {
+            "text": each["question"],
+            "href": to(url_path("questions", each["question"])),
+        },
         "link",
     ),
     Column("Asked of", "node"),
@@ -319,7 +323,7 @@ def origin(job: str, version: Version) -> dict[str, Any]:
     """Return where a version comes from."""
     back, seconds = version["rolled_back_to"], version["elapsed_seconds"]
     after = "" if seconds is None else f"{words.duration(seconds)} after the job's first node"
-    address = to(f"/jobs/{job}/versions/{back}")
+    address = to(url_path("jobs", job, "versions", back))
     return {
         "Rolled back to": back is not None and (lambda: link(f"version {back:,}", address)),
         "Created": lambda: moment(version["at"], ago=False),
@@ -340,8 +344,9 @@ def origin(job: str, version: Version) -> dict[str, Any]:
 async def build_one(view: View) -> None:
     """Make the screen of one version."""
     name, number = view.path["name"], int(view.path["version"])
-    job, versions = f"/jobs/{name}", f"/jobs/{name}/versions"
-    version = await view.api.get(f"{versions}/{number}")
+    job, versions = url_path("jobs", name), url_path("jobs", name, "versions")
+    path = versions + url_path(number)
+    version = await view.api.get(path)
     contributions = by_weight(version.pop("contributions"))
     crumbs(("Jobs", "/jobs"), (name, job), ("versions", versions), here=f"{number:,}")
 
@@ -355,9 +360,9 @@ async def build_one(view: View) -> None:
 
     def show_neighbours(has_next: bool) -> None:
         if number:
-            link(f"← Version {number - 1:,}", to(f"{versions}/{number - 1}"))
+            link(f"← Version {number - 1:,}", to(versions + url_path(number - 1)))
         if has_next:
-            link(f"Version {number + 1:,} →", to(f"{versions}/{number + 1}"))
+            link(f"Version {number + 1:,} →", to(versions + url_path(number + 1)))
 
     async def refresh() -> None:
         """Show what changes of a version: its evaluation, its model, and what came after it."""
@@ -380,7 +385,7 @@ async def build_one(view: View) -> None:
     beside = Region(show_neighbours, "row")
     with card():
         quality = Region(show_quality, "stack")
-    results = NodeResults(view, f"{versions}/{number}", is_private=bool(version["privacy"]))
+    results = NodeResults(view, path, is_private=bool(version["privacy"]))
     with tag("div", "", "grid"):
         with card("Provenance"):
             facts(origin(name, version))

@@ -70,6 +70,8 @@ def _refusal(scope: Scope) -> ProblemError | None:
         return ProblemError(403, "cross_site", text)
     if "\0" in scope["path"] or b"%00" in scope["query_string"]:  # PostgreSQL takes none.
         return ProblemError(422, "request_invalid", "the address has a NUL character")
+    if b"%2f" in (scope.get("raw_path") or b"").lower():  # Routing would take it for a separator.
+        return ProblemError(422, "request_invalid", "a name in the address has a slash")
     return None
 
 

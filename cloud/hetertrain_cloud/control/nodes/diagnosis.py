@@ -20,6 +20,7 @@ from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, STANDBY, NodeSt
 from hetertrain.core.reasons import Code
 from hetertrain.core.rules.eligibility import NETWORK, TIME, Rule
 from hetertrain.core.rules.recording import AWAITED, Status
+from hetertrain.url_paths import url_path
 from hetertrain.wire import topics
 from hetertrain_cloud.control.db.problems import time_text
 from hetertrain_cloud.control.db.tables import Job, Node
@@ -158,7 +159,7 @@ def explain(case: Case) -> Explanation:
 
 
 def _enrolled(case: Case) -> str | Fault:
-    link = f"/nodes/{case.node.name}"
+    link = url_path("nodes", case.node.name)
     match case.node.state:
         case "active":
             return f"as {case.node.role}"
@@ -179,7 +180,7 @@ def _certificate(case: Case) -> str | Fault:
         "check with `hetertrain vehicle doctor` or `hetertrain edge doctor` that the node reaches "
         "the control plane, which renews certificates; restart it, or enrol it again"
     )
-    return Fault(text, advice, f"/nodes/{case.node.name}")
+    return Fault(text, advice, url_path("nodes", case.node.name))
 
 
 def _broker(case: Case) -> str | Fault:
@@ -207,7 +208,7 @@ def _labels(case: Case) -> str | Fault:
     wanted = ", ".join(f"{key}={value}" for key, value in nearest[0].missing(node.labels).items())
     advice = f"give the node the label {wanted}, or change the labels of job {nearest[0].name}"
     text = f"No job accepts the node's labels: {'; '.join(lacks)}"
-    return Fault(text, advice, f"/nodes/{node.name}")
+    return Fault(text, advice, url_path("nodes", node.name))
 
 
 def _names(jobs: Sequence[Job]) -> str:
@@ -224,7 +225,7 @@ def _lack(job: Job, node: Node) -> str:
 
 
 def _job(case: Case) -> str | Fault:
-    job, link = case.job, f"/jobs/{case.job.name}"
+    job, link = case.job, url_path("jobs", case.job.name)
     if job.wanted != "running":
         state = "has not been started" if is_new(job) else f"is {job.wanted}"
         return Fault(f"Job {job.name} {state}", "start the job", link, "waiting")
@@ -249,7 +250,7 @@ def _aggregator(case: Case) -> str | Fault:
     text = f"The aggregator of job {job.name} has not responded for {STATUS_SECONDS_MAX:g} seconds"
     advice = "wait until it has started; if it does not, see the log of `hetertrain cloud`"
     state: CheckState = "waiting" if job.state == "starting" else "failing"
-    return Fault(text, advice, f"/jobs/{job.name}", state)
+    return Fault(text, advice, url_path("jobs", job.name), state)
 
 
 def _online(case: Case) -> str | Fault:
@@ -268,7 +269,9 @@ def _online(case: Case) -> str | Fault:
         return f"heard {ago} ago" + (f", through gateway {seen.via}" if seen.via else "")
     if seen.via:
         text = f"The node is offline: its gateway {seen.via} last heard from it {ago} ago"
-        return Fault(text, f"check gateway {seen.via} first; then {advice}", f"/nodes/{seen.via}")
+        return Fault(
+            text, f"check gateway {seen.via} first; then {advice}", url_path("nodes", seen.via)
+        )
     if said.is_online:
         return Fault(f"The node is offline: no heartbeat for {ago}", advice)
     if doing_of(said) == LINK_CLOSED:
@@ -314,7 +317,7 @@ def _assigned(case: Case) -> str | Fault:
         return Fault(f"The node is set to job {said.job}, which does not exist", advice, "/jobs")
     text = f"The node is set to job {job.name}, which needs {_lack(job, case.node)}"
     advice = f"give the node the label, or set `job` to one of {names} in its settings"
-    return Fault(text, advice, f"/nodes/{case.node.name}")
+    return Fault(text, advice, url_path("nodes", case.node.name))
 
 
 def _ordered(case: Case) -> str | Fault:
@@ -323,7 +326,7 @@ def _ordered(case: Case) -> str | Fault:
         return ""
     text = f"The node does not know yet that job {said.job} runs"
     advice = "wait a few seconds; if this persists, check the node's log for a rejected job order"
-    return Fault(text, advice, f"/jobs/{said.job}", "waiting")
+    return Fault(text, advice, url_path("jobs", said.job), "waiting")
 
 
 def _eligible(case: Case) -> str | Fault:
@@ -334,11 +337,11 @@ def _eligible(case: Case) -> str | Fault:
         code = (said.recording or {}).get(said.job, Status.COLLECTING)
         text = f"The node waits for {AWAITED}: {MEANINGS.get(code, code)}"
         if code in (Status.COLLECTING, Status.CONDITION_UNMET):
-            return Fault(text, "wait for more trips", f"/jobs/{said.job}", "waiting")
+            return Fault(text, "wait for more trips", url_path("jobs", said.job), "waiting")
         return Fault(text, "run `hetertrain vehicle inspect --recordings` on it for details")
     if not is_private_vehicle(said):
         return _held(said, case.job, "train_when")
-    why, link = said.waiting_for, f"/jobs/{said.job}"
+    why, link = said.waiting_for, url_path("jobs", said.job)
     if Code.REPORTS_SENT in reasons_of(said):
         return Fault(
             f"The node has done its part of job {said.job}: {why}", "nothing", link, "waiting"
@@ -377,7 +380,7 @@ def _model(case: Case) -> str | Fault:
     is_direct = cell in (topics.CLOUD_CELL, said.node)
     if not is_direct and case.live.status(said.job, cell) is None:
         text += f", but {cell}, the gateway of its cell, does not respond"
-        return Fault(text, "start the gateway", f"/nodes/{cell}")
+        return Fault(text, "start the gateway", url_path("nodes", cell))
     return Fault(text, "wait: on a slow link a model takes minutes", None, "waiting")
 
 
@@ -388,7 +391,7 @@ def _taking_part(case: Case) -> str | Fault:
         return f"The node {'makes' if doing == 'training' else 'delivers'} a masked report."
     if is_private_vehicle(said) and doing == STANDBY:
         advice = "nothing to do: a private job invites each vehicle for a few reports"
-        return Fault(f"The node waits for {waits}", advice, f"/jobs/{said.job}", "waiting")
+        return Fault(f"The node waits for {waits}", advice, url_path("jobs", said.job), "waiting")
     if doing == "training":
         return f"The node trains on version {said.version}."
     if doing in ("flushing", "holding"):
@@ -398,7 +401,7 @@ def _taking_part(case: Case) -> str | Fault:
     if doing == STANDBY:
         advice = "nothing to do: this saves data and energy; with fixed pacing, it never pauses"
         return Fault(
-            f"The node is on standby until {waits}", advice, f"/jobs/{said.job}", "waiting"
+            f"The node is on standby until {waits}", advice, url_path("jobs", said.job), "waiting"
         )
     if doing == "collecting":
         if Code.INBOX_FULL in reasons_of(said):
@@ -472,7 +475,7 @@ def _held(said: NodeState, job: Job, kind: str) -> Fault:
         "nothing to do if this is intended: training resumes once the rule is met; otherwise "
         + change
     )
-    return Fault(text, advice, f"/jobs/{job.name}" if is_jobs else None)
+    return Fault(text, advice, url_path("jobs", job.name) if is_jobs else None)
 
 
 def _normal(rule: str) -> str:

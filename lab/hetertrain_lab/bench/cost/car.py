@@ -18,6 +18,7 @@ from hetertrain.core.pacing.turns import DAY, PAUSE_SECONDS_MIN, TURN_STEPS, Tur
 from hetertrain.errors import HetertrainError
 from hetertrain.identity.control import ControlClient
 from hetertrain.service import first_state
+from hetertrain.url_paths import url_path
 from hetertrain_lab.bench.cost.metered_car import Cost, MeteredCar
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.launcher import secured_cloud
@@ -137,7 +138,7 @@ def _start_jobs(client: ControlClient) -> None:
             "evaluate_on_nodes": name == "on-vehicle",
         }
         client.post("/jobs", {"name": name, "specification": specification})
-        client.post(f"/jobs/{name}/start")
+        client.post(url_path("jobs", name, "start"))
 
 
 def _drive(
@@ -161,7 +162,7 @@ def _drive(
         starts, middle = {name: car.read() for name, car in cars.items()}, _versions(client)
         time.sleep(steady_seconds)
         for name in cars:
-            live = client.get(f"/nodes/{name}")["live"]
+            live = client.get(url_path("nodes", name))["live"]
             if not live["is_online"] or live["train_failures"]:
                 raise HetertrainError(f"the car {name} went offline or failed: see its log")
         end = _versions(client)
@@ -182,13 +183,13 @@ def _await(condition: Callable[[], bool], what: str) -> None:
 
 
 def _is_online(client: ControlClient, name: str) -> bool:
-    live = client.get(f"/nodes/{name}")["live"]
+    live = client.get(url_path("nodes", name))["live"]
     return bool(live and live["is_online"])
 
 
 def _versions(client: ControlClient) -> dict[str, int]:
     """Return each job's newest version; 0: none yet."""
-    return {name: client.get(f"/jobs/{name}")["version"] or 0 for name in TASKS}
+    return {name: client.get(url_path("jobs", name))["version"] or 0 for name in TASKS}
 
 
 def _trip_tables(trips: Mapping[str, Sequence[Trip]]) -> Results:

@@ -23,6 +23,7 @@ from safetensors.torch import save_file
 from hetertrain.errors import HetertrainError
 from hetertrain.identity.control import ControlClient
 from hetertrain.task import Node
+from hetertrain.url_paths import url_path
 from hetertrain.wire.node.received import OTHER, Cause
 from hetertrain_cloud.operator.login import AUTHORITY_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE
 from hetertrain_cloud.operator.publishing import Keys
@@ -198,7 +199,7 @@ class _Meter:
         """Wait until the vehicle holds a version that is yet to be made; return the phase's
         download without evaluation, in model sizes. Broadcasts count: they can be whole models.
         """
-        newest = max(self._client.get(f"/jobs/{JOB}")["version"] or 0, self._live["version"])
+        newest = max(self._client.get(url_path("jobs", JOB))["version"] or 0, self._live["version"])
         self._await(lambda: self._live.get("version", -1) > newest, "the next version")
         causes = self._in_phase()
         return (sum(causes.values()) - causes[Cause.EVALUATION]) / self._model_bytes
@@ -223,7 +224,10 @@ class _Meter:
                 raise HetertrainError(f"{what} did not come within {WAIT_SECONDS_MAX:g} s")
             time.sleep(POLL_SECONDS)
             if now >= self._ask_at:
-                live, self._ask_at = self._client.get(f"/nodes/{CAR}")["live"], now + ASK_SECONDS
+                live, self._ask_at = (
+                    self._client.get(url_path("nodes", CAR))["live"],
+                    now + ASK_SECONDS,
+                )
                 self._live = live if live and live["is_online"] else {}
                 if (version := self._live.get("measured", -1)) > max(self._evaluated):
                     self._evaluated[version] = self._causes()[Cause.EVALUATION]

@@ -24,6 +24,7 @@ from playwright.sync_api import Page
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.messages import NodeState
 from hetertrain.service import end_with_parent
+from hetertrain.url_paths import url_path
 from hetertrain.wire.reports import AggregatorStatus
 from hetertrain_cloud.console import mount_console
 from hetertrain_cloud.console.view import LIVE_SECONDS
@@ -62,11 +63,11 @@ SCREENS = {
     "overview": "/",
     "alerts": "/alerts",
     "jobs": "/jobs",
-    "job": f"/jobs/{REGIONS[0]}",
-    "versions": f"/jobs/{REGIONS[0]}/versions",
-    "refusals": f"/jobs/{REGIONS[0]}/refusals",
+    "job": url_path("jobs", REGIONS[0]),
+    "versions": url_path("jobs", REGIONS[0], "versions"),
+    "refusals": url_path("jobs", REGIONS[0], "refusals"),
     "nodes": "/nodes",
-    "node": f"/nodes/{node_name(1)}",
+    "node": url_path("nodes", node_name(1)),
     "gateways": "/gateways",
     "claims": "/claims",
     "audit": "/audit",

@@ -12,6 +12,7 @@ from statistics import median
 
 from fastapi.testclient import TestClient
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.control.api.app import build_app
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.scale.plane import PASSWORD, REGIONS, USER, full_plane, node_name
@@ -39,11 +40,11 @@ def run(bench: Bench) -> Results:
         "offline": f"/api/v1/nodes?is_online=false&cursor={node_name(num_nodes // 2)}",
         "the fleet in numbers": "/api/v1/fleet",
         "a job's fleet in numbers": f"/api/v1/fleet?job={REGIONS[1]}",
-        "why a node does not train": f"/api/v1/nodes/{node_name(1)}/explanation",
-        "a node's timeline": f"/api/v1/nodes/{node_name(1)}/events",
+        "why a node does not train": "/api/v1" + url_path("nodes", node_name(1), "explanation"),
+        "a node's timeline": "/api/v1" + url_path("nodes", node_name(1), "events"),
         "gateways": "/api/v1/gateways",
         "jobs": "/api/v1/jobs",
-        "a job": f"/api/v1/jobs/{REGIONS[1]}",
+        "a job": "/api/v1" + url_path("jobs", REGIONS[1]),
         "audit trail": "/api/v1/audit?limit=100",
         "figures for Prometheus": "/metrics",
     }

@@ -21,6 +21,7 @@ import numpy as np
 
 import hetertrain
 from hetertrain.identity.control import ControlClient
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE
 from hetertrain_lab.bench.launcher import START_SECONDS_MAX, cloud_settings, launch, url_of
 from hetertrain_lab.bench.scale.session_fleet import ANSWER_SECONDS, NUM_PARAMETERS, Site
@@ -94,7 +95,7 @@ class Cloud:
 
     def start_job(self, name: str) -> None:
         """Start a job, and wait for its aggregator."""
-        self.client.post(f"/jobs/{name}/start")
+        self.client.post(url_path("jobs", name, "start"))
         words = ('"connected"', f'"{name}"')
 
         def is_connected() -> bool:
@@ -121,11 +122,11 @@ class Cloud:
 
     def merged(self, after: int = 0) -> tuple[Counter[tuple[str, int]], int]:
         """Count the updates in the job's versions after one; return also the newest version."""
-        newest = self.client.get(f"/jobs/{JOB}/versions", limit=1)["items"]
+        newest = self.client.get(url_path("jobs", JOB, "versions"), limit=1)["items"]
         last = newest[0]["version"] if newest else after
         found = Counter[tuple[str, int]]()
         for version in range(after + 1, last + 1):
-            shown = self.client.get(f"/jobs/{JOB}/versions/{version}")
+            shown = self.client.get(url_path("jobs", JOB, "versions", version))
             found.update((each["node"], each["seq"]) for each in shown["contributions"])
         return found, last
 

@@ -10,6 +10,7 @@ import pytest
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console.client import ApiClient, ProblemAnswer
 
 
@@ -30,11 +31,11 @@ def asked(call: Callable[[ApiClient], Awaitable[Any]], status: int = 200, **prob
 
 @pytest.mark.parametrize("name", ["north?x", "a b", "50%", "a#b", "ä"])
 def test_a_name_in_a_path_arrives_as_it_is(name: str) -> None:
-    assert asked(lambda api: api.get(f"/me/filters/{name}", limit=1)) == {
+    assert asked(lambda api: api.get(url_path("me", "filters", name), limit=1)) == {
         "path": f"api/v1/me/filters/{name}",
         "query": {"limit": "1"},
     }
-    answer = asked(lambda api: api.send("PUT", f"/me/filters/{name}", {}))
+    answer = asked(lambda api: api.send("PUT", url_path("me", "filters", name), {}))
     assert answer["path"] == f"api/v1/me/filters/{name}"
 
 

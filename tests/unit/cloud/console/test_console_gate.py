@@ -58,6 +58,8 @@ def test_who_has_no_session_is_sent_to_log_in_and_back_to_what_they_wanted(
     answer = client.get("/console/fleet?tier=t1", headers=BROWSER)
     assert answer.status_code == 303
     assert answer.headers["location"] == "/console/login?next=/console/fleet%3Ftier%3Dt1"
+    answer = made().get("/console/jobs/m%232", headers=BROWSER, follow_redirects=False)
+    assert answer.headers["location"] == "/console/login?next=/console/jobs/m%25232"
     assert client.get("/console/fleet").status_code == 401, "a program is not redirected"
 
 
