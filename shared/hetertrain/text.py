@@ -5,7 +5,7 @@ from __future__ import annotations
 import codecs
 import difflib
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 _SIZES = ("bytes", "kB", "MB", "GB", "TB", "PB")
 
@@ -43,6 +43,12 @@ def printable(text: str) -> str:
 def many(count: int, noun: str, plural: str = "") -> str:
     """Write a count and its noun; ``plural`` is for one that does not just add an s."""
     return f"{count:,} {noun if count == 1 else plural or noun + 's'}"
+
+
+def first_of(texts: Sequence[str], num_shown: int, separator: str = ", ") -> str:
+    """Join at most ``num_shown`` texts, and count the others: "a, b and 3 more"."""
+    more = len(texts) - num_shown
+    return separator.join(texts[:num_shown]) + (f" and {more:,} more" if more > 0 else "")
 
 
 def size(num_bytes: float | None) -> str:

@@ -33,6 +33,14 @@ def test_who_has_no_session_logs_in_and_gets_the_page_that_was_wanted(looker: Lo
         expect(page.get_by_role("heading", name="car-0", level=1)).to_be_visible()
 
 
+def test_the_login_returns_to_the_name_in_the_address(looker: Looker) -> None:
+    with looker.page(None) as page:
+        page.goto("jobs/fleet%232")
+        log_in(page, PASSWORD)
+        expect(page.get_by_role("heading", name="This page cannot be shown")).to_be_visible()
+        expect(page).to_have_url(re.compile("/jobs/fleet%232$"))
+
+
 def test_a_link_in_a_mail_leads_to_its_page(looker: Looker) -> None:
     with looker.page("viewer", own_tab=True) as page:
         page.set_content(f'<a href="{looker.url}/console/nodes/car-0">why does it not train?</a>')

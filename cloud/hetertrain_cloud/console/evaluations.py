@@ -97,6 +97,8 @@ def job_notices(job: Mapping[str, Any]) -> list[Notice]:
     found: list[Notice] = [("Warning", text, "warning") for text in job["warnings"]]
     for versions, text in figure_text.job_problems(job).items():
         found.append((f"Missing values in {versions}", text, "warning"))
+    if text := figure_text.further_outliers(job):
+        found.append(("Further outliers", text, "warning"))
     return found
 
 

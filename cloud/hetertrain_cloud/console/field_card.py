@@ -36,6 +36,7 @@ class FieldCard:
             self._keys = Region(self._show_keys, "stack")
             self._absent = Region(lambda why: why and empty(*why), "stack")
             self._plot = charts.Plot(("No history yet",))
+            self._lacking = Region(_show_lacking)
         with card("In the field, by label", "card-flush") as self._by_label:
             self._groups = Table("In the field, by label", GROUPS, key="label")
 
@@ -65,6 +66,7 @@ class FieldCard:
     def _draw(self) -> None:
         samples = self._samples
         curves = {self._metric or "error": [each["value"] for each in samples]}
+        own: list[str] = []
         if self._key != ALL:
             labels = {label for each in samples for label in each["groups"]}
             own = sorted(label for label in labels if label.startswith(f"{self._key}="))
@@ -72,9 +74,15 @@ class FieldCard:
                 label: [each["groups"].get(label, {}).get("value") for each in samples]
                 for label in own[:LINES_MAX]
             }
+        self._lacking.show(len(own[LINES_MAX:]))
         limits = [each["limit"] for each in samples]
         chart = charts.over_time([each["at"] for each in samples], curves, limits)
         self._plot.draw(f"{self._metric} in the field over time", chart)
+
+
+def _show_lacking(num_labels: int) -> None:
+    if num_labels:
+        tag("p", f"The chart lacks {words.many(num_labels, 'more label')}.", "note")
 
 
 def absence(release: Mapping[str, Any], *, has_history: bool) -> tuple[str, str] | None:

@@ -171,6 +171,11 @@ def focus_faulty(fields: Iterable[Field]) -> None:
         faulty.focus()
 
 
+def unlisted(count: int) -> list[tuple[str, str]]:
+    """Return the last option of a list that lacks ``count`` others. Its value is empty."""
+    return [("", f"{count:,} more {'is' if count == 1 else 'are'} not listed")] * (count > 0)
+
+
 async def send(
     view: Page,
     fields: Mapping[str, Field],

@@ -7,16 +7,18 @@ from __future__ import annotations
 import argparse
 import json
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from hetertrain.cli import Command
 from hetertrain.errors import SettingsError
-from hetertrain.text import printable
+from hetertrain.text import first_of, printable
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator.login import URL_VARIABLE, connect
 
 LIST_PAGE, LIST_DEFAULT = 200, 1000
+ENTRIES_SHOWN = 20
+"""A field of a table shows this many entries of a list; ``--json`` has all."""
 PIPED_COLUMNS = 240
 """The width of tables that go to a file."""
 Row = dict[str, Any]
@@ -119,30 +121,31 @@ def listing(
 
     def run(client: Any, a: argparse.Namespace) -> None:
         where, query = _filled(path, a), _given(arguments, path, a)
-        found = list(_all(client, where, query, a.limit + 1))
+        found, total = _read(client, where, query, a.limit + 1)
         rows = found[: a.limit]
         if a.json:
             print_json(rows)
-            return
-        if rows or not found:
+        elif rows or not found:
             print_table([readable(row) for row in rows], columns.split())
-        for line in filter(None, map(note, rows)):
-            sys.stdout.write(f"{printable(line)}\n")
+            for line in filter(None, map(note, rows)):
+                sys.stdout.write(f"{printable(line)}\n")
         if len(found) > a.limit:
-            sys.stderr.write(f"there are more than {a.limit}: raise --limit to see them\n")
+            count = f" ({total - a.limit:,} more)" if total > a.limit else ""
+            sys.stderr.write(f"there are more than {a.limit}{count}: raise --limit to see them\n")
 
     return command(name, text, run, *arguments, is_list=True)
 
 
-def _all(client: Any, path: str, query: Row, left: int) -> Iterator[Row]:
+def _read(client: Any, path: str, query: Row, num_rows: int) -> tuple[list[Row], int]:
+    """Return a list's first rows, and its length; that is 0 if the route does not count."""
+    rows: list[Row] = []
     cursor = None
-    while left > 0:
-        page = client.get(path, cursor=cursor, limit=min(left, LIST_PAGE), **query)
-        yield from page["items"]
-        left -= len(page["items"])
+    while True:
+        page = client.get(path, cursor=cursor, limit=min(num_rows - len(rows), LIST_PAGE), **query)
+        rows += page["items"]
         cursor = page["next_cursor"]
-        if cursor is None:
-            return
+        if cursor is None or len(rows) >= num_rows:
+            return rows, page.get("total", 0)
 
 
 def show(a: argparse.Namespace, row: Row) -> None:
@@ -214,6 +217,6 @@ def _text(value: Any) -> str:
             given = {key: each for key, each in value.items() if each is not None}
             return ", ".join(f"{key}={_text(each)}" for key, each in given.items()) or "-"
         case list():
-            return ", ".join(_text(each) for each in value[:20])
+            return first_of([_text(each) for each in value], ENTRIES_SHOWN)
         case _:
             return str(value)

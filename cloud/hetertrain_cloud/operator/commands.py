@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from pathlib import Path
 from typing import Any
 
 from hetertrain.cli import PARAMETERS, Command, KeyValues
 from hetertrain.core.messages import Reason
 from hetertrain.storage.outputs import check_file
+from hetertrain.text import many
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator.broker_definitions import BROKER_DEFINITIONS
 from hetertrain_cloud.operator.calls import (
@@ -99,15 +101,20 @@ def _list_alerts(client: Any, a: argparse.Namespace) -> None:
     else:
         columns = ("severity", "code", "text", "advice", "since")
         print_table(found["items"], columns, "all is well")
+    if more := sum(found["by_code"].values()) - len(found["items"]):
+        sys.stderr.write(f"not listed: {many(more, 'more alert')}; by_code in --json counts all\n")
 
 
 def _count_software(client: Any, a: argparse.Namespace) -> None:
-    counts = client.get("/fleet", **({"role": a.role} if a.role else {}))["by_software"]
+    fleet = client.get("/fleet", **({"role": a.role} if a.role else {}))
+    counts = fleet["by_software"]
     if a.json:
         print_json(counts)
     else:
         rows = [{"software": version, "nodes": num} for version, num in counts.items()]
         print_table(rows, ("software", "nodes"))
+    if more := fleet.get("left_out", {}).get("by_software"):
+        sys.stderr.write(f"not listed: {many(more, 'more version')}\n")
 
 
 def _remove_cell(client: Any, a: argparse.Namespace) -> None:
@@ -435,7 +442,7 @@ COMMANDS = (
     ),
     listing(
         "version groups",
-        "show a version's metrics, grouped by node label",
+        "show a version's metrics, grouped by each node label that has at most 50 values",
         "/jobs/{job}/versions/{version}/groups",
         "label nodes metrics problems",
         JOB,

@@ -30,7 +30,12 @@ def _show_field(client: Any, a: argparse.Namespace) -> None:
     if history:
         step = -(-len(history) // ROWS_MAX)
         columns = ["at", "value", "limit?", "vehicles", "state", "trend?"]
-        print_table(_history_rows(history[::-step][::-1]), columns)
+        shown = history[::-step][::-1]
+        print_table(_history_rows(shown), columns)
+        if step > 1:
+            sys.stdout.write(
+                f"These are {len(shown)} of {len(history):,} samples; --json has all.\n"
+            )
 
 
 def _history_rows(samples: list[Row]) -> list[Row]:

@@ -62,6 +62,7 @@ def _job_lines(job: Row) -> Iterator[Line]:
     yield from _worsening(job, state)
     for outlier in job.get("outliers", ()):
         yield "Differs", _outlier_text(outlier)
+    yield "Differs", figure_text.further_outliers(job)
     yield "Refused", _pairs((job["live"] or {}).get("refused", {}))
     yield "Supervisor", job.get("supervisor") or ""
     yield "Restarts", str(job["restarts"] or "")

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from hetertrain.core.results.metrics import EXAMPLES
-from hetertrain.text import delta_text, epsilon_text
+from hetertrain.text import delta_text, epsilon_text, many
 from hetertrain.text import size as size
 
 Evaluation = Mapping[str, Any] | None
@@ -101,6 +101,14 @@ def job_problems(job: Mapping[str, Any]) -> dict[str, str]:
         f"version{'s' * (len(versions) > 1)} {', '.join(map(str, sorted(versions)))}": text
         for text, versions in found.items()
     }
+
+
+def further_outliers(job: Mapping[str, Any]) -> str:
+    """Count a job's outliers that the API does not name; empty: it names all."""
+    more = job.get("num_outliers", 0) - len(job.get("outliers", ()))
+    if more <= 0:
+        return ""
+    return f"{many(more, 'more node')}: the results of a version mark each one"
 
 
 def waiting(evaluation: Evaluation) -> str:

@@ -44,6 +44,7 @@ from hetertrain.task import (
     write_tensors,
 )
 from hetertrain.task.private import Suitability, examine
+from hetertrain.text import first_of
 
 INITIAL_MODEL = "initial.safetensors"
 EXPORTED = "exported"
@@ -195,7 +196,7 @@ def personal_warning(task: Task, model: Any) -> str:
     """Say which trained tensors a release would lack; empty: none."""
     if not (names := personal_of(task, model)):
         return ""
-    listed = ", ".join(names[:4]) + (f" and {len(names) - 4} more" if names[4:] else "")
+    listed = first_of(names, 4)
     return (
         f"nodes train their own {listed}, which the task names in 'local'; a release would have "
         "them untrained, so it would not be the evaluated model"

@@ -11,7 +11,7 @@ from functools import lru_cache
 from itertools import combinations
 
 from hetertrain.errors import SignalError
-from hetertrain.text import printable, suggestion
+from hetertrain.text import first_of, printable, suggestion
 
 SIGNALS_MAX = 1_000
 """The most signals that are read together."""
@@ -44,7 +44,7 @@ def choose(name: str, full_names: Sequence[str], has_value: Callable[[int], bool
     if len(found) > 1:
         found = list(filter(has_value, found)) or found
     if len(found) > 1:
-        choice = printable(", ".join(full_names[index] for index in found[:8]))
+        choice = printable(first_of([full_names[index] for index in found], 8))
         raise SignalError(f"{len(found)} signals are named {name!r}: choose from {choice}")
     return found[0]
 
@@ -52,6 +52,6 @@ def choose(name: str, full_names: Sequence[str], has_value: Callable[[int], bool
 def unknown_signal(name: str, known: Iterable[str]) -> str:
     """Say that there is no such signal, with the closest name or else some that there are."""
     names = sorted(set(known))
-    some = printable(", ".join(names[:12])) + ", …" * (len(names) > 12)
+    some = printable(first_of(names, 12))
     hint = suggestion(name, names) or (f", only {some}" if names else "")
     return f"there is no signal {name!r}{hint}"

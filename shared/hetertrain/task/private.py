@@ -18,6 +18,7 @@ from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.errors import TaskError
 from hetertrain.task.interface import Node, Step, Task
 from hetertrain.task.tensors import COMPILED, build_model, freeze, layout_of, read_tensors
+from hetertrain.text import first_of
 
 if TYPE_CHECKING:
     import torch
@@ -270,5 +271,4 @@ def _by_role(layout: ParameterLayout, names: Collection[str]) -> tuple[list[str]
 
 
 def _listed(names: list[str]) -> str:
-    more = len(names) - NAMES_SHOWN
-    return ", ".join(names[:NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
+    return first_of(names, NAMES_SHOWN)

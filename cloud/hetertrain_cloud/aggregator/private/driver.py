@@ -39,7 +39,7 @@ from hetertrain.privacy.plan import Plan, read_plan
 from hetertrain.privacy.reports import Refusal
 from hetertrain.storage.inbox import Inbox
 from hetertrain.storage.writer import Done, Writer
-from hetertrain.text import epsilon_text
+from hetertrain.text import epsilon_text, first_of
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import FrameRefused
@@ -607,7 +607,7 @@ class PrivateJobDriver:
         count = 0 if self.batches is None else len(self.batches.waiting)
         left, notes = max(0.0, self.timetable.ends_at - now), ""
         if self.batches is not None and (names := self._shown(self.batches.excluded)):
-            notes = f"; {len(names)} excluded for spoiling batches: {', '.join(names[:3])}"
+            notes = f"; {len(names)} excluded for spoiling batches: {first_of(names, 3)}"
         if isfinite(left):
             notes += f"; the deadline is in {time_text(left)}"
         return AggregatorStatus(

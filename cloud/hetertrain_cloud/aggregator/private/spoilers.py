@@ -18,6 +18,7 @@ import json
 from collections.abc import Iterable, Iterator
 
 from hetertrain.storage.store import Store
+from hetertrain.text import first_of
 from hetertrain_cloud.aggregator.private.batches import Batches
 from hetertrain_cloud.aggregator.private.journal import ClosedBatch
 
@@ -77,4 +78,4 @@ class Spoilers:
                 continue
             if frozenset.intersection(*(self._dropped[number] for number in numbers)) == {node}:
                 why = f"its last {len(numbers)} batches were dropped, and it is the only suspect in"
-                yield node, f"{why} batches {', '.join(map(str, alone[:8]))}"
+                yield node, f"{why} batches {first_of(list(map(str, alone)), 8)}"

@@ -18,7 +18,7 @@ from hetertrain_cloud.console.charts import (
 )
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.elements import Region, card, empty, icon, link, tag
-from hetertrain_cloud.console.forms import Field
+from hetertrain_cloud.console.forms import Field, unlisted
 from hetertrain_cloud.console.list_screen import Column, Table
 from hetertrain_cloud.console.screens.job import CURVE_POINTS, CURVE_SECONDS, axis_field
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
@@ -81,15 +81,20 @@ class Compare:
         page = await view.api.get("/jobs", sort="state", limit=JOBS)
         names = [job["name"] for job in page["items"]]
         # Without a choice, the jobs that run or ran last.
-        self._jobs = list(dict.fromkeys(view.asked("jobs") or names))[:JOBS_MAX]
+        chosen = list(dict.fromkeys(view.asked("jobs")))
+        self._jobs = (chosen or names)[:JOBS_MAX]
         others = [name for name in names if name not in self._jobs]
         crumbs(("Jobs", "/jobs"), here="compare")
         with view.head("Compare jobs"):
             self._across = axis_field(lambda _: self._draw())
             if others and len(self._jobs) < JOBS_MAX:
                 options = [("", "choose"), *((name, name) for name in others)]
+                options += unlisted(page["total"] - len(names))
                 Field("Add a job", kind="select", options=options, on_value=self._add)
         self._legend()
+        if more := (len(chosen) or page["total"]) - len(self._jobs):
+            text = f"Not shown: {words.many(more, 'more job')}. Remove a job to add another."
+            tag("p", text, "muted")
         self._missing = Region(self._show_missing)
         self._notices = Region(evaluations.show_notices, "stack")
         self._grid = Region(self._make_charts, "grid")

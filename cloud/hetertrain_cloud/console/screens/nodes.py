@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -106,26 +106,32 @@ COLUMNS = (
 )
 
 
-def options_of(counts: Mapping[str, Any], jobs: Sequence[str]) -> dict[str, Options]:
-    """Return what nodes can be filtered by, with how many there are of each."""
+def options_of(counts: Mapping[str, Any], jobs: Mapping[str, Any]) -> dict[str, Options]:
+    """Return what nodes can be filtered by, with how many there are of each.
 
-    def counted(of: Mapping[str, int]) -> Options:
-        return [(key, f"{words.plain(key)} ({num:,})") for key, num in of.items()]
+    ``counts`` is the API's answer for the fleet, and ``jobs`` its first page of jobs.
+    """
 
+    def counted(field: str, write: Callable[[str], str] = words.plain) -> Options:
+        of = labels if field == "labels" else counts[field]
+        listed = [(key, f"{write(key)} ({num:,})") for key, num in of.items()]
+        return listed + forms.unlisted(counts["left_out"].get(field, 0))
+
+    names = [(job["name"], job["name"]) for job in jobs["items"]]
     labels = {
         f"{key}={value}": num
         for key, values in counts["labels"].items()
         for value, num in values.items()
     }
     return {
-        "state": counted(counts["by_state"]),
-        "doing": counted(counts["by_doing"]),
-        "held_by": [(r, f"{r} ({num:,})") for r, num in counts["not_eligible_by_rule"].items()],
-        "tier": counted(counts["by_tier"]),
-        "cell": counted(counts["by_cell"]),
-        "software": [(v, f"{v} ({num:,})") for v, num in counts["by_software"].items()],
-        "job": [(name, name) for name in jobs],
-        "label": [(label, f"{label} ({num:,})") for label, num in labels.items()],
+        "state": counted("by_state"),
+        "doing": counted("by_doing"),
+        "held_by": counted("not_eligible_by_rule", str),
+        "tier": counted("by_tier"),
+        "cell": counted("by_cell"),
+        "software": counted("by_software", str),
+        "job": names + forms.unlisted(jobs["total"] - len(names)),
+        "label": counted("labels", str),
     }
 
 
@@ -182,8 +188,7 @@ class Nodes:
         self._chosen.follow(self._list)
         with self._list.filters.row:
             self._saved = Region(self._show_saved, "row")
-        page = await view.api.get("/jobs", limit=JOBS)
-        self._jobs = [job["name"] for job in page["items"]]
+        self._jobs = await view.api.get("/jobs", limit=JOBS)
         await self._read_saved()
         await view.live(self._list.refresh)
 
@@ -198,10 +203,13 @@ class Nodes:
         self._work.show(counts["by_doing"])
         self._list.filters.offer(options_of(counts, self._jobs))
         if self._has_map:  # Where thousands of nodes are is not asked for unless somebody looks.
-            found = (await self._view.api.get("/fleet/positions", **asked))["items"]
+            positions = await self._view.api.get("/fleet/positions", **asked)
+            found = positions["items"]
             self._map.show(bool(found))
             square = self._drawn.show(places(found)) if found else None
             text = f"A square is {square:g} km wide. Scroll to zoom, drag to move, click a node."
+            if more := positions["total"] - len(found):
+                text += f" The map lacks {words.many(more, 'more node')}: filter the list."
             self._scale.show(text if square else "")
 
     async def _fold(self, event: GenericEventArguments) -> None:

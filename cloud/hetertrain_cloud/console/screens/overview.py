@@ -140,6 +140,12 @@ def show_reasons(counts: Mapping[str, Any]) -> None:
                 tag("strong", f"{num:,}")
                 tag("span", text)
                 icon("chevron_right")
+    rules = len(counts["not_eligible_by_rule"]) + counts["left_out"].get("not_eligible_by_rule", 0)
+    if rules > RULES:
+        link(
+            words.many(rules - RULES, "more rule"),
+            to("/nodes", doing="not_eligible", state="active"),
+        )
 
 
 class Overview:
@@ -169,7 +175,7 @@ class Overview:
             await view.live(self._count, FLEET_SECONDS)
             await view.live(self._look_back, HISTORY_SECONDS)
         self._jobs = Region(self._make_cards, "stack")
-        self._more = link("All jobs", to("/jobs"))
+        self._more = Region(lambda num: num and link(words.many(num, "more job"), to("/jobs")))
         await view.live(self._refresh)
         await view.live(self._draw, CURVE_SECONDS)
 
@@ -178,7 +184,7 @@ class Overview:
         names = [job["name"] for job in page["items"]]
         are_others = names != list(self._cards)
         self._jobs.show([(job["name"], evaluations.unmeasured(job)) for job in page["items"]])
-        self._more.set_visibility(page["next_cursor"] is not None)
+        self._more.show(page["total"] - len(names))
         for job in page["items"]:
             self._cards[job["name"]].show(job, self._alerted)
         if are_others:
@@ -197,16 +203,19 @@ class Overview:
             await each.draw()
             await each.links.read_releases()
 
-    def _show_alerts(self, found: list[dict[str, Any]]) -> None:
-        self._alerted = {(alert["code"], alert["name"]) for alert in found[:ALERTS]}
-        for alert in found[:ALERTS]:
+    def _show_alerts(self, shown: tuple[list[dict[str, Any]], int]) -> None:
+        first, total = shown
+        self._alerted = {(alert["code"], alert["name"]) for alert in first}
+        for alert in first:
             alert_item(self._view, alert, self._warn)
-        if len(found) > ALERTS:
-            link(f"{len(found) - ALERTS:,} more alerts", to("/alerts"))
+        if total > len(first):
+            link(words.many(total - len(first), "more alert"), to("/alerts"))
 
     async def _warn(self) -> None:
-        found = (await self._view.api.get("/alerts"))["items"]
-        self._alerts.show([alert for alert in found if alert["severity"] != "info"])
+        found = await self._view.api.get("/alerts")
+        urgent = [alert for alert in found["items"] if alert["severity"] != "info"]
+        total = sum(num for severity, num in found["by_severity"].items() if severity != "info")
+        self._alerts.show((urgent[:ALERTS], total))
 
     async def _look_back(self) -> None:
         rows = (await self._view.api.get("/fleet/history"))["items"]
@@ -216,7 +225,10 @@ class Overview:
         counts = await self._view.api.get("/fleet")
         self._fleet.show(counts)
         self._reasons.show(
-            {key: counts[key] for key in ("not_eligible_by_rule", "by_doing", "by_state")}
+            {
+                key: counts[key]
+                for key in ("not_eligible_by_rule", "by_doing", "by_state", "left_out")
+            }
         )
 
 

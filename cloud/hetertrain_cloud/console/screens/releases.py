@@ -163,9 +163,14 @@ class JobLinks:
 
     async def read_releases(self) -> None:
         """Read the job's releases, if the viewer may."""
-        if self._view.may("releases:read"):
-            page = await self._view.api.get("/releases", job=self._job)
-            self._releases.show(current(page["items"]))
+        if not self._view.may("releases:read"):
+            return
+        found: list[Release] = []
+        cursor: str | None = ""
+        while cursor is not None and not any(each["state"] == "complete" for each in found):
+            page = await self._view.api.get("/releases", job=self._job, cursor=cursor)
+            found, cursor = found + page["items"], page["next_cursor"]
+        self._releases.show(current(found))
 
     def _show_best(self, version: int | None) -> None:
         if version is not None:
@@ -407,6 +412,8 @@ async def build_one(view: View) -> None:
             Table("By label", GROUPS, key="label").show(group_rows(origin["groups"]))
     with card("Contributors", "card-flush"):
         Table("Contributors by share", CONTRIBUTORS).show(contributor_rows(origin))
+        if more := origin["num_contributors"] - len(origin["contributors"]):
+            tag("p", f"Not listed: {words.many(more, 'more contributor')}.", "card-foot muted")
     await view.live(refresh, SECONDS)
 
 

@@ -14,7 +14,6 @@ from hetertrain_cloud.control.alerts.credentials import (
     AUTHORITY_EXPIRY,
     CLAIM_EXPIRY,
     CLAIM_LEFT,
-    CLAIMS_MAX,
     SERVER_EXPIRY,
     STANDING,
     certificate_alerts,
@@ -22,7 +21,6 @@ from hetertrain_cloud.control.alerts.credentials import (
 )
 from hetertrain_cloud.control.alerts.jobs import (
     FIRST_VERSION_SECONDS,
-    JOBS_MAX,
     REFUSALS_MAX,
     REFUSED_SECONDS,
     RESTARTED_SECONDS,
@@ -48,13 +46,11 @@ from hetertrain_cloud.control.plane import ControlPlane
 __all__ = [
     "AUTHORITY_EXPIRY",
     "CATALOGUE",
-    "CLAIMS_MAX",
     "CLAIM_EXPIRY",
     "CLAIM_LEFT",
     "DISK_CRITICAL",
     "DISK_WARNING",
     "FIRST_VERSION_SECONDS",
-    "JOBS_MAX",
     "KNOWN",
     "REFUSALS_MAX",
     "REFUSED_SECONDS",
@@ -86,7 +82,7 @@ def alerts(plane: ControlPlane) -> list[Alert]:
     """Return the active alerts, the most severe first."""
     now, census = plane.now(), plane.fleet.census(plane.now())
     with plane.database.read() as transaction:
-        all_jobs = transaction.scalars(select(Job).order_by(Job.name).limit(JOBS_MAX)).all()
+        all_jobs = transaction.scalars(select(Job).order_by(Job.name)).all()
         found = [
             *nodes.check(plane, transaction, census.total, now),
             *credentials.check(transaction, now),

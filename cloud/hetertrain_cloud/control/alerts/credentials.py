@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from datetime import datetime, timedelta
-from itertools import islice
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
@@ -15,7 +14,6 @@ from hetertrain_cloud.control.db.problems import some_names, time_text
 from hetertrain_cloud.control.db.tables import Claim, Token, User
 from hetertrain_cloud.control.plane import ControlPlane
 
-CLAIMS_MAX = 50
 SERVER_EXPIRY = timedelta(days=14)
 """Our own certificates are renewed with 30 days left."""
 AUTHORITY_EXPIRY = timedelta(days=365)
@@ -36,8 +34,7 @@ def check(transaction: Transaction, now: datetime) -> Iterator[Alert]:
 def _claims(transaction: Transaction, now: datetime) -> Iterator[Alert]:
     query = select(Claim).where(Claim.uses == 0, Claim.revoked_at.is_(None))
     query = query.where(Claim.expires_at > now, Claim.expires_at < now + CLAIM_EXPIRY)
-    ending = (each for each in transaction.scalars(query) if is_ending(each, now))
-    for claim in islice(ending, CLAIMS_MAX):
+    for claim in (each for each in transaction.scalars(query) if is_ending(each, now)):
         whom = claim.node or ("gateways" if claim.role == GATEWAY_ROLE else "vehicles")
         labels = ", ".join(f"{key}={value}" for key, value in claim.labels.items())
         text = f"The claim {claim.id} for {whom}" + (f" with {labels}" if labels else "")

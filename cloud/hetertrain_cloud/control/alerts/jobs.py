@@ -26,7 +26,6 @@ from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.mismatch_record import MISMATCH_NOTE, Mismatch
 from hetertrain_cloud.text.refusal_help import explanation
 
-JOBS_MAX = 500
 REFUSALS_MAX = 1000
 TIMES = 21
 """Versions whose intervals say what is usual."""

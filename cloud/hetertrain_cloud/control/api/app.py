@@ -14,6 +14,7 @@ from starlette.routing import Match, Route
 
 from hetertrain import __version__
 from hetertrain.errors import StoreError
+from hetertrain.text import first_of
 from hetertrain_cloud.control.api import (
     brokers,
     cells,
@@ -115,11 +116,11 @@ def _refused(_request: Request, error: Exception) -> Response:
 
 def _malformed(_request: Request, error: Exception) -> Response:
     assert isinstance(error, RequestValidationError), "registered for it"
-    found = error.errors()[:20]
+    found = error.errors()
     errors = [Invalid(where=".".join(map(str, e["loc"])), message=expected(e)) for e in found]
-    fields = [".".join(map(str, each["loc"][1:])) or f"the {each['loc'][0]}" for each in found[:3]]
-    text = "; ".join(f"{f}: {e.message}" for f, e in zip(fields, errors, strict=False))
-    return problem_response(ProblemError(422, "request_invalid", text), errors)
+    fields = [".".join(map(str, each["loc"][1:])) or f"the {each['loc'][0]}" for each in found]
+    text = first_of([f"{f}: {e.message}" for f, e in zip(fields, errors, strict=True)], 3, "; ")
+    return problem_response(ProblemError(422, "request_invalid", text), errors[:20])
 
 
 def _unknown(request: Request, error: Exception) -> Response:

@@ -65,6 +65,10 @@ class Fleet(Body):
         description=f"labels in use, at most {KEYS_SHOWN} keys with {VALUES_SHOWN} values each",
         examples=[{"region": {"north": 80, "south": 40}}],
     )
+    left_out: dict[str, int] = Field(
+        description="how many entries each field lacks that has reached its limit",
+        examples=[{"labels": 12}],
+    )
     certificates_expiring: int = Field(
         description=f"certificates that expire within {EXPIRING.days} days, or have expired"
     )
@@ -149,17 +153,22 @@ def show_fleet(plane: Plane, wanted: Wanted) -> Fleet:
     counts = plane.fleet.count(wanted, plane.now())
     labels = counts.labels()
     keys = sorted(labels, key=lambda key: (-labels[key].total(), key))[:KEYS_SHOWN]
-    return Fleet.of(
-        counts,
-        by_state=most(counts.by_state()),
-        by_role=most(counts.by_role()),
-        by_doing=most(counts.by_doing),
-        by_tier=most(counts.by_tier),
-        by_software=most(counts.by_software),
-        by_cell=most(counts.by_cell()),
-        not_eligible_by_rule=most(counts.not_eligible, RULES_SHOWN),
-        labels={key: most(labels[key], VALUES_SHOWN) for key in keys},
-    )
+    counters = {
+        "by_state": counts.by_state(),
+        "by_role": counts.by_role(),
+        "by_doing": counts.by_doing,
+        "by_tier": counts.by_tier,
+        "by_software": counts.by_software,
+        "by_cell": counts.by_cell(),
+        "not_eligible_by_rule": counts.not_eligible,
+    }
+    shown = {name: most(counter) for name, counter in counters.items()}
+    shown["not_eligible_by_rule"] = most(counts.not_eligible, RULES_SHOWN)
+    shown_labels = {key: most(labels[key], VALUES_SHOWN) for key in keys}
+    lacking = {name: len(counter) - len(shown[name]) for name, counter in counters.items()}
+    lacking["labels"] = sum(len(labels[key]) - len(shown_labels.get(key, ())) for key in labels)
+    left_out = {name: num for name, num in lacking.items() if num}
+    return Fleet.of(counts, **shown, labels=shown_labels, left_out=left_out)
 
 
 @router.get("/fleet/positions")

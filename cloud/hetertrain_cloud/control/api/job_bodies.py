@@ -259,6 +259,7 @@ class JobShown(Body):
     outliers: list[OutlierShown] = Field(
         [], description=f"the first {NAMED_MAX} nodes whose results differ from the fleet's"
     )
+    num_outliers: int = Field(0, description="how many nodes differ")
     divergence: DivergenceShown | None = Field(
         None, description="null: new versions are not clearly worse than the best"
     )
@@ -315,6 +316,12 @@ class ReasonShown(Body):
     count: int
     explanation: str
     advice: str
+
+
+class JobPage(Page[JobShown]):
+    """Some of the jobs; ask for the rest with ``cursor``."""
+
+    total: int = Field(description="how many jobs there are")
 
 
 class RefusalPage(Page[RefusalShown]):

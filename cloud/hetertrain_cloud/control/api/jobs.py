@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Path, Query, Response
-from sqlalchemy import select
+from sqlalchemy import func, select
 
 from hetertrain.core.results.evaluation import NAMED_MAX, Headline
 from hetertrain_cloud.control.api.convention import (
@@ -16,7 +16,6 @@ from hetertrain_cloud.control.api.convention import (
     Limit,
     NameCursor,
     NumberCursor,
-    Page,
     Plane,
     check_revision,
     needs,
@@ -35,6 +34,7 @@ from hetertrain_cloud.control.api.job_bodies import (
     ExcludedShown,
     JobForm,
     JobLive,
+    JobPage,
     JobShown,
     Measurement,
     OnNodes,
@@ -133,7 +133,7 @@ def list_jobs(
     ] = "name",
     limit: Limit = 50,
     cursor: NameCursor = None,
-) -> Page[JobShown]:
+) -> JobPage:
     """List jobs."""
     is_by_name, start = sort == "name", 0
     query = select(Job).order_by(Job.name).where(Job.name > (cursor or ""))
@@ -142,8 +142,10 @@ def list_jobs(
         query = select(Job).order_by(*rules.running_first()).offset(start)
     with plane.database.read() as transaction:
         rows = transaction.scalars(query.limit(limit + 1)).all()
+        total = transaction.scalar(select(func.count()).select_from(Job)) or 0
     jobs, next_cursor = page_of(rows, limit, lambda job: job.name if is_by_name else start + limit)
-    return Page(items=[job_shown(plane, job) for job in jobs], next_cursor=next_cursor)
+    items = [job_shown(plane, job) for job in jobs]
+    return JobPage(items=items, next_cursor=next_cursor, total=total)
 
 
 @router.post("/jobs", status_code=201, dependencies=WRITE)
@@ -341,7 +343,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     # From its first report on, the job itself lowers what its vehicles have left.
     is_unspent = not version and not (status and status.open_updates)
     start = model_start(history) if job.excluded else 0
-    split = _split(plane, job, census)
+    split, differing = _split(plane, job, census), outliers(plane, job)
     withdrawn = taken_back_versions(plane.database, job) if job.excluded else set()
     divergence = diverging(plane, job)
     standings = standings_of(plane, job, is_diverging=divergence is not None)
@@ -382,7 +384,8 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
             *dominated(job.name, of_newest),
             *_warnings(job, headline, of_newest),
         ],
-        outliers=[outlier_shown(each) for each in outliers(plane, job)[:NAMED_MAX]],
+        outliers=[outlier_shown(each) for each in differing[:NAMED_MAX]],
+        num_outliers=len(differing),
         divergence=divergence_shown(divergence),
         drift=drift_shown(standings),
         comparison=comparison_shown(standings),

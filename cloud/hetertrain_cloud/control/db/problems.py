@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from hetertrain.errors import HetertrainError
+from hetertrain.text import first_of
 from hetertrain.text import many as many
 
 NAMES_SHOWN = 5
@@ -46,5 +47,4 @@ def time_text(at: datetime) -> str:
 
 def some_names(names: Sequence[str]) -> str:
     """List the first few names, and count the others."""
-    more = len(names) - NAMES_SHOWN
-    return ", ".join(names[:NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
+    return first_of(names, NAMES_SHOWN)

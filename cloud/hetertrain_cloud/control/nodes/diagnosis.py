@@ -20,6 +20,7 @@ from hetertrain.core.messages import GATEWAY_ROLE, NOT_ELIGIBLE, STANDBY, NodeSt
 from hetertrain.core.reasons import Code
 from hetertrain.core.rules.eligibility import NETWORK, TIME, Rule
 from hetertrain.core.rules.recording import AWAITED, Status
+from hetertrain.text import first_of
 from hetertrain.url_paths import url_path
 from hetertrain.wire import topics
 from hetertrain_cloud.control.db.problems import time_text
@@ -204,16 +205,15 @@ def _labels(case: Case) -> str | Fault:
     nearest = sorted(
         case.jobs, key=lambda j: (len(j.missing(node.labels)), j.wanted != "running", j.name)
     )
-    lacks = [f"job {job.name} needs {_lack(job, node)}" for job in nearest[:JOBS_NAMED_MAX]]
+    lacks = [f"job {job.name} needs {_lack(job, node)}" for job in nearest]
     wanted = ", ".join(f"{key}={value}" for key, value in nearest[0].missing(node.labels).items())
     advice = f"give the node the label {wanted}, or change the labels of job {nearest[0].name}"
-    text = f"No job accepts the node's labels: {'; '.join(lacks)}"
+    text = f"No job accepts the node's labels: {first_of(lacks, JOBS_NAMED_MAX, '; ')}"
     return Fault(text, advice, url_path("nodes", node.name))
 
 
 def _names(jobs: Sequence[Job]) -> str:
-    more = f" and {len(jobs) - JOBS_NAMED_MAX} more" if len(jobs) > JOBS_NAMED_MAX else ""
-    return ", ".join(job.name for job in jobs[:JOBS_NAMED_MAX]) + more
+    return first_of([job.name for job in jobs], JOBS_NAMED_MAX)
 
 
 def _lack(job: Job, node: Node) -> str:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from hetertrain.arrays import load_initial
 from hetertrain.core.layout import Role
+from hetertrain.text import first_of
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.plane import ControlPlane
@@ -60,7 +61,7 @@ def evidence_for(
     if not record.is_complete:
         return Evidence(caveat=f"no metrics: nodes are still evaluating version {version}")
     if names := _local_arrays(plane, job):
-        text = f"no metrics: the file lacks the nodes' own {', '.join(names[:4])}"
+        text = f"no metrics: the file lacks the nodes' own {first_of(names, 4)}"
         return Evidence(groups=groups, caveat=text)
     return Evidence(summary.metrics, groups, record, _weakness(record))
 

@@ -342,11 +342,14 @@ def _held_back(transaction: Transaction, release: Release) -> list[str]:
         | ((ReleaseVerdict.state == "in_use") & why.startswith(LACKS_SIGNAL)),
         why != "",
     )
-    rows = transaction.execute(query.group_by(why).order_by(count.desc(), why).limit(REASONS_SHOWN))
-    return [
+    rows = transaction.execute(query.group_by(why).order_by(count.desc(), why)).all()
+    found = [
         f"it does not run on {node}{f' and {num - 1:,} more' * (num > 1)}: {text}"
-        for text, num, node in rows
+        for text, num, node in rows[:REASONS_SHOWN]
     ]
+    if rest := sum(num for _, num, _ in rows[REASONS_SHOWN:]):
+        found.append(f"it does not run on {many(rest, 'more vehicle')}, for other reasons")
+    return found
 
 
 def _beyond_job(transaction: Transaction, release: Release) -> list[str]:

@@ -128,13 +128,14 @@ def _require_role(plane: ControlPlane, identity: Identity) -> str:
             "you have too many groups for the identity provider to send, so you have no role: ask "
             "an admin to let it send only this application's groups"
         )
-    elif identity.groups is None:
+        raise ProblemError(403, "sso_no_role", text)
+    if identity.groups is None:
         text = (
             f"the identity provider sent no claim {settings.sso_groups_claim!r}, so you have no "
             "role: ask an admin to check your groups, sso_groups_claim and sso_scopes"
         )
-    else:
-        text = f"you signed in as {name!r}, but none of your groups has a role here: ask an admin"
+        raise ProblemError(403, "sso_no_role", text)
+    text = f"you signed in as {name!r}, but none of your groups has a role here: ask an admin"
     raise ProblemError(403, "sso_no_role", text)
 
 

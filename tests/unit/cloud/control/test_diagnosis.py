@@ -60,6 +60,12 @@ REASONS: dict[str, tuple[Case, str, str, str]] = {
         "failing",
         "labels: job fleet needs region=north (the node has region=east); job other needs",
     ),
+    "many jobs": (
+        well(labels={}, jobs=tuple(job(f"job-{n}") for n in range(5))),
+        "labels",
+        "failing",
+        "job job-2 needs region=north (the node has no region) and 2 more.",
+    ),
     "no label": (
         well(labels={}),
         "labels",

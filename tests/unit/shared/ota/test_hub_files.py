@@ -15,7 +15,5 @@ def test_each_kind_of_token_is_found_and_not_repeated(tmp_path, prefix):
 
 
 def test_names_that_begin_like_a_token_pass(tmp_path):
-    (path := tmp_path / "task.py").write_text(
-        "hf_hub_url(hf_oauth_scopes, hf_jwt_key)"
-    )
+    (path := tmp_path / "task.py").write_text("hf_hub_url(hf_oauth_scopes, hf_jwt_key)")
     check_no_token([path])

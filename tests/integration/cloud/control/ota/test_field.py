@@ -11,12 +11,14 @@ from prometheus_client.parser import text_string_to_metric_families
 from sqlalchemy import func, select, update
 
 from hetertrain.ota.field_error import Window
+from hetertrain_cloud.console import field_card
+from hetertrain_cloud.console.screens import job
 from hetertrain_cloud.console.screens.releases import ONE
 from hetertrain_cloud.control import alerts
-from hetertrain_cloud.control.db.tables import FieldSample, Job, Node
+from hetertrain_cloud.control.db.tables import FieldSample, Job, Node, Release
 from hetertrain_cloud.control.ota import field, releases
 from hetertrain_cloud.control.training.yielding import Yielding
-from hetertrain_cloud.operator import calls
+from hetertrain_cloud.operator import calls, field_command
 from hetertrain_cloud.operator.commands import COMMANDS
 from hetertrain_cloud.server import exclusions
 from hetertrain_cloud.store.released_file import released_reader
@@ -153,6 +155,36 @@ def test_the_history_is_bounded_and_keeps_both_ends(cloud, monkeypatch):
     with cloud.bench.plane.database.read() as transaction:
         assert transaction.scalar(select(func.count()).select_from(FieldSample)) <= 8
     assert (values[0], values[-1]) == (0.1, 0.121)
+
+
+def test_the_command_and_the_page_say_what_they_leave_out(cloud, monkeypatch, capsys):
+    enrol(cloud.bench, cloud.client, ["car-5", "car-6"], labels={"region": "south"})
+    for error in (0.11, 0.12, 0.13):
+        report(cloud, 1, *[error] * 7)
+    monkeypatch.setattr(field_command, "ROWS_MAX", 2)
+    assert "2 of 4 samples" in run_command(cloud, monkeypatch, capsys, "release field", "slope-1")
+    with cloud.bench.plane.database.begin() as transaction:
+        release = transaction.get_one(Release, "slope-1")
+        release.origin = release.origin | {"contributors": {"car-0": 0.5}, "num_contributors": 7}
+    monkeypatch.setattr(field_card, "LINES_MAX", 1)
+
+    async def by_region(page):
+        await page.click("region", "tab")
+
+    page = visit(cloud.bench, ONE, by_region, name="slope-1")
+    assert "6 more contributors" in page
+    assert "The chart lacks 1 more label" in page
+
+
+def test_a_jobs_page_finds_its_complete_release_behind_many_newer_ones(cloud):
+    with cloud.bench.plane.database.begin() as transaction:
+        first = transaction.get_one(Release, "slope-1")
+        row = {column.key: getattr(first, column.key) for column in Release.__table__.columns}
+        row |= {"state": "failed", "created_at": cloud.bench.clock.now()}
+        for n in range(2, 52):
+            transaction.add(Release(**row | {"name": f"slope-{n}", "number": n}))
+    assert cloud.client.post("/api/v1/jobs", json=JOB | {"name": "slope"}).is_success
+    assert "slope-1 (version" in visit(cloud.bench, job.SCREEN, name="slope")
 
 
 def test_late_failures_leave_a_fleet_its_only_model(cloud):

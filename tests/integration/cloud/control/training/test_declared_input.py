@@ -106,13 +106,15 @@ def test_recording_follows_the_job_and_a_manifest_its_version(bench, create, mon
     assert "also need Heat" in warning
     assert (plan(bench).signals, plan(bench).min_trips) == (("Speed", "Oil", "Heat"), 9)
 
-    enrol(bench, client, ["van", "bus", "cab"])
+    enrol(bench, client, ["van", "bus", "cab", "car", "taxi"])
     releases.create(client, watch="error <= 1 for 1h")
     release_files.export_next(bench.plane)
     said = {"van": ("waiting", "it lacks Speed"), "bus": ("refused", f"{DECLINED}no use of Speed")}
     said["cab"] = "in_use", "it lacks a signal: Speed has no valid value"
+    others = {"car": ("waiting", "the fourth reason"), "taxi": ("waiting", "the fifth reason")}
     usual = {"is_good": None, "reports": 0, "metrics": {}, "heard_at": 0, "progress_at": 0}
-    records = {("fleet-1", n): Record(state=s, why=why, **usual) for n, (s, why) in said.items()}
+    heard = (said | others).items()
+    records = {("fleet-1", n): Record(state=s, why=why, **usual) for n, (s, why) in heard}
     with bench.plane.database.begin() as transaction:
         verdicts.write(transaction, records)
     release = client.get("/api/v1/releases/fleet-1").json()
@@ -120,7 +122,7 @@ def test_recording_follows_the_job_and_a_manifest_its_version(bench, create, mon
     show_release(Namespace(json=False, url=""), release)
     shown = capsys.readouterr().out
     assert f"it does not run on cab: {said['cab'][1]}" in release["warnings"]
-    texts = ["Speed (km/h)", "Heat, 2 s after", "reports only mae and mse"]
+    texts = ["Speed (km/h)", "Heat, 2 s after", "reports only mae and mse", "on 2 more vehicles"]
     assert [t for t in texts + [f"{n}: {s[1]}" for n, s in said.items()] if t not in shown] == []
 
 

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from hetertrain.cli import main
+from hetertrain_cloud.console.evaluations import job_notices
 from hetertrain_cloud.console.screens.alerts import job_findings
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.operator import calls
@@ -103,3 +104,12 @@ def test_one_differing_result_names_a_node_only_if_the_job_completes_with_it(ben
         transaction.get_one(Job, "fleet").state = "completed"
 
     assert [each["node"] for each in bench.get("/jobs/fleet")["outliers"]] == [FAULTY]
+
+
+@pytest.mark.slow
+def test_status_and_page_count_the_outliers_that_they_do_not_name(bench, capsys, monkeypatch):
+    bench.fleet.run_for(25)
+    monkeypatch.setattr("hetertrain_cloud.control.api.jobs.NAMED_MAX", 0)
+    assert main(["job", "status", "fleet"]) == 0
+    assert "1 more node: " in capsys.readouterr().out
+    assert "1 more node: " in str(job_notices(bench.get("/jobs/fleet")))
