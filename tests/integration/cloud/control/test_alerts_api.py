@@ -131,7 +131,7 @@ def test_ten_thousand_nodes_are_counted_and_a_few_named(bench: Bench) -> None:
 
     found = asked(bench)
     (alert,) = (each for each in found["items"] if each["code"] == "certificates_expiring")
-    assert "n00000, n00001, n00002, n00003, n00004 and 9995 more" in alert["text"]
+    assert "n00000, n00001, n00002, n00003, n00004 and 9,995 more" in alert["text"]
     assert found["by_code"]["certificates_expiring"] == 1
 
 
