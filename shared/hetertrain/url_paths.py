@@ -27,5 +27,5 @@ def check_path(path: str) -> None:
     """
     for name in map(unquote, path.split("/")[1:]):
         if name in ("", ".", "..") or "/" in name:
-            text = f"{name!r} is not a name: a name begins with a letter or digit, and has no slash"
+            text = f"expected a name beginning with a letter or digit, with no slash, not {name!r}"
             raise ControlError("request_invalid", text)
