@@ -67,7 +67,8 @@ def as_packed(times: Samples, first_cell: str) -> Reading:
     fits = (steps <= max(2.5 * usual, 1)) & (np.abs(steps - usual) < np.abs(counted - usual))
     is_large = bool(times.max() >= 10_000)
     if fits.any() and 3 * fits.sum() >= len(fits):
-        return Reading(True, not is_large and fits.sum() < 2)
+        may_lack_seconds = times.max() < 2400 and not (times % 1).any()  # HHMM looks the same.
+        return Reading(True, bool(may_lack_seconds or (not is_large and fits.sum() < 2)))
     if not len(fits) and len(within) and re.match(r"0[1-9]\d{4}(?!\d)", first_cell):
         return Reading(True, False)
     return Reading(False, is_large and usual < 60)

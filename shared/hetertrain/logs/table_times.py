@@ -186,7 +186,8 @@ class TableTimes:
             )
             if is_likely:
                 self._head.assume(
-                    f"The column {self._name!r} is read as HHMMSS; time_unit reads it as a count.",
+                    f"The column {self._name!r} is read as HHMMSS; time_unit reads it as a count, "
+                    "and time_format by a pattern such as '%H%M'.",
                     is_harmful=is_doubtful,
                 )
                 return scale

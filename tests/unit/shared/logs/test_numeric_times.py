@@ -134,3 +134,11 @@ def test_day_numbers_beside_a_count_of_seconds_are_pointed_out(table):
 
 def test_a_date_without_separators_may_precede_the_time(table):
     assert times(table("time,x", ["20260601-00:00:01.500,1"])) == [JUNE + 1.5]
+
+
+def test_times_that_may_be_hours_and_minutes_give_a_warning_that_settles_them(tmp_path):
+    rows = "".join(f"{9 + minute // 60:02}{minute % 60:02},1\n" for minute in range(200))
+    (path := tmp_path / "a.csv").write_text(f"time,x\n{rows}")
+
+    assert any("time_format" in each for each in read_log(path).warnings)
+    assert times(path, time_format="%H%M")[59:61] == [9 * 3600 + 59 * 60, 10 * 3600]
