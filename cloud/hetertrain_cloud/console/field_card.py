@@ -37,6 +37,7 @@ class FieldCard:
             self._absent = Region(lambda why: why and empty(*why), "stack")
             self._plot = charts.Plot(("No history yet",))
             self._lacking = Region(_show_lacking)
+            self._ungrouped = Region(lambda text: text and tag("p", text, "note"))
         with card("In the field, by label", "card-flush") as self._by_label:
             self._groups = Table("In the field, by label", GROUPS, key="label")
 
@@ -51,6 +52,7 @@ class FieldCard:
         keys = {label.partition("=")[0] for each in self._samples for label in each["groups"]}
         self._keys.show(sorted(keys))
         self._groups.show([{"label": label, **each} for label, each in field["groups"].items()])
+        self._ungrouped.show(field_text.ungrouped(field))
         self._by_label.set_visibility(bool(field["groups"]))
         self._draw()
 

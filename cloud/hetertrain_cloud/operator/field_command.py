@@ -24,6 +24,8 @@ def _show_field(client: Any, a: argparse.Namespace) -> None:
     lines = [f"{a.name}: {field_text.summary(field) or 'it was replaced or taken back'}."]
     if field["outliers"]:
         lines.append(f"Outliers, which do not count: {field_text.outliers(field, ROWS_MAX)}.")
+    if ungrouped := field_text.ungrouped(field):
+        lines.append(ungrouped)
     sys.stdout.writelines(f"{printable(line)}\n" for line in lines)
     if groups := [_row(each, label=label) for label, each in field["groups"].items()]:
         print_table(groups, ["label", "value", "limit?", "vehicles", "breaking"])

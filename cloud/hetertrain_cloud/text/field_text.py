@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Mapping
 from typing import Any
 
+from hetertrain.text import first_of
 from hetertrain_cloud.text.figure_text import number
 
 Field = Mapping[str, Any]
@@ -67,6 +68,12 @@ def outliers(field: Field, num_named: int = 3) -> str:
     text = ", ".join(f"{node} ({value_text(value)})" for node, value in named)
     more = field["num_outliers"] - len(named)
     return f"{text} and {more:,} more" if named and more > 0 else text
+
+
+def ungrouped(field: Mapping[str, Any]) -> str:
+    """Name the labels that have no groups; empty: there are none, or the cloud is older."""
+    names = first_of(field.get("ungrouped", ()), 10)
+    return names and f"These labels have too many values to be listed: {names}."
 
 
 def successor_command(

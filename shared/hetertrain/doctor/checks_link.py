@@ -19,6 +19,7 @@ import httpx2
 
 from hetertrain.doctor.run import Check, Finding, failed, ok, skipped
 from hetertrain.errors import LinkError, SettingsError
+from hetertrain.text import first_of
 from hetertrain.transport import mqtt
 from hetertrain.transport.endpoint import Endpoint, tls_context
 from hetertrain.transport.link_error import RIGHTS_ADVICE, link_error
@@ -63,7 +64,7 @@ def check_link(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...]
     host, path, addresses, fault = endpoint.host, endpoint.websocket_path, "", None
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-        addresses = ", ".join(sorted({str(item[4][0]) for item in found})[:4])
+        addresses = first_of(sorted({str(item[4][0]) for item in found}), 4)
         _try(endpoint, hears, says)
     except (LinkError, OSError, ValueError) as error:
         fault = link_error(error, endpoint)

@@ -13,7 +13,7 @@ from hetertrain.errors import LogError
 from hetertrain.logs.dates import parse_moment
 from hetertrain.logs.log import Log
 from hetertrain.signals.units import is_unit
-from hetertrain.text import printable
+from hetertrain.text import first_of, printable
 
 _WITH_UNIT = re.compile(r"(.*\S)\s*(?:\[(?!\d+\])([^\[\]]*)\]|\((?!\d+\))([^()]*)\))|(.*) \[1\]")
 _RACECAPTURE = re.compile(r'([^|]+)\|"?([^|"]*)"?(?:\|[-\d.]+){1,3}')
@@ -83,7 +83,7 @@ class Head:
         """List some columns for an error, unless the first row seems to be data."""
         if any(POINT_NUMBER.fullmatch(n.replace(",", ".")) or parse_moment(n) for n in self.names):
             return "and seems to lack a header row"
-        return f"only {printable(', '.join(self.names[:12]))}"
+        return f"only {printable(first_of(self.names, 12))}"
 
     def assume(self, sentence: str, *, is_harmful: bool = False) -> None:
         """Note an assumption. One that can harm training becomes a warning too."""

@@ -17,7 +17,8 @@ Raise a folder's format whenever a file without a number of its own changes in a
 version before would take for damage. A job's format 4 has the attendance in its journal's cuts,
 and format 5, which this version writes, has the median steps in that attendance. It and a
 gateway's format 6 may hold payloads of codec 3. A vehicle's folder stays at 3, so that its software
-can be rolled back. The next folder format is 7, and the next codec 4.
+can be rolled back. The next folder format is 7, and the next codec 4. This version's control
+database has revision 0022.
 """
 
 from __future__ import annotations

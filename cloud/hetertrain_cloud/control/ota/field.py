@@ -65,6 +65,9 @@ class FieldStatus(GroupFigures):
     )
     num_outliers: int = 0
     groups: dict[str, GroupFigures] = Field({}, description="by label, as region=north")
+    ungrouped: list[str] = Field(
+        [], description=f"labels that `groups` lacks, because it holds at most {GROUPS_MAX} values"
+    )
     kept: str = Field("", description="why it stays although too many vehicles have failed it")
 
 
@@ -128,6 +131,8 @@ def assess(
     named = {node: windows[node].value for node in verdict.outliers[:OUTLIERS_NAMED]}
     sound = {node: windows[node] for node in windows.keys() - set(verdict.outliers)}
     passed = (n for n, each in records.items() if each.is_good and each.state == "in_use")
+    groups = _groups(sound, fleet, sign)
+    labels = {key for node in sound for key in fleet[node]}
     return FieldStatus(
         **asdict(verdict.error),
         state=_state(verdict) if rule else "unwatched",
@@ -138,7 +143,8 @@ def assess(
         silent=sum(node in fleet and node not in windows for node in passed),
         outliers={node: None if isnan(value) else value for node, value in named.items()},
         num_outliers=len(verdict.outliers),
-        groups=_groups(sound, fleet, sign),
+        groups=groups,
+        ungrouped=sorted(labels - {name.partition("=")[0] for name in groups}),
         kept=before.kept,
     )
 

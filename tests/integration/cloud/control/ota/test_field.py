@@ -176,6 +176,16 @@ def test_the_command_and_the_page_say_what_they_leave_out(cloud, monkeypatch, ca
     assert "The chart lacks 1 more label" in page
 
 
+def test_a_label_with_too_many_values_is_named(cloud, monkeypatch, capsys):
+    enrol(cloud.bench, cloud.client, ["car-5", "car-6"], labels={"region": "south"})
+    monkeypatch.setattr(field, "GROUPS_MAX", 1)
+    report(cloud, 1, *[0.11] * 7)
+
+    said = "too many values to be listed: region"
+    assert said in run_command(cloud, monkeypatch, capsys, "release field", "slope-1")
+    assert said in visit(cloud.bench, ONE, name="slope-1")
+
+
 def test_a_jobs_page_finds_its_complete_release_behind_many_newer_ones(cloud):
     with cloud.bench.plane.database.begin() as transaction:
         first = transaction.get_one(Release, "slope-1")
