@@ -65,15 +65,23 @@ class Mailbox(Generic[E]):
     """
 
     def __init__(self) -> None:
-        self._queue: queue.SimpleQueue[E | Stop] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[E | Stop | None] = queue.SimpleQueue()
         self._room = threading.Semaphore(MAILBOX_EVENTS_MAX)
-        self._is_closing = False
+        self._is_closing = self._is_woken = False
+        self.is_stopping = False
+        """Whether a ``Stop`` has come, which may still wait behind other events."""
 
     def put(self, event: E) -> None:
         """Add an event; any thread but the owner's may call it."""
         if not self._is_closing:
             self._room.acquire()
         self._queue.put(event)
+
+    def wake(self) -> None:
+        """Have a ``take`` return None early. Any thread may call it, and it never blocks."""
+        if not self._is_woken:
+            self._is_woken = True
+            self._queue.put(None)
 
     @property
     def is_empty(self) -> bool:
@@ -87,15 +95,18 @@ class Mailbox(Generic[E]):
 
     def stop(self) -> None:
         """Ask the owner to end, after what is already here."""
+        self.is_stopping = True
         self._queue.put(Stop())
 
     def take(self, until: float) -> E | Stop | None:
-        """Return the next event, or None at ``until`` (monotonic seconds)."""
+        """Return the next event, or None at ``until`` (monotonic seconds) or after ``wake``."""
         try:
             event = self._queue.get(timeout=max(0.0, until - time.monotonic()))
         except queue.Empty:
             return None
-        if not isinstance(event, Stop):
+        if event is None:
+            self._is_woken = False
+        elif not isinstance(event, Stop):
             self._room.release()
         return event
 

@@ -3,6 +3,9 @@ process.
 
 One thread takes events from one mailbox: frames from the broker, reports from the trainer, the
 clock. It never trains and never imports torch.
+
+Signals wait in no queue: their source's thread keeps the newest values, and wakes this one if they
+change a decision.
 """
 
 from __future__ import annotations
@@ -88,7 +91,7 @@ CHECK_BYTES = 1 << 16
 
 
 U = TypeVar("U", bound=Uplink)
-Input = Linked | Said | SignalsHeard | Done | Answered
+Input = Linked | Said | Done | Answered
 
 
 class Agent:
@@ -133,7 +136,6 @@ class Agent:
             LinkType(),
             install_when=settings.install_when,
             job_signals=settings.job_rule_signals if settings.is_pinned else ("*",),
-            hides_signals=settings.is_pinned,
         )
         bases = PackageFiles(settings.directory)
         self._downloads = Downloads(
@@ -150,6 +152,10 @@ class Agent:
         owners = settings if choice is None else choice.owner_settings
         self._recording = RecordOrders(owners, self._log)
         self._source = source_of(settings, self._hear)
+        self._has_news = False
+        """Whether signals have changed a decision since the last check."""
+        self._is_late = False
+        """Whether the source was late at the last check."""
         self._published = publish_settings(owners, self._log)
         self._check_at = 0.0
         self._lost_at: float | None = None
@@ -314,14 +320,17 @@ class Agent:
                     return
                 self._driver.await_code(not self._choice.lacks, now)
             self._fetch(now)
-            uncounted = self._link.bytes_up + self._link.bytes_down - self._bytes_counted
-            is_due = uncounted >= CHECK_BYTES and self._settings.megabytes_per_month
-            has_checked = not has_checked and bool(now >= self._check_at or is_due)
+            has_checked = not has_checked and self._needs_check(now)
             if has_checked:
                 self._check(now)
             self._verify_code(now)
             self._trainer.tick(now)
             self._driver.tick(now)
+
+    def _needs_check(self, now: float) -> bool:
+        uncounted = self._link.bytes_up + self._link.bytes_down - self._bytes_counted
+        has_traffic = uncounted >= CHECK_BYTES and bool(self._settings.megabytes_per_month)
+        return now >= self._check_at or self._has_news or has_traffic
 
     def _verify_code(self, now: float) -> None:
         """Let no trainer start on damaged code, and report damage in the heartbeat."""
@@ -335,9 +344,13 @@ class Agent:
             self._driver.trainer_failed(damage, now)
 
     def _hear(self, heard: SignalsHeard) -> None:
-        """Take signals in their source's thread, so that a recording never waits for ours."""
+        """Take signals in their source's thread, which never waits for ours."""
+        has_news = self._permissions.hear(heard, time.monotonic())
+        self._releases.signal_check.on_signals(heard)
         self._recording.on_signals(heard)
-        self._mailbox.put(heard)
+        if has_news:
+            self._has_news = True
+            self._mailbox.wake()
 
     def _take_order(self, order: Assignment) -> None:
         self._recording.on_order(order)
@@ -372,14 +385,12 @@ class Agent:
         self._link.publish(self._downloads.tick(self._driver.uplink, now))
 
     def _take(self, event: Input, now: float) -> None:
+        if self._needs_check(now):  # After a stall, the last permission may be void.
+            self._check(now)
         match event:
             case Said():
                 self._trainer.take(event, now)
-            case SignalsHeard():
-                self._releases.signal_check.on_signals(event)
-                if self._permissions.hear(event, now):
-                    self._check_at = now
-            case Linked():
+            case Linked() if not self._mailbox.is_stopping:  # Senders repeat what matters.
                 self._take_link(event, now)
             case Done():
                 self._driver.written(event, now)
@@ -423,7 +434,7 @@ class Agent:
 
     def _check(self, now: float) -> None:
         """See what the vehicle may do now, and which cell it is in."""
-        self._check_at = now + CHECK_SECONDS
+        self._check_at, self._has_news = now + CHECK_SECONDS, False
         permissions, ledger = self._permissions, self._permissions.ledger
         wall = local_now()  # months and times of day are the owner's
         recording = self._recording.poll()
@@ -433,7 +444,8 @@ class Agent:
         ledger.count_bytes(network, num_bytes - self._bytes_counted, wall)
         self._bytes_counted = num_bytes
         self._count_processor(wall)
-        permission = permissions.judge(network, now, wall, self._transfers())
+        is_late = self._judge_source()
+        permission = permissions.judge(network, now, wall, self._transfers(), is_late=is_late)
         is_shared = self._settings.share_position
         self._driver.circumstances = Circumstances(
             budgets=ledger.shown(),
@@ -463,6 +475,17 @@ class Agent:
             elif self._choice.job == self._job and self._never_has_data():
                 self._choice.pass_over(NOT_RECORDED)
             self._choice.poll(now)
+        # On a starved computer a check can outlast its period, and events need their share.
+        self._check_at = max(self._check_at, time.monotonic() + CHECK_SECONDS / 2)
+
+    def _judge_source(self) -> bool:
+        """Tell whether the source of signals is late, and log when it becomes so."""
+        seconds = 0.0 if self._source is None else self._source.late_seconds
+        if seconds and not self._is_late:
+            advice = "rules on signals are unmet meanwhile: give the agent more processor time"
+            self._log.warning("signals_late", seconds=round(seconds, 1), advice=advice)
+        self._is_late = bool(seconds)
+        return self._is_late
 
     def _never_has_data(self) -> bool:
         """Tell whether the job waits for recordings that the owner forbids. Private: untold."""

@@ -27,8 +27,8 @@ class Status(StrEnum):
     NOT_ALLOWED = "not_allowed"
     """The vehicle's owner does not allow one of the model's signals."""
     NO_SIGNAL = "no_signal"
-    """There is no signal source, or a signal is silent, invalid, ambiguous or in a unit that cannot
-    be converted."""
+    """There is no signal source, or a signal is silent, late, invalid, ambiguous or in a unit that
+    cannot be converted."""
     WARMING_UP = "warming_up"
     """The window is not full yet."""
     MODEL_FAILED = "model_failed"

@@ -33,6 +33,7 @@ RELOAD_SECONDS = 10.0
 NO_RELEASE = "the vehicle has no active release of {job}"
 NOT_ALLOWED = "the owner's predict_signals (by default, record_signals) lacks {names}"
 NO_SOURCE = "neither a running agent nor the settings name a source of signals"
+LATE = "the signals are late, because this process gets too little processor time"
 
 
 class LiveStream:
@@ -160,11 +161,16 @@ class LiveStream:
                 self._last_report = heard if heard.is_last else self._last_report
                 self._changed.notify()
 
+    @property
+    def _is_late(self) -> bool:
+        """Whether the source may have newer values, so that no row may repeat the last ones."""
+        return self._source is not None and bool(self._source.late_seconds)
+
     def _wait(self) -> None:
         """Wait for the next report or row, unless there is a new window already."""
         with self._changed:
             windows, seconds = self._windows, POLL_SECONDS
-            if windows is not None and not windows.grid.has_own_clock:
+            if windows is not None and not (windows.grid.has_own_clock or self._is_late):
                 windows.advance(now := uptime())
                 seconds = min(seconds, -now % (1 / windows.declared.rate) + 1e-4)
             if not (self._last_report or (windows is not None and windows.buffer.has_new_window)):
@@ -176,9 +182,13 @@ class LiveStream:
         if model is None or windows is None:
             return self._tell(self._obstacle, time.time())
         with self._changed:
-            windows.advance(now := uptime())
+            now, is_late = uptime(), self._is_late
+            if not is_late:
+                windows.advance(now)
             status, clock = windows.status(now), now + windows.grid.clock_offset
             newest = windows.buffer.newest() if windows.buffer.has_new_window else None
+            if is_late or (windows.has_late_rows and status[0] is Status.OK):
+                status, newest = (Status.NO_SIGNAL, LATE), None
         # A bus's own timestamps are kept if they are dates, so that they match those of its log.
         shift = time.time() - clock
         if windows.grid.has_own_clock and (self._settings.is_replay or abs(shift) < 1):

@@ -123,6 +123,8 @@ class LiveWindows:
         self.problems: Mapping[str, str] = {}
         """The names that the source cannot deliver, each with the reason."""
         self._failure = ""
+        self.has_late_rows = False
+        """Whether the newest rows are from a bus's backlog, and so not of the present."""
         self._missing = list(declared.signals)
         self._heard_at = self._began_at = now
 
@@ -132,7 +134,10 @@ class LiveWindows:
         self.problems = self.problems if heard.is_whole else heard.problems
         self._failure = "" if heard.values else heard.failure or self._failure
         self.grid.add(heard, now)
-        self.grid.advance(now)
+        if heard.values:
+            self.has_late_rows = self.grid.has_own_clock and bool(heard.late_seconds)
+        if not heard.late_seconds:
+            self.grid.advance(now)
         if heard.failure:
             self._interrupt()
 

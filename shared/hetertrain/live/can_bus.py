@@ -6,6 +6,7 @@ import math
 import threading
 import time
 from collections.abc import Collection, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import SplitResult, parse_qsl
@@ -13,7 +14,7 @@ from urllib.parse import SplitResult, parse_qsl
 from hetertrain.errors import SettingsError, install_advice
 from hetertrain.lean_imports import hidden
 from hetertrain.live.can_decoder import CanDecoder
-from hetertrain.live.table import POLL_SECONDS, OnSignals, uptime
+from hetertrain.live.table import POLL_SECONDS, OnSignals, SignalsHeard, lateness, uptime
 from hetertrain.logging import get_logger
 from hetertrain.logs.files import read_frames
 from hetertrain.signals.can import load_catalog
@@ -57,13 +58,24 @@ class CanSource:
         for fault in catalog.faults:
             self._log.warning("dbc_fault", detail=fault)
         self._channel = parts.path.removeprefix("/") if parts.netloc else ""
-        self._decoder = CanDecoder(catalog, on_signals, self._channel)
+        self._on_signals = on_signals
+        self._drained_at = math.inf
+        """The ``uptime`` at which the bus last had no frame waiting. It is infinite without a bus:
+        a replay waits for this process, and so is never late."""
+        self._unreported_since = math.inf
+        """The earliest ``uptime`` at which a frame may have arrived that the decoder holds."""
+        self._decoder = CanDecoder(catalog, self._report, self._channel)
         """Once the source's thread runs, only that uses the decoder."""
         self._wanted = self._decoded = (frozenset[str](), frozenset[float]())
         """Names and rates, as they were last asked for and as the decoder has them."""
         self._seconds = POLL_SECONDS
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
+
+    @property
+    def late_seconds(self) -> float:
+        """How long a frame may have waited that is not reported yet, if that is too long."""
+        return lateness(min(self._drained_at, self._unreported_since))
 
     def want(
         self, names: frozenset[str], seconds: float = POLL_SECONDS, rates: Collection[float] = ()
@@ -83,6 +95,11 @@ class CanSource:
         self._stopping.set()
         if self._thread is not None:
             self._thread.join(STOP_SECONDS)
+
+    def _report(self, heard: SignalsHeard) -> None:
+        late_seconds = lateness(self._unreported_since)
+        self._on_signals(replace(heard, late_seconds=late_seconds) if late_seconds else heard)
+        self._unreported_since = math.inf
 
     def _update_decoder(self) -> None:
         if (wanted := self._wanted) is not self._decoded:
@@ -110,11 +127,13 @@ class CanSource:
                     self._update_decoder()
                     if frame is not None:
                         self._decoder.add(frame)
+                        self._unreported_since = min(self._unreported_since, self._drained_at)
             except Exception as error:  # each interface has errors of its own
                 if (text := str(error)[:300] or type(error).__name__) != problem:
                     problem = text
                     self._log.warning("signals_lost", source="can", error=problem)
             self._decoder.close(problem, is_last=not is_bus)
+            self._drained_at = math.inf
             self._stopping.wait(RETRY_SECONDS if is_bus else None)
 
     def _receive(self) -> Iterator[Any]:
@@ -122,6 +141,7 @@ class CanSource:
         interface, filtered, offset = self._parts.netloc, None, -math.inf
         is_socket = interface == "socketcan"
         with self._can.Bus(self._channel, interface, ignore_config=True, **self._options) as bus:
+            self._drained_at = uptime()
             while not self._stopping.is_set():
                 # The kernel filters for socketcan; python-can itself would do so slowly.
                 if is_socket and filtered is not self._decoder.messages:
@@ -129,6 +149,7 @@ class CanSource:
                     bus.set_filters(self._filters())
                 polled_at = uptime()
                 if (frame := bus.recv(0)) is None:
+                    self._drained_at = polled_at
                     self._decoder.advance(polled_at + offset - DELIVERY_SECONDS)
                     time.sleep(pause := self._batch_seconds(polled_at + offset))
                     frame = bus.recv(self._seconds - pause)

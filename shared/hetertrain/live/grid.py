@@ -65,6 +65,8 @@ class Grid:
         values = {name: value for name, value in heard.values.items() if name in self._names}
         if not (values or heard.is_whole) and heard.until is None:
             return
+        if heard.late_seconds and not self.has_own_clock:
+            self.end_trip()  # Nothing tells when the values changed, so no row may hold them.
         if until < self._clock - JITTER_SECONDS:
             self.end_trip()
             self._table.take(SignalsHeard({}, is_whole=True), until)

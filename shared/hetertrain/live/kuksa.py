@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,7 +12,7 @@ from urllib.parse import SplitResult
 
 from hetertrain.core.rules.eligibility import CELL, NETWORK, TIME
 from hetertrain.errors import SettingsError, install_advice
-from hetertrain.live.table import POLL_SECONDS, OnSignals, SignalsHeard, flat
+from hetertrain.live.table import POLL_SECONDS, OnSignals, SignalsHeard, flat, lateness, uptime
 from hetertrain.logging import get_logger
 from hetertrain.text import encoding_of
 
@@ -22,10 +22,15 @@ INVALID_ARGUMENT, NOT_FOUND, PERMISSION_DENIED = 3, 5, 7
 STOP_SECONDS = 2.0
 OPTIONAL = frozenset((CELL, NETWORK))
 """Not part of VSS; the agent uses them if a databroker has them."""
+QUIET_SECONDS = 0.25
+"""A stream that delivers nothing for this long has no backlog."""
 
 
 class KuksaSource:
-    """Subscribes to the signals that matter, and again where that ends."""
+    """Subscribes to the signals that matter, and again where that ends.
+
+    A late source subscribes again too: that drops the backlog, and brings the current values.
+    """
 
     def __init__(
         self,
@@ -52,6 +57,14 @@ class KuksaSource:
         self._client: Any = None
         self._thread: threading.Thread | None = None
         self._log = get_logger(part="signals")
+        self._progress: _Progress | None = None
+        """Of the subscription, or of the late one that is being replaced."""
+
+    @property
+    def late_seconds(self) -> float:
+        """How far the subscription may be behind the databroker, if that is too far."""
+        progress = self._progress
+        return 0.0 if progress is None else lateness(progress.caught_up_at)
 
     def want(
         self, names: frozenset[str], seconds: float = POLL_SECONDS, rates: Collection[float] = ()
@@ -84,13 +97,16 @@ class KuksaSource:
     def _watch(self) -> None:
         while not self._stopping.is_set():
             self._changed.clear()
-            self._follow(sorted(self._names))
-            self._on_signals(SignalsHeard({}, is_whole=True))
-            # A new set of names does not wait.
-            self._changed.wait(RETRY_SECONDS)
+            is_late = self._follow(sorted(self._names))
+            self._on_signals(SignalsHeard({}, is_whole=True, late_seconds=self.late_seconds))
+            if not is_late:
+                self._progress = None
+                self._changed.wait(RETRY_SECONDS)  # A new set of names does not wait.
 
-    def _follow(self, names: list[str]) -> None:
-        """Hand on what the databroker says, until it ends or is no longer wanted."""
+    def _follow(self, names: list[str]) -> bool:
+        """Hand on what the databroker says, until it ends or is no longer wanted; return whether
+        the subscription was given up because it is late.
+        """
         try:
             client = self._client_class(
                 self._host,
@@ -102,7 +118,8 @@ class KuksaSource:
             with client:
                 self._client = client
                 if self._changed.is_set():
-                    return  # The names have changed since, and nobody could disconnect this client.
+                    # The names have changed since, and nobody could disconnect this client.
+                    return False
                 # Of one name that it does not know a databroker refuses the whole subscription.
                 known = [name for name in names if self._is_known(client, name)]
                 unknown = set(names) - set(known) - OPTIONAL
@@ -115,15 +132,20 @@ class KuksaSource:
                 )
                 if not known:
                     self._on_signals(described({}))
-                    return
-                for updates in client.subscribe_current_values(known):
-                    values = {name: point and point.value for name, point in updates.items()}
-                    self._on_signals(described(flat(values)))
+                    return False
+                with _Progress() as progress:
+                    for updates in client.subscribe_current_values(known):
+                        arrived_at, self._progress = progress.count(updates), progress
+                        if lateness(arrived_at):
+                            return True
+                        values = {name: point and point.value for name, point in updates.items()}
+                        self._on_signals(described(flat(values)))
         except Exception as error:  # the client raises bare ones, too
             if not (self._stopping.is_set() or self._changed.is_set()):
                 self._log.warning("signals_lost", source="kuksa", error=str(error)[:300])
         finally:
             self._client = None
+        return False
 
     def _token(self) -> str | None:
         """Read the token for each connection, because another program renews it."""
@@ -162,3 +184,47 @@ class KuksaSource:
             return False
         # A databroker with only the first API confirms no name.
         return name not in OPTIONAL or client.path_to_id_mapping.get(name) is not None
+
+
+class _Progress:
+    """Knows how far one subscription has caught up, in the time of a ``with`` block.
+
+    gRPC does not tell whether messages wait. A quiet stream has none, which a thread of its own
+    looks for. In a busy one, the backlog shows as timestamps that fall behind.
+    """
+
+    def __init__(self) -> None:
+        self.caught_up_at = uptime()
+        self._num_messages = 0
+        self._offsets: dict[str, float] = {}
+        """By name, timestamp less ``uptime`` of the quickest update since the stream was quiet."""
+        self._ending = threading.Event()
+        self._thread = threading.Thread(target=self._watch, name="signals-quiet", daemon=True)
+
+    def __enter__(self) -> _Progress:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._ending.set()
+
+    def count(self, updates: Mapping[str, Any]) -> float:
+        """Note a message, and return the earliest ``uptime`` at which it may have arrived."""
+        self._num_messages += 1
+        sent_at = now = uptime()
+        for name, point in updates.items():
+            if point and point.timestamp:
+                stamp = point.timestamp.timestamp()
+                self._offsets[name] = offset = max(self._offsets.get(name, -math.inf), stamp - now)
+                sent_at = min(sent_at, stamp - offset)
+        earliest = min(self.caught_up_at, sent_at)
+        self.caught_up_at = earliest if lateness(earliest) else sent_at
+        return earliest
+
+    def _watch(self) -> None:
+        looked_at, num_messages = uptime(), self._num_messages
+        while not self._ending.wait(QUIET_SECONDS):
+            if num_messages == self._num_messages and not self._ending.is_set():
+                # Not the present: after a stall, this thread may run before the one that reads.
+                self.caught_up_at, self._offsets = looked_at, {}
+            looked_at, num_messages = uptime(), self._num_messages

@@ -2,15 +2,21 @@
 
 A source has a thread of its own and hands on what it hears; where it is lost it says so, and what
 it knew is no longer known. Nor is what somebody said whose newest message cannot be read.
+
+On a busy computer, newer values may wait in a socket while that thread reports older ones. So each
+source notes when it last found nothing waiting, and says when it is late.
 """
 
 from __future__ import annotations
 
+import math
 import secrets
+import selectors
 import threading
 from collections.abc import Collection
+from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 from urllib.parse import SplitResult, urlsplit
 
 from hetertrain.core.rules.eligibility import Value
@@ -21,15 +27,27 @@ from hetertrain.live.table import (
     OnSignals,
     SignalsHeard,
     flat,
+    lateness,
     parse_json,
     read_signals,
+    uptime,
 )
 from hetertrain.logging import get_logger
 from hetertrain.transport import mqtt
 
+BACKLOG_SECONDS_MAX = 30.0
+"""An older backlog is dropped with its connection. The broker may have discarded the newest
+messages by then, and sends the retained ones to the next connection."""
+
 
 class SignalSource(Protocol):
-    """Hands on what it hears, from a thread of its own."""
+    """Hands on what it hears, from a thread of its own, to a callback that must not block."""
+
+    @property
+    def late_seconds(self) -> float:
+        """For how long there may have been values that are not reported yet, as ``lateness`` has
+        it; 0: the source keeps up, or is lost. Any thread may ask.
+        """
 
     def want(
         self, names: frozenset[str], seconds: float = POLL_SECONDS, rates: Collection[float] = ()
@@ -100,6 +118,12 @@ class FileSource:
         self._on_signals = on_signals
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
+        self._caught_up_at = math.inf
+
+    @property
+    def late_seconds(self) -> float:
+        """For how long the file has not been looked at, if that is too long."""
+        return lateness(self._caught_up_at)
 
     def want(
         self, names: frozenset[str], seconds: float = POLL_SECONDS, rates: Collection[float] = ()
@@ -118,19 +142,22 @@ class FileSource:
     def _watch(self) -> None:
         log, seen, problem = get_logger(part="signals"), (0, 0, 0), ""
         while not self._stopping.is_set():
+            polled_at = uptime()
             try:
                 status = self._path.stat()
                 mark = (status.st_mtime_ns, status.st_ino, status.st_size)
                 if mark != seen:
                     values = read_signals(self._path.read_bytes())
                     seen, problem = mark, ""
-                    self._on_signals(SignalsHeard(values, is_whole=True))
+                    self._on_signals(SignalsHeard(values, True, late_seconds=self.late_seconds))
             except Exception as error:  # whatever it is, what was known must not stand
                 seen = (0, 0, 0)
                 if str(error) != problem:
                     problem = str(error)
                     log.warning("signals_lost", source=str(self._path), error=problem)
-                    self._on_signals(SignalsHeard({}, is_whole=True, failure=problem))
+                    late = self.late_seconds
+                    self._on_signals(SignalsHeard({}, True, failure=problem, late_seconds=late))
+            self._caught_up_at = polled_at
             self._stopping.wait(self._seconds)
 
 
@@ -151,7 +178,12 @@ class MqttSource:
             ca_file=ca_file,
             session_seconds=0,
         )
-        self._connection: mqtt.Connection | None = None
+        self._connection: _WatchedConnection | None = None
+
+    @property
+    def late_seconds(self) -> float:
+        """For how long the socket has not been empty, if that is too long."""
+        return 0.0 if self._connection is None else lateness(self._connection.caught_up_at)
 
     def want(
         self, names: frozenset[str], seconds: float = POLL_SECONDS, rates: Collection[float] = ()
@@ -160,7 +192,7 @@ class MqttSource:
         del names, seconds, rates
         if self._connection is None or not self._connection.is_alive():
             topics = (f"{self._prefix}/#",)
-            self._connection = mqtt.Connection(self._endpoint, topics, self._take)
+            self._connection = _WatchedConnection(self._endpoint, topics, self._take)
             self._connection.start()
 
     def stop(self) -> None:
@@ -169,18 +201,19 @@ class MqttSource:
             self._connection.stop()
 
     def _take(self, event: mqtt.Event) -> None:
+        heard = partial(SignalsHeard, late_seconds=self.late_seconds)
         match event:
             case mqtt.Received(topic, payload):
                 try:
                     values = self._read(topic, payload)
                 except ValueError as error:
                     self._log.warning("signal_refused", topic=topic[:128], error=str(error)[:200])
-                    self._on_signals(SignalsHeard({}, is_whole=True, topic=topic))
+                    self._on_signals(heard({}, is_whole=True, topic=topic))
                     return
-                self._on_signals(SignalsHeard(values, is_whole=False, topic=topic))
+                self._on_signals(heard(values, is_whole=False, topic=topic))
             case mqtt.Disconnected(reason):
                 self._log.warning("signals_lost", source="mqtt", error=reason)
-                self._on_signals(SignalsHeard({}, is_whole=True, failure=reason))
+                self._on_signals(heard({}, is_whole=True, failure=reason))
             case mqtt.Denied(what, reason):
                 self._log.error("signals_denied", what=what, reason=reason)
 
@@ -188,3 +221,37 @@ class MqttSource:
         name = topic.removeprefix(f"{self._prefix}/").replace("/", ".")
         content = parse_json(payload)
         return flat(content if isinstance(content, dict) else {name: content})
+
+
+class _WatchedConnection(mqtt.Connection):
+    """A connection that knows when it had last read all that its broker has for it."""
+
+    caught_up_at = math.inf
+    """That ``uptime``; infinite without a connection."""
+
+    def _subscribe(self, wanted: tuple[str, ...]) -> None:
+        """Ask for QoS 0. With QoS 1, a backlog would wait in the broker, behind an empty socket."""
+        super()._subscribe(())
+        if wanted:
+            _, mid = self._client.subscribe([(self.dialect.to_broker(each), 0) for each in wanted])
+            if mid is not None:
+                self._asked[mid] = wanted
+
+    def _serve(self) -> None:
+        self.caught_up_at = uptime()
+        try:
+            super()._serve()
+        finally:
+            self.caught_up_at = math.inf
+
+    def _wait(self, selector: selectors.BaseSelector, raw: Any) -> None:
+        polled_at = uptime()
+        selector.register(raw, selectors.EVENT_READ)
+        has_input = any(key.fileobj is raw for key, _ in selector.select(0))
+        selector.unregister(raw)
+        if not (has_input or getattr(raw, "pending", lambda: 0)()):
+            self.caught_up_at = polled_at
+        elif polled_at > self.caught_up_at + BACKLOG_SECONDS_MAX:
+            self._client.disconnect()
+            return
+        super()._wait(selector, raw)

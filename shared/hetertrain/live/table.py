@@ -17,6 +17,9 @@ SIGNALS_MAX = 8192
 """Six times a whole VSS tree."""
 POLL_SECONDS = 0.5
 """How often a file is read, or a bus reported, unless a recording needs more."""
+LATE_SECONDS = 2.5
+"""A source is late once it has not caught up with its input for this long. On an idle computer,
+polling and decoding take up to a second of that."""
 FILE_BYTES_MAX = 1 << 20
 TEXT_CHARACTERS_MAX = 128
 LATITUDE = "Vehicle.CurrentLocation.Latitude"
@@ -54,6 +57,8 @@ class SignalsHeard:
     """Why the source was lost."""
     is_last: bool = False
     """A replay has ended."""
+    late_seconds: float = 0.0
+    """How long it may have waited for the source's thread, if that was late; otherwise 0."""
 
 
 OnSignals = Callable[[SignalsHeard], None]
@@ -61,7 +66,10 @@ OnSignals = Callable[[SignalsHeard], None]
 
 @dataclass(slots=True)
 class SignalTable:
-    """Holds the newest value of each signal until it expires. One thread owns it."""
+    """Holds the newest value of each signal until it expires.
+
+    One thread calls ``take``. Others may ask what is ``known`` meanwhile, and never wait for it.
+    """
 
     seconds_max: float | None
     """The owner's hold time. If it is None, the source's applies, and without that a value stands
@@ -79,18 +87,20 @@ class SignalTable:
         """Note a report that arrives at ``now``, in seconds. The ``wanted`` signals are always
         kept; others while there is room, because a later job's rule may need them.
         """
+        if heard.late_seconds and heard.until is not None and not self.uses_source_clock:
+            self._values = {}  # A bus's full buffer drops the newest frames, of any signal.
+            return
+        values, arrived_at = self._values, now - heard.late_seconds
+        times = heard.times if self.uses_source_clock else {}
         if heard.is_whole:
-            self._values = {
-                name: said
-                for name, said in self._values.items()
-                if heard.topic and said[-1] != heard.topic
-            }
+            values = {n: s for n, s in values.items() if heard.topic and s[-1] != heard.topic}
         for name, value in heard.values.items():
             if value is None:
-                self._values.pop(name, None)
-            elif name in wanted or name in self._values or len(self._values) < SIGNALS_MAX:
-                sampled_at = heard.times.get(name, now) if self.uses_source_clock else now
-                self._values[name] = (value, sampled_at, heard.holds.get(name), heard.topic)
+                values.pop(name, None)
+            elif name in wanted or name in values or len(values) < SIGNALS_MAX:
+                at = times.get(name, arrived_at)
+                values[name] = (value, at, heard.holds.get(name), heard.topic)
+        self._values = values  # Last, so that no other thread sees the gap in between.
 
     def _hold(self, name: str, of_source: float | None) -> float:
         if self.declared_holds is None:
@@ -101,7 +111,7 @@ class SignalTable:
     def known(self, now: float, names: Iterable[str] | None = None) -> dict[str, Value]:
         """Return what is known at ``now``, of ``names`` or of all signals."""
         values = self._values
-        chosen = values if names is None else {n: values[n] for n in names if n in values}
+        chosen = values.copy() if names is None else {n: s for n in names if (s := values.get(n))}
         return {
             name: value
             for name, (value, at, hold, _) in chosen.items()
@@ -116,6 +126,16 @@ class SignalTable:
 def uptime() -> float:
     """Return monotonic seconds that, on Linux, count a suspension too: that must end a trip."""
     return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
+
+
+def lateness(caught_up_at: float) -> float:
+    """Return the seconds since the ``uptime`` at which a source's input was last empty, if that
+    makes the source late; otherwise 0.
+
+    No timestamp of the input is needed for this, so a clock that is set cannot hide a backlog.
+    """
+    seconds = uptime() - caught_up_at
+    return seconds if seconds > LATE_SECONDS else 0.0
 
 
 def poll_seconds(rates: Iterable[float]) -> float:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import queue
 import re
+import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent import futures
@@ -15,15 +18,18 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import can
 import pytest
 
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import JobOrder, NodeState
 from hetertrain.core.rules.eligibility import Value
+from hetertrain.live import table as table_module
 from hetertrain.live.sources import open_source
-from hetertrain.live.table import SignalsHeard, SignalTable
+from hetertrain.live.table import LATE_SECONDS, SignalsHeard, SignalTable
 from hetertrain.storage.outbox import read_pending
 from hetertrain.storage.store import FILE
 from hetertrain.transport import mqtt
@@ -31,6 +37,7 @@ from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain_lab.demo.monitor import Monitor
 from hetertrain_vehicle.saved_progress import SavedVector
+from tests.support.logs.can_bus import DBC, frame
 from tests.support.processes.commands import Forked
 from tests.support.processes.first_model import aggregator_of
 from tests.support.servers.mosquitto import Mosquitto
@@ -83,13 +90,21 @@ def mqtt_source(_directory: Path, broker: Mosquitto) -> Iterator[tuple[str, Say]
 
 @contextmanager
 def kuksa_source(
-    _directory: Path, _broker: Mosquitto, token="", also=()
+    _directory: Path, _broker: Mosquitto, token="", also=(), wall=None
 ) -> Iterator[tuple[str, Say]]:
     """A databroker's side of the protocol: the databroker itself is in no package index."""
     import grpc
     from kuksa.val.v2 import types_pb2, val_pb2, val_pb2_grpc
 
-    waiting: queue.SimpleQueue[dict[str, Value] | None] = queue.SimpleQueue()
+    current: dict[str, Value] = {}
+    subscribers: list[queue.SimpleQueue[dict[str, Value] | None]] = []
+    lock = threading.Lock()
+
+    def say(values: dict[str, Value]) -> None:
+        with lock:
+            current.update(values)
+            for waiting in subscribers:
+                waiting.put(values)
 
     class Databroker(val_pb2_grpc.VALServicer):  # type: ignore[misc]  # it has no types
         def ListMetadata(self, request: Any, context: Any) -> Any:  # noqa: N802
@@ -107,12 +122,19 @@ def kuksa_source(
 
         def Subscribe(self, request: Any, context: Any) -> Iterator[Any]:  # noqa: N802
             self.find(request.signal_paths, context)
+            waiting: queue.SimpleQueue[dict[str, Value] | None] = queue.SimpleQueue()
+            context.add_callback(partial(waiting.put, None))
+            with lock:
+                subscribers.append(waiting)
+                if current:
+                    waiting.put(dict(current))
             while (values := waiting.get()) is not None:
                 points = {
                     name: types_pb2.Datapoint(
                         value=types_pb2.Value(
                             **{"string" if isinstance(value, str) else "double": value}
-                        )
+                        ),
+                        timestamp={"seconds": round(wall())} if wall else None,
                     )
                     for name, value in values.items()
                     if name in request.signal_paths
@@ -123,9 +145,19 @@ def kuksa_source(
     val_pb2_grpc.add_VALServicer_to_server(Databroker(), server)
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
-    yield f"kuksa://127.0.0.1:{port}", waiting.put
-    waiting.put(None)
+    yield f"kuksa://127.0.0.1:{port}", say
     server.stop(None)
+
+
+@contextmanager
+def can_source(directory: Path, _broker: Mosquitto) -> Iterator[tuple[str, Say]]:
+    with can.Bus(directory.name, "virtual", ignore_config=True) as bus:
+
+        def say(values: dict[str, Value]) -> None:
+            speed = round(100 * float(values["Speed"]))
+            bus.send(frame(256, speed.to_bytes(2, "little").hex()))
+
+        yield f"can://virtual/{directory.name}", say
 
 
 @contextmanager
@@ -234,6 +266,114 @@ def test_an_odd_value_makes_its_signal_unknown_and_the_next_good_one_is_heard(
             say({"Vehicle.Speed": value})
             expected = None if value is odd else value
             wait_until(partial(is_known, expected), f"{value} is {expected}")
+
+
+@pytest.fixture
+def stall(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """The sources' clock runs ahead by the ``seconds`` of this object."""
+    clock = SimpleNamespace(seconds=0.0)
+    clock.clock_gettime = lambda kind: time.clock_gettime(kind) + clock.seconds
+    monkeypatch.setattr(table_module, "time", clock)
+    return clock
+
+
+@pytest.mark.parametrize(
+    ("source", "seconds"),
+    [(file_source, 5), (mqtt_source, 5), (mqtt_source, 100), (kuksa_source, 5), (can_source, 5)],
+)
+def test_a_source_with_a_backlog_is_late_until_it_has_the_newest_value(
+    source: Any, seconds: float, stall: SimpleNamespace, tmp_path: Path, broker: Mosquitto
+) -> None:
+    name = "Speed" if source is can_source else "Vehicle.Speed"
+    table, is_held, may_go_on = SignalTable(3600), threading.Event(), threading.Event()
+    on_time: list[Value] = []
+
+    def hear(heard: SignalsHeard) -> None:
+        table.take(heard, 0.0)
+        if is_held.is_set() and not (heard.late_seconds or signals.late_seconds):
+            on_time.extend(table.known(0.0).values())
+        if heard.values and not is_held.is_set():
+            is_held.set()
+            may_go_on.wait(WAIT_SECONDS)
+
+    def go_on_saying(speed: float) -> None:
+        say({name: speed})
+        poll()
+
+    (tmp_path / "car.dbc").write_text(DBC)
+    with ExitStack() as stack:
+        url, say = stack.enter_context(source(tmp_path, broker))
+        signals = open_source(url, None, hear, dbc_file=str(tmp_path / "car.dbc"))
+        stack.callback(signals.stop)
+        stack.callback(may_go_on.set)
+        signals.want(frozenset([name]), 0.01)
+        wait_until(is_held.is_set, "a first value", meanwhile=partial(go_on_saying, 0.0))
+        for speed in [0.0] * 50 + [52.0]:
+            say({name: speed})
+        arrived = queue.SimpleQueue[SignalsHeard]()
+        if source is mqtt_source:  # The backlog must have left the sender.
+            stack.callback((witness := open_source(url, None, arrived.put)).stop)
+            witness.want(frozenset())
+            while arrived.get(timeout=WAIT_SECONDS).values != DRIVING:
+                pass
+        stall.seconds += seconds
+        assert signals.late_seconds >= seconds
+        may_go_on.set()
+        wait_until(lambda: bool(on_time), "a value on time", meanwhile=partial(go_on_saying, 52.0))
+    assert set(on_time) == {52.0}
+
+
+def test_a_busy_stream_whose_timestamps_fall_behind_is_given_up(stall, tmp_path, broker):
+    reports: list[SignalsHeard] = []
+
+    def hear(heard: SignalsHeard) -> None:
+        reports.append(heard)
+        stall.seconds += 1  # No single delay makes the source late.
+
+    with kuksa_source(tmp_path, broker, wall=time.time) as (url, say):
+        signals = open_source(url, None, hear)
+        signals.want(frozenset(PARKED))
+        is_late = lambda: any(each.is_whole and each.late_seconds for each in reports)  # noqa: E731
+        wait_until(is_late, "its end", meanwhile=lambda: [*map(say, [PARKED] * 20), poll()])
+        signals.stop()
+
+
+def test_a_quiet_stream_stays_on_time(stall, tmp_path, broker):
+    heard = queue.SimpleQueue()
+    with kuksa_source(tmp_path, broker) as (url, say):
+        say(PARKED)
+        signals = open_source(url, None, heard.put)
+        signals.want(frozenset(PARKED))
+        heard.get(timeout=WAIT_SECONDS)
+        stall.seconds += 100
+        wait_until(lambda: not signals.late_seconds, "a quiet moment")
+        assert heard.empty(), "the value stands"
+        signals.stop()
+
+
+@pytest.mark.slow
+def test_a_stalled_agent_trains_on_no_signal_that_waited_for_it(
+    tmp_path: Path, broker: Mosquitto, monitor: Monitor
+) -> None:
+    def has_heard(speed: int) -> bool:
+        state = monitor.nodes().get("car-1")
+        return state is not None and state.waiting_for.endswith(f"it is {speed}")
+
+    vehicle = ["vehicle", "--node", "car-1", *TASK, "--train-when", "Vehicle.Speed < 1"]
+    with ExitStack() as stack:
+        url, say = stack.enter_context(mqtt_source(tmp_path, broker))
+        say(DRIVING)
+        agent = stack.enter_context(running(tmp_path, broker, [*vehicle, "--signals", url]))
+        wait_until(lambda: has_heard(52), "a vehicle that drives")
+        os.kill(agent.pid, signal.SIGSTOP)
+        try:
+            for values in [PARKED] * 500 + [{"Vehicle.Speed": 53.0}]:
+                say(values)
+            time.sleep(LATE_SECONDS + 0.5)
+        finally:
+            os.kill(agent.pid, signal.SIGCONT)
+        wait_until(lambda: has_heard(53), "the newest value")
+    assert not re.search(r"\bworks\b", (tmp_path / "vehicle.log").read_text())
 
 
 def test_a_signal_that_a_databroker_does_not_know_keeps_no_other_from_being_heard(

@@ -149,6 +149,7 @@ class Run:
     """One agent's life. It is the agent's clock, mailbox and connection, and its cloud."""
 
     bytes_up = bytes_down = 0
+    is_stopping = _is_woken = False
 
     def __init__(self, directory: Path, data: Data, turn_seconds=1.0, **settings) -> None:
         self.now, self._events, self._numbers = 1.0, [], itertools.count(1)
@@ -201,15 +202,20 @@ class Run:
         heapq.heappush(self._events, (self.now + seconds, next(self._numbers), do))
 
     def put(self, event, seconds: float = 0.0) -> None:
-        self.after(seconds, lambda: event)
+        """Have an event arrive after so long; signals go the way of a source's report."""
+        is_signals = isinstance(event, SignalsHeard)
+        self.after(seconds, lambda: self.agent._hear(event) if is_signals else event)
+
+    def wake(self) -> None:
+        self._is_woken = True
 
     def take(self, until: float):
-        while self._events[0][0] <= max(until, self.now):
+        while self._events[0][0] <= (self.now if self._is_woken else max(until, self.now)):
             at, _, do = heapq.heappop(self._events)
             self.now = max(self.now, at)
             if (event := do()) is not None:
                 return event
-        self.now = max(self.now, until)
+        self.now, self._is_woken = self.now if self._is_woken else max(self.now, until), False
         return None
 
     def _connect(self, _uplink, put, **_how) -> Run:

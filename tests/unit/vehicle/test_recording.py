@@ -548,6 +548,17 @@ def test_the_reader_invents_no_row_where_the_condition_did_not_hold(tmp_path, pa
     assert [len(trip.values) for trip in trips] == [39, 40]
 
 
+def test_no_row_is_invented_for_the_time_in_which_a_source_was_late(tmp_path):
+    car = Car(tmp_path, {"job": replace(PLAN, gap_seconds=60)}).drive(4)
+    car.steps += 200
+    late = SignalsHeard({"Speed": 5.0, "Rpm": 800.0}, False, late_seconds=20.0)
+    car.recorder.on_signals(late, car.steps / 10 - 0.05)
+    car.drive(4).park(62)
+    node = node_of(car.settings.model_copy(update={"job": "job"}))
+    trips = hetertrain.read_trips(node, ["Speed", "Rpm"], rate=10)
+    assert sum(len(trip.values) for trip in trips) == pytest.approx(80, abs=2)
+
+
 def test_the_time_before_a_vehicle_may_train_does_not_count_against_its_gateway(tmp_path):
     rules = {"signals": "file:none", "train_when": ("Speed < 1",)}
     run = Run(tmp_path / "state", Data(), cell="edge", **rules)

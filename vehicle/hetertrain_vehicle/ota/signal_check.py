@@ -40,7 +40,7 @@ class _Memory(BaseModel, defer_build=True):
 
 
 class SignalCheck:
-    """Knows which signals a vehicle has. The agent's thread owns it."""
+    """Knows which signals a vehicle has. The agent's thread owns it, except for ``on_signals``."""
 
     def __init__(self, directory: Path, run_on_disk: Callable[[Callable[[], None]], None]) -> None:
         self._path, self._run_on_disk = directory / FILE, run_on_disk
@@ -56,8 +56,9 @@ class SignalCheck:
         self._is_active, self._active_at, self._now = False, -math.inf, 0.0
 
     def on_signals(self, heard: SignalsHeard) -> None:
-        """Take a source's report."""
-        self._is_active |= bool(heard.values)
+        """Take a source's report, in the source's thread."""
+        if heard.values and not heard.late_seconds:  # Late values are unknown, and not absent.
+            self._is_active = True
         if not heard.is_whole:
             self._stated_units, self._problems = heard.units, heard.problems
 

@@ -69,7 +69,9 @@ class Circumstances:
 
 
 class Permissions:
-    """Judges, whenever something has changed; the agent's thread owns it."""
+    """Judges, whenever something has changed. The agent's thread owns it, except that ``hear``
+    runs in the signal source's thread.
+    """
 
     def __init__(
         self,
@@ -80,15 +82,14 @@ class Permissions:
         link_type: Callable[[], str] = network_type,
         install_when: tuple[str, ...] = (),
         job_signals: Sequence[str] | None = ("*",),
-        hides_signals: bool = False,
     ) -> None:
         """Begin with the owner's rules; ``link_type`` looks at the link itself. ``job_signals``:
-        what a job's rules may use, as for ``forbidden_signal``. ``hides_signals``: a signal's
-        change matters only if it changes a decision, since the time of a check can show.
+        what a job's rules may use, as for ``forbidden_signal``.
         """
-        self._job_signals, self._hides_signals = job_signals, hides_signals
+        self._job_signals = job_signals
         self._network_and_time: dict[str, Value] = {}
         """As last judged."""
+        self._source_has_network = False
         self.refused_rule = ""
         """Why the vehicle does not train under the job's rules, whatever its signals say."""
         self._own = (parse_rules(train_when), parse_rules(send_when))
@@ -120,11 +121,14 @@ class Permissions:
         )
 
     def hear(self, heard: SignalsHeard, now: float) -> bool:
-        """Take what a source says; tell whether anything that matters is otherwise now."""
-        look = self._decisions if self._hides_signals else self._that_matter
-        before = look(now)
+        """Take what a source says; tell whether that changes a decision.
+
+        No other change is worth a check, which takes time, and whose time the cloud can see.
+        """
+        before = self._decisions(now)
+        self._source_has_network |= NETWORK in heard.values
         self._table.take(heard, now, self.names | {CELL, NETWORK} | POSITION)
-        return look(now) != before
+        return self._decisions(now) != before
 
     def _decisions(self, now: float) -> object:
         """Return whether the rules for training, sending and installing hold, and the link."""
@@ -146,13 +150,23 @@ class Permissions:
         return str(self._table.known(now, [NETWORK]).get(NETWORK) or self._link_type())
 
     def judge(
-        self, network: str, now: float, wall: datetime, transfers: Transfers | None = None
+        self,
+        network: str,
+        now: float,
+        wall: datetime,
+        transfers: Transfers | None = None,
+        *,
+        is_late: bool = False,
     ) -> Permission:
         """Decide for a type of link, monotonic time ``now`` and the vehicle's local time ``wall``.
-        The time of day is the agent's word alone.
+        The time of day is the agent's word alone. ``is_late``: the source may have newer values
+        than it has reported, so none of its signals is known.
         """
         self._network_and_time = {NETWORK: network, TIME: 60.0 * wall.hour + wall.minute}
         signals = self._that_matter(now) | self._network_and_time
+        if is_late:
+            own = (TIME,) if self._source_has_network else (TIME, NETWORK)
+            signals = {name: signals[name] for name in own}
         train = self.refused_rule or unmet((*self._own[0], *self._job[0]), signals)
         owners = unmet(self._own[1], signals) or self.ledger.send_refusal(network, wall)
         jobs = unmet(self._job[1], signals)

@@ -66,7 +66,10 @@ class App(Car):
 
     def open_source(self, _settings, on_signals):
         self.on_signals = on_signals
-        return SimpleNamespace(want=lambda n, *_: self.wanted.update(n), stop=self.wanted.clear)
+        self.source = SimpleNamespace(
+            want=lambda n, *_: self.wanted.update(n), stop=self.wanted.clear, late_seconds=0.0
+        )
+        return self.source
 
     def tick(self, rows=1):
         for _ in range(rows):
@@ -205,6 +208,31 @@ def test_a_source_that_states_a_long_hold_time_need_not_repeat_its_values(app, h
     next(stream := app.predictions())
     app.on_signals(SignalsHeard({"Speed": 4.0}, False, holds={"Speed": hold}))
     app.tick(1000)
+    assert next(stream).outputs == {"y": 4}
+
+
+def test_a_late_source_gives_no_prediction_until_it_has_caught_up(app):
+    app.install()
+    until(stream := app.predictions(), "ok")
+    app.source.late_seconds = 3.0
+    assert (next(stream).reason, next(stream).reason) == (stream_module.LATE,) * 2
+    app.source.late_seconds = 0.0
+    assert next(stream).status == "ok"
+
+
+def test_the_backlog_of_a_bus_gives_no_prediction_of_the_present(app):
+    app.install()
+    app.values = dict
+    next(stream := app.predictions())
+
+    def report(row, late_seconds):
+        at = {"times": {"Speed": row / 10}, "until": row / 10 + 0.05}
+        app.on_signals(SignalsHeard({"Speed": 4.0}, False, **at, late_seconds=late_seconds))
+
+    for row in range(100):
+        report(row, 60.0)
+    assert next(stream).reason == stream_module.LATE
+    report(100, 0.0)
     assert next(stream).outputs == {"y": 4}
 
 

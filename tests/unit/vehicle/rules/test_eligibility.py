@@ -270,7 +270,7 @@ def test_the_jobs_rules_and_the_owners_must_both_hold(tmp_path: Path) -> None:
     rules = ("Vehicle.Speed < 1", "time in 06:00-18:00")
     permissions = Permissions(rules, (), table, ledger(tmp_path))
     parked = SignalsHeard({"Vehicle.Speed": 0.0, "time": 3.0, "other": 1.0}, is_whole=True)
-    assert permissions.hear(parked, 0.0)
+    permissions.hear(parked, 0.0)
     assert permissions.judge("cellular", 0.0, NOON) == Permission("", "")
     permissions.take_job_rules((f"{CHARGING} == true",), ("network == wifi",))
     refused = permissions.judge("cellular", 0.0, NOON)
@@ -283,7 +283,7 @@ def test_the_jobs_rules_and_the_owners_must_both_hold(tmp_path: Path) -> None:
     assert permissions.judge("wifi", 0.0, midnight).train == "time in 06:00-18:00"
 
 
-def test_only_a_change_of_what_matters_is_worth_a_look(tmp_path: Path) -> None:
+def test_only_a_change_of_a_decision_is_worth_a_look(tmp_path: Path) -> None:
     table = SignalTable(seconds_max=None)
     seen: list[str] = []
 
@@ -292,7 +292,8 @@ def test_only_a_change_of_what_matters_is_worth_a_look(tmp_path: Path) -> None:
         return "wifi"
 
     permissions = Permissions(("Vehicle.Speed < 1",), (), table, ledger(tmp_path), link_type)
-    assert permissions.hear(SignalsHeard({"Vehicle.Speed": 3.0}, is_whole=False), 0.0)
+    assert permissions.hear(SignalsHeard({"Vehicle.Speed": 0.0}, is_whole=False), 0.0)
+    assert permissions.hear(SignalsHeard({"Vehicle.Speed": 2.0}, is_whole=False), 0.0)
     assert not permissions.hear(SignalsHeard({"Vehicle.Speed": 3.0}, is_whole=False), 1.0)
     assert not permissions.hear(SignalsHeard({"Vehicle.Cabin.Lights": True}, is_whole=False), 2.0)
     assert permissions.hear(SignalsHeard({"cell": "edge-2"}, is_whole=False), 3.0)
@@ -300,6 +301,29 @@ def test_only_a_change_of_what_matters_is_worth_a_look(tmp_path: Path) -> None:
     assert permissions.hear(SignalsHeard({"network": "cellular"}, is_whole=False), 4.0)
     assert (permissions.network(4.0), seen) == ("cellular", ["looked"])
     assert permissions.hear(SignalsHeard({}, is_whole=True), 5.0)
+
+
+def test_no_rule_holds_by_the_signals_of_a_late_source(tmp_path: Path) -> None:
+    parked, wifi = ("Vehicle.Speed < 1",), ("network == wifi", "time in 06:00-18:00")
+    permissions = Permissions(
+        parked, wifi, SignalTable(None), ledger(tmp_path), install_when=parked
+    )
+    permissions.hear(SignalsHeard({"Vehicle.Speed": 0.0}, is_whole=False), 0.0)
+    unknown = "Vehicle.Speed < 1: it is not known"
+    assert permissions.judge("wifi", 0.0, NOON, is_late=True) == Permission(unknown, "", unknown)
+    permissions.hear(SignalsHeard({"network": "wifi"}, is_whole=False), 0.0)
+    assert permissions.judge("wifi", 0.0, NOON) == Permission("", "")
+    late = permissions.judge("wifi", 0.0, NOON, is_late=True)
+    assert late.send == "network == wifi: it is not known"
+
+
+def test_a_late_value_ages_from_its_arrival_and_a_late_bus_may_have_lost_any() -> None:
+    table = SignalTable(seconds_max=10.0)
+    table.take(SignalsHeard({"a": 1.0}, is_whole=False, late_seconds=8.0), 100.0)
+    assert (table.known(101.0), table.known(103.0)) == ({"a": 1.0}, {})
+    table.take(SignalsHeard({"a": 1.0}, is_whole=False, until=5.0), 200.0)
+    table.take(SignalsHeard({"b": 1.0}, is_whole=False, until=6.0, late_seconds=3.0), 204.0)
+    assert table.known(204.0) == {}
 
 
 def test_the_longest_rules_of_a_job_fit_a_retained_message() -> None:
