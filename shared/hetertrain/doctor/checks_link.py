@@ -17,7 +17,7 @@ from dataclasses import replace
 
 import httpx2
 
-from hetertrain.doctor.run import Check, Finding, failed, ok, skipped
+from hetertrain.doctor.run import BUSY, SECONDS_MAX, Check, Finding, failed, ok, skipped
 from hetertrain.errors import LinkError, SettingsError
 from hetertrain.text import first_of
 from hetertrain.transport import mqtt
@@ -26,12 +26,11 @@ from hetertrain.transport.link_error import RIGHTS_ADVICE, link_error
 from hetertrain.wire.events import Outgoing
 
 LAYERS = ("dns", "tcp", "tls", "websocket", "mqtt", "acl")
-NAME_SECONDS = 7.0
-CONNECT_SECONDS = 12.0
-ANSWER_SECONDS = 6.0
-"""For all that is asked of a broker once it has taken the connection."""
+LINK_SECONDS = SECONDS_MAX - 2
+"""For all layers together, so that a slow one can use what the others leave."""
 STOP_SECONDS = 0.5
-WEB_SECONDS = 3.0
+SILENCES = ("timed out", "does not answer", "ACK came")
+"""Parts of the reasons that say only that an answer did not come in time."""
 
 
 def link_check(
@@ -54,18 +53,19 @@ def link_check(
     return Check(
         tuple(prefix + layer for layer in LAYERS),
         run,
-        NAME_SECONDS + CONNECT_SECONDS + ANSWER_SECONDS,
-        "the name server does not answer: check the network, and /etc/resolv.conf",
+        SECONDS_MAX,
+        f"check the network, its name server and /etc/resolv.conf; {BUSY}",
     )
 
 
 def check_link(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...]) -> list[Finding]:
     """Return what was found in each layer, up to the first that failed."""
     host, path, addresses, fault = endpoint.host, endpoint.websocket_path, "", None
+    ends_at = time.monotonic() + LINK_SECONDS
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         addresses = first_of(sorted({str(item[4][0]) for item in found}), 4)
-        _try(endpoint, hears, says)
+        _try(endpoint, hears, says, ends_at)
     except (LinkError, OSError, ValueError) as error:
         fault = link_error(error, endpoint)
     findings = [
@@ -82,14 +82,16 @@ def check_link(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...]
     ]
     if fault is None:
         return findings
-    reason = fault.reason
+    reason, advice = fault.reason, fault.advice
+    if any(words in reason for words in SILENCES):
+        advice += f"; {BUSY}"
     if fault.layer == "websocket":
-        reason += f"; the server answers {_web_status(endpoint)}"
-    return [*findings[: LAYERS.index(fault.layer)], failed(reason, fault.advice)]
+        reason += f"; the server answers {_web_status(endpoint, ends_at)}"
+    return [*findings[: LAYERS.index(fault.layer)], failed(reason, advice)]
 
 
-def _try(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...]) -> None:
-    """Connect, subscribe to each topic, and publish nothing on each.
+def _try(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...], ends_at: float) -> None:
+    """Connect, subscribe to each topic, and publish nothing on each, by monotonic ``ends_at``.
 
     Raises:
         LinkError: that failed.
@@ -104,13 +106,11 @@ def _try(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...]) -> N
     late = LinkError(
         "mqtt", "no CONNACK came", f"is {endpoint.host}:{endpoint.port} a broker of MQTT 5?"
     )
-    ends_at = time.monotonic() + CONNECT_SECONDS
     connection.start()
     try:
         while waiting:
             match events.get(timeout=max(0.0, ends_at - time.monotonic())):
                 case mqtt.Connected():
-                    ends_at = time.monotonic() + ANSWER_SECONDS
                     late = LinkError("acl", "no PUBACK came", "check the broker's log")
                     connection.publish(tries)
                 case mqtt.Delivered(token) | mqtt.Denied(token=token, is_fault=True):
@@ -131,13 +131,15 @@ def _try(endpoint: Endpoint, hears: tuple[str, ...], says: tuple[str, ...]) -> N
         raise LinkError("acl", "we may not " + "; ".join(denied), RIGHTS_ADVICE)
 
 
-def _web_status(endpoint: Endpoint) -> str:
+def _web_status(endpoint: Endpoint, ends_at: float) -> str:
     """Return what a web server says at the path where MQTT was expected."""
     context = tls_context(endpoint)
     scheme = "http" if context is None else "https"
     url = f"{scheme}://{endpoint.host}:{endpoint.port}{endpoint.websocket_path}"
     try:
-        response = httpx2.get(url, verify=context or True, timeout=WEB_SECONDS)
+        response = httpx2.get(
+            url, verify=context or True, timeout=max(STOP_SECONDS, ends_at - time.monotonic())
+        )
     except httpx2.HTTPError as error:
         return str(error) or type(error).__name__
     return f"{response.status_code} {response.reason_phrase}"

@@ -19,31 +19,31 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.x509.oid import NameOID
 
 from hetertrain.config import read_text
-from hetertrain.doctor.run import Check, Finding, failed, ok, skipped
+from hetertrain.doctor.run import BUSY, SECONDS_MAX, Check, Finding, failed, ok, skipped
 from hetertrain.errors import ControlError, CredentialError, SettingsError
-from hetertrain.identity.control import ControlClient
+from hetertrain.identity.control import TIMEOUT_SECONDS, ControlClient
 from hetertrain.identity.security import certified_role, read_certificate, read_key
 from hetertrain.service import BrokerSettings
 from hetertrain.storage.database import owner_of
 
-FILE_SECONDS = 5.0
-CONTROL_SECONDS = 8.0
 FREE_BYTES_MIN = 64 << 20
 CLOCK_SECONDS_MAX = 60.0
 """A clock may be so far from the control plane's."""
-REACH = "check control_url, and that the network allows HTTPS"
+REACH = f"check control_url, and that the network allows HTTPS; {BUSY}"
 
 
 def node_checks(settings: BrokerSettings, node: str, directory: Path) -> list[Check]:
     """Return the checks of a node's disk (its state is in ``directory``), clock and certificate,
     and, as the last, of the way to the control plane.
     """
-    broken = "the disk does not answer: check it"
+    broken = (
+        "check the disk; an overloaded machine can cause this too, so try again when it is idle"
+    )
     return [
-        Check(("disk",), lambda: [check_disk(directory)], FILE_SECONDS, broken),
-        Check(("clock",), lambda: [check_clock(settings)], CONTROL_SECONDS, REACH),
-        Check(("certificate",), lambda: [check_certificate(settings, node)], FILE_SECONDS, broken),
-        Check(("control",), lambda: [check_control(settings)], CONTROL_SECONDS, REACH),
+        Check(("disk",), lambda: [check_disk(directory)], SECONDS_MAX, broken),
+        Check(("clock",), lambda: [check_clock(settings)], SECONDS_MAX, REACH),
+        Check(("certificate",), lambda: [check_certificate(settings, node)], SECONDS_MAX, broken),
+        Check(("control",), lambda: [check_control(settings)], SECONDS_MAX, REACH),
     ]
 
 
@@ -101,7 +101,7 @@ def control_offset_seconds(url: str) -> float | None:
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     began = time.time()
     try:
-        with httpx2.Client(verify=context, timeout=CONTROL_SECONDS / 2) as http:
+        with httpx2.Client(verify=context, timeout=TIMEOUT_SECONDS) as http:
             date = http.head(f"{url.rstrip('/')}/healthz").headers.get("Date", "")
             theirs = parsedate_to_datetime(date).timestamp()
     except (httpx2.HTTPError, httpx2.InvalidURL, ValueError):
@@ -154,8 +154,9 @@ def check_control(settings: BrokerSettings) -> Finding:
     try:
         ca_file = settings.tls_ca_file
         pem = None if ca_file is None else read_text(Path(ca_file), "tls_ca_file")
-        with ControlClient(url, authority_pem=pem, timeout_seconds=CONTROL_SECONDS / 2) as client:
+        with ControlClient(url, authority_pem=pem) as client:
             client.ready()
     except (ControlError, SettingsError, ssl.SSLError) as error:
-        return failed(str(error), advice)
+        is_late = isinstance(error.__cause__, httpx2.TimeoutException)
+        return failed(str(error), f"{advice}; {BUSY}" if is_late else advice)
     return ok(f"{url} answers")

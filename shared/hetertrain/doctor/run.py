@@ -37,8 +37,13 @@ EXIT_CODES = {
     "control": 31,
     "sandbox": 32,
     "gpu": 33,
+    "statistics": 34,
 }
 """By layer: the first that failed gives the command's exit code. Part of the interface."""
+SECONDS_MAX = 27.0
+"""For a check that loads no code. With the command's start, that is half a minute."""
+BUSY = "an overloaded machine at either end can cause this too, so try again when both are idle"
+"""Part of the advice wherever an answer did not come in time."""
 
 
 class Status(StrEnum):

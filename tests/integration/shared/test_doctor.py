@@ -13,6 +13,7 @@ import socket
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -310,9 +311,11 @@ def test_a_port_that_is_silent_to_mqtt_and_a_broker_that_acknowledges_nothing_ar
     mute.start()
     port = Scene(fleet, tmp_path, servers).listening()
     silent = plain(broker_port=port, state_directory=tmp_path)
-    assert first_failed(diagnose(silent))[0] == "mqtt"
-    name, said = first_failed(diagnose(plain(broker_port=mute.port, state_directory=tmp_path)))
-    assert (name, "no PUBACK" in said) == ("acl", True)
+    unanswered = plain(broker_port=mute.port, state_directory=tmp_path)
+    with ThreadPoolExecutor() as pool:  # Each waits until the doctor's deadline.
+        first, second = map(first_failed, pool.map(diagnose, (silent, unanswered)))
+    assert (first[0], "overloaded" in first[1]) == ("mqtt", True)
+    assert (second[0], "no PUBACK" in second[1], "overloaded" in second[1]) == ("acl", True, True)
 
 
 @pytest.mark.slow

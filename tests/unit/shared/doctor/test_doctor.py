@@ -7,11 +7,14 @@ import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+import httpx2
 import pytest
 
 from hetertrain import cli, errors
 from hetertrain.cli import INTERRUPTED
+from hetertrain.doctor.checks_node import check_clock, check_control
 from hetertrain.doctor.run import EXIT_CODES, Check, Finding, Status, examine, exit_code, failed, ok
+from hetertrain.identity.control import TIMEOUT_SECONDS
 from hetertrain.storage.database import own_directory, owner_of
 from hetertrain_edge.checks import edge_checks
 from hetertrain_edge.service import EdgeSettings
@@ -78,8 +81,24 @@ def test_a_doctor_waits_minutes_for_code_and_half_a_minute_for_the_rest() -> Non
         loading = [each for each in checks if each.layers[0] in ("task", "sandbox", "gpu")]
         assert all(600 <= each.seconds < 1800 for each in loading)
         assert max(each.seconds for each in checks if each not in loading) + START_SECONDS < 30.0
+        assert all(each.seconds > TIMEOUT_SECONDS for each in checks), "as long as enrolment has"
+        assert all("overloaded" in each.silence for each in checks if each not in loading)
         layers = {layer.removeprefix("south ") for each in checks for layer in each.layers}
         assert layers <= EXIT_CODES.keys()
+
+
+def test_a_control_plane_gets_the_time_of_an_enrolment_and_load_is_named(monkeypatch) -> None:
+    waited = []
+
+    def time_out(_transport: object, request: httpx2.Request) -> None:
+        waited.append(request.extensions["timeout"]["read"])
+        raise httpx2.ReadTimeout("timed out")
+
+    monkeypatch.setattr(httpx2.HTTPTransport, "handle_request", time_out)
+    settings = VehicleSettings(job="job", node="n0", control_url="https://127.0.0.1:9")
+    check_clock(settings)
+    assert "overloaded" in check_control(settings).advice
+    assert waited == [TIMEOUT_SECONDS] * 2
 
 
 def test_no_exit_code_of_a_layer_is_another_errors() -> None:
