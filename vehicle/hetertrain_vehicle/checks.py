@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tempfile
+import time
 from pathlib import Path
 
 from hetertrain import hardware
@@ -9,7 +11,8 @@ from hetertrain.core.tiers import TIERS
 from hetertrain.doctor import obstacles
 from hetertrain.doctor.checks_link import link_check
 from hetertrain.doctor.checks_node import node_checks
-from hetertrain.doctor.run import Check, Finding, failed, ok, skipped, warning
+from hetertrain.doctor.run import BUSY, Check, Finding, failed, ok, skipped, warning
+from hetertrain.errors import PrivacyError
 from hetertrain.logging import silent_logger
 from hetertrain.ota.sandbox import Sandbox, weaknesses
 from hetertrain.wire.node.uplink import Uplink
@@ -67,9 +70,31 @@ def vehicle_checks(settings: VehicleSettings) -> list[Check]:
         control,
         Check(("sandbox",), lambda: [_check_sandbox(settings, sandbox, seconds)], limit, SLOW),
         Check(("gpu",), lambda: [_check_gpu(settings, sandbox, seconds)], 2 * limit, SLOW),
+        *_statistics_checks(settings),
         *_unit_checks(settings),
         *_default_checks(settings),
     ]
+
+
+def _statistics_checks(settings: VehicleSettings) -> list[Check]:
+    """Return a row that times the start of the statistics' reader, if the owner allows any."""
+    if not (settings.statistics_files or settings.statistics_signals):
+        return []
+    from hetertrain_vehicle.statistics import answering  # Most vehicles never load it.
+
+    advice = f"until it loads, the vehicle refuses questions: check the installation; {BUSY}"
+
+    def run() -> list[Finding]:
+        began = time.monotonic()
+        try:
+            reader = answering.start_reader(Path(tempfile.gettempdir()))
+        except PrivacyError as error:
+            return [failed(error.detail, advice)]
+        seconds = time.monotonic() - began
+        answering.end_reader(reader, END_SECONDS)
+        return [ok(f"its reader loads in {seconds:.1f} s, of {answering.LOAD_SECONDS:g} s at most")]
+
+    return [Check(("statistics",), run, answering.LOAD_SECONDS + SPARE_SECONDS, advice)]
 
 
 def _unit_checks(settings: VehicleSettings) -> list[Check]:

@@ -3,6 +3,7 @@ settings as a line of JSON and then one frame on standard input, and writes the 
 
 Whether there is a report, its length and the time that it takes all depend on no data: whatever
 goes wrong with the table, the vehicle reports zeros, and always after ``statistics_seconds``.
+That time begins when the reader has loaded, which it does before it is told where the data is.
 
 An evaluation takes two runs. The first writes nothing if the vehicle would answer. The second has
 the command of ``measuring`` as its arguments, and takes the seconds that the question states.
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import shutil
 import signal
 import subprocess
@@ -27,6 +29,7 @@ from typing import IO
 
 from hetertrain.core.frames import pack, unpack
 from hetertrain.errors import PrivacyError, StoreError
+from hetertrain.log_formats import format_of
 from hetertrain.ota.sandbox import adopt_orphans, kill_orphans
 from hetertrain.privacy.evaluation import Evaluation, answer_vector
 from hetertrain.privacy.plan import Scope, read_plan
@@ -43,6 +46,8 @@ LAST_FAILURE_FILE = "evaluation/last-failure.txt"
 """Says why the last evaluation gave zeros. The log does not, since it may be shared."""
 TEMPORARY_FOLDER = "statistics"
 """For the reader's libraries: one that is killed must leave no copy of a log behind."""
+LOAD_SECONDS = 120.0
+"""For the reader's interpreter and imports. It is part of ``questions.OVERHEAD_SECONDS``."""
 RESERVE_SECONDS = 2.0
 """The reader is killed so long before the answer is due; at most a quarter of the time."""
 _LEAN = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "ARROW_DEFAULT_MEMORY_POOL": "system"}
@@ -50,13 +55,19 @@ _LEAN = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "ARROW_DEFAULT_MEM
 
 
 def read_apart(settings: VehicleSettings, definition: Definition) -> Sequence[float]:
-    """Have a process of its own compute the answer; return it, or zeros, when the time is up."""
-    seconds = settings.statistics_seconds
-    ends_at = time.monotonic() + seconds
+    """Have a process of its own compute the answer; return it, or zeros, when the time is up.
+
+    Raises:
+        PrivacyError: the reader does not load. No data was touched, so the cloud may hear of it.
+    """
     request = json.dumps(consent.request(settings, definition)).encode()
-    folder = settings.directory / TEMPORARY_FOLDER
+    folder, seconds = settings.directory / TEMPORARY_FOLDER, settings.statistics_seconds
+    with suppress(OSError):
+        folder.mkdir(exist_ok=True)
+    reader = start_reader(folder, definition.file)
+    ends_at = time.monotonic() + seconds
     try:
-        vector: list[float] = json.loads(_run_reader(request, folder, ends_at, seconds))
+        vector: list[float] = json.loads(_ask_reader(reader, request, ends_at, seconds))
     except (subprocess.SubprocessError, OSError, ValueError):
         vector = [0.0] * definition.size
     threading.Thread(target=shutil.rmtree, args=(folder, True), daemon=True).start()
@@ -64,26 +75,55 @@ def read_apart(settings: VehicleSettings, definition: Definition) -> Sequence[fl
     return vector
 
 
-def _run_reader(request: bytes, folder: Path, ends_at: float, seconds: float) -> bytes:
+def start_reader(folder: Path, name: str = "") -> subprocess.Popen[bytes]:
+    """Return a reader that has loaded, and waits for its request.
+
+    Args:
+        folder: for its temporary files.
+        name: the file name or pattern that is asked about. Its suffix alone, and nothing on the
+            disk, decides which libraries are loaded.
+
+    Raises:
+        PrivacyError: it has failed, or has not loaded within ``LOAD_SECONDS``.
+    """
+    try:
+        reader = subprocess.Popen(  # noqa: S603  # our own program
+            (sys.executable, "-P", "-m", reading.__name__, format_of(name) or "csv"),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,  # Its errors describe the data, and the log may be shared.
+            env=os.environ | _LEAN | {"TMPDIR": str(folder)},
+        )
+    except OSError as error:
+        raise PrivacyError("plan_refused", f"its reader cannot start: {error.strerror}") from error
+    assert reader.stdout is not None, "it is a pipe"
+    has_spoken = select.select([reader.stdout], [], [], LOAD_SECONDS)[0]
+    if has_spoken and os.read(reader.stdout.fileno(), 1):
+        return reader
+    with suppress(subprocess.TimeoutExpired):
+        end_reader(reader, RESERVE_SECONDS)
+    how = "has failed to load" if has_spoken else f"has not loaded in {LOAD_SECONDS:g} s"
+    raise PrivacyError("plan_refused", f"its reader {how}")
+
+
+def end_reader(reader: subprocess.Popen[bytes], seconds: float) -> None:
+    """Kill a reader; raises ``subprocess.TimeoutExpired`` if it lives after so many seconds."""
+    reader.kill()
+    # Not ``with``, which waits without a limit: a reader in a stalled disk may never die.
+    for pipe in filter(None, (reader.stdin, reader.stdout)):
+        pipe.close()
+    reader.wait(seconds)
+
+
+def _ask_reader(
+    reader: subprocess.Popen[bytes], request: bytes, ends_at: float, seconds: float
+) -> bytes:
     """Return the reader's output before ``ends_at``, even if it hangs or is slow to die."""
     reserve_seconds = min(RESERVE_SECONDS, seconds / 4)
-    with suppress(OSError):
-        folder.mkdir(exist_ok=True)
-    reader = subprocess.Popen(  # noqa: S603  # our own program
-        (sys.executable, "-P", "-m", reading.__name__),
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,  # Its errors describe the data, and the log may be shared.
-        env=os.environ | _LEAN | {"TMPDIR": str(folder)},
-    )
     try:
         return reader.communicate(request, ends_at - reserve_seconds - time.monotonic())[0]
     except subprocess.TimeoutExpired:
-        reader.kill()
-        # Not ``with``, which waits without a limit: a reader in a stalled disk may never die.
-        for pipe in filter(None, (reader.stdin, reader.stdout)):
-            pipe.close()
-        reader.wait(max(0.0, ends_at - reserve_seconds / 2 - time.monotonic()))
+        end_reader(reader, max(0.0, ends_at - reserve_seconds / 2 - time.monotonic()))
         raise
 
 

@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
 QUEUE_MAX = 16
 """Further questions are dropped; the control plane asks again."""
-OVERHEAD_SECONDS = 180.0
-"""For the start of a process and the ledger's lock, beyond the time for reading."""
+OVERHEAD_SECONDS = 300.0
+"""For the start of two processes and the ledger's lock, beyond the time for reading."""
 _NEEDED = {
     *BUDGET_SETTINGS,
     *("statistics_files", "statistics_dbc", "statistics_signals", "statistics_seconds"),

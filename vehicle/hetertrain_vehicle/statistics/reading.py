@@ -1,5 +1,6 @@
 """Reads the numbers of the tables, logs and recordings that the owner allows. As a program, it
 turns a request on standard input into the vector of an answer on standard output, both as JSON.
+Before it takes the request, it loads the format that its argument names, and writes an empty line.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import redirect_stdout, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -297,7 +299,6 @@ def answer_request(asked: Mapping[str, Any]) -> list[float]:
 
 def main() -> None:
     """Answer one request, within the limits."""
-    asked = json.load(sys.stdin)
     _, hard = resource.getrlimit(resource.RLIMIT_DATA)
     if hard == resource.RLIM_INFINITY or hard > MEMORY_BYTES_MAX:
         resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
@@ -305,6 +306,12 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")
+    # A file with the format's suffix may be CSV, which needs none of its libraries.
+    with suppress(ImportError), redirect_stdout(sys.stderr):
+        import_module(f"hetertrain.logs.formats.{sys.argv[1]}")
+    sys.stdout.write("\n")
+    sys.stdout.flush()
+    asked = json.load(sys.stdin)
     signal.alarm(math.ceil(asked["seconds"]))  # In case the parent is killed.
     with redirect_stdout(sys.stderr):  # A library may print.
         vector = answer_request(asked)

@@ -16,16 +16,19 @@ import pytest
 
 from hetertrain.cli import main
 from hetertrain.core.frames import pack, unpack_as
+from hetertrain.doctor.run import examine
 from hetertrain.logging import silent_logger
 from hetertrain.privacy.estimates import estimate
 from hetertrain.privacy.statistics import Column, Definition, answer_vector
 from hetertrain.wire.questions import Reply, ReplyTaken
 from hetertrain_cloud.text import question_text
+from hetertrain_vehicle.checks import vehicle_checks
 from hetertrain_vehicle.statistics import answering, disclosure, reading
 from hetertrain_vehicle.statistics.questions import AnsweringProcess, Questions
 from tests.support.cloud.questions import DEFINITION, METRES, light_agent, read_here, vehicle
+from tests.support.kernels import at_python_start
 from tests.support.privacy.questions import HOLDER, question, spent
-from tests.support.waiting import WAIT_SECONDS
+from tests.support.waiting import WAIT_SECONDS, wait_until
 
 TABLE = "metres,load\n500,1\n1500.5,2\n-7,3\n9000,4\n"
 ANSWER = pytest.approx([1, 0.4, 0.000125, 0.625125, 0.25, 0.25, 0, 0.5], abs=1e-6)
@@ -298,9 +301,10 @@ def test_an_edge_is_shown_as_it_is_used():
     assert question_text.span(-0.0, 2000.0) == "0 to 2,000"
 
 
+@pytest.mark.parametrize("load_seconds", [0, 25])
 @pytest.mark.parametrize(("lag_seconds", "reading_seconds"), [(0, 3), (0, 99), (0.5, 99), (99, 99)])
 def test_an_answer_is_on_time_however_long_its_reader_runs_or_takes_to_die(
-    tmp_path, monkeypatch, lag_seconds, reading_seconds
+    tmp_path, monkeypatch, load_seconds, lag_seconds, reading_seconds
 ):
     now, kills = [0.0], []
 
@@ -319,7 +323,7 @@ def test_an_answer_is_on_time_however_long_its_reader_runs_or_takes_to_die(
         def communicate(self, _input, timeout):
             spend(reading_seconds, timeout)
             self.returncode = 0
-            return json.dumps(ZEROS).encode(), None
+            return json.dumps([1.0] * DEFINITION.size).encode(), None
 
         def kill(self):
             kills.append(now[0])
@@ -327,8 +331,44 @@ def test_an_answer_is_on_time_however_long_its_reader_runs_or_takes_to_die(
         def wait(self, timeout=None):
             spend(lag_seconds, timeout)
 
-    monkeypatch.setattr(subprocess, "Popen", Reader)
+    monkeypatch.setattr(answering, "start_reader", lambda *_: spend(load_seconds) or Reader())
     monkeypatch.setattr(answering, "time", SimpleNamespace(monotonic=lambda: now[0], sleep=spend))
-    assert answering.read_apart(vehicle(tmp_path, "car", TABLE), DEFINITION) == ZEROS
-    assert now == [20]
-    assert max(kills, default=0) <= 19
+    vector = answering.read_apart(vehicle(tmp_path, "car", TABLE), DEFINITION)
+    assert (vector == ZEROS) == (reading_seconds > 18)
+    assert now == [load_seconds + 20]
+    assert max(kills, default=0) <= load_seconds + 19
+
+
+@pytest.mark.slow
+def test_a_reader_that_loads_for_longer_than_it_may_read_still_answers(tmp_path, monkeypatch):
+    """The clock jumps by a day as soon as the reader's interpreter runs."""
+    started = tmp_path / "started"
+    at_python_start(monkeypatch, tmp_path, f"open({str(started)!r}, 'w').close()")
+    clock = SimpleNamespace(monotonic=lambda: 86_400.0 * started.exists(), sleep=lambda _: None)
+    monkeypatch.setattr(answering, "time", clock)
+    popen = subprocess.Popen
+
+    def start(*arguments, **options):
+        reader = popen(*arguments, **options)
+        wait_until(started.exists, "the reader's interpreter")
+        return reader
+
+    monkeypatch.setattr(subprocess, "Popen", start)
+    settings = vehicle(tmp_path, "car", TABLE, statistics_seconds=600)
+    assert answering.read_apart(settings, DEFINITION) == ANSWER
+
+
+@pytest.mark.parametrize(
+    ("code", "seconds", "refusal"),
+    [("os._exit(1)", WAIT_SECONDS, "has failed to load"), ("signal.pause()", 0, "has not loaded")],
+)
+def test_a_reader_that_does_not_load_costs_a_refusal_and_no_budget(
+    tmp_path, monkeypatch, code, seconds, refusal
+):
+    at_python_start(monkeypatch, tmp_path, f"import os, signal; {code}")
+    monkeypatch.setattr(answering, "LOAD_SECONDS", seconds)
+    settings = vehicle(tmp_path, "car", TABLE)
+    reply = answering.answer(settings, question())
+    assert (refusal in reply.refusal, reply.report, spent(settings)["plans"]) == (True, b"", [])
+    row = next(each for each in vehicle_checks(settings) if each.layers == ("statistics",))
+    assert refusal in examine([row])["statistics"].found
