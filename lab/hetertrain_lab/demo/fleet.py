@@ -169,16 +169,20 @@ class Fleet:
         if dead := self.dead():
             raise HetertrainError(f"{', '.join(dead)} ended unexpectedly: see {self.logs}")
 
-    def stop(self, timeout_seconds: float = 4.0) -> None:
-        """End all processes: ask, wait, and kill those that are left."""
+    def stop(self, timeout_seconds: float = 4.0, cloud_seconds: float = 0.0) -> None:
+        """End all processes: ask, wait, and kill those that are left. The cloud, which writes the
+        final model at its end, gets ``cloud_seconds`` more.
+        """
         deadline = time.monotonic() + timeout_seconds
         vehicles_first = sorted(self.processes.items(), key=lambda item: item[0] == "cloud")
         for _, process in vehicles_first:
             process.terminate()
-        everyone = [*self.processes.values(), *self._trainers]
+        everyone = [*self._trainers, *(process for _, process in vehicles_first)]
         while any(p.is_alive() for p in everyone) and time.monotonic() < deadline:
             wait([p.sentinel for p in everyone if p.is_alive()], deadline - time.monotonic())
         for process in everyone:
+            if process.name == "cloud":
+                process.join(cloud_seconds)
             if process.is_alive():
                 process.kill()
             process.join(1.0)

@@ -19,8 +19,7 @@ WAITS_PER_RUN_MAX = 3.0
 runs. At four times it learns a little less in the same time, at ten times next to nothing.
 """
 WRITE_SECONDS_MAX = 0.1
-"""The demo's fleet reaches an R² of 0.95 in 20 s. Writes of 0.05 s do not change that; with
-0.2 s it reaches 0.79, with 0.5 s 0.51."""
+"""Slower writes delay the acknowledgements enough to make fewer versions."""
 WRITE_INTERVAL_SECONDS = 1.0
 PAGE = bytes(4096)
 

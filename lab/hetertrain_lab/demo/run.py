@@ -57,6 +57,8 @@ STEP_SECONDS = {"driving": 0.02, "digits": 0.06}
 at work.
 """
 START_SECONDS_MAX = 300.0
+CLOUD_END_SECONDS = 120.0
+"""For the aggregator's last files. They take some twenty syncs, of seconds each on a worn disk."""
 REFRESH_SECONDS = 0.25
 LABELS = {"sap": "SAP-SGD", "fedavg": "synchronous FedAvg"}
 NOTES = (
@@ -116,10 +118,10 @@ def _run_demo(settings: DemoSettings) -> dict[str, object]:
     console = Console(quiet=settings.is_quiet)
     interrupted = listen_for_interrupts()
     machine = MachineWatch()
-    plan = plan_fleet(settings, "sap")
+    plans = [plan := plan_fleet(settings, "sap")]
     runs = [run_fleet(settings, plan, machine, console, interrupted)]
     if settings.has_baseline and not interrupted.is_set():
-        baseline = plan_fleet(settings, "fedavg")
+        plans.append(baseline := plan_fleet(settings, "fedavg"))
         runs.append(run_fleet(settings, baseline, machine, console, interrupted))
     headline = JobHistory(plan.aggregator().directory).headline()
     tensors = read_tensors(build_model(load_task(plan.task), None))
@@ -137,7 +139,10 @@ def _run_demo(settings: DemoSettings) -> dict[str, object]:
         },
         runs=tuple(runs),
         headline=headline,
-        warnings=tuple(evaluation_warnings(headline, runs[0].summary, {})),
+        warnings=(
+            *filter(None, map(why_no_result, runs, plans)),
+            *evaluation_warnings(headline, runs[0].summary, {}),
+        ),
         dense_bytes_per_update=sum(4 * tensor.size for tensor in tensors.values()),
         notes=NOTES,
         slowed_by=machine.verdict(),
@@ -146,7 +151,8 @@ def _run_demo(settings: DemoSettings) -> dict[str, object]:
     page = write_report(report, settings.directory)
     console.print(summary_table(report))
     model = plan.aggregator().final_model
-    console.print(f"report      {page.resolve()}\ncheckpoint  {model.resolve()}")
+    console.print(f"report      {page.resolve()}")
+    console.print(f"checkpoint  {model.resolve() if model.exists() else 'none'}")
     answers: Rows | None = None
     if model.exists() and not interrupted.is_set():
         vehicle = plan.vehicles()[0]
@@ -170,6 +176,19 @@ def _run_demo(settings: DemoSettings) -> dict[str, object]:
         "checkpoint": str(model.resolve()),
         "at_work": answers and {row[0]: row[1:] for row in answers[2]},
     }
+
+
+def why_no_result(run: Run, plan: FleetPlan) -> str:
+    """Say in a sentence why a run has no figures of a trained model; empty: it has."""
+    if not plan.aggregator().final_model.exists():
+        cause = f"its aggregator wrote no final model within {CLOUD_END_SECONDS:g} s of the stop"
+    elif not run.versions:
+        cause = "no update reached its aggregator in time, so try more --seconds"
+    elif not run.final:
+        cause = "its final model was not evaluated"
+    else:
+        return ""
+    return f"{run.label} has no result: {cause}. The logs are in {plan.directory / 'logs'}."
 
 
 def _with_references(
@@ -212,7 +231,7 @@ def run_fleet(
         broker = ends.enter_context(EmbeddedBroker(plan.directory / "broker"))
         monitor = ends.enter_context(Monitor(broker.host, broker.port, plan.job))
         fleet = Fleet(replace(plan, port=broker.port))
-        ends.callback(fleet.stop)
+        ends.callback(fleet.stop, cloud_seconds=CLOUD_END_SECONDS)
         fleet.start()
         ends.enter_context(machine.over(plan.directory, fleet.pids))
         live = ends.enter_context(
