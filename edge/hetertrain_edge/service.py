@@ -319,6 +319,7 @@ class EdgeService:
             inbox_bytes_max=settings.inbox_mib_max << 20,
             local_after_seconds=settings.local_after_seconds if settings.local_versions else None,
         )
+        self._files.sync_beside(self._driver.store)
         self._report: CellReport | None = None
         self._orders: CellOrders | None = None
         self._questions: cell_questions.CellQuestions | None = None

@@ -203,6 +203,7 @@ class Agent:
         )
         build = self._private_driver if self.is_private else self._plain_driver
         self._driver: Driver = build(store)
+        self._downloads.store = store
         self._answering = AnsweringProcess(settings, self._mailbox.put)
         keys = self._driver.uplink.sign, self._driver.uplink.check
         owners = settings if self._choice is None else self._choice.owner_settings
@@ -353,9 +354,9 @@ class Agent:
             self._mailbox.wake()
 
     def _take_order(self, order: Assignment) -> None:
-        self._recording.on_order(order)
+        self._recording.on_order(order, self._run_on_disk)
         if self._choice is not None:
-            self._choice.take(order)
+            self._choice.take(order, self._run_on_disk)
         if self._settings.fleet_key is not None:
             self._releases.take(order)
 

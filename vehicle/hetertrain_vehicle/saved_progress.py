@@ -17,6 +17,7 @@ the power goes.
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from math import inf
 
 import numpy as np
@@ -88,7 +89,7 @@ class SavedProgress:
         head, delta = found
         self.is_on_disk = True
         if head.next_seq != self._outbox.found_seq:
-            self._forget()  # An update has it.
+            self.discard()  # An update has it.
             return None
         if head.job != self._job or head.layout not in (layout, LAYOUT_OF_RUN):
             self._log.error("progress_unusable", job=head.job, layout=head.layout)
@@ -96,7 +97,7 @@ class SavedProgress:
         if run_id and head.run_id not in ("", run_id):
             # It would bring back what a rollback has discarded.
             self._log.info("progress_dropped", reason="its run has ended")
-            self._forget()
+            self.discard()
             return None
         self._draft_at = inf
         self._log.info("progress_taken_up", steps=head.steps)
@@ -106,7 +107,10 @@ class SavedProgress:
     def update_stored(self, now: float) -> None:
         """An update has what was learnt."""
         self._save_at = max(self._save_at, now + self._pause_seconds)
-        self._forget()
+        self._saved, self._draft_at = None, 0.0
+        if self.is_on_disk:
+            self.is_on_disk = False
+            self._outbox.store.write_file(self._remove, now)
 
     def tick(self, worker: Worker, now: float, room_bytes: float) -> None:
         """Write what is due: a draft, or the progress that has waited for long."""
@@ -151,12 +155,8 @@ class SavedProgress:
         if worker.in_flight is None:
             # An update that was refused may be part of this progress again: it goes first.
             self._outbox.settle()
-        store.then(
-            lambda _now: store.write(
-                lambda _database: self._write(head, progress, room_bytes, draft, tensors)
-            ),
-            now,
-        )
+        write = partial(self._write, head, progress, room_bytes, draft, tensors)
+        store.then(partial(store.write_file, write), now)
 
     def _write(
         self,
@@ -183,18 +183,13 @@ class SavedProgress:
 
     def discard(self) -> None:
         """Delete what an earlier life had not sent, so that ``load`` returns nothing."""
-        self._remove(None)
+        self.is_on_disk = False
+        self._remove()
 
     def not_saved(self) -> None:
         """The disk did not take what was written last."""
         self._saved, self._is_writing = None, False
 
-    def _forget(self) -> None:
-        self._saved, self._draft_at = None, 0.0
-        if self.is_on_disk:
-            self.is_on_disk = False
-            self._outbox.store.write(self._remove)
-
-    def _remove(self, _database: object) -> None:
+    def _remove(self) -> None:
         with suppress(OSError):  # It is void, and only takes room.
             self._file.path.unlink(missing_ok=True)

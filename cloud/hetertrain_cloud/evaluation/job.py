@@ -122,6 +122,8 @@ class JobEvaluation:
                 self._name_rivals(is_urgent=True)  # The data may have changed since the last start.
         self._unwritten: Subject | None = None
         self._write_at = inf
+        self._is_writing = False
+        """A best model is on its way to the disk. Behind a slow one, they would pile up."""
         self._released = released_reader(files.directory)
         self.poll_released()  # Before any file is pruned.
 
@@ -293,8 +295,8 @@ class JobEvaluation:
         idle_seconds = min(IDLE_SHARE * (now - self._busy_at), IDLE_SECONDS)
         self.wakes_at = max(self._soonest_at, now + idle_seconds)
         subject = self._unwritten
-        if subject is not None and (is_last or now >= self._write_at):
-            self._unwritten, self._write_at = None, inf
+        if subject is not None and (is_last or (now >= self._write_at and not self._is_writing)):
+            self._unwritten, self._write_at, self._is_writing = None, inf, True
             self._note_comparison()
             # After its metrics, so that whoever sees a best version finds them.
             self._store.then(lambda now: self._write(subject, now, is_best=True), now)
@@ -311,4 +313,7 @@ class JobEvaluation:
             if files.write(subject) and is_best:
                 files.mark_best(subject.checkpoint.version)
 
-        self._store.write_file(write, now)
+        def end(_now: float) -> None:
+            self._is_writing &= not is_best
+
+        self._store.write_file(write, now, end)

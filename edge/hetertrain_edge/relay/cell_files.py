@@ -10,6 +10,7 @@ from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
 from hetertrain.ota.downloads import Downloads, is_file_name
 from hetertrain.ota.file_server import FileServer
+from hetertrain.storage.store import Store
 from hetertrain.storage.stored_files import DAMAGED
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
@@ -35,6 +36,10 @@ class CellFiles:
         self._asked = [path.name for path in kept if is_file_name(path.name)][-KEPT:]
         """The newest last."""
         self._unanswered = 0
+
+    def sync_beside(self, store: Store) -> None:
+        """Have fetched files synced by this store's thread for files, and no more by the caller."""
+        self._downloads.store = store
 
     @property
     def wakes_at(self) -> float:

@@ -15,6 +15,7 @@ from hetertrain.errors import FrameError
 from hetertrain.logging import Logger
 from hetertrain.ota.package_reuse import PackageReuse
 from hetertrain.storage.files import sha256_of, sync
+from hetertrain.storage.store import Store
 from hetertrain.storage.stored_files import DAMAGED
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
@@ -63,6 +64,9 @@ class Downloads:
         self._download: Download | None = None
         self._damaged_seconds = 0.0
         """How long to wait if the next file arrives damaged."""
+        self.store: Store | None = None
+        """Whose thread for files syncs a file that has come; None: the caller's does."""
+        self._syncing: set[str] = set()
         self.failure = ""
         """Why the last file could not be kept; empty: it could."""
 
@@ -120,7 +124,7 @@ class Downloads:
     def share(self, file: str) -> float:
         """Return how much of a file has come, from 0 to 1."""
         if self._download is None or self._download.file != file:
-            return float(self.find(file) is not None)
+            return float(file in self._syncing or self.find(file) is not None)
         return self._download.num_bytes / (self._download.size_bytes or 1)
 
     def wakes_at(self, uplink: Uplink) -> float:
@@ -155,7 +159,7 @@ class Downloads:
 
     def _next(self) -> str:
         """Return the first file that is neither whole nor held; empty: there is none."""
-        files = filter(is_file_name, self._wanted or ())
+        files = (f for f in self._wanted or () if is_file_name(f) and f not in self._syncing)
         return next((f for f in files if self._paced.get(f) != 0 and not self.find(f)), "")
 
     def _resume(self, file: str, ask_at: float) -> Download:
@@ -179,10 +183,13 @@ class Downloads:
             try:
                 self._add(download, chunk, now)
             except OSError as error:
-                self._log.error("file_not_kept", file=download.file, error=str(error))
-                self.failure = error.strerror or str(error)
-                self._download = self._resume(download.file, now + RETRY_SECONDS)
+                self._fail(download.file, error, now)
         return True
+
+    def _fail(self, file: str, error: OSError, now: float) -> None:
+        self._log.error("file_not_kept", file=file, error=str(error))
+        self.failure = error.strerror or str(error)
+        self._download = self._resume(file, now + RETRY_SECONDS)
 
     def _add(self, download: Download, chunk: FileChunk, now: float) -> None:
         usual = PACKAGE_BYTES_MAX if download.file in self._paced else self._bytes_max
@@ -221,7 +228,30 @@ class Downloads:
             self._damaged_seconds = min(max(4 * seconds, RETRY_SECONDS), RETRY_SECONDS_MAX)
             return
         self._damaged_seconds = 0.0
-        sync(part)
-        part.rename(self.folder / download.file)
-        sync(self.folder)
-        self._log.info("file_fetched", file=download.file, bytes=download.size_bytes)
+        self._keep(download, part, now)
+
+    def _keep(self, download: Download, part: Path, now: float) -> None:
+        """Give a file its name once it is on the disk, so that a power cut leaves none torn."""
+        file, errors = download.file, list[OSError]()
+
+        def rename() -> None:
+            try:
+                sync(part)
+                part.rename(self.folder / file)
+                sync(self.folder)
+            except OSError as error:
+                errors.append(error)
+            self._syncing.discard(file)  # Not in ``end``, which a store that fails never reaches.
+
+        def end(now: float) -> None:
+            if not errors:
+                self._log.info("file_fetched", file=file, bytes=download.size_bytes)
+            elif file in (self._wanted or ()):
+                self._fail(file, errors[0], now)
+
+        if self.store is None:
+            rename()
+            end(now)
+        else:
+            self._syncing.add(file)
+            self.store.write_file(rename, now, end)

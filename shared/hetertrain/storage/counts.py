@@ -47,7 +47,9 @@ class CountsFile:
     def __init__(self, path: Path, log: Logger) -> None:
         self._path = path
         self._log = log
-        self._saved: object = None
+        self._saved = b""
+        self._is_queued = False
+        """Whether a write waits for the disk. It takes the newest counts, so one is enough."""
         self._save_at: float | None = None
 
     def load(self, take: Callable[[Any], None]) -> None:
@@ -66,7 +68,7 @@ class CountsFile:
     def save(
         self, counts: object, now: float, store: Store | None = None, *, is_urgent: bool = False
     ) -> None:
-        """Write the counts, if they have changed and it is time or urgent: by way of a ``store``,
+        """Write the counts, if they have changed and it is time or urgent: beside a ``store``,
         else at once. If the disk does not take them, the log says so.
         """
         if self._save_at is None:
@@ -77,12 +79,14 @@ class CountsFile:
             return
         self._save_at, self._saved = now + SAVE_SECONDS, data
         if store is None:
-            self._write(data)
-        else:
-            store.write(lambda _database: self._write(data), can_wait=not is_urgent)
+            self._write()
+        elif not self._is_queued:
+            self._is_queued = True
+            store.write_file(self._write, now)
 
-    def _write(self, data: bytes) -> None:
+    def _write(self) -> None:
+        self._is_queued = False
         try:
-            write_whole(self._path, (data,))
+            write_whole(self._path, (self._saved,))
         except StoreError as error:
             self._log.error("counts_not_saved", error=str(error))

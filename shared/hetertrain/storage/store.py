@@ -182,7 +182,8 @@ class Store:
         self._log_bytes = max(self._log_bytes, min(LOG_REWRITES * num_bytes, LOG_BYTES_MAX))
 
     def write(self, do: Write, num_bytes: int = 0, *, can_wait: bool = False) -> None:
-        """Have ``do`` write to the database or to small files, in the order of asking.
+        """Have ``do`` write to the database or to small files, in the order of asking. It must not
+        sync, since all that is to happen ``soon`` would wait: that is for ``write_file``.
         ``num_bytes``: what it holds in memory until then. One that ``can_wait`` goes with the next
         that cannot, or after ``WAIT_SECONDS``.
         """

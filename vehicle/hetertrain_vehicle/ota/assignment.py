@@ -8,12 +8,15 @@ start without a link, and takes no old order that is sent again.
 from __future__ import annotations
 
 import math
+import operator
 import re
 import shutil
 import sys
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from fnmatch import fnmatch
+from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
@@ -86,8 +89,12 @@ class Choice:
             self._log.error("jobs_not_read", error=str(error))
             return nothing
 
-    def take(self, order: Assignment) -> None:
-        """Go by an order of the control plane, if it is newer than the one before."""
+    def take(
+        self, order: Assignment, run_on_disk: Callable[[Callable[[], None]], None] = operator.call
+    ) -> None:
+        """Go by an order of the control plane, if it is newer than the one before.
+        ``run_on_disk`` has it saved.
+        """
         if order.number <= self._order.number:
             return
         self._order = order
@@ -96,12 +103,15 @@ class Choice:
         self._retry_at.clear()
         self._missing.clear()
         self._repairs.clear()
+        run_on_disk(partial(self._save, order))
+        self._forget_old()
+        self._choose()
+
+    def _save(self, order: Assignment) -> None:
         try:
             write_whole(self._path, (pack(order),))
         except StoreError as error:
             self._log.error("jobs_not_kept", error=str(error))
-        self._forget_old()
-        self._choose()
 
     @property
     def code(self) -> Path | None:

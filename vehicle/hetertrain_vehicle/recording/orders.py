@@ -4,9 +4,12 @@ allows. The order is kept on the disk, so that recording needs no link.
 
 from __future__ import annotations
 
+import operator
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from hetertrain.core.frames import carries, pack, unpack_as
@@ -95,8 +98,12 @@ class RecordOrders:
         if self._settings.is_pinned:
             time.sleep(max(0.0, began + DISK_SECONDS - time.monotonic()))
 
-    def on_order(self, order: Assignment) -> None:
-        """Follow an order of the control plane, unless a newer one is known."""
+    def on_order(
+        self, order: Assignment, run_on_disk: Callable[[Callable[[], None]], None] = operator.call
+    ) -> None:
+        """Follow an order of the control plane, unless a newer one is known. ``run_on_disk`` has
+        it saved.
+        """
         if order.number < self._order.number:
             return
         with suppress(OSError):
@@ -106,9 +113,12 @@ class RecordOrders:
         frames = tuple(frame for frame in order.releases if carries(frame, RecordPlans))
         is_kept = bool(frames or self._order.releases)
         self._read(replace(order, releases=frames, signature=b"", certificate=b""))
+        if is_kept:
+            run_on_disk(partial(self._save, self._order))
+
+    def _save(self, order: Assignment) -> None:
         try:
-            if is_kept:
-                write_whole(self._settings.directory / FILE, (pack(self._order),))
+            write_whole(self._settings.directory / FILE, (pack(order),))
         except StoreError as error:
             self._log.error("record_order_not_kept", error=str(error))
 

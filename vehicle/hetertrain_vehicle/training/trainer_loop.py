@@ -75,7 +75,8 @@ def serve(
     try:
         task_class = find_task(task_reference)
         built = _announce_model(connection, task_class, node) if is_pinned else None
-        state, watch = TrainerState(folder), DataWatch(node.data_directory, node.recordings)
+        state = TrainerState(folder, has_threads=True)
+        watch = DataWatch(node.data_directory, node.recordings)
         trainer = start_trainer(
             task_class, node, state, watch.stamp, step_seconds_min, job_layout=built
         )
@@ -108,6 +109,7 @@ def serve(
             # Also after a failure: the next start then passes over the batch that caused it.
             state.save_position(trainer.position, watch.stamp, is_last=True)
             state.save_progress(trainer.progress, is_last=True)
+            state.close()
     except Exception as error:  # the user's code may raise anything; the agent reports it
         is_final = task_class is None and isinstance(error, TaskError)
         layout = None

@@ -1,7 +1,8 @@
 """What of a trainer outlives ignition: its personal tensors, its position in the data, the progress
 of its schedules, and the number of its starts.
 
-None is worth a failure of training, so a disk that fails is only logged.
+None is worth a failure of training, so a disk that fails is only logged. No step waits for the disk
+either: each file is synced and replaced by a thread of its own, and until then the older one stays.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from hetertrain.logging import get_logger
 from hetertrain.storage.files import write_whole
 from hetertrain.storage.notes import seal, unseal
 from hetertrain.storage.vector_file import SAVE_SECONDS
+from hetertrain.storage.writer import Job, WriterThreads, nothing
 from hetertrain.task import Task, read_tensors
 from hetertrain_vehicle.training.batches import Position
 from hetertrain_vehicle.training.own_buffers import loss_weights
@@ -41,8 +43,12 @@ SAVE_BYTES_PER_SECOND = 1 << 14
 class TrainerState:
     """One job's folder on one vehicle; None: nothing is kept."""
 
-    def __init__(self, folder: Path | None) -> None:
-        self._folder = folder
+    def __init__(self, folder: Path | None, *, has_threads: bool = False) -> None:
+        """Unless it ``has_threads``, a file is written at once, and ``close`` is not needed."""
+        self._folder, self._has_threads = folder, has_threads
+        self._writers: dict[str, WriterThreads] = {}
+        self._writing: set[str] = set()
+        """The files that are on their way to the disk. Only a last save may queue behind one."""
         self._position, self._steps = Position(), 0
         self._due: dict[str, tuple[float, float]] = {}
         """For each file, the time of its next write and the pause after that."""
@@ -85,17 +91,15 @@ class TrainerState:
         """Write the personal tensors if that is due, and return whether it was. Those that diverged
         replace no good ones.
         """
-        if self._folder is None or not (is_last or time.monotonic() >= self._save_at):
+        is_due = time.monotonic() >= self._save_at and PERSONAL not in self._writing
+        if self._folder is None or not (is_last or is_due):
             return False
         # The slash keeps a tensor's name from being one of savez's own arguments.
         arrays, content = {f"/{name}": array for name, array in personal().items()}, io.BytesIO()
         np.savez(content, **arrays, **{_TRAINED_ONLY: True})  # type: ignore[arg-type]  # no key is allow_pickle
         self._save_at = time.monotonic() + max(SAVE_SECONDS, content.tell() / SAVE_BYTES_PER_SECOND)
         if arrays and all(np.isfinite(array).all() for array in arrays.values()):
-            try:
-                write_whole(self._folder / PERSONAL, (content.getbuffer(),))
-            except StoreError as error:
-                get_logger().error("personal_tensors_not_kept", error=str(error))
+            self._write(PERSONAL, content.getbuffer(), "personal_tensors_not_kept")
         return True
 
     def load_position(self, stamp: str) -> Position:
@@ -117,7 +121,8 @@ class TrainerState:
         """Write the position if it has moved, and that is due."""
         if position != self._position and self._is_due(POSITION, is_last=is_last):
             self._position = position
-            self._write(POSITION, [position.batches, position.marks, stamp], "position_not_kept")
+            text = json.dumps([position.batches, position.marks, stamp])
+            self._write(POSITION, text.encode(), "position_not_kept")
 
     def load_progress(self) -> Progress:
         """Return how far earlier trainers have come in this job."""
@@ -140,19 +145,36 @@ class TrainerState:
         """Write the progress if there were steps, and that is due."""
         if progress.steps != self._steps and self._is_due(SCHEDULE, is_last=is_last):
             self._steps = progress.steps
-            self._write(SCHEDULE, seal(json.dumps(asdict(progress))), "schedule_not_kept")
+            text = json.dumps(seal(json.dumps(asdict(progress))))
+            self._write(SCHEDULE, text.encode(), "schedule_not_kept")
+
+    def close(self) -> None:
+        """Wait until all files are written, for ``CLOSE_SECONDS`` each at most."""
+        for writer in self._writers.values():
+            writer.finish()
 
     def _is_due(self, name: str, *, is_last: bool) -> bool:
         """Allow a write of a file often after a start, as a trip may be short, and then rarely."""
         now = time.monotonic()
         due_at, pause = self._due.get(name, (0.0, POSITION_SECONDS_MIN))
-        if is_due := is_last or now >= due_at:
+        if is_due := is_last or (now >= due_at and name not in self._writing):
             self._due[name] = now + pause, min(2 * pause, POSITION_SECONDS_MAX)
         return is_due
 
-    def _write(self, name: str, content: object, failure_event: str) -> None:
-        if self._folder is not None:
+    def _write(self, name: str, content: bytes | memoryview, failure_event: str) -> None:
+        if (folder := self._folder) is None:
+            return
+
+        def write() -> None:
             try:
-                write_whole(self._folder / name, (json.dumps(content).encode(),))
+                write_whole(folder / name, (content,))
             except StoreError as error:
-                get_logger().warning(failure_event, error=str(error))
+                get_logger().error(failure_event, error=str(error))
+
+        if not self._has_threads:
+            write()
+            return
+        if name not in self._writers:
+            self._writers[name] = WriterThreads(lambda _done: self._writing.discard(name))
+        self._writing.add(name)
+        self._writers[name].run(Job("file", write, nothing, time.monotonic()))

@@ -21,7 +21,7 @@ from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.comparison_record import read_comparison
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.released_file import ReleasedVersions, write_released
-from tests.support.builders import SilentLink
+from tests.support.builders import SilentLink, SlowDisk
 from tests.support.cloud.job_driver import LAYOUT, TENSORS, make_versions
 
 
@@ -34,9 +34,7 @@ class Scripted(Evaluator):
         return Evaluated(checkpoint, checkpoint.digest(), result)
 
 
-def live(directory, data, *, versions, then=None):
-    """Run the job's aggregator for some versions; ``then``: its data after the first of them."""
-    found = Queue()
+def start(directory, data, found):
     evaluator = Scripted(None, None, LAYOUT, found.put)
     evaluator.error_of = data
     options = JobOptions(headline_metric="mae", headline_direction="min")
@@ -55,6 +53,12 @@ def live(directory, data, *, versions, then=None):
     )
     driver.start(0.0)
     evaluator.start()
+    return driver, evaluator
+
+
+def live(directory, data, *, versions, then=None):
+    """Run the job's aggregator for some versions; ``then``: its data after the first of them."""
+    driver, evaluator = start(directory, data, found := Queue())
     if best(directory) is not None:
         driver.evaluation.take_cloud(found.get(timeout=60), 0.0)
     for _ in range(versions):
@@ -78,6 +82,25 @@ def summer(version):
 
 def winter(version):
     return 100 / (1 + version)
+
+
+def test_best_models_do_not_pile_up_behind_a_slow_disk_and_the_last_is_kept(tmp_path):
+    driver, evaluator = start(tmp_path, summer, found := Queue())
+    disk = SlowDisk()
+    for minute in range(5):
+        driver.store.writer = None
+        make_versions(driver, 1)
+        driver.evaluation.take_cloud(found.get(timeout=60), 60.0 * minute)
+        driver.store.commit(60.0 * minute)
+        driver.store.writer = disk
+        driver.evaluation.tick(60.0 * minute + 30)
+        driver.store.commit(60.0 * minute + 30)
+        while lanes := [job.lane for job in disk.jobs if job.lane != "file"]:
+            driver.written(disk.perform(lanes[0]), 60.0 * minute + 30)
+    evaluator.stop()
+    assert len(disk.jobs) == 1
+    driver.close(300.0)
+    assert best(tmp_path) == 5
 
 
 def test_a_start_renews_the_best_versions_score_without_a_new_version(tmp_path):

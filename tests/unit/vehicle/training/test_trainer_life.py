@@ -15,6 +15,7 @@ from hetertrain.transport.pipe import AgentEnd, DataChanged
 from hetertrain_vehicle.training import data_watch, trainer_state
 from hetertrain_vehicle.training.trainer import Trainer
 from hetertrain_vehicle.training.trainer_loop import serve
+from tests.support.waiting import wait_until
 
 
 class Line(Task):
@@ -82,6 +83,7 @@ def test_a_trainer_follows_its_data_and_keeps_its_personal_layer_through_a_kill(
     file.write_text("2\n" * 5)
     with trip(tmp_path) as order:
         assert order(30)[1] == pytest.approx(2)
+        wait_until((tmp_path / trainer_state.PERSONAL).exists, "the personal layer on the disk")
         file.write_text("-3\n" * 40)
         report, slope = order(1)
         assert (report.examples, slope) == (40, pytest.approx(-0.5))  # Half of the way.
