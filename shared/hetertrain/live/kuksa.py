@@ -24,6 +24,8 @@ OPTIONAL = frozenset((CELL, NETWORK))
 """Not part of VSS; the agent uses them if a databroker has them."""
 QUIET_SECONDS = 0.25
 """A stream that delivers nothing for this long has no backlog."""
+JITTER_SECONDS = 0.03
+"""A thread that wakes no later than this has lost no time."""
 
 
 class KuksaSource:
@@ -190,7 +192,8 @@ class _Progress:
     """Knows how far one subscription has caught up, in the time of a ``with`` block.
 
     gRPC does not tell whether messages wait. A quiet stream has none, which a thread of its own
-    looks for. In a busy one, the backlog shows as timestamps that fall behind.
+    looks for. In a busy one, the backlog shows as timestamps that fall behind. Without
+    timestamps, the time that this process has lost since the stream was quiet stands for it.
     """
 
     def __init__(self) -> None:
@@ -198,6 +201,7 @@ class _Progress:
         self._num_messages = 0
         self._offsets: dict[str, float] = {}
         """By name, timestamp less ``uptime`` of the quickest update since the stream was quiet."""
+        self._lost_seconds = 0.0
         self._ending = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="signals-quiet", daemon=True)
 
@@ -217,6 +221,8 @@ class _Progress:
                 stamp = point.timestamp.timestamp()
                 self._offsets[name] = offset = max(self._offsets.get(name, -math.inf), stamp - now)
                 sent_at = min(sent_at, stamp - offset)
+            else:
+                sent_at = min(sent_at, now - self._lost_seconds)
         earliest = min(self.caught_up_at, sent_at)
         self.caught_up_at = earliest if lateness(earliest) else sent_at
         return earliest
@@ -224,7 +230,9 @@ class _Progress:
     def _watch(self) -> None:
         looked_at, num_messages = uptime(), self._num_messages
         while not self._ending.wait(QUIET_SECONDS):
+            overslept = uptime() - looked_at - QUIET_SECONDS
+            self._lost_seconds = max(0.0, self._lost_seconds + overslept - JITTER_SECONDS)
             if num_messages == self._num_messages and not self._ending.is_set():
                 # Not the present: after a stall, this thread may run before the one that reads.
-                self.caught_up_at, self._offsets = looked_at, {}
+                self.caught_up_at, self._offsets, self._lost_seconds = looked_at, {}, 0.0
             looked_at, num_messages = uptime(), self._num_messages

@@ -323,14 +323,15 @@ def test_a_source_with_a_backlog_is_late_until_it_has_the_newest_value(
     assert set(on_time) == {52.0}
 
 
-def test_a_busy_stream_whose_timestamps_fall_behind_is_given_up(stall, tmp_path, broker):
+@pytest.mark.parametrize("wall", [time.time, None])
+def test_a_busy_stream_that_falls_behind_is_given_up(wall, stall, tmp_path, broker):
     reports: list[SignalsHeard] = []
 
     def hear(heard: SignalsHeard) -> None:
         reports.append(heard)
         stall.seconds += 1  # No single delay makes the source late.
 
-    with kuksa_source(tmp_path, broker, wall=time.time) as (url, say):
+    with kuksa_source(tmp_path, broker, wall=wall) as (url, say):
         signals = open_source(url, None, hear)
         signals.want(frozenset(PARKED))
         is_late = lambda: any(each.is_whole and each.late_seconds for each in reports)  # noqa: E731
