@@ -1,4 +1,4 @@
-"""Lets the sandbox use only what an older kernel's Landlock has."""
+"""Skips tests on kernels without a sandbox, and lets it use only what an older Landlock has."""
 
 from __future__ import annotations
 
@@ -8,6 +8,11 @@ from pathlib import Path
 import pytest
 
 from hetertrain.ota import sandbox
+
+needs_sandbox = pytest.mark.skipif(
+    bool(sandbox.weaknesses(allow_older_landlock=True)), reason="this kernel has no sandbox"
+)
+"""For a test that enters the sandbox itself. By default, an agent or a cloud needs more."""
 
 
 def at_python_start(monkeypatch: pytest.MonkeyPatch, folder: Path, code: str) -> None:

@@ -7,17 +7,17 @@ import numpy as np
 import pytest
 
 from hetertrain.cli import main
-from hetertrain.ota.sandbox import weaknesses
 from hetertrain.transport.pipe import AgentEnd, TrainerReady
 from hetertrain_lab.bench.cost.log_files import write_frames, write_mcap
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer_process import TrainerProcess
+from tests.support.kernels import needs_sandbox
 from tests.support.logs.drives import DBC, SUFFIXES, drive, unfinalised
 from tests.support.waiting import WAIT_SECONDS
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support"),
+    needs_sandbox,
 ]
 TASK = """
 import sys, torch, hetertrain

@@ -8,17 +8,16 @@ from pathlib import Path
 import pytest
 
 from hetertrain.errors import TaskError
-from hetertrain.ota.sandbox import weaknesses
 from hetertrain.ota.task_process import export_task, try_task
 from hetertrain.transport.pipe import AgentEnd, TrainerReady
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer_process import TrainerProcess
-from tests.support.kernels import at_python_start, cap_landlock
+from tests.support.kernels import at_python_start, cap_landlock, needs_sandbox
 from tests.support.waiting import WAIT_SECONDS
 
 pytestmark = [
     pytest.mark.cold,
-    pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support"),
+    needs_sandbox,
 ]
 
 THREADS = """

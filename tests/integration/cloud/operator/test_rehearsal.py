@@ -15,14 +15,13 @@ from safetensors.numpy import load_file
 from hetertrain.errors import TaskError
 from hetertrain.ota import stages
 from hetertrain.ota.rehearsal import Rehearsal, Stage, rehearse
-from hetertrain.ota.sandbox import weaknesses
 from hetertrain.ota.task_process import INITIAL_MODEL
 from hetertrain.task import Node
 from hetertrain_cloud.operator import publishing
 from hetertrain_lab import trial_rehearsal
-from tests.support.kernels import at_python_start
+from tests.support.kernels import at_python_start, needs_sandbox
 
-pytestmark = pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
+pytestmark = needs_sandbox
 slow = pytest.mark.slow
 
 BASE = """

@@ -5,9 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import pytest
-
 from hetertrain.ota.sandbox import weaknesses
+from tests.support.kernels import needs_sandbox
 from tests.support.processes.sandbox import run
 from tests.support.waiting import has_ended, wait_until
 
@@ -62,17 +61,18 @@ kill_orphans()
 """
 
 
-@pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
+@needs_sandbox
 def test_a_hostile_task_gets_at_nothing_but_its_data_and_its_scratch_folder(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "drive.csv").write_text("speed")
     (tmp_path / "node.key").write_text("secret")
     done = run(ATTACK, tmp_path / "data", tmp_path / "scratch", tmp_path / "node.key")
-    assert json.loads(done) == ["reads its data", "computes"]
+    left_open = ["signals the agent"] if weaknesses() else []  # Before Linux 6.12.
+    assert json.loads(done) == ["reads its data", "computes", *left_open]
     assert (tmp_path / "data" / "drive.csv").read_text() == "speed"
 
 
-@pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
+@needs_sandbox
 def test_a_process_that_a_task_leaves_behind_ends_too(tmp_path: Path) -> None:
     run(OUTLIVE, tmp_path)
     pid = int((tmp_path / "pid").read_text())

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.ota.sandbox import explain, weaknesses
+from hetertrain.ota.sandbox import explain
+from tests.support.kernels import needs_sandbox
 
 PROGRAM = """
 import sqlite3, sys
@@ -43,7 +44,7 @@ def data(tmp_path: Path) -> Path:
     return folder
 
 
-@pytest.mark.skipif(bool(weaknesses()), reason="the kernel cannot enforce the sandbox")
+@needs_sandbox
 @pytest.mark.parametrize(
     ("code", "expected"),
     [

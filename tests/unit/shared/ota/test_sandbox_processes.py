@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from hetertrain.ota.sandbox import weaknesses
+from tests.support.kernels import needs_sandbox
 from tests.support.processes.sandbox import run
 
-pytestmark = pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
+pytestmark = needs_sandbox
 
 AGENT = """
 import ctypes, fcntl, json, os, platform, resource, signal, struct, sys, termios, threading

@@ -16,7 +16,6 @@ from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.private import PRIVATE_NEED
 from hetertrain.key_holder.holder import KeyHolder, Limits
 from hetertrain.ota import packages
-from hetertrain.ota.sandbox import weaknesses
 from hetertrain.privacy.evaluation import Evaluation
 from hetertrain.privacy.plan import Scope, make_terms
 from hetertrain.privacy.records import sha256
@@ -27,10 +26,10 @@ from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.statistics import answering, measuring
 from hetertrain_vehicle.statistics.evaluations import Run
 from hetertrain_vehicle.statistics.questions import Answered, AnsweringProcess
+from tests.support.kernels import needs_sandbox
 from tests.support.nodes.evaluating import Evaluator
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
-needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
 TASK = """
 import torch
 from pydantic import BaseModel
