@@ -120,7 +120,7 @@ def test_progress_that_comes_back_after_a_crash_is_found(monkeypatch: pytest.Mon
             return load(self, layout, run_id)
 
     monkeypatch.setattr(SavedProgress, "load", careless)
-    monkeypatch.setattr(SavedProgress, "_forget", lambda _: None)
+    monkeypatch.setattr(SavedProgress, "_remove", lambda _: None)
     monkeypatch.setattr("hetertrain_vehicle.saved_progress.SAVE_SECONDS", 1.0)
     monkeypatch.setattr("hetertrain.storage.vector_file.SAVE_SECONDS", 1.0)
     troubles = {"crash_seconds": 1.0, "restart_seconds": (0.5, 1.0)}
