@@ -176,7 +176,6 @@ class MqttSource:
             port=parts.port or 1883,
             client_id=f"hetertrain-signals-{secrets.token_hex(8)}",
             ca_file=ca_file,
-            session_seconds=0,
         )
         self._connection: _WatchedConnection | None = None
 
