@@ -221,7 +221,7 @@ def make_old(database: Database) -> None:
         transaction.execute(text("ALTER TABLE node DROP software, DROP share"))
         transaction.execute(text("ALTER TABLE login_session DROP authenticated_at"))
         of_sso = "issuer subject sso_grant confirmed_at rechecked_at recheck_error"
-        for column in of_sso.split():
+        for column in (*of_sso.split(), "groups_sent_for", "groups_omitted_for"):
             transaction.execute(text(f"ALTER TABLE user_account DROP {column}"))
         transaction.execute(text("ALTER TABLE model_release DROP COLUMN field"))
         transaction.execute(text("ALTER TABLE release_verdict DROP recent, DROP recent_at"))
