@@ -101,7 +101,7 @@ def _list_alerts(client: Any, a: argparse.Namespace) -> None:
     else:
         columns = ("severity", "code", "text", "advice", "since")
         print_table(found["items"], columns, "all is well")
-    if more := sum(found["by_code"].values()) - len(found["items"]):
+    if (more := sum(found.get("by_code", {}).values()) - len(found["items"])) > 0:
         sys.stderr.write(f"not listed: {many(more, 'more alert')}; by_code in --json counts all\n")
 
 
