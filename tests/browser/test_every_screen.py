@@ -82,9 +82,15 @@ def test_a_screen_is_for_keyboards_and_screen_readers_in_both_colours_and_fits_a
 
 def test_a_chart_that_has_not_been_resized_yet_does_not_widen_the_page(looker: Looker) -> None:
     with looker.page("anna", own_tab=True) as page:
-        page.add_init_script("ResizeObserver.prototype.observe = () => {}")
+        # It observes until the chart is visible: one that is drawn before its layout has no width.
+        page.add_init_script(
+            """window.ResizeObserver = class extends ResizeObserver {
+                constructor(notify) { super((...all) => window.isFrozen || notify(...all)); }
+            }"""
+        )
         go(page, "jobs/fleet")
         page.locator("canvas").first.wait_for()
+        page.evaluate("window.isFrozen = true")
         page.set_viewport_size({"width": PHONE[0], "height": PHONE[1]})
         assert page.evaluate("document.documentElement.scrollWidth") <= PHONE[0]
 

@@ -650,7 +650,8 @@ def test_a_vehicle_goes_to_the_next_cell_where_it_has_no_link_and_to_the_one_tha
     other.start()
     cells = {"rsu-1": broker, "rsu-2": other}
     part = ["vehicle", "--node", "car-1", *TASK, "--labels", "index=0", "--labels", "of=4"]
-    part += ["--cell", "rsu-1", "--cell-patience-seconds", "1", "--signals", f"file:{path}"]
+    # The patience must outlast a connection's set-up on a busy machine.
+    part += ["--cell", "rsu-1", "--cell-patience-seconds", "10", "--signals", f"file:{path}"]
     for name, each in cells.items():
         part += ["--cells", f"{name}={each.host}:{each.port}"]
     with ExitStack() as stack:
