@@ -9,7 +9,7 @@ SESSION_EXPIRY_SECONDS = 0
 """A session ends with its connection. The protocol requests again what a break has lost, and
 offline sessions corrupt Mosquitto 2.0 (``offline_sessions``)."""
 KEEPALIVE_SECONDS = 29
-"""It also marks, in Mosquitto's log, a client that leaves no session. The others have 30."""
+"""In Mosquitto's log, this value marks a client that leaves no session. Older clients send 30."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -60,6 +60,7 @@ SERVE_SECONDS = 0.1
 SERVED_MAX = 32
 """Nodes in one burst, however small the model: each answers with a heartbeat."""
 RESUMED_MAX = 256
+"""At most this many requests wait for the first heartbeat of a node that has reconnected."""
 ORIGIN_POINTS = 32
 """A feed that starts from nothing rounds the model to this fraction of what it has learnt."""
 SPACING_PERIODS = 0.5
@@ -74,7 +75,7 @@ class _Given:
     models: tuple[str, ...]
     """The digests of the models that they lead to, in order."""
     goal: str
-    """The model from which on broadcasts reach the node; empty: that is not known yet."""
+    """Differences after this model reach the node by broadcast; empty: it is not known yet."""
 
 
 @dataclass(slots=True)
