@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from hetertrain.core.frames import pack_head
 from hetertrain.core.messages import Begin, Chunk
 from hetertrain.core.tiers import Tier
-from hetertrain.wire.transfer import RETRY_SECONDS_MIN, SplitBytes, chunks_in
+from hetertrain.wire.transfer import SplitBytes, chunks_in, transfer_timeout_seconds
 
 BURST_BYTES = 4 << 20
 """A longer broadcast goes out in bursts. A node reports after as many bytes."""
@@ -118,4 +118,4 @@ class Bursts:
 
     @property
     def _patience_seconds(self) -> float:
-        return RETRY_SECONDS_MIN + 2 * self.tier.seconds_for(AHEAD_BYTES)
+        return transfer_timeout_seconds(self.tier.seconds_for(AHEAD_BYTES))

@@ -14,7 +14,7 @@ from pydantic import Field
 from hetertrain.core.frames import Message, Payload, message
 from hetertrain.core.messages import Count, Name
 from hetertrain.core.tiers import Tier
-from hetertrain.wire.transfer import RETRY_SECONDS_MIN, chunk_bytes_for
+from hetertrain.wire.transfer import chunk_bytes_for, transfer_timeout_seconds
 
 PIECE_BYTES_MAX = 4 << 20
 FILE_BYTES_MAX = 4 << 30
@@ -82,7 +82,7 @@ class Download:
         chunk_bytes = chunk_bytes_for(tier.chunk_bytes, packet_bytes_max)
         num_bytes = min(chunk_bytes * tier.window_chunks, bytes_max, PIECE_BYTES_MAX)
         self._asked_until = self.num_bytes + num_bytes
-        self._patience_seconds = RETRY_SECONDS_MIN + 2 * tier.seconds_for(num_bytes)
+        self._patience_seconds = transfer_timeout_seconds(tier.seconds_for(num_bytes))
         self.ask_at = now + self._patience_seconds
         return FileRequest(
             node=node,

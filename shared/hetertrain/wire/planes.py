@@ -34,7 +34,7 @@ from hetertrain.errors import FrameError
 from hetertrain.wire import topics
 from hetertrain.wire.files import PIECE_BYTES_MAX
 from hetertrain.wire.traffic import Traffic
-from hetertrain.wire.transfer import RETRY_SECONDS_MIN, chunk_bytes_for
+from hetertrain.wire.transfer import chunk_bytes_for, transfer_timeout_seconds
 
 ANY_BASE = "*"
 """The ``base`` of a ``ModelContent`` without a payload, whose model is to be rebuilt."""
@@ -165,7 +165,7 @@ class Fetch:
         # The link may be slower than its tier, and a repeated window is paid for twice.
         growth = BACKOFF_DECAY if self._last is None else 2.0
         self._backoff = min(max(growth * self._backoff, 1.0), BACKOFF_MAX)
-        seconds = self._backoff * (RETRY_SECONDS_MIN + 2 * tier.seconds_for(window_bytes))
+        seconds = self._backoff * transfer_timeout_seconds(tier.seconds_for(window_bytes))
         self._last, self._patience_seconds = parts[-1], seconds
         self._ask_at = now + self._patience_seconds
         return PlaneRequest(

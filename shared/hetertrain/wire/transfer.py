@@ -2,9 +2,9 @@
 
 ::
 
-    sender     Begin, chunks (at most ``window`` without the broker's acknowledgement) ... verdict
-    -> done
-                 ^--------- no verdict in time, or reconnected: Begin again -----------'
+    sender     Begin -> chunks, at most ``window`` unacknowledged -> wait -> verdict -> done
+                 ^------ no verdict in time, or reconnected ----------'
+
     receiver   Begin -> collect -> all there and digest right -> content
                          '-- Begin again while chunks are missing --> Missing(bitmap)
 
@@ -37,6 +37,11 @@ WINDOW_LIMITED = 0.8
 """Near a window per round trip, it is the window that limits, and not the link."""
 ROUND_TRIP_SHARE_MAX = 0.75
 """Of a span, at most so much counts as waiting for the round trip."""
+
+
+def transfer_timeout_seconds(airtime_seconds: float) -> float:
+    """Return how long to wait for data that occupies its link for ``airtime_seconds``."""
+    return RETRY_SECONDS_MIN + 2 * airtime_seconds
 
 
 def chunk_bytes_for(chunk_bytes: int, packet_bytes_max: int | None) -> int:
@@ -140,7 +145,7 @@ class Sender:
                 self._span_began_at, self._span_bytes, self._span_chunks = now, 0, 0
             messages.append(message)
             self._unacknowledged.append((num_bytes, now))
-            self._ask_at = now + self._patience_seconds
+            self._ask_at = now + transfer_timeout_seconds(self.airtime_seconds)
         return messages
 
     def delivered(self, now: float) -> Goodput | None:
@@ -181,7 +186,7 @@ class Sender:
         """Note that the broker refused a message: ask later whether it lets us now."""
         self.reconnected()
         self._todo.clear()
-        self._ask_at = now + self._patience_seconds
+        self._ask_at = now + transfer_timeout_seconds(self.airtime_seconds)
 
     def missing(self, asked: Missing) -> None:
         """Send the chunks again that are asked for."""
@@ -195,10 +200,6 @@ class Sender:
     def ask_at(self) -> float:
         """When ``due`` has something to say again, if nothing arrives before."""
         return self._ask_at
-
-    @property
-    def _patience_seconds(self) -> float:
-        return RETRY_SECONDS_MIN + 2 * self.airtime_seconds
 
     def _message(self, index: int | None) -> Begin | Chunk:
         if index is None:

@@ -12,7 +12,7 @@ from hetertrain.core.messages import Begin, Chunk, Missing
 from hetertrain.core.tiers import Tier
 from hetertrain.errors import FrameError
 from hetertrain.wire.bursts import BURST_BYTES
-from hetertrain.wire.transfer import RETRY_SECONDS_MIN, Receiver, chunks_in
+from hetertrain.wire.transfer import Receiver, chunks_in, transfer_timeout_seconds
 
 MODEL_BYTES_MAX = 1 << 32
 ASKED_MAX = 4
@@ -131,4 +131,4 @@ class Reassembly:
 
     def _patience_seconds(self, arrival: _Arrival) -> float:
         num_bytes = max(arrival.num_expected, 1) * arrival.receiver.begin.chunk_bytes
-        return RETRY_SECONDS_MIN + 2 * self.tier.seconds_for(num_bytes)
+        return transfer_timeout_seconds(self.tier.seconds_for(num_bytes))

@@ -45,6 +45,7 @@ from hetertrain.wire.transfer import (
     SplitBytes,
     chunk_bytes_for,
     missing_chunks,
+    transfer_timeout_seconds,
 )
 
 GATHER_SECONDS = 1.0
@@ -387,7 +388,7 @@ class Broadcaster:
         check_request(request, pinned.source)
         num_bytes = serve(request, pinned.source, self.publish, self.traffic)
         pinned.used_at, self._rebuilding[node] = now, request.model
-        self._served_until[node] = now + RETRY_SECONDS_MIN + 2 * feed.tier.seconds_for(num_bytes)
+        self._served_until[node] = now + transfer_timeout_seconds(feed.tier.seconds_for(num_bytes))
         feed.behind.pop(node, None)
 
     def _snapshot(self, feed: TierFeed, now: float) -> Offer:
@@ -447,7 +448,7 @@ class Broadcaster:
         window = indices[: feed.tier.window_chunks]
         self._publish(topics.inbox(node), offer, window)
         airtime = feed.tier.seconds_for(len(window) * offer.begin.chunk_bytes)
-        self._served_until[node] = now + RETRY_SECONDS_MIN + 2 * airtime
+        self._served_until[node] = now + transfer_timeout_seconds(airtime)
         if offer is feed.snapshot:
             feed.snapshot_used_at = now
 
