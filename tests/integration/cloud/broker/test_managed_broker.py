@@ -16,6 +16,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from paho.mqtt.client import Client
 from pydantic import ValidationError
 
 from hetertrain.errors import SettingsError, TransportError
@@ -148,6 +149,11 @@ def park_older(settings: CloudSettings, broker: ManagedMosquitto, name: str) -> 
     wait_until(lambda: client_id in broker._sessions._left_at, "the log")
 
 
+def connect_patiently(client: Client, *arguments, connect=Client.connect, **keywords):
+    client.connect_timeout = WAIT_SECONDS
+    return connect(client, *arguments, **keywords)
+
+
 @pytest.mark.slow
 def test_no_reload_makes_it_use_freed_memory(
     mosquitto_2_0, settings, tmp_path, monkeypatch, capfd
@@ -157,6 +163,10 @@ def test_no_reload_makes_it_use_freed_memory(
     wrapper.write_text(f'#!/bin/sh\nexec valgrind --log-file="{report}" "{mosquitto_2_0}" "$@"\n')
     wrapper.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    # Under Valgrind on a busy machine, one TLS handshake can outlast the product's deadlines.
+    monkeypatch.setattr(Client, "connect", connect_patiently)
+    monkeypatch.setattr("hetertrain.transport.mosquitto.ENDING_SECONDS", WAIT_SECONDS)
+    monkeypatch.setattr("hetertrain.transport.mosquitto.START_SECONDS", WAIT_SECONDS)
 
     with managed(settings) as broker:
         driving = visit(settings, "driving", is_older=True, stays=True)
