@@ -20,14 +20,16 @@ from hetertrain.core.frames import pack, unpack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Content
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.errors import FrameError
 from hetertrain.storage.notes import seal, unseal
+from hetertrain.upgrade.old_recipes import RECIPES, recipe_of_unnamed
 from hetertrain_cloud.store.checkpoints import Stored
 
 _CUT = b"cut "
-"""How the mark of a cut begins; the synchronisation that it ended follows, if any, and after a
-space the attendance as JSON, if any; both in one seal."""
+"""How the mark of a cut begins. One seal follows, with the synchronisation that it ended, if any, a
+space, and JSON: the recipe's name beside the attendance's fields. Up to 0.5.0 it has no name."""
 _CONFIG = b"config "
 """How a new configuration begins; JSON follows, sealed."""
 _SKIP = b"skip "
@@ -37,9 +39,9 @@ _SKIP = b"skip "
 def write_record(record: Record) -> bytes | memoryview:
     """Write a record; an update as it came."""
     match record:
-        case CutRecord(_, sync, attendance):
-            text = "" if sync is None else str(sync)
-            text += "" if attendance is None else f" {json.dumps(asdict(attendance))}"
+        case CutRecord(_, sync, attendance, recipe):
+            plain = {"recipe": recipe} | ({} if attendance is None else asdict(attendance))
+            text = f"{'' if sync is None else sync} {json.dumps(plain)}"
             return _CUT + seal(text).encode()
         case ConfigRecord():
             return _CONFIG + seal(json.dumps(asdict(record))).encode()
@@ -56,9 +58,12 @@ def read_record(content: bytes, version: int) -> Record:
         FrameError: the record is damaged.
     """
     if content.startswith(_CUT):
-        sync, _, plain = _unsealed(content.removeprefix(_CUT)).partition(" ")
-        attendance = Attendance(**json.loads(plain)) if plain else None
-        return CutRecord(version + 1, int(sync) if sync else None, attendance)
+        sync, _, text = _unsealed(content.removeprefix(_CUT)).partition(" ")
+        plain = json.loads(text or "{}")
+        recipe = plain.pop("recipe", None)
+        attendance = Attendance(**plain) if plain else None
+        recipe = recipe or recipe_of_unnamed(attendance)
+        return CutRecord(version + 1, int(sync) if sync else None, attendance, recipe)
     if content.startswith(_CONFIG):
         return ConfigRecord.from_plain(json.loads(_unsealed(content.removeprefix(_CONFIG))))
     if content.startswith(_SKIP):
@@ -76,12 +81,15 @@ def _unsealed(data: bytes) -> str:
     return text
 
 
-def restored(stored: Stored, layout: ParameterLayout) -> Aggregator:
-    """Return the machine as it stood when a checkpoint was written."""
+def restored(stored: Stored, layout: ParameterLayout, recipe: Recipe = RECIPE) -> Aggregator:
+    """Return the machine as it stood when a checkpoint was written. It takes up ``recipe`` when it
+    next adopts a configuration.
+    """
     config = ConfigRecord.from_plain(stored.snapshot["config"])
     machine = new_machine(
-        layout, stored.checkpoint, config.policy, config.weights, config.run_id, config.strategy
+        layout, stored.checkpoint, config.policy, config.weights, config.run_id, recipe=recipe
     )
+    machine.replay(config)
     machine.optimizer.state = stored.state
     machine.restore(stored.snapshot)
     return machine
@@ -94,13 +102,20 @@ def new_machine(
     weights: WeightPolicy,
     run_id: str,
     strategy: StrategyConfig = FEDAVG,
+    recipe: Recipe = RECIPE,
 ) -> Aggregator:
     """Return a job's machine that goes on from a checkpoint."""
     sizes = layout.size, layout.integer_size
     gate = Gate(layout.digest, *sizes, policy.max_lag, run_id, layout.name_at)
     buffers = layout.buffers()
     machine = Aggregator(
-        gate=gate, policy=policy, weights=weights, checkpoint=checkpoint, buffers=buffers
+        gate=gate,
+        policy=policy,
+        weights=weights,
+        checkpoint=checkpoint,
+        buffers=buffers,
+        recipe=recipe,
+        recipes=RECIPES,
     )
     machine.optimizer.adopt(strategy)
     machine.optimizer.blocks = blocks_of(layout.places)

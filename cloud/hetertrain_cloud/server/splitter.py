@@ -19,7 +19,7 @@ from itertools import groupby
 from sqlalchemy import Text, cast, select, update
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.pacing.turns import FLEET_SECONDS
+from hetertrain.core.recipe import RECIPE
 from hetertrain.wire import topics
 from hetertrain.wire.cells import gateway_name
 from hetertrain_cloud.control.db.tables import Cell, Job, Node
@@ -224,7 +224,7 @@ class Splitter:
         names = list(self._groups[options, source])
         if num == len(names):
             return names
-        week_ago = self._plane.now() - timedelta(seconds=FLEET_SECONDS)
+        week_ago = self._plane.now() - timedelta(seconds=RECIPE.schedule.fleet_seconds)
         ranked = []
         for name, (seen, is_online) in zip(names, self._live.presence(names), strict=True):
             vehicle = self.vehicles[name]

@@ -23,6 +23,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from hetertrain.core import algorithm
 from hetertrain.core.aggregation.gate import Seen, accept, duplicate, quarantine, reject
 from hetertrain.core.aggregation.partial_gate import believable, examine_partial
 from hetertrain.core.aggregation.relay import bundle_slots, read_bundle
@@ -67,10 +68,10 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.core.pacing.period import UPDATES_PER_SECOND, Period
-from hetertrain.core.pacing.turns import TURN_NODES
 from hetertrain.core.policy import JobConfig, Statistics, SyncPolicy, WeightPolicy
+from hetertrain.core.recipe import Recipe
 from hetertrain.core.strategies import StrategyConfig
-from hetertrain.errors import FrameError
+from hetertrain.errors import FormatError, FrameError
 
 FULL = "the open version is full"
 Event = Content | NodeState | NodeGone | Flushed | SyncOrdered | Tick
@@ -124,8 +125,12 @@ class Aggregator(Collector):
     is_apart: bool = False
     """All work comes in turns; the driver, which knows the schedule, sets it."""
     period: Period = field(default_factory=Period)
+    recipes: Mapping[str, Recipe] = field(default_factory=dict)
+    """By name, the other recipes that a replay may meet."""
     open: Partial = field(default_factory=Partial)
     optimizer: ServerOptimizer = field(init=False)
+    _own_recipe: str = field(init=False)
+    """The name of the recipe that it was given. During a replay, ``recipe`` is the journal's."""
     _variances: NDArray[np.intp] = field(init=False)
     _refused: list[Verdict] = field(default_factory=list)
     _crowd: int = 0
@@ -141,6 +146,8 @@ class Aggregator(Collector):
 
     def __post_init__(self) -> None:
         self.statistics.setdefault(self.checkpoint.version, Statistics())
+        self.recipes = {**self.recipes, self.recipe.name: self.recipe}
+        self._own_recipe = self.recipe.name
         self.optimizer = ServerOptimizer(buffers=self.buffers)
         no_variances = np.empty(0, np.intp)
         marks = self.buffers
@@ -178,7 +185,8 @@ class Aggregator(Collector):
             self._newest_at = now
         if new_version is not None and new_version.contributions:
             model = new_version.model
-            persist.append(CutRecord(model.version, model.sync, new_version.attendance))
+            attendance = new_version.attendance
+            persist.append(CutRecord(model.version, model.sync, attendance, self.recipe.name))
             pulls = self.laggards(self.checkpoint.version)
         wake_at = self._wake_at()
         return Ready(tuple(persist), verdict, refused, sync, new_version, pulls, wake_at, receipt)
@@ -197,12 +205,10 @@ class Aggregator(Collector):
             self._sync_due_at = None
 
     def turn_weights(self, usual: WeightPolicy) -> WeightPolicy:
-        """Return the weights for nodes that take turns. They build on each other's work, so a cut
-        is measured against those that train at the same time, not against the whole fleet.
-        """
-        share = max(1.0, usual.fleet_share * self._crowd) / max(1, len(self.fleet.samples))
-        share = max(share, 1 / TURN_NODES)  # A large fleet has turns enough to average more.
-        return replace(usual, fleet_share=min(share, usual.fleet_share))
+        """Return the weights for nodes that take turns."""
+        crowd, fleet = self._crowd, len(self.fleet.samples)
+        share = algorithm.turn_share(crowd, fleet, usual.fleet_share, self.recipe.schedule)
+        return replace(usual, fleet_share=share)
 
     def adopt(
         self,
@@ -212,17 +218,28 @@ class Aggregator(Collector):
         strategy: StrategyConfig | None = None,
     ) -> ConfigRecord | None:
         """Change the job's configuration; return what must be made durable first, if anything."""
-        record = ConfigRecord(policy, weights, run_id, strategy or self.optimizer.config)
+        strategy = strategy or self.optimizer.config
+        record = ConfigRecord(policy, weights, run_id, strategy, self._own_recipe)
         if record == self._config_record:
             return None
-        self.policy, self.weights = policy, weights
-        self.optimizer.adopt(record.strategy)
-        self.gate = replace(self.gate, max_lag=policy.max_lag, run_id=run_id)
+        self._configure(record)
         return record
+
+    def _configure(self, record: ConfigRecord) -> None:
+        self.policy, self.weights = record.policy, record.weights
+        self.recipe = self._recipe_named(record.recipe)
+        self.optimizer.adopt(record.strategy)
+        self.gate = replace(self.gate, max_lag=record.policy.max_lag, run_id=record.run_id)
+
+    def _recipe_named(self, name: str) -> Recipe:
+        if name not in self.recipes:
+            raise FormatError.of("the job's journal", f"the learning recipe {name!r}")
+        return self.recipes[name]
 
     @property
     def _config_record(self) -> ConfigRecord:
-        return ConfigRecord(self.policy, self.weights, self.gate.run_id, self.optimizer.config)
+        run_id, strategy = self.gate.run_id, self.optimizer.config
+        return ConfigRecord(self.policy, self.weights, run_id, strategy, self.recipe.name)
 
     @property
     def paced_policy(self) -> SyncPolicy:
@@ -249,20 +266,23 @@ class Aggregator(Collector):
         """Repeat a persisted record after a restart; sums and versions come out identical.
 
         A cut returns its version, for drivers that keep a history; it was announced before.
+
+        Raises:
+            FormatError: the record names a recipe that this software does not have.
         """
         match record:
             case Content():
                 self._accept(record)
                 self._refused.clear()  # They were reported when the bundle arrived.
                 return None
-            case ConfigRecord(policy, weights, run_id, strategy):
-                self.adopt(policy, weights, run_id, strategy)
+            case ConfigRecord():
+                self._configure(record)
                 return None
             case SkipRecord(version):
                 self._skip_to(version)
                 return None
-            case CutRecord(version, sync, attendance):
-                new_version = self._cut(sync, attendance)
+            case CutRecord(version, sync, attendance, recipe):
+                new_version = self._cut(sync, attendance, self._recipe_named(recipe))
                 assert self.checkpoint.version == version, "the journal repeats what happened"
                 self.last_sync = max(self.last_sync, sync or 0)
                 return new_version
@@ -301,7 +321,7 @@ class Aggregator(Collector):
             return delta
         if not self.open.has_room(slots_for(delta.peak())):
             return reject(update, Reason.FULL, FULL)
-        self.open.add(update, delta, self.statistics[update.base_version])
+        self.open.add(update, delta, self.statistics[update.base_version], self.recipe)
         return accept(update)
 
     def _refuse_relayed(
@@ -359,7 +379,7 @@ class Aggregator(Collector):
             delta = gate.examine(update, self.checkpoint.version, statistics, self.seen)
             verdict = delta if isinstance(delta, Verdict) else accept(update)
             if not isinstance(delta, Verdict):
-                self.open.add(update, delta, statistics[update.base_version])
+                self.open.add(update, delta, statistics[update.base_version], self.recipe)
             elif verdict.is_refusal:
                 self._refused.append(verdict)
             self.seen.note(verdict)
@@ -369,7 +389,8 @@ class Aggregator(Collector):
         refusal = self._refuse_relayed(sums, len(sums.contributions), dict(sums.groups))
         if refusal is not None:
             return refusal
-        partial = examine_partial(sums, self.gate, self.checkpoint.version, self.statistics)
+        version = self.checkpoint.version
+        partial = examine_partial(sums, self.gate, version, self.statistics, self.recipe)
         if isinstance(partial, Verdict):
             return partial
         if (refusal := self._refuse_left_out(sums, partial.contributions)) is not None:
@@ -427,10 +448,10 @@ class Aggregator(Collector):
     def _cut_now(self, sync: int | None, now: float) -> NewVersion:
         """Choose the period that the next version announces, and make that version."""
         interval = 0.0 if self._newest_at is None else now - self._newest_at
-        self.period.advance(self.policy, self.gate.size, interval)
+        self.period.advance(self.policy, self.gate.size, interval, self.recipe)
         if self._sync_due_at is not None:
             self._schedule_sync(self._synced_at)
-        return self._cut(sync, self._attendance())
+        return self._cut(sync, self._attendance(), self.recipe)
 
     def _next_cut_at(self, now: float) -> float:
         """Return when the open version, which has updates, will be cut if no more come."""
@@ -451,7 +472,7 @@ class Aggregator(Collector):
         steps = self.fleet.median_steps(self.open)
         return Attendance(self.members.num_active, self.is_apart, bool(self.members.older), steps)
 
-    def _cut(self, sync: int | None, attendance: Attendance | None) -> NewVersion:
+    def _cut(self, sync: int | None, attendance: Attendance | None, recipe: Recipe) -> NewVersion:
         """Make the next version of all that is open; ``sync`` is the synchronisation that ends."""
         closed, version = self.open, self.checkpoint.version
         counted = contribution_weights(
@@ -461,9 +482,10 @@ class Aggregator(Collector):
             version,
             mean_discount=self.fleet.mean_discount,
             max_lag=self.policy.max_lag,
+            recipe=recipe,
         )
-        cap = self.statistics[version].examples_cap
-        terms = self.fleet.terms(closed, self.weights, cap, attendance)
+        usual = self.statistics[version]
+        terms = self.fleet.terms(closed, self.weights, usual.examples_cap, attendance, recipe)
         self.checkpoint = cut(
             self.checkpoint,
             closed,
@@ -474,9 +496,10 @@ class Aggregator(Collector):
             variances=self._variances,
             optimizer=self.optimizer,
             phase=terms.phase,
+            recipe=recipe,
         )
         self.statistics[version + 1] = self.fleet.learn(
-            closed, self.weights, self.statistics[version], version, self.policy.max_lag, attendance
+            closed, self.weights, usual, version, self.policy.max_lag, attendance, recipe
         )
         self.statistics.pop(version - self.policy.max_lag, None)
         self.open = Partial()

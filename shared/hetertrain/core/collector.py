@@ -12,7 +12,8 @@ from hetertrain.core.aggregation.norm_budget import NormBudget
 from hetertrain.core.exclusions import LEFT_OUT
 from hetertrain.core.messages import Content, Outcome, Reason, Update, Verdict
 from hetertrain.core.pacing.members import Members
-from hetertrain.core.policy import OLDER_GATHER_MAX, Statistics, SyncPolicy, WeightPolicy
+from hetertrain.core.policy import Statistics, SyncPolicy, WeightPolicy
+from hetertrain.core.recipe import RECIPE, Recipe
 
 
 @dataclass(slots=True, kw_only=True)
@@ -22,6 +23,7 @@ class Collector:
     gate: Gate
     policy: SyncPolicy
     weights: WeightPolicy
+    recipe: Recipe = RECIPE
     statistics: dict[int, Statistics] = field(default_factory=dict)
     """By version, for each version that an update may start from."""
     seen: Seen = field(default_factory=Seen)
@@ -34,7 +36,7 @@ class Collector:
     def gather_share(self) -> float:
         """The policy's ``cut_gather``, as far as the present nodes can bear it."""
         share = self.policy.cut_gather
-        return min(share, OLDER_GATHER_MAX) if self.members.older else share
+        return min(share, self.recipe.sending.older_gather_max) if self.members.older else share
 
     def admit(self, update: Update, version: int) -> codec.Decoded | Verdict:
         """Return the delta of an update that its node sent here and that can be merged now, or the
@@ -47,7 +49,7 @@ class Collector:
             return quarantine(update, Reason.LEFT_OUT, LEFT_OUT)  # A rejected one would come again.
         usual = self.statistics[update.base_version]
         newest = self.statistics.get(version, usual)
-        return self.norm_budget.refuse(update, delta, usual, newest) or delta
+        return self.norm_budget.refuse(update, delta, usual, newest, self.recipe) or delta
 
     def note(self, content: Content, verdict: Verdict, base_version: int) -> None:
         """Remember what became of a content of a member, whose newest work is on a version."""

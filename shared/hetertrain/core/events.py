@@ -10,7 +10,11 @@ from typing import Any
 
 from hetertrain.core.messages import Content
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
+from hetertrain.core.recipe import RECIPE
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
+
+UNNAMED_RECIPE = "0.5"
+"""The recipe of a record that names none, because 0.5.0 or an earlier release wrote it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,12 +54,11 @@ class Attendance:
 
     num_active: int
     is_apart: bool = False
-    """All work comes in turns (``core.turns``)."""
+    """All work comes in turns (``pacing.turns``)."""
     has_older: bool = False
     """Some nodes get no receipts, and so send work twice on slow links."""
     steps: int | None = None
-    """The local steps in the median node's newest update. None: 0.4.0 wrote the record, and the cut
-    is repeated by that release's rules."""
+    """The local steps in the median node's newest update. None: 0.4.0 wrote the record."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +70,8 @@ class CutRecord:
     """The synchronisation that this cut ended."""
     attendance: Attendance | None = None
     """None: the step does not depend on it, as in other schemes than ``sap``."""
+    recipe: str = RECIPE.name
+    """The name of the recipe that made the step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,12 +82,15 @@ class ConfigRecord:
     weights: WeightPolicy
     run_id: str
     strategy: StrategyConfig = FEDAVG
+    recipe: str = RECIPE.name
+    """The name of the recipe that weighs the following updates, which happens before their cut."""
 
     @classmethod
     def from_plain(cls, plain: Mapping[str, Any]) -> ConfigRecord:
         """Read what ``asdict`` wrote."""
         policy, weights = SyncPolicy(**plain["policy"]), WeightPolicy(**plain["weights"])
-        return cls(policy, weights, plain["run_id"], StrategyConfig(**plain.get("strategy", {})))
+        strategy = StrategyConfig(**plain.get("strategy", {}))
+        return cls(policy, weights, plain["run_id"], strategy, plain.get("recipe", UNNAMED_RECIPE))
 
 
 @dataclass(frozen=True, slots=True)

@@ -235,7 +235,7 @@ class Gateway(Collector):
             self.num_orphaned += 1
             return
         delta = codec.parse(update.payload, self.gate.size)
-        partial.add(update, delta, self._statistics_at(update.base_version))
+        partial.add(update, delta, self._statistics_at(update.base_version), self.recipe)
 
     def _statistics_at(self, base: int) -> Statistics:
         """Return what was usual at a version; if that was lost with a damaged note, what is usual
@@ -259,7 +259,9 @@ class Gateway(Collector):
         is accepted from now on is added here.
         """
         moves = np.zeros(self.gate.size, np.float64)
-        self.local = LocalMerge(self.version, self.weights, self.policy.max_lag, moves)
+        self.local = LocalMerge(
+            self.version, self.weights, self.policy.max_lag, moves, recipe=self.recipe
+        )
         flying = () if self.in_flight is None else self.in_flight.keys
         return self.local, (*flying, *self.waiting.updates)
 

@@ -1,4 +1,4 @@
-"""When to cut and sync, what an update is worth, how a node paces itself.
+"""A job's synchronisation scheme, and the fleet's statistics. Both travel with each version.
 
 One machine serves all synchronisation schemes; a scheme is a preset of these numbers. ``sap`` is
 Heter-Train's own (semi-asynchronous with global interval synchronisation, after Geng et al. 2024);
@@ -10,68 +10,32 @@ same code, so they compare fairly.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from math import ceil, inf, sqrt
+from math import ceil, sqrt
 from typing import Annotated
 
 from pydantic import Field
 
 from hetertrain import codec
+from hetertrain.core import algorithm
+from hetertrain.core.recipe import RECIPE, Recipe, former_constants
 from hetertrain.core.tiers import Tier
 
 EXAMPLES_CAP_FIRST = 1 << 16
 """The cap on examples before the first cut has shown what is usual."""
-EXAMPLES_CAP_MEDIANS = 4
-"""No node counts for more than this many times the fleet's median of examples."""
-
-NORM_LIMIT_MEDIANS = 3.0
-"""A delta that is longer than this many times the running median of norms is scaled down to it
-(norm clipping: Sun et al. 2019, arXiv 1911.07963). The limit does not depend on the steps that an
-update names: nobody can check them, so whoever lies would have the highest limit that there is.
-"""
 
 VALUE_LIMIT_MEDIANS = 32.0
 VALUE_LIMIT_MIN, VALUE_LIMIT_MAX = codec.VALUE_MAX, 2.0**20
 """An update is refused for a value beyond so many times the median norm, within these bounds."""
 
-PERIOD_STEPS = 10
-"""The local steps that the median node's update should have: about what the momentum of a local
-optimiser remembers."""
-PACE_DENSITY = 0.001
-"""A slow link paces itself so that an update can hold this share of the parameters."""
-VALUE_BYTES = 2.0
-"""About what a sparse update pays for a value that it keeps."""
-BUDGET_SHARE = 0.5
-"""The share of a link's time that updates may take, and versions."""
-FLUSH_FACTOR = 2.0
-"""The byte budget of a flush, as a multiple of an ordinary update's."""
-PERIODS_MAX = 4
-"""Who could not send for long may fill this many periods' budgets at once."""
-ENOUGH_BYTES, ENOUGH_BYTES_MIN = 0.55, 4096
-"""A parameter: four bits, and a little. More would tell a last per cent, which the next update or
-version brings anyway. And for a small model."""
-TOLERANCE_MAX, TOLERANCE_MIN, TOLERANCE_SECONDS = 0.4, 0.05, 2.0
-"""The share of a delta's squared norm that is left to error feedback: the most where messages are
-up to so many seconds apart, and the least where they are rare."""
-VERSION_TOLERANCE_MAX = 0.2
-"""What a version leaves out, all nodes learn a second time, and the model overshoots."""
-LATE_DAMPING = 0.5
-"""What a node keeps of a delta that was rejected for another reason than its staleness."""
 HOLD_SECONDS = 3600.0
 """The longest that a node waits for a version, whatever happens to its aggregator."""
 SSP_CLOCK_BOUND = 3
-OLDER_GATHER_MAX = 0.2
-"""Bounds ``cut_gather`` while nodes without receipts train: each delay makes them repeat work."""
 
 HEARTBEATS_PER_SECOND, HEARTBEAT_SECONDS_MAX = 1000, 600.0
 """A large fleet speaks less often: so many heartbeats are what one listener can take beside other
 work."""
 RETURNS_PER_SECOND, RETURN_SECONDS_MAX = 100, 600.0
 """After an outage a fleet comes back at this rate."""
-
-FACTOR_GRID = 1 << 20
-"""Factors from ``pow`` are rounded to this grid: libm differs in the last bit between machines, the
-sums must not.
-"""
 
 # What nodes accept of a version's configuration: wider than any job's options.
 _Label = Annotated[str, Field(max_length=64)]
@@ -148,30 +112,39 @@ class SyncPolicy:
         """
         return self.name == "sap" and not self.hold_after_update
 
-    def period_seconds(self, bits_per_second: float, size: int) -> float:
+    def period_seconds(self, bits_per_second: float, size: int, recipe: Recipe = RECIPE) -> float:
         """Return the least time between two messages of a model of ``size`` on such a link.
 
-        A slow link gets longer periods, so that ``PACE_DENSITY`` of the parameters fits into its
-        share of one; a fast one is not flooded.
+        A slow link gets longer periods, so that ``Compression.pace_density`` of the parameters fits
+        into its share of one; a fast one is not flooded.
         """
         pace = self.pace_seconds if self.pace_seconds is not None else self.budget_seconds
         if self.is_dense:
             return pace
-        least_bits = 8 * VALUE_BYTES * PACE_DENSITY * size
-        return max(pace, least_bits / (bits_per_second * BUDGET_SHARE))
+        rules = recipe.compression
+        least_bits = 8 * rules.value_bytes * rules.pace_density * size
+        return max(pace, least_bits / (bits_per_second * rules.budget_share))
 
     def budget_bytes(
-        self, tier: Tier, size: int, seconds: float, *, is_flush: bool = False
+        self,
+        tier: Tier,
+        size: int,
+        seconds: float,
+        *,
+        is_flush: bool = False,
+        recipe: Recipe = RECIPE,
     ) -> int | None:
         """Return how long an update, a partial or a version may be, ``seconds`` after the last one;
         None: all of it goes, exactly.
         """
         if self.is_dense:
             return None
-        period = self.period_seconds(tier.rate_bits_per_second, size)
-        seconds = min(max(seconds, period), PERIODS_MAX * period)
-        budget = tier.budget_bytes(seconds * (FLUSH_FACTOR if is_flush else 1.0), BUDGET_SHARE)
-        enough = max(ceil(ENOUGH_BYTES * size), ENOUGH_BYTES_MIN)
+        rules = recipe.compression
+        period = self.period_seconds(tier.rate_bits_per_second, size, recipe)
+        seconds = min(max(seconds, period), rules.periods_max * period)
+        seconds *= rules.flush_factor if is_flush else 1.0
+        budget = tier.budget_bytes(seconds, rules.budget_share)
+        enough = max(ceil(rules.enough_bytes * size), rules.enough_bytes_min)
         return codec.MINIMUM_BUDGET_BYTES + min(budget, enough)
 
     @property
@@ -181,20 +154,23 @@ class SyncPolicy:
             return 1.0
         return max(1.0, self.pace_seconds / self.budget_seconds)
 
-    def tolerance(self, seconds: float, *, is_version: bool = False) -> float:
+    def tolerance(
+        self, seconds: float, *, is_version: bool = False, recipe: Recipe = RECIPE
+    ) -> float:
         """Return the share of its squared norm that an update or a version may leave out,
         ``seconds`` after the last one: what it leaves out waits about as long for the next.
 
         Where slow steps have stretched the period, that wait is as few steps as at the usual pace,
         and counts as little.
         """
+        rules = recipe.compression
         seconds /= self.stretch
-        haste = sqrt(TOLERANCE_SECONDS / max(seconds, TOLERANCE_SECONDS))
-        most = TOLERANCE_MAX
+        haste = sqrt(rules.tolerance_seconds / max(seconds, rules.tolerance_seconds))
+        most = rules.tolerance_max
         if is_version:  # With a period of under a second, the error is corrected sooner.
             waits = min(max(seconds, self.pace_seconds or 1.0), 1.0)
-            most = min(most, VERSION_TOLERANCE_MAX / waits)
-        return 0.0 if self.is_dense else max(most * haste, TOLERANCE_MIN)
+            most = min(most, rules.version_tolerance_max / waits)
+        return 0.0 if self.is_dense else max(most * haste, rules.tolerance_min)
 
     def nodes_for_cut(self, num_active: int) -> int:
         """Return how many nodes must have reported before a cut."""
@@ -216,39 +192,38 @@ class Statistics:
 
     @property
     def norm_limit(self) -> float:
-        """The norm that an update counts with at most."""
-        return NORM_LIMIT_MEDIANS * self.norm_median if self.norm_median > 0 else inf
+        """The largest norm that an update counts with, under the default recipe."""
+        return algorithm.norm_limit(self.norm_median, RECIPE.weighing)
 
     @property
     def value_limit(self) -> float:
         """The largest magnitude that an update may have in it."""
         return min(max(VALUE_LIMIT_MEDIANS * self.norm_median, VALUE_LIMIT_MIN), VALUE_LIMIT_MAX)
 
-    def clip(self, norm: float) -> float:
+    def clip(self, norm: float, recipe: Recipe = RECIPE) -> float:
         """Return the factor that scales an update of this norm down to the limit."""
-        return 1.0 if norm <= self.norm_limit else self.norm_limit / norm
+        return algorithm.clip(norm, self.norm_median, recipe.weighing)
 
-    def weight(self, examples: int, norm: float) -> float:
+    def weight(self, examples: int, norm: float, recipe: Recipe = RECIPE) -> float:
         """Weigh an update as a share of ``examples_cap``, in [0, 1]; its lag counts at the cut."""
-        return min(examples, self.examples_cap) / self.examples_cap * self.clip(norm)
+        return min(examples, self.examples_cap) / self.examples_cap * self.clip(norm, recipe)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WeightPolicy:
     """What an update is worth: ``examples · clip · s(lag)``, each factor bounded."""
 
-    lag_exponent: _Factor = 0.25
+    lag_exponent: _Factor = RECIPE.weighing.lag_exponent
     """a in s(lag) = (1 + lag)^-a, as in FedAsync and FedBuff."""
     server_rate: _Factor = 1.0
     """η: how far a cut moves the checkpoint along the weighted mean."""
-    fleet_share: _Factor = 0.5
+    fleet_share: _Factor = RECIPE.server_step.fleet_share
     """A cut of a smaller share of the fleet moves it less, in proportion: where nodes' data differ,
     the model must not follow a few of them all the way."""
 
     def discount(self, lag: int) -> float:
         """Return s(lag) before it is normalised by its running mean."""
-        factor: float = (1.0 + lag) ** -self.lag_exponent
-        return max(round(factor * FACTOR_GRID), 1) / FACTOR_GRID
+        return algorithm.staleness_discount(lag, self.lag_exponent)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -329,3 +304,6 @@ WEIGHT_PRESETS: dict[str, WeightPolicy] = {
     "ssp": WeightPolicy(lag_exponent=0.0, fleet_share=0.0),
 }
 """The weights that go with each scheme."""
+
+FACTOR_GRID = algorithm.FACTOR_GRID
+__getattr__ = former_constants(__name__, RECIPE.sending, RECIPE.compression, RECIPE.weighing)

@@ -10,9 +10,11 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from math import ceil
 
+from hetertrain.core import algorithm
 from hetertrain.core.pacing import period
-from hetertrain.core.pacing.turns import COHORT_NODES, DAY, QUIET_SECONDS, SHIFT_UPDATES
-from hetertrain.core.policy import BUDGET_SHARE, ENOUGH_BYTES, PERIOD_STEPS, SyncPolicy
+from hetertrain.core.pacing.turns import QUIET_SECONDS
+from hetertrain.core.policy import SyncPolicy
+from hetertrain.core.recipe import DAY, RECIPE
 from hetertrain.core.tiers import TIERS, Tier
 from hetertrain.wire.node.heartbeat import PACED_SECONDS_MAX
 from hetertrain.wire.node.uplink import HEARTBEAT_SECONDS
@@ -66,7 +68,7 @@ class Fleet:
     """How many of the vehicles are connected at the same time."""
     model_bytes: int
     """The size of the trained parameters as float32."""
-    step_seconds: float = period.FIRST_SECONDS / PERIOD_STEPS
+    step_seconds: float = period.FIRST_SECONDS / RECIPE.sending.period_steps
     gateways: int = 0
     """How many gateways share the vehicles evenly."""
     tier: Tier = TIERS[VEHICLE_TIER]
@@ -82,7 +84,7 @@ class Fleet:
     @property
     def is_together(self) -> bool:
         """Whether enough vehicles are connected to train continuously, instead of in turns."""
-        return 2 * self.online > self.vehicles or self.online >= COHORT_NODES
+        return algorithm.are_together(self.online, self.vehicles, RECIPE.schedule)
 
     @property
     def cell_online(self) -> int:
@@ -92,24 +94,24 @@ class Fleet:
     @property
     def cell_training(self) -> int:
         """How many of ``cell_online`` train at the same time."""
-        return min(self.cell_online, COHORT_NODES) if self.is_together else 1
+        return min(self.cell_online, RECIPE.schedule.cohort_nodes) if self.is_together else 1
 
     @property
     def cell_downloading(self) -> int:
         """How many of ``cell_online`` fetch a release at once, so that all have it within a day."""
         daily = ceil(self.vehicles / max(self.gateways, 1) * DOWNLOAD_SECONDS / DAY)
-        return min(self.cell_online, max(COHORT_NODES, daily))
+        return min(self.cell_online, max(RECIPE.schedule.cohort_nodes, daily))
 
     @property
     def period_seconds(self) -> float:
         """The time between a vehicle's updates, once ``core.pacing.period`` has settled."""
-        size = self.num_values
-        factor = min(max(size / period.LARGE_VALUES, 1.0), period.LARGE_FACTOR_MAX)
-        wanted = max(PERIOD_STEPS * factor * self.step_seconds, size / period.VALUES_PER_SECOND)
-        airtime = self.tier.seconds_for(round(ENOUGH_BYTES * size)) / BUDGET_SHARE
-        least = max(period.SECONDS_MIN, airtime, self.cell_training / period.UPDATES_PER_SECOND)
+        size, rules, sending = self.num_values, RECIPE.compression, RECIPE.sending
+        wanted = algorithm.wanted_period(self.step_seconds, size, None, sending)
+        airtime = self.tier.seconds_for(round(rules.enough_bytes * size)) / rules.budget_share
+        busy = self.cell_training / period.UPDATES_PER_SECOND
+        least = max(sending.period_seconds_min, airtime, busy)
         least = period.FIRST_SECONDS if self.gateways else min(least, period.FIRST_SECONDS)
-        pace = self.pace_seconds or max(least, min(wanted, period.SECONDS_MAX))
+        pace = self.pace_seconds or max(least, min(wanted, sending.period_seconds_max))
         policy = replace(_POLICY, pace_seconds=max(pace, self.step_seconds))
         return policy.period_seconds(self.tier.rate_bits_per_second, size)
 
@@ -128,14 +130,15 @@ def demands(fleet: Fleet, packet_bytes_max: int | None = None) -> dict[str, Dema
     syncs = 1 / (stretch * (_POLICY.sync_seconds or seconds))
     updates = 1 / seconds + syncs
     cuts = updates * min(training * max(fleet.gateways, 1), 1 / _POLICY.cut_fraction)
-    beat_seconds = min(seconds / 2, PERIOD_STEPS * fleet.step_seconds / 2, PACED_SECONDS_MAX)
+    steps_seconds = RECIPE.sending.period_steps * fleet.step_seconds
+    beat_seconds = min(seconds / 2, steps_seconds / 2, PACED_SECONDS_MAX)
     beat = _small(1 / max(HEARTBEAT_SECONDS, beat_seconds))
     beats = beat * training + _small((online - training) / QUIET_SECONDS)
     update, versions = link.deltas(updates), link.deltas(cuts) + _small(syncs)
     answers = _small(2 * updates)  # Each update gets a verdict and a receipt.
 
     # A vehicle that joins the cohort or begins a turn first catches up with the model.
-    shift_seconds = seconds * (SHIFT_UPDATES if fleet.is_together else 1)
+    shift_seconds = seconds * (RECIPE.schedule.shift_updates if fleet.is_together else 1)
     is_rotating = online > training or not fleet.is_together
     catch_up = link.downloads(is_rotating / shift_seconds)
     beats += _small(2 * training * is_rotating / shift_seconds)  # It reports its start and end.
@@ -211,6 +214,6 @@ class _Link:
     def downloads(self, per_second: float) -> Demand:
         """Return a node's demand for whole models, in the time that versions leave."""
         airtime = self.tier.seconds_for(self.fleet.model_bytes)
-        per_second = min(per_second, (1 - BUDGET_SHARE) / airtime)
+        per_second = min(per_second, (1 - RECIPE.compression.budget_share) / airtime)
         chunks = self.transfers(per_second, self.fleet.model_bytes)
         return Demand(_small(per_second + chunks.messages / self.tier.window_chunks), chunks)

@@ -15,10 +15,10 @@ control database   0006         0001         0012     0017     0021
 
 Raise a folder's format whenever a file without a number of its own changes in a way that the
 version before would take for damage. A job's format 4 has the attendance in its journal's cuts,
-and format 5, which this version writes, has the median steps in that attendance. It and a
-gateway's format 6 may hold payloads of codec 3. A vehicle's folder stays at 3, so that its software
-can be rolled back. The next folder format is 7, and the next codec 4. This version's control
-database has revision 0022.
+format 5 has the median steps in that attendance, and format 7, which this version writes, names the
+recipe of each cut. From 5 on, a folder may hold payloads of codec 3. A vehicle's folder stays at 3,
+so that its software can be rolled back. The next folder format is 8, and the next codec 4. This
+version's control database has revision 0022.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from hetertrain.storage.files import write_whole
 from hetertrain.storage.notes import seal, unseal
 
 FOLDER_FILE, FOLDER_FORMAT = "format", "hetertrain-state-3"
-JOB_FOLDER_FORMAT = "hetertrain-state-5"
+JOB_FOLDER_FORMAT = "hetertrain-state-7"
 GATEWAY_FOLDER_FORMAT = "hetertrain-state-6"
-FOLDER_FORMATS = (FOLDER_FORMAT, "hetertrain-state-4", JOB_FOLDER_FORMAT, GATEWAY_FOLDER_FORMAT)
+FOLDER_FORMATS = tuple(f"hetertrain-state-{number}" for number in range(3, 8))
 MODEL_FORMAT, OLD_MODEL_FORMAT = "hetertrain-3", "hetertrain-2"
 MODEL_FORMATS = ("hetertrain-1", OLD_MODEL_FORMAT, MODEL_FORMAT)
 OLD_INBOX, OLD_OUTBOX, OLD_CODEC = "inbox.db", "outbox.db", 2

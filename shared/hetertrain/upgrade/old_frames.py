@@ -10,7 +10,7 @@ from typing import Any
 import msgpack
 
 from hetertrain import codec
-from hetertrain.core.events import ConfigRecord
+from hetertrain.core.events import UNNAMED_RECIPE, ConfigRecord
 from hetertrain.core.frames import HEAD, MAGIC
 from hetertrain.core.layout import LAYOUT_OF_RUN, Vector
 from hetertrain.core.messages import Update
@@ -95,4 +95,4 @@ def config_of(terms: Mapping[str, Any]) -> ConfigRecord:
     weights = WeightPolicy(
         lag_exponent=old["lag_exponent"], server_rate=old["server_rate"], fleet_share=0.0
     )
-    return ConfigRecord(policy, weights, terms["lineage"])
+    return ConfigRecord(policy, weights, terms["lineage"], recipe=UNNAMED_RECIPE)

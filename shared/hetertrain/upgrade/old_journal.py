@@ -17,12 +17,13 @@ from hetertrain.core.aggregation.gate import Gate
 from hetertrain.core.aggregation.partial_gate import believable
 from hetertrain.core.aggregation.update import Checkpoint, Contribution, Group, Partial
 from hetertrain.core.aggregator import Aggregator, NewVersion
-from hetertrain.core.events import CutRecord
+from hetertrain.core.events import UNNAMED_RECIPE, CutRecord
 from hetertrain.core.policy import Statistics
 from hetertrain.errors import FrameError
 from hetertrain.upgrade import old_frames
 from hetertrain.upgrade.old_codec import decode
 from hetertrain.upgrade.old_frames import UNIT_CAPS, Frame
+from hetertrain.upgrade.old_recipes import RECIPES
 
 CUT, _TERMS = b"cut ", b"terms "
 
@@ -33,13 +34,18 @@ def restored(checkpoint: Checkpoint, old: Mapping[str, Any]) -> Aggregator:
     sizes = checkpoint.vector.size, checkpoint.integers.size
     gate = Gate("", *sizes, config.policy.max_lag, config.run_id)
     machine = Aggregator(
-        gate=gate, policy=config.policy, weights=config.weights, checkpoint=checkpoint
+        gate=gate,
+        policy=config.policy,
+        weights=config.weights,
+        checkpoint=checkpoint,
+        recipes=RECIPES,
     )
     changed = {
         "statistics": {v: (cap, norm) for v, (cap, _, norm) in old["statistics"].items()},
         "samples": {node: (v, num, norm) for node, (v, num, _, norm) in old["votes"].items()},
         "seen": {node: (floor, runs) for node, (floor, *runs) in old["seen"].items()},
     }
+    machine.replay(config)
     machine.restore({**old, **changed})
     return machine
 
@@ -55,7 +61,9 @@ def repeat(machine: Aggregator, record: bytes) -> NewVersion | None:
             raise FrameError("content", "a version has no update left")
         sync = record.removeprefix(CUT)
         return machine.replay(
-            CutRecord(machine.checkpoint.version + 1, int(sync) if sync else None)
+            CutRecord(
+                machine.checkpoint.version + 1, int(sync) if sync else None, recipe=UNNAMED_RECIPE
+            )
         )
     if record.startswith(_TERMS):
         return machine.replay(old_frames.config_of(json.loads(record.removeprefix(_TERMS))))

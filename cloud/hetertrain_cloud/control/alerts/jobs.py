@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from statistics import median
 
-from hetertrain.core.pacing.turns import FLEET_SECONDS
+from hetertrain.core.recipe import RECIPE
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, Alert, Severity, raised
 from hetertrain_cloud.control.alerts.nodes import PARKED
 from hetertrain_cloud.control.db.problems import many, some_names, time_text
@@ -138,7 +138,7 @@ def _progress(
     else:
         limit, rate = FIRST_VERSION_SECONDS, ""
         if code in ("turns", "reports"):
-            limit = FLEET_SECONDS
+            limit = RECIPE.schedule.fleet_seconds
         elif len(times) > 1 and code != "key_holder":
             intervals = [later - earlier for earlier, later in pairwise(times)]
             # The period grows over many versions towards ten steps, and the median lags behind.

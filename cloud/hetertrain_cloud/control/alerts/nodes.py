@@ -9,7 +9,7 @@ from sqlalchemy import ColumnElement, func, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.core.pacing.turns import FLEET_SECONDS
+from hetertrain.core.recipe import RECIPE
 from hetertrain_cloud.control import cells
 from hetertrain_cloud.control.alerts.catalogue import Alert, raised
 from hetertrain_cloud.control.db.problems import many, some_names
@@ -18,7 +18,7 @@ from hetertrain_cloud.control.nodes.events import OFFLINE
 from hetertrain_cloud.control.nodes.fleet import EXPIRING, Counts, NodeFilter
 from hetertrain_cloud.control.plane import ControlPlane
 
-UNSEEN, GATEWAY_UNSEEN = timedelta(seconds=FLEET_SECONDS), timedelta(hours=24)
+UNSEEN, GATEWAY_UNSEEN = timedelta(seconds=RECIPE.schedule.fleet_seconds), timedelta(hours=24)
 PARKED = timedelta(days=3)
 """A whole fleet may be parked for this long, as over a long weekend."""
 

@@ -8,7 +8,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from hetertrain.core.messages import GATEWAY_ROLE
-from hetertrain.core.pacing.turns import FLEET_SECONDS
+from hetertrain.core.recipe import RECIPE
 from hetertrain_cloud.control.db.tables import Job, Node
 
 PARKED_SECONDS = 3600.0
@@ -17,7 +17,9 @@ PARKED_SECONDS = 3600.0
 
 def parked_nodes(transaction: Session, job: Job, now: datetime) -> tuple[str, ...]:
     """Name the vehicles with a job's labels that were online in the last week, but not lately."""
-    since, until = (now - timedelta(seconds=ago) for ago in (FLEET_SECONDS, PARKED_SECONDS))
+    since, until = (
+        now - timedelta(seconds=ago) for ago in (RECIPE.schedule.fleet_seconds, PARKED_SECONDS)
+    )
     query = select(Node.name, Node.labels).where(
         Node.state == "active", Node.role != GATEWAY_ROLE, Node.seen_at.between(since, until)
     )

@@ -14,7 +14,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 
 from hetertrain.core.messages import Mode, Need
-from hetertrain.core.pacing.turns import DAY, PAUSE_SECONDS_MIN, TURN_STEPS, Turns
+from hetertrain.core.pacing.turns import Turns
+from hetertrain.core.recipe import DAY, RECIPE
 from hetertrain.errors import HetertrainError
 from hetertrain.identity.control import ControlClient
 from hetertrain.service import first_state
@@ -92,7 +93,11 @@ def count_turns() -> int:
     changes all the time, and its trips are twelve hours apart.
     """
     state = first_state(node="car", job="job", cell="cloud", tier="t2", role="vehicle")
-    state, turns, count = replace(state, need=Need.NEW_DATA, invitation=0), Turns(TURN_STEPS), 0
+    state, turns, count = (
+        replace(state, need=Need.NEW_DATA, invitation=0),
+        Turns(RECIPE.schedule.turn_steps),
+        0,
+    )
     for trip in range(MONTH_TRIPS):
         now = began = trip * DAY / 2
         turns.on_heartbeat(state, now)
@@ -114,7 +119,9 @@ def project(trips: Sequence[Trip], idle: Cost, num_turns: int) -> dict[str, floa
     job had not reached its plateau after the first trip, or no turn was measured.
     """
     measured = sum(trip.steady_versions for trip in trips)
-    rests = all(t.steady_versions <= t.steady.seconds / PAUSE_SECONDS_MIN for t in trips[1:])
+    rests = all(
+        t.steady_versions <= t.steady.seconds / RECIPE.schedule.pause_seconds_min for t in trips[1:]
+    )
 
     def month(kind: str) -> float:
         first = getattr(trips[0].start, kind) + getattr(trips[0].steady, kind)

@@ -2,39 +2,25 @@
 
 *Together*, the plain step is followed by a push (``momentum``).
 
-*Apart*, each step is one vehicle's turn, and mostly noise. The rate falls so that a random walk of
-all turns stays within the model's early norm::
-
-    x ← x + η Δ                         η = min(1, max(REACH R / (L √k), PASS_TURNS / n, RATE_MIN))
-
-``k`` counts turns, ``L`` is the running mean of ‖Δ‖, and ``n`` the nodes heard lately.
-
-Journals name this strategy and not its constants: other numbers need a mark in the record of a cut,
-or a replay would give other models.
+*Apart*, each step is one vehicle's turn, of which only a part is taken (``algorithm.turn_rate``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from math import sqrt
 
 import numpy as np
 
 from hetertrain import codec
-from hetertrain.core.aggregation.momentum import AGE, Block, Together, push
+from hetertrain.core import algorithm
+from hetertrain.core.aggregation.momentum import AGE, MOMENTUM, TRUST, Block, Together, push
 from hetertrain.core.layout import Vector
+from hetertrain.core.recipe import RECIPE, Recipe, ServerStep, former_constants
 from hetertrain.core.strategies import State
 
-REACH, RATE_MIN = 0.5, 0.25
-PASS_TURNS = 10
-"""A pass over the fleet counts as so many whole turns at least: a small fleet has few turns a day,
-and needs them all to learn."""
-EARLY_TURNS = 32
-"""So many turns count in full, and give the model its early norm."""
-SMOOTHING = 0.9
-VELOCITY, EARLY_NORM, TURNS = "velocity", "early_norm", "turns"
-"""Keys of the state; only 0.4.0 wrote the first two, and the last has k, L and R."""
+TURNS = "turns"
+"""The state's key for the number of turns, their mean norm, and the model's early norm."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +41,7 @@ def fleet_step(
     state: State,
     phase: Together | Apart,
     blocks: Sequence[Block] = (),
+    recipe: Recipe = RECIPE,
 ) -> State:
     """Move a model's parameters in place.
 
@@ -64,17 +51,19 @@ def fleet_step(
         state: what the step before returned, or empty; it is not written to.
         phase: how the fleet attends.
         blocks: the parameters that get momentum.
+        recipe: the numbers of the step.
 
     Returns:
         The next state.
     """
     if isinstance(phase, Apart):
-        return without_momentum(state) | _anneal(weights, delta, state, phase)
+        return without_momentum(state) | _anneal(weights, delta, state, phase, recipe.server_step)
     weights += delta
-    if phase.steps is None:
-        return state | _push_of_0_4(weights, delta, state, phase)
-    state = {key: array for key, array in state.items() if key not in (VELOCITY, EARLY_NORM)}
-    return state | push(weights, delta, state, phase, blocks)
+    if recipe.old_push is not None:
+        return {**state, **recipe.old_push(weights, delta, state, phase)}
+    # The state of an older recipe's push is dropped.
+    state = {key: array for key, array in state.items() if key in (TURNS, MOMENTUM, TRUST, AGE)}
+    return state | push(weights, delta, state, phase, blocks, recipe.server_step)
 
 
 def without_momentum(state: State) -> State:
@@ -82,38 +71,21 @@ def without_momentum(state: State) -> State:
     return {key: state[key] for key in (TURNS, AGE) if key in state}
 
 
-def _push_of_0_4(weights: Vector, delta: Vector, state: State, cut: Together) -> State:
-    """Repeat a cut in a journal of 0.4.0: Nesterov's momentum, damped by the model's early norm."""
-    if cut.is_first_pass or EARLY_NORM not in state:
-        return {EARLY_NORM: np.array([_norm(weights)])}
-    velocity, before = np.empty_like(delta), state.get(VELOCITY)
-    for run in codec.runs(delta.size):
-        velocity[run] = np.float32(cut.scale) * delta[run]
-        if before is not None:
-            velocity[run] += np.float32(1 - 0.2 * cut.share) * before[run]
-    speed, limit = _norm(velocity), 0.2 * float(state[EARLY_NORM][0])
-    slowing = limit / speed if speed > limit else 1.0
-    factor = np.float32(0.8 * cut.share * slowing * slowing)
-    for run in codec.runs(delta.size):
-        weights[run] += factor * velocity[run]
-    return {VELOCITY: velocity}
-
-
-def _anneal(weights: Vector, delta: Vector, state: State, cut: Apart) -> State:
-    norm = _norm(delta)
+def _anneal(weights: Vector, delta: Vector, state: State, cut: Apart, rules: ServerStep) -> State:
+    norm = norm_of(delta)
     count, usual, early_norm = map(float, state.get(TURNS, (0.0, norm, 0.0)))
-    count, usual = count + 1, SMOOTHING * usual + (1 - SMOOTHING) * norm
-    rate = 1.0
-    if count <= EARLY_TURNS:
-        early_norm = _norm(weights)
-    elif usual:
-        wanted = REACH * early_norm / (usual * sqrt(count))
-        rate = min(max(wanted, PASS_TURNS / cut.num_nodes, RATE_MIN), 1.0)
+    count, usual = count + 1, rules.smoothing * usual + (1 - rules.smoothing) * norm
+    if count <= rules.early_turns:
+        early_norm = norm_of(weights)
+    rate = algorithm.turn_rate(count, usual, early_norm, cut.num_nodes, rules)
     for run in codec.runs(delta.size):
         weights[run] += np.float32(rate) * delta[run]
     return {TURNS: np.array([count, usual, early_norm])}
 
 
-def _norm(vector: Vector) -> float:
-    """The codec's norm is rounded, so that all machines agree."""
+def norm_of(vector: Vector) -> float:
+    """Return a vector's L2 norm, rounded so that all machines agree."""
     return codec.Decoded(vector.size, vector).norm()
+
+
+__getattr__ = former_constants(__name__, RECIPE.server_step)

@@ -25,6 +25,7 @@ from hetertrain.core.aggregation.update import (
 )
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import Statistics, WeightPolicy
+from hetertrain.core.recipe import RECIPE, Recipe
 
 BASES_MAX = 4
 """Sums of more base versions are brought together."""
@@ -41,6 +42,7 @@ class LocalMerge:
     """Σ w·delta, in examples, of the updates before ``_newest``; shape (layout.size,)."""
     is_whole: bool = False
     """All that there was at the beginning has been added."""
+    recipe: Recipe = RECIPE
     _integers: NDArray[np.int64] | None = None
     _mass: Mass = field(default_factory=Mass)
     _newest: Partial = field(default_factory=Partial)
@@ -52,7 +54,7 @@ class LocalMerge:
         if len(self._newest.groups | {update.base_version: None}) > BASES_MAX or not has_room:
             self._move()
         usual = statistics.get(update.base_version, Statistics())
-        self._newest.add(update, delta, usual)
+        self._newest.add(update, delta, usual, self.recipe)
 
     def _move(self) -> None:
         partial, self._newest = self._newest, Partial()
@@ -80,7 +82,7 @@ class LocalMerge:
         No server optimiser takes part: its state is in the cloud, which applies it to this work.
         """
         self._move()
-        pieces = blocks(self.moves.size, (1.0, self._mass))
+        pieces = blocks(self.moves.size, (1.0, self._mass), recipe=self.recipe)
         mean = ((run, self.moves[run] / divisor) for run, divisor in pieces)
         vector = server_step(checkpoint.vector, mean, self.weights.server_rate)
         integers = checkpoint.integers

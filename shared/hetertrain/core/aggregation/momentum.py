@@ -8,8 +8,8 @@ alone. That one sets the size of the push, so the push cannot feed on itself.
 Momentum overshoots wherever the nodes need no help. Each block therefore compares the new delta
 with its velocity, and is pushed only as far as the two agree.
 
-A replay must give the same bits, on any machine. Only exactly rounded operations are used, and
-other constants need a new mark in the journal's ``Attendance``.
+A replay must give the same bits, on any machine. So only exactly rounded operations are used. The
+numbers are those of ``recipe.ServerStep``.
 """
 
 from __future__ import annotations
@@ -24,28 +24,9 @@ from numpy.typing import NDArray
 
 from hetertrain.core.aggregation.orthogonal import COLUMNS_MAX, ROWS_MAX, Spectrum, one_thread
 from hetertrain.core.layout import Role, TensorPlace, Vector
+from hetertrain.core.recipe import RECIPE, ServerStep, former_constants
 from hetertrain.core.strategies import State
 
-DECAY = 0.4
-"""The share of the velocity that is forgotten in one pass over the fleet."""
-ORTHOGONAL_GAIN = 2.0
-"""The push in each weak direction of a matrix, over the velocity in its strongest."""
-FADE_STEPS = 5
-"""Momentum fades in up to so many steps an update. With fewer, it filters what a local optimiser's
-momentum has filtered already, and the model oscillates."""
-STABLE_RANK = 4.0
-"""A velocity with many strong directions is noise, or belongs to a well-conditioned problem, which
-orthogonalising would destabilise. That push fades out between so many and twice as many."""
-RADIUS = 1 / 6
-"""In one pass, the orthogonal push moves a block by at most this share of its norm."""
-OPPOSED, TRUST_FALL, TRUST_MIN = 0.25, 0.1, 0.01
-"""A block's trust falls while the cosine of delta and velocity is below ``-OPPOSED``, to
-``TRUST_FALL`` of itself at most. Otherwise it recovers as fast as the velocity decays."""
-YOUNG_PASSES, YOUNG_STEPS_PER_EXAMPLE = 20, 0.125
-"""Beyond both, the orthogonal push fades out: on data that was seen many times, it overfits."""
-DEEP_VALUES_MIN, DEEP_STEPS = 1 << 20, 50
-"""In a model of so many values with BatchNorm, the orthogonal push fades out between so many steps
-and twice as many. It speeds up the start of such a network, but later costs it accuracy."""
 SUM_TERMS = 8192
 """All versions of numpy add up to so many terms in the same order; longer sums differ."""
 MOMENTUM, TRUST, AGE = "momentum", "trust", "age"
@@ -78,8 +59,8 @@ class Block:
     first_dimension: int
     rows: slice
     columns: slice
-    is_deep: bool = False
-    """Whether it belongs to a model to which ``DEEP_STEPS`` applies."""
+    normalised_values: int = 0
+    """The number of its model's parameters if that has BatchNorm, and otherwise 0."""
 
     def of(self, vector: Vector) -> Floats:
         """Return a view of the block in a model's vector."""
@@ -93,14 +74,14 @@ def blocks_of(places: Iterable[TensorPlace]) -> tuple[Block, ...]:
     """
     blocks, places = [], tuple(places)
     size = sum(each.size for each in places if each.role is Role.PARAMETER and not each.tied_to)
-    is_deep = size >= DEEP_VALUES_MIN and any(each.is_variance for each in places)
+    normalised_values = size if any(each.is_variance for each in places) else 0
     for tensor in places:
         if tensor.role is Role.PARAMETER and tensor.size and not tensor.tied_to:
             place, first = slice(tensor.start, tensor.start + tensor.size), (*tensor.shape, 1)[0]
             rows, columns = sorted((first, tensor.size // first))
             width = COLUMNS_MAX if rows > 1 else ROWS_MAX * COLUMNS_MAX
             parts = product(_split(rows, ROWS_MAX), _split(columns, width))
-            blocks += [Block(place, first, *part, is_deep) for part in parts]
+            blocks += [Block(place, first, *part, normalised_values) for part in parts]
     return tuple(blocks)
 
 
@@ -110,7 +91,12 @@ def _split(length: int, most: int) -> Iterator[slice]:
 
 
 def push(
-    weights: Vector, delta: Vector, state: State, cut: Together, blocks: Sequence[Block]
+    weights: Vector,
+    delta: Vector,
+    state: State,
+    cut: Together,
+    blocks: Sequence[Block],
+    rules: ServerStep = RECIPE.server_step,
 ) -> State:
     """Add the momentum to a model in place.
 
@@ -120,37 +106,40 @@ def push(
         state: what the step before returned, or empty; it is not written to.
         cut: the cut, with its ``steps``.
         blocks: the model's parameters.
+        rules: the numbers of the push.
 
     Returns:
         The entries of the state that change.
     """
-    assert cut.steps is not None, "the cuts of 0.4.0 have a rule of their own"
+    assert cut.steps is not None, "only the recipe of 0.4.0 has cuts without steps"
     if cut.is_first_pass:
         return {}
     velocity = np.float32(cut.scale) * delta
     # New code can make a parameter of a buffer, and keep the model and its state.
     if MOMENTUM not in state or len(state[TRUST]) != len(blocks):
         return {MOMENTUM: velocity, TRUST: np.ones(len(blocks))}
-    fade = cut.share * _unit((cut.steps - 1) / (FADE_STEPS - 1))
+    fade = cut.share * _unit((cut.steps - 1) / (rules.fade_steps - 1))
     age = state.get(AGE, 0.0) + np.array([cut.share, cut.share * cut.steps])
-    youth = _unit(max(YOUNG_PASSES / age[0], YOUNG_STEPS_PER_EXAMPLE * cut.examples / age[1]))
-    trust, decay = state[TRUST].copy(), DECAY * cut.share
+    young_steps = rules.young_steps_per_example * cut.examples
+    youth = _unit(max(rules.young_passes / age[0], young_steps / age[1]))
+    trust, decay = state[TRUST].copy(), rules.decay * cut.share
     for index, block in enumerate(blocks):
         own, moved = block.of(velocity), block.of(weights)
         if (found := _accumulate(own, block.of(state[MOMENTUM]), decay)) is None:
             continue
-        growth = 1 + min(cut.share * (1 + found.cosine / OPPOSED), decay)
-        trust[index] = max(_unit(trust[index] * max(growth, TRUST_FALL)), TRUST_MIN)
+        growth = 1 + min(cut.share * (1 + found.cosine / rules.opposed), decay)
+        trust[index] = max(_unit(trust[index] * max(growth, rules.trust_fall)), rules.trust_min)
         rate = fade * trust[index]
         if len(own) == 1:
             # A vector has no orthogonal push, so it needs momentum under noise too.
-            moved += np.float32(rate * (1 - DECAY) * found.support) * own
+            moved += np.float32(rate * (1 - rules.decay) * found.support) * own
             continue
-        early = _unit(2 - age[1] / DEEP_STEPS) if block.is_deep else 1.0
+        is_deep = block.normalised_values >= rules.deep_values_min
+        early = _unit(2 - age[1] / rules.deep_steps) if is_deep else 1.0
         strength = rate * youth * youth * found.support * early
         with one_thread():
-            gain = _push_orthogonally(moved, own, strength, cut.share)
-        moved += np.float32(rate * (1 - DECAY) * found.drift - gain) * own
+            gain = _push_orthogonally(moved, own, strength, cut.share, rules)
+        moved += np.float32(rate * (1 - rules.decay) * found.drift - gain) * own
     return {MOMENTUM: velocity, TRUST: trust, AGE: age}
 
 
@@ -182,21 +171,23 @@ def _accumulate(delta: Floats, before: Floats, decay: float) -> _Agreement | Non
     return _Agreement(both / sqrt(new * old), _unit(drift), _unit(support))
 
 
-def _push_orthogonally(weights: Floats, velocity: Floats, rate: float, share: float) -> float:
+def _push_orthogonally(
+    weights: Floats, velocity: Floats, rate: float, share: float, rules: ServerStep
+) -> float:
     """Add a multiple of the orthogonalised velocity to ``weights``, and return that factor.
 
     ``rate``, from 0 to 1, scales the push, and ``share`` is the cut's share of a pass.
     """
-    if rate < TRUST_MIN:  # So an old job does not pay for a push that has faded out.
+    if rate < rules.trust_min:  # So an old job does not pay for a push that has faded out.
         return 0.0
     spectrum = Spectrum(velocity)
-    gain = ORTHOGONAL_GAIN * rate * _unit(2 - spectrum.stable_rank / STABLE_RANK)
+    gain = rules.orthogonal_gain * rate * _unit(2 - spectrum.stable_rank / rules.stable_rank)
     if not gain:
         return 0.0
     step = spectrum.orthogonalised()
     step *= velocity != 0  # What no node trains, such as a pruned weight, stays as it is.
     if energy := _dot(step, step):
-        gain = min(gain, RADIUS * share * sqrt(_dot(weights, weights) / energy))
+        gain = min(gain, rules.radius * share * sqrt(_dot(weights, weights) / energy))
     step *= np.float32(gain)
     weights += step
     return gain
@@ -210,3 +201,6 @@ def _dot(left: Floats, right: Floats) -> float:
 
 def _unit(value: float) -> float:
     return min(max(value, 0.0), 1.0)
+
+
+__getattr__ = former_constants(__name__, RECIPE.server_step)

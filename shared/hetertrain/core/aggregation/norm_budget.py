@@ -15,13 +15,10 @@ from dataclasses import dataclass, field
 
 from hetertrain import codec
 from hetertrain.core.aggregation.gate import reject
+from hetertrain.core.algorithm import norm_limit
 from hetertrain.core.messages import Reason, Update, Verdict
 from hetertrain.core.policy import Statistics
-
-SHARE_UPDATES = 4
-"""Between two cuts a node may add this many times what one update may. An honest node needs no
-more: it sends about once a period, and cuts are at most two periods apart, a sync's three.
-"""
+from hetertrain.core.recipe import RECIPE, Recipe, former_constants
 
 
 @dataclass(slots=True)
@@ -29,25 +26,34 @@ class NormBudget:
     """What each node has added since the last cut."""
 
     added: dict[str, float] = field(default_factory=dict)
-    """In updates at the limit."""
+    """By node, the sum of its norms, as a multiple of one update's norm limit."""
 
     def refuse(
-        self, update: Update, delta: codec.Decoded, usual: Statistics, newest: Statistics
+        self,
+        update: Update,
+        delta: codec.Decoded,
+        usual: Statistics,
+        newest: Statistics,
+        recipe: Recipe = RECIPE,
     ) -> Verdict | None:
         """Return the verdict on an update that is too much; None: it counts now.
 
         ``usual`` are the statistics of its base version. Where nothing was usual yet, it is not
         scaled down, and is measured by the ``newest`` version's.
         """
-        limit = (usual if usual.norm_median else newest).norm_limit
-        counts = min(delta.norm(), usual.norm_limit) / limit
+        rules = recipe.weighing
+        limit = norm_limit(usual.norm_median or newest.norm_median, rules)
+        counts = min(delta.norm(), norm_limit(usual.norm_median, rules)) / limit
         total = self.added.get(update.node, 0.0) + counts
-        if total > SHARE_UPDATES:
+        if total > rules.share_updates:
             detail = f"as much as {total:.2g} of the largest updates since the last version"
-            return reject(update, Reason.SHARE, detail, measured=total, limit=SHARE_UPDATES)
+            return reject(update, Reason.SHARE, detail, measured=total, limit=rules.share_updates)
         self.added[update.node] = total
         return None
 
     def renew(self) -> None:
         """Start counting again, after a cut."""
         self.added.clear()
+
+
+__getattr__ = former_constants(__name__, RECIPE.weighing)

@@ -24,8 +24,10 @@ from hetertrain.codec import FRACTION_BITS
 from hetertrain.core.aggregation.gate import EXAMPLES_MAX, STEPS_MAX, Gate, quarantine
 from hetertrain.core.aggregation.relay import read_partial
 from hetertrain.core.aggregation.update import RUN_VALUES, Contribution, Group, Partial
+from hetertrain.core.algorithm import norm_limit
 from hetertrain.core.messages import PartialSums, Reason, Verdict
 from hetertrain.core.policy import EXAMPLES_CAP_FIRST, Statistics
+from hetertrain.core.recipe import RECIPE, Recipe
 
 CHANGE_MAX = 16
 """What is usual in a fleet may have been so many times as much when a forgotten version was cut."""
@@ -37,7 +39,11 @@ Refusal = tuple[Reason, str]
 
 
 def examine_partial(
-    sums: PartialSums, gate: Gate, version: int, statistics: Mapping[int, Statistics]
+    sums: PartialSums,
+    gate: Gate,
+    version: int,
+    statistics: Mapping[int, Statistics],
+    recipe: Recipe = RECIPE,
 ) -> Partial | Verdict:
     """Return a partial that can be merged, or the verdict that refuses it.
 
@@ -49,12 +55,14 @@ def examine_partial(
     if len(sums.integers) != gate.integer_size:
         return quarantine(sums, Reason.LAYOUT, "its integer buffers do not fit the layout")
     partial = read_partial(sums, gate.size)
-    refusal = _refuse(partial, version, statistics)
+    refusal = _refuse(partial, version, statistics, recipe)
     newest = max(partial.groups, default=None)
     return partial if refusal is None else quarantine(sums, *refusal, newest)
 
 
-def _refuse(partial: Partial, version: int, statistics: Mapping[int, Statistics]) -> Refusal | None:
+def _refuse(
+    partial: Partial, version: int, statistics: Mapping[int, Statistics], recipe: Recipe
+) -> Refusal | None:
     by_base: defaultdict[int, list[Contribution]] = defaultdict(list)
     for item in partial.contributions.values():
         by_base[item.base_version].append(item)
@@ -75,7 +83,7 @@ def _refuse(partial: Partial, version: int, statistics: Mapping[int, Statistics]
             return refusal
         # Each term was rounded to the grid.
         rounded = len(items) * group.sums.size**0.5 * 2.0**-FRACTION_BITS
-        limit = NORM_SLACK * sums_norm_max(items, usual) + rounded
+        limit = NORM_SLACK * sums_norm_max(items, usual, recipe) + rounded
         norm = _norm(group.sums)
         if norm > limit:
             text = f"sums of norm {norm:g} on base {base}, where its updates give {limit:g}"
@@ -83,9 +91,12 @@ def _refuse(partial: Partial, version: int, statistics: Mapping[int, Statistics]
     return None
 
 
-def sums_norm_max(items: Iterable[Contribution], usual: Statistics) -> float:
+def sums_norm_max(
+    items: Iterable[Contribution], usual: Statistics, recipe: Recipe = RECIPE
+) -> float:
     """Return the norm that the sums have if all updates are at the limit and point the same way."""
-    return sum(item.mass for item in items) * usual.norm_limit / usual.examples_cap
+    limit = norm_limit(usual.norm_median, recipe.weighing)
+    return sum(item.mass for item in items) * limit / usual.examples_cap
 
 
 def believable(claimed: Statistics, known: Mapping[int, Statistics]) -> Statistics:

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from hetertrain.core.aggregation.fleet_step import Phase, fleet_step, without_momentum
 from hetertrain.core.aggregation.momentum import Block, blocks_of
 from hetertrain.core.layout import Marks, Role, TensorPlace, Vector
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.strategies import AUTO, FEDAVG, State, StrategyConfig
 from hetertrain.errors import StrategyError
 
@@ -37,15 +38,22 @@ class ServerOptimizer:
             self.state = {}
         self.config = config
 
-    def step(self, before: Vector, delta: Vector, into: Vector, phase: Phase = None) -> None:
+    def step(
+        self,
+        before: Vector,
+        delta: Vector,
+        into: Vector,
+        phase: Phase = None,
+        recipe: Recipe = RECIPE,
+    ) -> None:
         """Write the next parameters ``into`` a model, and leave its buffers alone. Only the
-        strategy ``auto`` reads the ``phase``; without one, ``into`` keeps the plain step.
+        strategy ``auto`` reads ``phase`` and ``recipe``; without a phase, it keeps the plain step.
 
         Raises:
             StrategyError: the strategy failed, or its result is unusable; nothing has changed.
         """
         if self.config.name == AUTO:
-            self._fleet_step(before, delta, into, phase)
+            self._fleet_step(before, delta, into, phase, recipe)
             return
         where = np.ones(before.size, np.bool_) if self.buffers is None else self.buffers == 0
         weights = before[where]
@@ -61,7 +69,9 @@ class ServerOptimizer:
             raise _failed(self.config, error) from error
         into[where], self.state = result, state
 
-    def _fleet_step(self, before: Vector, delta: Vector, into: Vector, phase: Phase) -> None:
+    def _fleet_step(
+        self, before: Vector, delta: Vector, into: Vector, phase: Phase, recipe: Recipe
+    ) -> None:
         """Work in ``into`` and ``delta`` themselves: every job runs this, with the largest models
         too. Buffers stand there as zeros meanwhile, so that no norm has them.
         """
@@ -74,7 +84,7 @@ class ServerOptimizer:
         into[buffers] = delta[buffers] = 0
         if self.blocks is None:
             self.blocks = blocks_of([TensorPlace("", before.shape, Role.PARAMETER, 0)])
-        self.state = fleet_step(into, delta, self.state, phase, self.blocks)
+        self.state = fleet_step(into, delta, self.state, phase, self.blocks, recipe)
         into[buffers] = moved
 
 
@@ -86,6 +96,7 @@ def server_step(
     variances: NDArray[np.intp] | None = None,
     optimizer: ServerOptimizer | None = None,
     phase: Phase = None,
+    recipe: Recipe = RECIPE,
 ) -> Vector:
     """Return ``before + server_rate · mean``, with ``variances`` at zero or above. With an
     ``optimizer``, the parameters are what it makes of the same delta in this ``phase``.
@@ -103,7 +114,7 @@ def server_step(
         vector[run] = step
         del block, step  # Freed before the next ones are computed.
     if optimizer is not None and delta is not None:
-        optimizer.step(before, delta, vector, phase)
+        optimizer.step(before, delta, vector, phase, recipe)
     if variances is not None:
         vector[variances] = np.maximum(vector[variances], 0.0)
     return vector

@@ -18,16 +18,14 @@ from dataclasses import astuple, dataclass, field, replace
 from statistics import median_low
 from typing import Any
 
+from hetertrain.core import algorithm
 from hetertrain.core.aggregation.fleet_step import Apart, Phase
 from hetertrain.core.aggregation.momentum import Together
 from hetertrain.core.aggregation.update import Mass, Partial
 from hetertrain.core.events import Attendance
 from hetertrain.core.layout import WHOLE, Range
-from hetertrain.core.policy import EXAMPLES_CAP_MEDIANS, Statistics, WeightPolicy
-
-SMOOTHING = 0.8
-NEWCOMERS_SHARE = 0.2
-"""A cut is part of a first pass if this share of the nodes heard so far is new in it."""
+from hetertrain.core.policy import Statistics, WeightPolicy
+from hetertrain.core.recipe import RECIPE, Recipe, former_constants
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,15 +66,14 @@ class FleetStatistics:
         version: int,
         max_lag: int,
         attendance: Attendance | None = None,
+        recipe: Recipe = RECIPE,
     ) -> Statistics:
         """Take the samples of a cut of ``version``; return the statistics for the next one.
 
         What was admitted in time and delayed over ``max_lag`` is not a fleet's usual lag: a
         gateway's day without the cloud would make everybody's next work count twice.
-
-        The median norm of a fleet that is together rises at once. Updates grow with the period, and
-        with the limit on values, and a smoothed threshold would clip most of them.
         """
+        rules = recipe.weighing
         newest = {item.node: item for item in partial.in_order()}
         for node, item in newest.items():
             self.samples[node] = Sample(version, item.examples, item.norm, item.covers, item.steps)
@@ -89,13 +86,13 @@ class FleetStatistics:
         discounts = sorted(weights.discount(lag) for lag in lags if lag <= max_lag)
         if discounts:
             usual = sum(discounts) / len(discounts)
-            self.mean_discount = _smooth(self.mean_discount, usual)
-        cap = EXAMPLES_CAP_MEDIANS * _median(sample.examples for sample in samples)
+            self.mean_discount = _smooth(self.mean_discount, usual, rules.smoothing)
+        cap = algorithm.examples_cap(_median(sample.examples for sample in samples), rules)
         norms = [sample.norm for sample in samples]
-        norm = _smooth(before.norm_median, _median(norms))
-        if attendance is not None and attendance.steps is not None and not attendance.is_apart:
+        norm = _smooth(before.norm_median, _median(norms), rules.smoothing)
+        if rules.norm_rises_at_once and attendance is not None and not attendance.is_apart:
             norm = max(norm, median_low(norms))
-        return Statistics(max(1, round(cap)), norm)
+        return Statistics(cap, norm)
 
     def mass(self, cap: int) -> Mass:
         """Return the fleet's examples, of each node ``cap`` at most."""
@@ -111,7 +108,12 @@ class FleetStatistics:
         return median_low((steps | {item.node: item.steps for item in partial.in_order()}).values())
 
     def terms(
-        self, partial: Partial, weights: WeightPolicy, cap: int, attendance: Attendance | None
+        self,
+        partial: Partial,
+        weights: WeightPolicy,
+        cap: int,
+        attendance: Attendance | None,
+        recipe: Recipe = RECIPE,
     ) -> CutTerms:
         """Return how to cut ``partial``, before it is learnt from; ``cap`` is as for ``mass``.
 
@@ -127,10 +129,11 @@ class FleetStatistics:
         heard, own = Mass(fleet.nodes | partial.mass.nodes), partial.mass.total
         num_heard, known = len(heard.nodes), heard.total
         whole = known * max(1.0, attendance.num_active / num_heard)
-        is_first_pass = num_heard - len(fleet.nodes) >= NEWCOMERS_SHARE * num_heard
+        num_new = num_heard - len(fleet.nodes)
+        is_first_pass = num_new >= recipe.server_step.newcomers_share * num_heard
         concurrent = whole if is_first_pass else own + self._missed(partial, fleet)
-        least = max(weights.fleet_share * whole, concurrent) if weights.fleet_share else own
-        examples = cap / EXAMPLES_CAP_MEDIANS
+        least = algorithm.divisor(own, concurrent, whole, weights.fleet_share)
+        examples = cap / recipe.weighing.examples_cap_medians
         phase = Together(own / whole, least / whole, is_first_pass, attendance.steps, examples)
         return CutTerms(replace(weights, fleet_share=least / known), heard, phase)
 
@@ -170,8 +173,8 @@ class FleetStatistics:
         return cls(known, mean_discount)
 
 
-def _smooth(before: float, value: float) -> float:
-    return value if before == 0 else SMOOTHING * before + (1 - SMOOTHING) * value
+def _smooth(before: float, value: float, kept: float) -> float:
+    return value if before == 0 else kept * before + (1 - kept) * value
 
 
 def _median(values: Iterable[float]) -> float:
@@ -180,3 +183,6 @@ def _median(values: Iterable[float]) -> float:
     if len(ordered) % 2:
         return float(ordered[middle])
     return (ordered[middle - 1] + ordered[middle]) / 2
+
+
+__getattr__ = former_constants(__name__, RECIPE.server_step, RECIPE.weighing)

@@ -24,11 +24,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hetertrain import codec
+from hetertrain.core import algorithm
 from hetertrain.core.aggregation.fleet_step import Phase
 from hetertrain.core.aggregation.server_step import MeanDelta, ServerOptimizer, server_step
 from hetertrain.core.layout import WHOLE, Integers, Range, Vector
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import JobConfig, Statistics, WeightPolicy
+from hetertrain.core.recipe import RECIPE, Recipe, former_constants
 
 DELTA_MAX = codec.VALUE_MAX
 CONTRIBUTIONS_MAX = 1 << 20
@@ -36,12 +38,9 @@ GROUPS_MAX = 16
 """A gateway's partial has so many base versions at most: each takes a model's memory, twice over,
 of whoever merges it."""
 OPEN_GROUPS_MAX = 128
-"""And an open version so many, or as many as may come late."""
-PART_SHARE_MIN = 0.25
+"""An open version holds at most this many base versions, unless ``max_lag`` needs more."""
 RUN_VALUES = 1 << 16
 """A cut computes so many values at a time, which stay in the cache."""
-DISCOUNT_MAX = 2.0
-"""A fresh update counts at most this much more than the fleet's usual."""
 
 
 def slots_for(peak: float) -> int:
@@ -83,11 +82,12 @@ class Mass:
         return sum(examples for examples, _ in self.nodes.values())
 
 
-def divisors(size: int, *masses: tuple[float, Mass]) -> Iterator[tuple[int, int, float]]:
+def divisors(
+    size: int, *masses: tuple[float, Mass], recipe: Recipe = RECIPE
+) -> Iterator[tuple[int, int, float]]:
     """Say by what the sums of ``size`` values are to be divided: return pieces of them, each with
     its first value, the one after its last, and the largest of the masses that cover it, times its
-    factor. A mass is ``PART_SHARE_MIN`` of its total at least, or the few nodes that train a part
-    would throw it far.
+    factor. A mass is at least ``ServerStep.part_share_min`` of its total.
     """
     counted = []
     for factor, mass in masses:
@@ -103,14 +103,16 @@ def divisors(size: int, *masses: tuple[float, Mass]) -> Iterator[tuple[int, int,
         for (start, end), examples in ranges.items():
             changes[bisect_left(bounds, min(start, size))] += examples
             changes[bisect_left(bounds, min(end, size))] -= examples
-        least = PART_SHARE_MIN * ranges.total()
+        least = recipe.server_step.part_share_min * ranges.total()
         largest = np.maximum(largest, factor * np.maximum(changes.cumsum()[:-1], least))
     return zip(bounds[:-1], bounds[1:], largest.tolist(), strict=True)
 
 
-def blocks(size: int, *masses: tuple[float, Mass]) -> Iterator[tuple[slice, float]]:
+def blocks(
+    size: int, *masses: tuple[float, Mass], recipe: Recipe = RECIPE
+) -> Iterator[tuple[slice, float]]:
     """Yield the pieces of ``divisors`` in blocks of at most ``RUN_VALUES``."""
-    for first, end, divisor in divisors(size, *masses):
+    for first, end, divisor in divisors(size, *masses, recipe=recipe):
         for start in range(first, end, RUN_VALUES):
             yield slice(start, min(start + RUN_VALUES, end)), divisor
 
@@ -155,7 +157,9 @@ class Partial:
         for item in items:
             self.mass.count(item.node, item.mass, item.covers)
 
-    def add(self, update: Update, delta: codec.Decoded, statistics: Statistics) -> None:
+    def add(
+        self, update: Update, delta: codec.Decoded, statistics: Statistics, recipe: Recipe = RECIPE
+    ) -> None:
         """Add one admitted update, weighed by the statistics of its base version."""
         key = (update.node, update.seq)
         assert key not in self.contributions, "an update enters a partial at most once"
@@ -166,7 +170,7 @@ class Partial:
         if group is None:
             group = Group(statistics.examples_cap, np.zeros(delta.size, np.int64))
             self.groups[update.base_version] = group
-        weight = statistics.weight(update.examples, delta.norm())
+        weight = statistics.weight(update.examples, delta.norm(), recipe)
         codec.add_into(group.sums, delta, weight)
         self._raise_integers(np.asarray(update.integers, np.int64))
         item = Contribution(
@@ -286,6 +290,7 @@ def cut(
     variances: NDArray[np.intp] | None = None,
     optimizer: ServerOptimizer | None = None,
     phase: Phase = None,
+    recipe: Recipe = RECIPE,
 ) -> Checkpoint:
     """Merge ``partial`` into the next version: ``checkpoint + η · Σ w·delta / Σ mass``.
 
@@ -310,11 +315,14 @@ def cut(
     terms = []
     for version, group in sorted(partial.groups.items()):
         lag = min(checkpoint.version - version, max_lag)
-        discount = _discount(weights, lag, mean_discount)
+        discount = algorithm.relative_discount(
+            weights.discount(lag), mean_discount, recipe.weighing
+        )
         terms.append((group.sums, discount * group.examples_cap * 2.0**-codec.FRACTION_BITS))
 
     def mean() -> MeanDelta:
-        for run, divisor in blocks(checkpoint.vector.size, (1.0, partial.mass), fleet):
+        size = checkpoint.vector.size
+        for run, divisor in blocks(size, (1.0, partial.mass), fleet, recipe=recipe):
             step = np.zeros(run.stop - run.start, np.float64)
             for sums, factor in terms:
                 step += sums[run] * (factor / divisor)
@@ -327,6 +335,7 @@ def cut(
         variances=variances,
         optimizer=optimizer,
         phase=phase,
+        recipe=recipe,
     )
     integers = checkpoint.integers
     if partial.integers is not None and partial.integers.size:
@@ -342,6 +351,7 @@ def contribution_weights(
     *,
     mean_discount: float,
     max_lag: int,
+    recipe: Recipe = RECIPE,
 ) -> tuple[float, ...]:
     """Return what each contribution, in their order, counts for in a cut of ``version``: its
     examples after cap, clip and discount.
@@ -351,11 +361,13 @@ def contribution_weights(
     """
     found = []
     for item in partial.in_order():
-        clip = statistics.get(item.base_version, Statistics()).clip(item.norm)
+        clip = statistics.get(item.base_version, Statistics()).clip(item.norm, recipe)
         lag = max(0, min(version - item.base_version, max_lag))
-        found.append(item.mass * clip * _discount(weights, lag, mean_discount))
+        discount = algorithm.relative_discount(
+            weights.discount(lag), mean_discount, recipe.weighing
+        )
+        found.append(item.mass * clip * discount)
     return tuple(found)
 
 
-def _discount(weights: WeightPolicy, lag: int, mean_discount: float) -> float:
-    return min(weights.discount(lag) / mean_discount, DISCOUNT_MAX)
+__getattr__ = former_constants(__name__, RECIPE.weighing, RECIPE.server_step)

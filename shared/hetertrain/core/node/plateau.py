@@ -6,27 +6,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from hetertrain.core import algorithm
 from hetertrain.core.messages import Need
-
-WINDOW_UPDATES, WINDOW_STEPS, WINDOW_SHARE = 16, 256, 0.25
-"""Losses are averaged over at least so many updates and steps (or a step for each example), and
-this share of all updates so far: later progress is slower, and takes longer to show.
-"""
-PATIENCE_WINDOWS = 2
-GAIN, GAIN_OF_FIRST = 0.01, 0.001
-"""An improvement is this share of the best loss, and of the first: a node that memorises its data
-lowers its loss by a constant factor for ever."""
-WORN_STEPS, WORN_FACTOR = 8, 10
-"""After so many steps for each example, an improvement must be this many times as large."""
-JUMP, JUMP_OF_FIRST = 1.0, 0.1
-"""New data that raises a turn's loss by so much is of a new kind."""
-NEW_SHARE = 0.25
-"""A plateau ends when this share of the examples has been added, deleted or replaced."""
-GROWTH_SMOOTHING = 0.9
-BLOCK_UPDATES, RISE, RISE_OF_FIRST = 8, 0.25, 0.01
-"""On a plateau, losses are also averaged over blocks of this many updates. The data has drifted if
-a block exceeds the first block by these shares of that block's loss and of the node's first loss.
-"""
+from hetertrain.core.recipe import RECIPE, Stopping, former_constants
 
 
 @dataclass(slots=True)
@@ -52,14 +34,15 @@ class Resumption:
     is_resumed: bool = False
     """Training has resumed, and has not produced an update since."""
 
-    def count_arrivals(self, examples: int) -> None:
+    def count_arrivals(self, examples: int, rules: Stopping = RECIPE.stopping) -> None:
         """Estimate how many examples a change of the data has brought.
 
         A full disk deletes as many as arrive. Such a change counts with the usual growth.
         """
         added = examples - self.examples if self.examples else 0
         if added > 0:
-            self.growth = GROWTH_SMOOTHING * (self.growth or added) + (1 - GROWTH_SMOOTHING) * added
+            kept = rules.growth_smoothing
+            self.growth = kept * (self.growth or added) + (1 - kept) * added
         self.examples = examples
         self.arrived += added if added > 0 else self.growth
 
@@ -68,24 +51,27 @@ class Resumption:
         self.arrived, self.level, self.block_updates, self.block_sum = 0.0, None, 0, 0.0
         self.has_other_data = self.is_resumed = False
 
-    def has_drifted(self, loss: float, first: float) -> bool:
+    def has_drifted(self, loss: float, first: float, rules: Stopping = RECIPE.stopping) -> bool:
         """Count an update's loss on a plateau, and tell whether it completes a worse block."""
         self.block_updates, self.block_sum = self.block_updates + 1, self.block_sum + loss
-        if self.block_updates < BLOCK_UPDATES:
+        if self.block_updates < rules.block_updates:
             return False
-        mean, self.block_updates, self.block_sum = self.block_sum / BLOCK_UPDATES, 0, 0.0
+        mean, self.block_updates, self.block_sum = self.block_sum / self.block_updates, 0, 0.0
         level = self.level = mean if self.level is None else self.level
-        return self.has_other_data and mean - level > RISE * abs(level) + RISE_OF_FIRST * first
+        threshold = rules.rise * abs(level) + rules.rise_of_first * first
+        return self.has_other_data and mean - level > threshold
 
 
-@dataclass(slots=True)
+@dataclass
 class Plateau:
-    """One node's record for one job; plain data, kept over restarts."""
+    """One node's record for one job. Its fields are plain data, kept over restarts."""
 
+    rules = RECIPE.stopping
+    """Assign another recipe's to vary them. They are no field, so that they are not stored."""
     terms: str = ""
     """The run and the parameters that the losses are of."""
     examples: int = 0
-    """When it was last learning."""
+    """The number of examples that the node held when it was last learning."""
     stamp: str = ""
     has_new_data: bool = False
     first: float | None = None
@@ -102,7 +88,7 @@ class Plateau:
     @property
     def need(self) -> Need:
         """What the node tells its aggregator."""
-        if self.num_flat < PATIENCE_WINDOWS:
+        if self.num_flat < self.rules.patience_windows:
             return Need.LEARNING
         return Need.NEW_DATA if self.has_new_data else Need.SETTLED
 
@@ -118,9 +104,9 @@ class Plateau:
         """Note how many examples the node holds, and a text that changes with them."""
         if stamp != self.stamp:
             self.has_new_data, self.stamp = True, stamp
-            self.resumption.count_arrivals(examples)
+            self.resumption.count_arrivals(examples, self.rules)
         changed = max(abs(examples - self.examples), self.resumption.arrived)
-        if changed >= NEW_SHARE * self.examples and self.need is not Need.LEARNING:
+        if changed >= self.rules.new_share * self.examples and self.need is not Need.LEARNING:
             self._resume()
         if self.need is Need.LEARNING:
             self.examples = examples
@@ -141,13 +127,13 @@ class Plateau:
             self.need is Need.NEW_DATA
             and is_turn
             and before is not None
-            and loss - before > JUMP * abs(before) + JUMP_OF_FIRST * first
+            and loss - before > self.rules.jump * abs(before) + self.rules.jump_of_first * first
         )
         if self.need is Need.LEARNING:
             self.resumption.clear()
         else:
             self.resumption.has_other_data |= self.has_new_data
-            if has_jumped or self.resumption.has_drifted(loss, first):
+            if has_jumped or self.resumption.has_drifted(loss, first, self.rules):
                 self._resume()
         self.has_new_data = False
         self.num_updates += 1
@@ -155,12 +141,14 @@ class Plateau:
         self.window_updates += 1
         self.window_steps += steps
         self.window_sum += loss * steps
-        is_long = self.window_updates >= max(WINDOW_UPDATES, WINDOW_SHARE * self.num_updates)
-        if not is_long or self.window_steps < min(WINDOW_STEPS, self.examples):
+        least = max(self.rules.window_updates, self.rules.window_share * self.num_updates)
+        if self.window_updates < least or self.window_steps < min(
+            self.rules.window_steps, self.examples
+        ):
             return
         mean, best = self.window_sum / self.window_steps, self.best
-        factor = WORN_FACTOR if self.num_steps > WORN_STEPS * self.examples else 1
-        if best is None or best - mean > factor * max(GAIN * abs(best), GAIN_OF_FIRST * first):
+        is_worn = self.num_steps > self.rules.worn_steps * self.examples
+        if best is None or algorithm.has_improved(mean, best, first, is_worn, self.rules):
             self.best, self.num_flat = mean, 0
         else:
             self.num_flat += 1
@@ -178,3 +166,6 @@ class Plateau:
 
     def _empty_window(self) -> None:
         self.window_updates, self.window_steps, self.window_sum = 0, 0, 0.0
+
+
+__getattr__ = former_constants(__name__, RECIPE.stopping)

@@ -11,23 +11,15 @@ from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from typing import Any
 
+from hetertrain.core import algorithm
 from hetertrain.core.events import NodeGone
 from hetertrain.core.messages import GATEWAY_ROLE, NodeState
-from hetertrain.core.policy import BUDGET_SHARE, ENOUGH_BYTES, PERIOD_STEPS, SyncPolicy
+from hetertrain.core.policy import SyncPolicy
+from hetertrain.core.recipe import RECIPE, Recipe, former_constants
 from hetertrain.core.tiers import Tier
 
 FIRST_SECONDS = 1.0
 """The period until the step time is known. The preset's deadlines are meant for it."""
-SECONDS_MIN, SECONDS_MAX = 0.4, 120.0
-GROWTH_MAX = 1.3
-"""The period grows by this factor with each version at most. So one slow step, such as a trainer's
-first, does not delay the next version for long, and the clipping threshold keeps up."""
-LARGE_VALUES, LARGE_FACTOR_MAX = 5e6, 2.0
-"""A larger model has more steps in a period, up to this factor: each of its updates and versions
-costs a node about as much CPU time as a step, and a megabyte of flash and traffic."""
-VALUES_PER_SECOND = 4e6
-"""However fast the steps, a period is long enough for an agent to spend only about a tenth of it
-on one update and one version."""
 UPDATES_PER_SECOND = 100
 """What one aggregator asks for at most, where the pace is its own to choose."""
 TIMINGS = frozenset({"pace_seconds", "cut_seconds", "sync_seconds", "sync_deadline_seconds"})
@@ -52,26 +44,27 @@ class Period:
         else:
             self._training.pop(event.node, None)
 
-    def advance(self, policy: SyncPolicy, size: int, interval_seconds: float) -> None:
+    def advance(
+        self, policy: SyncPolicy, size: int, interval_seconds: float, recipe: Recipe = RECIPE
+    ) -> None:
         """Choose the period for the next version.
 
         Args:
             policy: the job's policy, with its own timings.
             size: the number of values in the model.
             interval_seconds: the time since the last version, or 0 if there was none.
+            recipe: the numbers of the rule.
         """
-        step_seconds = median_step_seconds(self._training.values())
+        step_seconds = median_step_seconds(self._training.values(), recipe)
         if not step_seconds:
             return
-        steps = PERIOD_STEPS * min(max(size / LARGE_VALUES, 1.0), LARGE_FACTOR_MAX)
-        wanted = min(policy.pace_steps or steps, steps) * step_seconds
-        if not policy.pace_steps:
-            wanted = max(wanted, size / VALUES_PER_SECOND)
+        rules = recipe.sending
+        wanted = algorithm.wanted_period(step_seconds, size, policy.pace_steps, rules)
         # A shorter period would end updates before the steps that the job has asked for.
-        least = FIRST_SECONDS if policy.pace_steps else self._shortest_seconds(size)
+        least = FIRST_SECONDS if policy.pace_steps else self._shortest_seconds(size, recipe)
         # With steps longer than the period, updates are one step apart already.
         present = max(self.seconds, min(step_seconds, interval_seconds))
-        most = min(GROWTH_MAX * present, SECONDS_MAX)
+        most = min(rules.growth_max * present, rules.period_seconds_max)
         if policy.sync_seconds and "sync_seconds" not in self.timings:
             most = min(most, max(policy.sync_seconds / 2, FIRST_SECONDS))
         self.seconds = round(max(least, min(wanted, most)), 2)
@@ -89,7 +82,7 @@ class Period:
             changes["pace_seconds"] = self.seconds
         return replace(policy, **changes)
 
-    def _shortest_seconds(self, size: int) -> float:
+    def _shortest_seconds(self, size: int, recipe: Recipe) -> float:
         """Return the shortest period for which the links and the aggregator have room. The links
         behind a gateway are unknown, and nodes without receipts would repeat more of their work.
         """
@@ -97,20 +90,26 @@ class Period:
         if any(state.num_older or state.role == GATEWAY_ROLE for state in states):
             return FIRST_SECONDS
         tiers = (self.tiers[name] for name in {state.tier for state in states})
-        airtime = max(tier.seconds_for(round(ENOUGH_BYTES * size)) for tier in tiers)
-        needed = max(SECONDS_MIN, airtime / BUDGET_SHARE, len(states) / UPDATES_PER_SECOND)
+        rules, least = recipe.compression, recipe.sending.period_seconds_min
+        airtime = max(tier.seconds_for(round(rules.enough_bytes * size)) for tier in tiers)
+        needed = max(least, airtime / rules.budget_share, len(states) / UPDATES_PER_SECOND)
         return min(needed, FIRST_SECONDS)
 
 
-def median_step_seconds(states: Iterable[NodeState]) -> float:
+def median_step_seconds(states: Iterable[NodeState], recipe: Recipe = RECIPE) -> float:
     """Return the step time of the median training node, or 0 if no node trains.
 
     A gateway reports its cell's median, which counts once for each of its training nodes. Of two
     middle values the lower one is taken, so only a majority can slow the fleet down. A node
     without a step time, such as an older gateway, counts as one that suits the first period.
     """
-    assumed = FIRST_SECONDS / PERIOD_STEPS
+    assumed = FIRST_SECONDS / recipe.sending.period_steps
     known = sorted((s.step_seconds or assumed, s.active) for s in states if s.active)
     counts = list(accumulate(active for _, active in known))
     upper_half = (s for (s, _), count in zip(known, counts, strict=True) if 2 * count >= counts[-1])
     return next(upper_half, 0.0)
+
+
+__getattr__ = former_constants(
+    __name__, RECIPE.sending, SECONDS_MIN="period_seconds_min", SECONDS_MAX="period_seconds_max"
+)

@@ -20,36 +20,14 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from math import inf
 
+from hetertrain.core import algorithm
 from hetertrain.core.events import Waiting
 from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import GATEWAY_ROLE, LEFT_OUT_MAX, Invitation, Mode, Need, NodeState
+from hetertrain.core.recipe import DAY, HOUR, RECIPE, Recipe, Schedule, former_constants
 
-HOUR, DAY = 3600.0, 86_400.0
-TURN_STEPS = 8
-"""Few, so that a turn can count in full without pulling the model to one node's data."""
-FLEET_SECONDS = 7 * DAY
-COHORT_NODES = 64
-"""So many of a cell train at a time, which bounds the load on their aggregator."""
-SHIFT_UPDATES = 32
-"""After so many, a node makes room in the cohort for one that waits."""
 STUCK_SECONDS = 600.0
 """An invited node that delivers nothing for so long keeps its invitation, but blocks no other."""
-TOGETHER_SECONDS = 60.0
-"""A fleet stays together through a tunnel or a restart this long."""
-APART_DAYS, MEETING_SECONDS = 7, HOUR
-"""A fleet that has only taken turns on this many days must meet for this long to be together. A
-small fleet's trips overlap by chance, and one such meeting would cost more than a month of turns.
-"""
-TURN_SECONDS, TURN_NODES = 4 * HOUR, 32
-"""A node's next turn is due after this time, whoever was heard; in a larger fleet, proportionally
-later, so that the number of turns a day stays the same."""
-LEARNING_SHARE = 0.5
-PAUSE_SHARE, PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.25, 5.0, 3 * DAY
-"""On a plateau, turns are this share of its duration apart."""
-WATCHFUL_SECONDS = 30 * DAY
-"""For this long on a plateau, a node whose data changes is not slowed beyond ``TURN_SECONDS``. A
-node that records always has new data, so after that it must back off too, or it would never rest.
-"""
 HEARTBEATS_PER_SECOND, QUIET_SECONDS = 200, 240.0
 REVIEW_SECONDS, REVIEW_NODES = 0.25, 500
 """A review walks over the nodes that are online, so a larger cell has fewer."""
@@ -111,11 +89,12 @@ class Turns:
     """One aggregator's schedule. Times are seconds of any monotonic clock."""
 
     steps: int = 0
-    """Of a turn; 0: all nodes train all the time."""
+    """The local steps of a turn. 0 disables turns, and all nodes train all the time."""
     above: Invitation | None = None
     """In a gateway: how the fleet stands, by the cloud's last word."""
     present: Votes = field(default_factory=Votes)
     wake_at: float = inf
+    recipe: Recipe = RECIPE
     decayed_at: int = field(default=0, init=False)
     """Passed on to nodes, as in ``Invitation``."""
     exclusions: Exclusions = field(default_factory=Exclusions, init=False)
@@ -135,12 +114,16 @@ class Turns:
     _is_together: bool = False
     _together_until: float = -inf
     _apart_days: set[int] = field(default_factory=set)
-    """Up to ``APART_DAYS`` days on which nodes have worked since the fleet was last together."""
+    """Up to ``apart_days`` days on which nodes have worked since the fleet was last together."""
     _meeting_until: float | None = None
     """When a fleet that is usually apart will have met for long enough; None: it does not meet."""
     _plateau_at: float | None = None
     _review_after: float = -inf
     _prune_at: float = -inf
+
+    @property
+    def _rules(self) -> Schedule:
+        return self.recipe.schedule
 
     @property
     def fleet_size(self) -> int:
@@ -266,7 +249,7 @@ class Turns:
         """Note whose updates were accepted, also through gateways or before a restart."""
         for node in nodes:
             self._member(node, at).worked_at = at
-            if len(self._apart_days) < APART_DAYS:
+            if len(self._apart_days) < self._rules.apart_days:
                 self._apart_days.add(int(at // DAY))
             if (guest := self._guests.get(node)) is not None:
                 guest.moved_at, guest.num_updates = at, guest.num_updates + 1
@@ -325,13 +308,13 @@ class Turns:
         if are_enough and able > 1:
             self._together_until = inf
         else:
-            self._together_until = min(self._together_until, now + TOGETHER_SECONDS)
+            self._together_until = min(self._together_until, now + self._rules.together_seconds)
         is_told_so = above is not None and above.is_together
         self._is_together = are_enough or is_told_so or now < self._together_until
         if self._is_together:
             self._apart_days.clear()
         votes = self.present if self._is_together and able else self._remembered
-        learns = votes.learning >= LEARNING_SHARE * votes.able
+        learns = not algorithm.is_plateau(votes.learning, votes.able, self._rules)
         if learns or (is_told_so and above is not None and above.is_learning):
             self._plateau_at = None
         elif self._plateau_at is None:
@@ -340,12 +323,12 @@ class Turns:
     def _has_met(self, now: float) -> bool:
         """Tell whether enough nodes can train at once, and not just by chance."""
         able, size = self.present.able, self.fleet_size
-        are_enough = 2 * able > size or able >= COHORT_NODES
-        if not are_enough or size == 1 or len(self._apart_days) < APART_DAYS:
+        are_enough = algorithm.are_together(able, size, self._rules)
+        if not are_enough or size == 1 or len(self._apart_days) < self._rules.apart_days:
             self._meeting_until = None
             return are_enough
         if self._meeting_until is None:
-            self._meeting_until = now + MEETING_SECONDS
+            self._meeting_until = now + self._rules.meeting_seconds
         return now >= self._meeting_until
 
     def _review(self, now: float) -> None:
@@ -361,7 +344,7 @@ class Turns:
         for guest in sorted(self._guests.values(), key=self._worked_at):
             self._decide(guest, now, has_room=True)
         if self._num_queued:
-            self.wake_at = min(self.wake_at, now + TOGETHER_SECONDS)
+            self.wake_at = min(self.wake_at, now + self._rules.together_seconds)
         self.wake_at = max(self.wake_at, self._review_after)
 
     def _prune(self, now: float) -> None:
@@ -369,16 +352,16 @@ class Turns:
             return
         self._prune_at = now + HOUR
         for node, member in list(self._members.items()):
-            if now > member.seen_at + FLEET_SECONDS:
+            if now > member.seen_at + self._rules.fleet_seconds:
                 self._drop(node)
 
     def _make_room(self, now: float) -> None:
         for node in sorted(self._cohort):
             guest = self._guests[node]
-            is_wanted = self._num_queued > COHORT_NODES - len(self._cohort)
+            is_wanted = self._num_queued > self._rules.cohort_nodes - len(self._cohort)
             if now > guest.moved_at + STUCK_SECONDS:
                 self._cohort.discard(node)
-            elif is_wanted and guest.num_updates >= SHIFT_UPDATES:
+            elif is_wanted and guest.num_updates >= self._rules.shift_updates:
                 self._invite(guest, Mode.REST, now, AWAITS_ROOM)
 
     def _worked_at(self, guest: _Guest) -> float:
@@ -400,7 +383,7 @@ class Turns:
             if now < due_at:
                 self.wake_at = min(self.wake_at, due_at)
                 self._invite(guest, Mode.REST, now, reason)
-            elif has_room and len(self._cohort) < COHORT_NODES:
+            elif has_room and len(self._cohort) < self._rules.cohort_nodes:
                 self._invite(guest, Mode.CONTINUOUS if learns else Mode.TURN, now)
             else:
                 self._num_queued += 1
@@ -409,20 +392,19 @@ class Turns:
     def _due(self, guest: _Guest) -> tuple[float, str]:
         """Return when a node's next turn is due, and what it waits for until then."""
         worked_at = self._worked_at(guest)
-        longest = TURN_SECONDS * max(1.0, self.fleet_size / TURN_NODES)
+        longest = algorithm.turn_interval(self.fleet_size, self._rules)
         fair = 0.0 if self._is_together or self._were_others_heard(worked_at) else longest
         pause = 0.0
         if self._plateau_at is not None:
-            age, most = max(0.0, worked_at - self._plateau_at), PAUSE_SECONDS_MAX
-            if guest.state.need != Need.SETTLED:
-                most = min(most, PAUSE_SHARE * (age - WATCHFUL_SECONDS))
-            pause = min(PAUSE_SECONDS_MIN + PAUSE_SHARE * age, max(longest, most))
+            age = max(0.0, worked_at - self._plateau_at)
+            has_new_data = guest.state.need != Need.SETTLED
+            pause = algorithm.plateau_pause(age, self.fleet_size, has_new_data, self._rules)
         return worked_at + max(fair, pause), AWAITS_DATA if pause > fair else AWAITS_OTHERS
 
     def _were_others_heard(self, since: float) -> bool:
         """Tell whether those who have worked since make a majority with this node."""
         # A majority that meets by chance would otherwise take turns without a pause.
-        if self.fleet_size > TURN_NODES or self._meeting_until is not None:
+        if self.fleet_size > self._rules.turn_nodes or self._meeting_until is not None:
             return False
         others = sum(member.worked_at > since for member in self._members.values())
         return 2 * (others + 1) > self.fleet_size
@@ -473,3 +455,6 @@ class Turns:
             heartbeat_seconds=QUIET_SECONDS if is_quiet else 0.0,
             decayed_at=self.decayed_at,
         )
+
+
+__getattr__ = former_constants(__name__, RECIPE.schedule, TURN_SECONDS="turn_interval_seconds")

@@ -18,7 +18,8 @@ from hetertrain.core.events import NodeGone, SyncOrdered, Tick
 from hetertrain.core.frames import pack
 from hetertrain.core.gateway import Gateway
 from hetertrain.core.messages import Flushed, Outcome
-from hetertrain.core.policy import NORM_LIMIT_MEDIANS, SYNC_PRESETS, Statistics, WeightPolicy
+from hetertrain.core.policy import SYNC_PRESETS, Statistics, WeightPolicy
+from hetertrain.core.recipe import RECIPE
 from tests.support.builders import SIZE, make_aggregator, make_update, seen
 
 SAP = replace(SYNC_PRESETS["sap"], cut_fraction=0.25, sync_quorum=1.0, sync_deadline_seconds=3.0)
@@ -129,7 +130,7 @@ def test_an_update_far_above_the_usual_norm_counts_as_one_at_the_limit() -> None
     assert ready.verdict.outcome is Outcome.MERGED
     assert ready.new_version is not None
     moved = ready.new_version.model.checkpoint.vector - before
-    limit = NORM_LIMIT_MEDIANS * 0.01
+    limit = RECIPE.weighing.norm_limit_medians * 0.01
     assert moved == pytest.approx(aggregator.weights.server_rate * limit, rel=1e-3)
     assert ready.new_version.weights == pytest.approx((100 * limit / 900.0,), rel=1e-3)
 

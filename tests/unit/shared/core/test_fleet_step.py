@@ -8,12 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.fleet_step import EARLY_TURNS, TURNS, Apart
+from hetertrain.core.aggregation.fleet_step import TURNS, Apart
 from hetertrain.core.aggregation.momentum import MOMENTUM, Together
 from hetertrain.core.aggregation.server_step import ServerOptimizer, server_step
 from hetertrain.core.events import Attendance, CutRecord
 from hetertrain.core.layout import VARIANCE
 from hetertrain.core.policy import SYNC_PRESETS
+from hetertrain.core.recipe import RECIPE
 from hetertrain.core.strategies import StrategyConfig
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.aggregator.journal import read_record, write_record
@@ -103,7 +104,7 @@ def test_buffers_move_by_the_mean_and_count_in_no_norm(phase: Together | Apart) 
     def stepped(buffer: float) -> np.ndarray:
         optimizer = ServerOptimizer(AUTO, np.array([0, 1, VARIANCE], np.uint8))
         vector, mean = np.array([1, buffer, buffer], np.float32), np.array([0.5, buffer, buffer])
-        for _ in range(EARLY_TURNS + 9):
+        for _ in range(RECIPE.server_step.early_turns + 9):
             mean[0] *= -1
             pieces = [(slice(0, 3), mean)]
             vector = server_step(vector, pieces, 1.0, optimizer=optimizer, phase=phase)
@@ -112,7 +113,7 @@ def test_buffers_move_by_the_mean_and_count_in_no_norm(phase: Together | Apart) 
     small, large = stepped(1.0), stepped(512.0)
 
     assert small[0] == large[0] != 0.5
-    assert large[1:].tolist() == [512 * (EARLY_TURNS + 10)] * 2
+    assert large[1:].tolist() == [512 * (RECIPE.server_step.early_turns + 10)] * 2
 
 
 @pytest.mark.parametrize("phase", [None, Apart(50)])

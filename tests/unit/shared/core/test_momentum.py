@@ -10,13 +10,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation import momentum
-from hetertrain.core.aggregation.fleet_step import VELOCITY
 from hetertrain.core.aggregation.momentum import AGE, MOMENTUM, Together, blocks_of
 from hetertrain.core.aggregation.orthogonal import COLUMNS_MAX, ROWS_MAX, Spectrum
 from hetertrain.core.aggregation.server_step import ServerOptimizer, server_step
 from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.recipe import RECIPE
 from hetertrain.core.strategies import AUTO, StrategyConfig
+from hetertrain.upgrade.old_recipes import RECIPES, VELOCITY
 from tests.support.paths import ROOT
 
 CUT = Together(1.0, 1.0, is_first_pass=False, steps=10, examples=1000)
@@ -39,25 +39,27 @@ def deltas(size, count):
         yield (np.arange(size) ** 2 * (index + 7) % 1009 - 200) / 2**20
 
 
-def stepped(optimizer, vector, moves, cut=CUT):
+def stepped(optimizer, vector, moves, cut=CUT, recipe=RECIPE):
     for delta in moves:
-        vector = server_step(vector, [(slice(None), delta)], 1.0, optimizer=optimizer, phase=cut)
+        vector = server_step(
+            vector, [(slice(None), delta)], 1.0, optimizer=optimizer, phase=cut, recipe=recipe
+        )
     return vector
 
 
-def digest(cut=CUT):
+def digest(recipe=RECIPE):
     layout = layout_of(SHAPES)
     start = np.ones(layout.size, np.float32)
-    vector = stepped(optimizer_of(layout), start, deltas(layout.size, 30), cut)
+    vector = stepped(optimizer_of(layout), start, deltas(layout.size, 30), CUT, recipe)
     return hashlib.sha256(vector.tobytes()).hexdigest()[:16]
 
 
 @pytest.mark.parametrize(
-    ("steps", "expected"), [(None, "e8b83c8976a14b6c"), (10, "e4e442a7e5c6a146")]
+    ("name", "expected"), [("0.4", "e8b83c8976a14b6c"), ("0.5", "e4e442a7e5c6a146")]
 )
-def test_stored_journals_keep_their_bits(steps, expected):
-    """0.4.0 computed the first digest. Another rule needs a mark in the journal, and a row here."""
-    assert digest(replace(CUT, steps=steps)) == expected
+def test_stored_journals_keep_their_bits(name, expected):
+    """0.4.0 computed the first digest. Another rule needs another recipe, and a row here."""
+    assert digest(RECIPES[name]) == expected
 
 
 @pytest.mark.slow
@@ -124,7 +126,7 @@ def test_the_orthogonal_push_ends_on_data_that_was_seen_often():
 
 def test_a_running_job_of_0_4_drops_its_velocity_with_its_next_version():
     optimizer, moves = optimizer_of(layout_of({"w": (4,)})), [np.full(4, 0.25)]
-    vector = stepped(optimizer, np.ones(4, np.float32), moves * 3, replace(CUT, steps=None))
+    vector = stepped(optimizer, np.ones(4, np.float32), moves * 3, recipe=RECIPES["0.4"])
     assert VELOCITY in optimizer.state
 
     assert np.array_equal(stepped(optimizer, vector, moves), vector + np.float32(0.25))
@@ -143,16 +145,15 @@ def test_the_state_of_other_code_with_fewer_blocks_is_dropped():
     [("running_var", 0, True), ("running_var", 100, False), ("mask", 100, True)],
 )
 def test_a_large_network_with_batch_norm_is_pushed_orthogonally_only_at_its_start(
-    monkeypatch, buffer, steps, is_pushed
+    buffer, steps, is_pushed
 ):
     tensors = {"weight": np.ones((64, 1 << 14), np.float32), buffer: np.ones(64, np.float32)}
     layout = ParameterLayout.of(tensors, {"weight"})
 
-    def result():
+    def result(recipe):
         optimizer = optimizer_of(layout)
         optimizer.state = {AGE: np.array([1.0, steps])}
-        return stepped(optimizer, layout.flatten(tensors)[0], deltas(layout.size, 2))
+        return stepped(optimizer, layout.flatten(tensors)[0], deltas(layout.size, 2), CUT, recipe)
 
-    usual = result()
-    monkeypatch.setattr(momentum, "ORTHOGONAL_GAIN", 0)
-    assert np.array_equal(usual, result()) is not is_pushed
+    without = RECIPE.vary(server_step={"orthogonal_gain": 0})
+    assert np.array_equal(result(RECIPE), result(without)) is not is_pushed

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from hetertrain.core.aggregation.gate import Gate
-from hetertrain.core.aggregation.norm_budget import SHARE_UPDATES
 from hetertrain.core.aggregation.relay import sums_of
 from hetertrain.core.aggregation.update import Partial
 from hetertrain.core.aggregator import Aggregator
@@ -17,6 +16,7 @@ from hetertrain.core.events import Tick
 from hetertrain.core.gateway import Batch, Gateway
 from hetertrain.core.messages import Outcome
 from hetertrain.core.policy import SYNC_PRESETS, Statistics, WeightPolicy
+from hetertrain.core.recipe import RECIPE
 from tests.support.builders import LAYOUT, SIZE, make_aggregator, make_model, make_update, seen
 
 SAP = replace(SYNC_PRESETS["sap"], cut_fraction=0.25, sync_seconds=None)
@@ -174,7 +174,7 @@ def test_a_flood_moves_the_model_no_further_than_a_few_updates(
     assert fleet.machine.checkpoint.version == 2
     moved = float(np.linalg.norm(fleet.machine.checkpoint.vector - before))
     honest = 4 * 0.1 * SIZE**0.5
-    assert moved < (SHARE_UPDATES * limit + honest) / 5
+    assert moved < (RECIPE.weighing.share_updates * limit + honest) / 5
     assert refused.keys() <= {Outcome.MERGED, Outcome.REJECTED}  # The rest is its node's again.
 
 
@@ -182,7 +182,7 @@ def test_several_updates_of_an_honest_node_in_one_cut_all_count() -> None:
     fleet = Fleet(*HONEST)
     for node in HONEST[:5]:
         fleet.send(node, 0.1, 0.0)
-    outcomes = {fleet.send("n0", 0.5, 1.0) for _ in range(SHARE_UPDATES)}
+    outcomes = {fleet.send("n0", 0.5, 1.0) for _ in range(RECIPE.weighing.share_updates)}
     assert outcomes == {Outcome.MERGED}
 
 
@@ -205,4 +205,4 @@ def test_a_cell_without_its_cloud_takes_a_days_work_and_no_flood() -> None:
             update = make_update("evil", 40 * second + seq, 3.0)
             flood[cell.handle(update, float(second)).verdict.outcome] += 1
     assert honest == {Outcome.MERGED: 1000}
-    assert flood[Outcome.MERGED] <= SHARE_UPDATES * 1000 / SAP.cut_seconds
+    assert flood[Outcome.MERGED] <= RECIPE.weighing.share_updates * 1000 / SAP.cut_seconds

@@ -11,15 +11,8 @@ from pydantic import ValidationError
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import GATEWAY_ROLE, Mode, Need
 from hetertrain.core.node.plateau import Plateau
-from hetertrain.core.pacing.turns import (
-    COHORT_NODES,
-    DAY,
-    HOUR,
-    STUCK_SECONDS,
-    TURN_SECONDS,
-    TURN_STEPS,
-    Turns,
-)
+from hetertrain.core.pacing.turns import STUCK_SECONDS, Turns
+from hetertrain.core.recipe import DAY, HOUR, RECIPE
 from hetertrain.wire.node.heartbeat import Heartbeat
 from hetertrain_cloud.control.db.tables import Job, Node
 from hetertrain_cloud.control.nodes.parked import parked_nodes
@@ -31,7 +24,7 @@ from tests.support.cloud.control import control_plane
 class Cell:
     """A schedule whose nodes obey at once."""
 
-    def __init__(self, parked=0, steps=TURN_STEPS):
+    def __init__(self, parked=0, steps=RECIPE.schedule.turn_steps):
         self.turns, self.now, self.states, self.told = Turns(steps), 0.0, {}, {}
         self.turns.worked((f"parked-{i}" for i in range(parked)), -1.0)
 
@@ -79,10 +72,10 @@ def test_a_lone_car_has_one_turn_until_most_others_were_heard():
 def test_cars_that_stay_away_slow_the_last_one_for_a_week_only():
     cell = Cell(parked=4)
     cell.say("a")
-    for _ in range(round(7 * DAY / TURN_SECONDS)):
+    for _ in range(round(7 * DAY / RECIPE.schedule.turn_interval_seconds)):
         assert cell.mode("a") == Mode.TURN
         cell.say("a", mode=Mode.DONE)
-        cell.wait(TURN_SECONDS)
+        cell.wait(RECIPE.schedule.turn_interval_seconds)
     assert cell.mode("a") == Mode.CONTINUOUS
 
 
@@ -103,7 +96,7 @@ def test_a_fleet_that_has_been_apart_for_a_week_is_not_together_by_chance(days, 
     for _ in range(days):
         cell.wait(DAY)
         cell.turns.worked("abc", cell.now - 1)
-    cell.wait(TURN_SECONDS)
+    cell.wait(RECIPE.schedule.turn_interval_seconds)
     for node in "ab":
         cell.say(node)
         cell.turns.worked(node, cell.now)
@@ -131,10 +124,10 @@ def test_a_plateau_slows_a_job_down_and_new_data_ends_it():
 
 def test_a_large_fleet_trains_a_full_cohort_at_a_time_and_fairly():
     cell, updates = Cell(), Counter()
-    for index in range(5 * COHORT_NODES):
+    for index in range(5 * RECIPE.schedule.cohort_nodes):
         cell.say(f"car-{index}")
     for _ in range(320):
-        assert len(cell.training()) == COHORT_NODES
+        assert len(cell.training()) == RECIPE.schedule.cohort_nodes
         updates.update(cell.training())
         cell.turns.worked(cell.training(), cell.now)
         cell.wait(1)
@@ -143,9 +136,9 @@ def test_a_large_fleet_trains_a_full_cohort_at_a_time_and_fairly():
 
 def test_nodes_that_deliver_nothing_block_no_others():
     cell = Cell()
-    assert [cell.say(f"car-{i}") for i in range(COHORT_NODES + 1)][-1] == Mode.REST
+    assert [cell.say(f"car-{i}") for i in range(RECIPE.schedule.cohort_nodes + 1)][-1] == Mode.REST
     cell.wait(STUCK_SECONDS + 1)
-    assert cell.mode(f"car-{COHORT_NODES}") == Mode.CONTINUOUS
+    assert cell.mode(f"car-{RECIPE.schedule.cohort_nodes}") == Mode.CONTINUOUS
 
 
 def test_a_crowd_that_takes_no_turns_is_told_its_heartbeat_before_any_model():
@@ -157,7 +150,7 @@ def test_a_crowd_that_takes_no_turns_is_told_its_heartbeat_before_any_model():
 
 
 def test_a_lost_invitation_is_repeated_and_an_earlier_aggregators_is_replaced():
-    turns = Turns(TURN_STEPS)
+    turns = Turns(RECIPE.schedule.turn_steps)
     state = make_state("a", invitation=7, mode=Mode.REST, need=Need.LEARNING)
     for now in (0.0, 2.0):
         turns.on_heartbeat(state, now)
@@ -174,11 +167,11 @@ def test_an_older_agent_trains_and_is_sent_no_invitation():
 @pytest.mark.parametrize(
     ("options", "steps"),
     [
-        ({}, TURN_STEPS),
+        ({}, RECIPE.schedule.turn_steps),
         ({"pace_steps": 100}, 100),
         ({"pace_seconds": 5}, 0),
         ({"max_versions": 500}, 0),
-        ({"max_versions": 500, "pacing": "adaptive"}, TURN_STEPS),
+        ({"max_versions": 500, "pacing": "adaptive"}, RECIPE.schedule.turn_steps),
         ({"pacing": "fixed"}, 0),
         ({"policy": "fedbuff"}, 0),
     ],
@@ -233,7 +226,7 @@ def test_slow_drift_ends_a_plateau_although_the_number_of_examples_stays(
     plateau, needs = after([1.0] * 3000, 100), set()
     for day, noise in enumerate(np.random.default_rng(1).normal(0, 0.1, 60)):
         plateau.on_data(100, str(day) if has_new_data else "first")
-        plateau.on_loss(1 + rise * day + noise, TURN_STEPS, is_turn=True)
+        plateau.on_loss(1 + rise * day + noise, RECIPE.schedule.turn_steps, is_turn=True)
         needs.add(plateau.need)
     assert (Need.LEARNING in needs) == resumes
 
@@ -268,7 +261,9 @@ def test_a_car_that_always_has_new_data_rests_on_a_long_plateau():
             taken.append(cell.now)
             cell.say("a", mode=Mode.DONE)
         cell.wait(cell.turns.wake_at - cell.now)
-    assert np.diff([at for at in taken if at < 30 * DAY]).max() == pytest.approx(TURN_SECONDS)
+    assert np.diff([at for at in taken if at < 30 * DAY]).max() == pytest.approx(
+        RECIPE.schedule.turn_interval_seconds
+    )
     assert taken[-1] - taken[-2] == pytest.approx(3 * DAY)
 
 
@@ -317,7 +312,7 @@ def test_a_rollback_wakes_settled_nodes():
     assert cell.mode("a") == Mode.TURN
 
 
-@pytest.mark.parametrize("steps", [0, TURN_STEPS])
+@pytest.mark.parametrize("steps", [0, RECIPE.schedule.turn_steps])
 def test_a_gateway_is_always_told_the_pacing_and_speaks_for_its_resting_cars(steps):
     cell = Cell(parked=4, steps=steps)
     cell.say("edge", role="edge", need=None, active=0, votes=(1, 1))

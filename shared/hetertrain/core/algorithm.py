@@ -1,0 +1,154 @@
+"""The learning method, in the order of an update's life. Each function is one decision.
+
+The numbers are in ``recipe``. The state machines keep the state, and call these functions::
+
+    1. who trains               pacing.turns, node.plateau
+    2. when a node sends        pacing.period, node.worker, node.unmerged
+    3. how an update counts     aggregation.update, aggregation.statistics
+    4. how the server steps     aggregator, aggregation.fleet_step, aggregation.momentum
+
+A *fleet* is whoever took part lately. It is *together* while most of it can train at once, and
+then trains continuously. Otherwise it is *apart*, and each node takes *turns* of one update. An
+update's *lag* is the number of versions made since the one that it started from.
+"""
+
+from __future__ import annotations
+
+from math import inf, sqrt
+
+from hetertrain.core.recipe import Schedule, Sending, ServerStep, Stopping, Weighing
+
+FACTOR_GRID = 1 << 20
+"""Results of ``pow`` are rounded to this grid, because their last bit differs between machines."""
+
+
+# 1. Who trains
+
+
+def are_together(able: int, fleet: int, rules: Schedule) -> bool:
+    """Tell whether ``able`` nodes may train continuously. Too few would overwrite what the rest of
+    the ``fleet`` has learnt.
+    """
+    return 2 * able > fleet or able >= rules.cohort_nodes
+
+
+def is_turn_over(steps: int, seconds: float, invited_steps: int, rules: Schedule) -> bool:
+    """Tell whether a node has finished its turn. The cloud invites it for ``rules.turn_steps``,
+    unless the job sets ``pace_steps``.
+    """
+    return steps >= invited_steps or seconds >= rules.turn_seconds_max
+
+
+def turn_interval(fleet: int, rules: Schedule) -> float:
+    """Return the seconds until a node's next turn, unless most others have had theirs before."""
+    return rules.turn_interval_seconds * max(1.0, fleet / rules.turn_nodes)
+
+
+def has_improved(loss: float, best: float, first: float, is_worn: bool, rules: Stopping) -> bool:
+    """Tell whether a window's mean ``loss`` passes the plateau's threshold. A node votes that it
+    has stopped learning after ``rules.patience_windows`` windows that do not.
+    """
+    threshold = max(rules.gain * abs(best), rules.gain_of_first * first)
+    return best - loss > (rules.worn_factor if is_worn else 1) * threshold
+
+
+def is_plateau(learning: int, able: int, rules: Schedule) -> bool:
+    """Tell whether too few of the ``able`` nodes still learn. All then take ever rarer turns."""
+    return learning < rules.learning_share * able
+
+
+def plateau_pause(age: float, fleet: int, has_new_data: bool, rules: Schedule) -> float:
+    """Return the seconds between a node's turns, on a plateau that is ``age`` seconds old."""
+    most = rules.pause_seconds_max
+    if has_new_data:
+        most = min(most, rules.pause_share * (age - rules.watchful_seconds))
+    pause = rules.pause_seconds_min + rules.pause_share * age
+    return min(pause, max(turn_interval(fleet, rules), most))
+
+
+# 2. When a node sends, if it trains continuously
+
+
+def wanted_period(step_seconds: float, size: int, pace_steps: int | None, rules: Sending) -> float:
+    """Return the seconds between a node's updates, for the median node's step time and a model of
+    ``size`` values. A slow link lengthens it (``SyncPolicy.period_seconds``).
+    """
+    steps = rules.period_steps * min(max(size / rules.large_values, 1.0), rules.large_factor_max)
+    if pace_steps:
+        return min(pace_steps, steps) * step_seconds
+    return max(steps * step_seconds, size / rules.values_per_second)
+
+
+def patience(delay: float, rules: Sending) -> float:
+    """Return the seconds that a node's next update waits for the version with its last one, which
+    usually takes ``delay`` seconds. So corrections leave no faster than their effect is seen.
+    """
+    seconds = max(rules.patience_seconds, rules.patience_delays * delay)
+    return min(seconds, rules.patience_seconds_max)
+
+
+def settling(period: float, delay: float, rules: Sending) -> float:
+    """Return the seconds that a node trains on that version before its next update may leave."""
+    by_delay = min(rules.settle_delays * delay, rules.settle_seconds_max)
+    return max(rules.settle_periods * period, by_delay)
+
+
+# 3. How an update counts: weight = min(examples, cap) * clip * relative discount
+
+
+def examples_cap(median_examples: float, rules: Weighing) -> int:
+    """Return the most examples that one node counts for."""
+    return max(1, round(rules.examples_cap_medians * median_examples))
+
+
+def norm_limit(median_norm: float, rules: Weighing) -> float:
+    """Return the largest L2 norm that an update counts with; infinite until there is a median."""
+    return rules.norm_limit_medians * median_norm if median_norm > 0 else inf
+
+
+def clip(norm: float, median_norm: float, rules: Weighing) -> float:
+    """Return the factor that scales an update of this ``norm`` down to the limit."""
+    limit = norm_limit(median_norm, rules)
+    return 1.0 if norm <= limit else limit / norm
+
+
+def staleness_discount(lag: int, exponent: float) -> float:
+    """Return (1 + lag)^-exponent, as in FedAsync. ``sap`` takes ``Weighing.lag_exponent``."""
+    factor: float = (1.0 + lag) ** -exponent
+    return max(round(factor * FACTOR_GRID), 1) / FACTOR_GRID
+
+
+def relative_discount(discount: float, mean_discount: float, rules: Weighing) -> float:
+    """Return the discount that is applied: an update of the fleet's usual lag counts in full."""
+    return min(discount / mean_discount, rules.discount_max)
+
+
+# 4. How the server steps: model += server_rate * sum(weight * delta) / divisor
+
+
+def divisor(own: float, concurrent: float, fleet: float, fleet_share: float) -> float:
+    """Return the divisor, in examples, of a fleet that is together. Momentum follows this step.
+
+    The step's ``own`` nodes and those that worked unseen beside them (``concurrent``, which counts
+    both) correct the same error. Nor does the model follow a small part of the ``fleet`` all the
+    way. A ``fleet_share`` of 0 gives the plain weighted mean.
+    """
+    return max(fleet_share * fleet, concurrent) if fleet_share else own
+
+
+def turn_share(crowd: int, fleet: int, fleet_share: float, rules: Schedule) -> float:
+    """Return the share of the ``fleet`` whose examples divide a turn. Turns build on each other, so
+    only the ``crowd`` that trains at once counts; a large fleet has enough turns to average more.
+    """
+    share = max(1.0, fleet_share * crowd) / max(1, fleet)
+    return min(max(share, 1 / rules.turn_nodes), fleet_share)
+
+
+def turn_rate(turns: float, norm: float, early_norm: float, fleet: int, rules: ServerStep) -> float:
+    """Return the share of a turn's step that is taken. Turns are mostly noise, so it falls until a
+    random walk of all ``turns``, each of the usual ``norm``, stays within the model's early norm.
+    """
+    if turns <= rules.early_turns or not norm:
+        return 1.0
+    wanted = rules.reach * early_norm / (norm * sqrt(turns))
+    return min(max(wanted, rules.pass_turns / fleet, rules.rate_min), 1.0)

@@ -1,0 +1,298 @@
+"""The numbers of the learning method. ``algorithm`` has the formulas that read them.
+
+Every machine takes a ``Recipe``, and production passes ``RECIPE``. It does not travel, so a node
+uses that of its own software. A job's options, such as ``pace_steps``, take precedence.
+
+A journal names the recipe of each step. So a change to ``Weighing`` or ``ServerStep``, or to a
+formula that reads them, needs a new ``Recipe.name``, and an entry for the old one in
+``upgrade.old_recipes``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, fields, replace
+from typing import Any
+
+HOUR, DAY = 3600.0, 86_400.0
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """Who trains: all nodes continuously, or each in turns."""
+
+    turn_steps: int = 8
+    """The length of a turn, in local steps. A short turn can count in full without pulling the
+    model to one node's data."""
+    turn_seconds_max: float = 120.0
+    """A turn also ends after this much training, because the trip may be short."""
+    turn_interval_seconds: float = 4 * HOUR
+    """A node's next turn is due after this time, even if no other node has had one."""
+    turn_nodes: int = 32
+    """A larger fleet has proportionally longer intervals, so its turns a day stay the same."""
+    fleet_seconds: float = 7 * DAY
+    """A node belongs to the fleet for this long after it was last heard."""
+    cohort_nodes: int = 64
+    """This many nodes of a cell train at a time, which bounds the load on their aggregator."""
+    shift_updates: int = 32
+    """After this many updates, a node makes room in the cohort for one that waits."""
+    together_seconds: float = 60.0
+    """A fleet still counts as together during a tunnel or a restart of this length."""
+    apart_days: int = 7
+    """A fleet that has only taken turns on this many days is usually apart."""
+    meeting_seconds: float = HOUR
+    """A fleet that is usually apart must meet for this long to be together. A small fleet's trips
+    overlap by chance, and one such meeting would cost more than a month of turns."""
+    learning_share: float = 0.5
+    """A job is on a plateau when less than this share of its nodes still improves."""
+    pause_share: float = 0.25
+    """On a plateau, the pause between a node's turns is this share of the plateau's duration."""
+    pause_seconds_min: float = 5.0
+    """The first pause of a plateau has this length."""
+    pause_seconds_max: float = 3 * DAY
+    """The pauses of a plateau stop growing at this length."""
+    watchful_seconds: float = 30 * DAY
+    """For this long on a plateau, a node with new data keeps the usual interval between turns. A
+    node that records always has new data, so it must back off later, or it would never rest."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stopping:
+    """When a node has reached a plateau of its training loss, and when it leaves it."""
+
+    gain: float = 0.01
+    """The plateau's threshold: a window improves if it beats the best loss by this share."""
+    gain_of_first: float = 0.001
+    """An improvement must also exceed this share of the first loss, because a node that memorises
+    its data lowers its loss by a constant factor for ever."""
+    patience_windows: int = 2
+    """A node is on a plateau after this many windows without an improvement."""
+    window_updates: int = 16
+    """A window averages the losses of at least this many updates."""
+    window_steps: int = 256
+    """A window has at least this many steps, or one for each example if that is fewer."""
+    window_share: float = 0.25
+    """A window has at least this share of all updates so far, because later progress is slower."""
+    worn_steps: int = 8
+    """A node's data is worn after this many steps for each example."""
+    worn_factor: float = 10
+    """On worn data, an improvement must be this many times as large."""
+    new_share: float = 0.25
+    """A plateau ends when this share of the examples has been added, deleted or replaced."""
+    growth_smoothing: float = 0.9
+    """The running mean of how many examples arrive at a time keeps this share of its value."""
+    jump: float = 1.0
+    """A plateau ends when new data raises a turn's loss by this share of the turn before."""
+    jump_of_first: float = 0.1
+    """A jump must exceed that by this share of the first loss."""
+    block_updates: int = 8
+    """On a plateau, drift is measured on blocks of this many updates."""
+    rise: float = 0.25
+    """A plateau ends when a block's loss exceeds that of its first block by this share."""
+    rise_of_first: float = 0.01
+    """A rise must exceed that by this share of the first loss."""
+
+
+@dataclass(frozen=True, slots=True)
+class Sending:
+    """When a node that trains continuously sends an update, and what it keeps meanwhile."""
+
+    period_steps: int = 10
+    """A period lasts this many of the median node's steps: about what the momentum of a local
+    optimiser remembers."""
+    period_seconds_min: float = 0.4
+    """No period is shorter than this, however fast the steps and the links."""
+    period_seconds_max: float = 120.0
+    """No period is longer than this, however slow the steps."""
+    growth_max: float = 1.3
+    """The period grows by at most this factor with each version. So one slow step does not delay
+    the next version for long, and the clipping threshold keeps up."""
+    large_values: float = 5e6
+    """A model with more values than this has proportionally more steps in a period: each update
+    costs a node about a step's CPU time, and a megabyte of flash and traffic."""
+    large_factor_max: float = 2.0
+    """A large model has at most this many times the usual steps in a period."""
+    values_per_second: float = 4e6
+    """A period lasts at least a second for this many values, so that an agent spends only about a
+    tenth of it on one update and one version."""
+    settle_periods: float = 0.6
+    """Before its next update, a node trains for this share of a period on the version that holds
+    its last one."""
+    settle_delays: float = 0.1
+    """That training also lasts this share of the delay from an update to its version."""
+    settle_seconds_max: float = 5.0
+    """The delay lengthens that training to at most this time."""
+    patience_seconds: float = 15.0
+    """If that version does not come, the next update leaves after this time: a gateway that has
+    lost its cloud still collects the work of cars that are about to park."""
+    patience_delays: float = 3.0
+    """A node waits for that version for at least this many of its usual delays."""
+    patience_seconds_max: float = 300.0
+    """A node waits for that version for at most this time."""
+    carried_periods: float = 1.5
+    """Of what a node learns while it waits for that version, it keeps this many periods' worth.
+    The rest is mostly drift towards its own data."""
+    unsent_seconds_max: float = 300.0
+    """Training pauses when this much of it waits for the link."""
+    fresh_lag: int = 16
+    """Unsent progress that is more versions behind than this is discounted for its staleness."""
+    late_damping: float = 0.5
+    """A node keeps this share of a delta that was rejected for another reason than staleness."""
+    older_gather_max: float = 0.2
+    """This bounds a policy's ``cut_gather`` while nodes without receipts train, because each delay
+    makes them repeat work."""
+
+
+@dataclass(frozen=True, slots=True)
+class Compression:
+    """How many bytes an update or a version gets, and how much it leaves to error feedback."""
+
+    budget_share: float = 0.5
+    """Updates may take this share of a link's time, and so may versions."""
+    pace_density: float = 0.001
+    """A slow link lengthens its period until an update can hold this share of the parameters."""
+    value_bytes: float = 2.0
+    """A sparse update pays about this many bytes for each value that it keeps."""
+    flush_factor: float = 2.0
+    """A synchronisation's flush may use this many times an ordinary update's bytes."""
+    periods_max: int = 4
+    """A delayed update may use this many periods' budgets."""
+    enough_bytes: float = 0.55
+    """A message uses at most this many bytes per parameter. More would add a last per cent, which
+    the next message brings anyway."""
+    enough_bytes_min: int = 4096
+    """A small model's message may use this many bytes, whatever that is per parameter."""
+    tolerance_max: float = 0.4
+    """A frequent update may leave out this share of its squared norm."""
+    tolerance_seconds: float = 2.0
+    """For messages that are further apart than this, the share falls with the root of the time."""
+    tolerance_min: float = 0.05
+    """A rare message may leave out this share of its squared norm."""
+    version_tolerance_max: float = 0.2
+    """A version may leave out at most this share: all nodes learn that part a second time, and the
+    model overshoots."""
+
+
+@dataclass(frozen=True, slots=True)
+class Weighing:
+    """What an update counts for: its examples, clipped by its norm and discounted by its lag."""
+
+    lag_exponent: float = 0.25
+    """The staleness discount of ``sap`` is (1 + lag) to the minus this power. It reaches nodes and
+    the journal as ``WeightPolicy.lag_exponent``."""
+    discount_max: float = 2.0
+    """A fresh update counts at most this many times as much as one of the fleet's usual lag."""
+    examples_cap_medians: float = 4
+    """No node counts for more than this many times the fleet's median of examples."""
+    norm_limit_medians: float = 3.0
+    """A delta is scaled down to this many times the running median of norms (Sun et al. 2019, arXiv
+    1911.07963). The limit ignores the steps that an update names, because nobody can check them."""
+    share_updates: float = 4
+    """Between two versions, a node may add this many updates of the largest norm. An honest node
+    sends about once a period, and versions are at most three periods apart."""
+    smoothing: float = 0.8
+    """The running means of norm and discount keep this share of their value at each version."""
+    norm_rises_at_once: bool = True
+    """The median norm of a fleet that is together rises without smoothing. Updates grow with the
+    period, and a smoothed threshold would clip most of them."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServerStep:
+    """How far the weighted mean moves the model, and the momentum that follows it."""
+
+    fleet_share: float = 0.5
+    """Under ``sap``, updates of a smaller share of the fleet move the model proportionally less. It
+    reaches nodes and the journal as ``WeightPolicy.fleet_share``."""
+    newcomers_share: float = 0.2
+    """A step belongs to the first pass if this share of the nodes heard so far is new in it."""
+    part_share_min: float = 0.25
+    """Values that only some nodes train are divided by at least this share of all nodes' examples,
+    or those few nodes would throw them far."""
+    early_turns: int = 32
+    """This many turns count in full, and give the model its early norm."""
+    reach: float = 0.5
+    """Later turns count so little that their random walk stays within this share of that norm."""
+    pass_turns: int = 10
+    """A pass over the fleet counts as at least this many whole turns: a small fleet has few turns
+    a day, and needs them all."""
+    rate_min: float = 0.25
+    """At least this share of a turn counts."""
+    smoothing: float = 0.9
+    """The running mean of the turns' norms keeps this share of its value at each turn."""
+    decay: float = 0.4
+    """Momentum forgets this share of its velocity in one pass over the fleet."""
+    fade_steps: int = 5
+    """Momentum fades in up to this many steps an update. With fewer, it filters what a local
+    optimiser's momentum has filtered already, and the model oscillates."""
+    opposed: float = 0.25
+    """A block's trust falls while the cosine of its delta and velocity is below minus this."""
+    trust_fall: float = 0.1
+    """One step leaves a block at least this share of its trust."""
+    trust_min: float = 0.01
+    """Trust never falls below this, and a weaker orthogonal push is skipped."""
+    orthogonal_gain: float = 2.0
+    """Each weak direction of a matrix is pushed by this many times its strongest one's velocity."""
+    stable_rank: float = 4.0
+    """The orthogonal push fades out between this many strong directions and twice as many. Such a
+    velocity is noise, or belongs to a well-conditioned problem that the push would destabilise."""
+    radius: float = 1 / 6
+    """In one pass, the orthogonal push moves a block by at most this share of its norm."""
+    young_passes: int = 20
+    """The orthogonal push keeps its full strength for at least this many passes over the fleet."""
+    young_steps_per_example: float = 0.125
+    """After those passes and this many steps for each example it fades, because it overfits."""
+    deep_values_min: int = 1 << 20
+    """A model with BatchNorm and this many values counts as deep."""
+    deep_steps: int = 50
+    """In a deep model, the orthogonal push fades out between this many steps and twice as many. It
+    speeds up the start of such a network, but later costs it accuracy."""
+
+
+@dataclass(frozen=True, slots=True)
+class Recipe:
+    """One setting of the learning method."""
+
+    name: str = "0.5"
+    """What journals call it: the release that introduced its weights and its server step."""
+    schedule: Schedule = Schedule()
+    stopping: Stopping = Stopping()
+    sending: Sending = Sending()
+    compression: Compression = Compression()
+    weighing: Weighing = Weighing()
+    server_step: ServerStep = ServerStep()
+    old_push: Callable[..., Any] | None = None
+    """Replaces ``momentum.push`` in a recipe that only replays old journals."""
+
+    def vary(self, **parts: dict[str, float]) -> Recipe:
+        """Return a recipe with other numbers, as in ``vary(schedule={"turn_steps": 32})``.
+
+        Its name says what was changed, so that no other recipe replays its journal.
+
+        Raises:
+            AttributeError, TypeError: there is no such part, or no such number in it.
+        """
+        changed: dict[str, Any] = {p: replace(getattr(self, p), **parts[p]) for p in parts}
+        told = (f"{p}.{key}={value}" for p in parts for key, value in parts[p].items())
+        return replace(self, name=" ".join((self.name, *sorted(told))), **changed)
+
+
+RECIPE = Recipe()
+
+
+def former_constants(module: str, *parts: Any, **renamed: str) -> Callable[[str], Any]:
+    """Return a ``__getattr__`` that keeps a module's constants of up to 0.5.0 importable.
+
+    Args:
+        module: its name.
+        parts: the parts of ``RECIPE`` that have these numbers now, by their names in lower case.
+        renamed: the exceptions, as OLD_NAME="new_name".
+    """
+    values = {each.name: getattr(part, each.name) for part in parts for each in fields(part)}
+
+    def find(name: str) -> object:
+        if name.isupper() and (key := renamed.get(name, name.lower())) in values:
+            return values[key]
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+    return find
