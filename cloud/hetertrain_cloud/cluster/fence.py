@@ -135,7 +135,7 @@ class LeaseFence:
         self._publisher.mark_promoted()
 
     def _keep_publishing(self, what: str, publish: Callable[[], None], seconds: float) -> None:
-        delay, wait_seconds, is_last = RetryDelay(), seconds, False
+        delay, wait_seconds, is_last = RetryDelay(seconds_max=RETRY_SECONDS_MAX), seconds, False
         while not is_last:
             is_last = self._closing.wait(wait_seconds)
             self._began_at[what], wait_seconds = time.monotonic(), seconds
@@ -148,9 +148,9 @@ class LeaseFence:
             except Exception as error:  # the thread must outlive servers that come and go
                 self._failures[what] = reason_of(error)
                 self._log.error("publishing_failed", what=what, error=self._failures[what])
-                wait_seconds = min(delay.failed(0.0), RETRY_SECONDS_MAX)
+                wait_seconds = delay.failed()
             else:
-                delay = RetryDelay()
+                delay.reset()
                 self._failures.pop(what, None)
             finally:
                 del self._began_at[what]

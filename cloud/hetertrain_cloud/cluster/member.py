@@ -59,7 +59,7 @@ class _BackgroundTask:
     thread: threading.Thread | None = None
     failure: str = ""
     retry_at: float = 0.0
-    delay: RetryDelay = field(default_factory=RetryDelay)
+    delay: RetryDelay = field(default_factory=lambda: RetryDelay(seconds_max=RETRY_SECONDS_MAX))
 
 
 class Member:
@@ -269,7 +269,7 @@ class Member:
             do()
         except Exception as error:  # whatever it was, it is shown and tried again
             work.failure = reason_of(error)
-            work.retry_at = time.monotonic() + min(work.delay.failed(0.0), RETRY_SECONDS_MAX)
+            work.retry_at = time.monotonic() + work.delay.failed()
             self._log.error("job_not_prepared", job=job, error=work.failure)
         else:
             work.failure = ""

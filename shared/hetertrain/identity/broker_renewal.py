@@ -22,6 +22,7 @@ from pathlib import Path
 from cryptography import x509
 from pydantic import TypeAdapter
 
+from hetertrain.core.retry import RetryDelay
 from hetertrain.errors import (
     ControlError,
     CredentialError,
@@ -117,22 +118,21 @@ class BrokerRenewer:
         Raises:
             SettingsError: the control plane's address is invalid.
         """
-        pause = RETRY_SECONDS_MIN
+        # A revocation may be waiting for this broker when the control plane is back.
+        most = RETRY_SECONDS_MAX if self._acl is None or self._gateways else 5.0
+        delay = RetryDelay(RETRY_SECONDS_MIN, seconds_max=most)
         while not stopping.is_set():
             due_at = time.monotonic() + every_seconds
             try:
                 self.renew()
-                pause = RETRY_SECONDS_MIN
+                delay.reset()
                 if self._acl is not None:
                     self._follow(self._acl, due_at, stopping)
             except SettingsError:
                 raise
             except HetertrainError as error:
                 get_logger().warning("broker_not_renewed", error=str(error))
-                due_at = min(due_at, time.monotonic() + pause)
-                # Soon enough for a revocation that waits for us when the control plane is back.
-                most = RETRY_SECONDS_MAX if self._acl is None or self._gateways else 5.0
-                pause = min(2 * pause, most)
+                due_at = min(due_at, time.monotonic() + delay.failed())
             stopping.wait(max(0.0, due_at - time.monotonic()))
 
     def _follow(self, acl: AclFolder, until: float, stopping: threading.Event) -> None:

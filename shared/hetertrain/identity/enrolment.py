@@ -23,6 +23,7 @@ from pydantic import BaseModel, Field, ValidationError
 
 from hetertrain.config import PREFIX, read_text
 from hetertrain.core.messages import GATEWAY_ROLE, Name, Text
+from hetertrain.core.retry import retry_seconds
 from hetertrain.errors import ControlError, CredentialError, HetertrainError, SettingsError
 from hetertrain.identity.security import (
     fingerprint,
@@ -376,7 +377,7 @@ class Renewer(threading.Thread):
             return REFUSED_CHECK_SECONDS
         is_offline = problem == "control_unreachable" and not _is_of_tls(error)
         ceilings = (CHECK_SECONDS, RETRY_SECONDS_MAX, OFFLINE_SECONDS_MAX)
-        return min(ceilings[is_offline + self._is_expired], 2.0 ** min(self._num_failed, 16))
+        return retry_seconds(self._num_failed, 2.0, ceilings[is_offline + self._is_expired])
 
 
 def _is_of_tls(error: BaseException) -> bool:

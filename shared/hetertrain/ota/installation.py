@@ -31,6 +31,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from hetertrain.core.messages import ReleaseState
+from hetertrain.core.retry import retry_seconds
 from hetertrain.ota.probation import Trial
 from hetertrain.ota.release import FAILED, LACKS_SIGNAL, RECALLED, Manifest, WatchRule
 from hetertrain.ota.ways import choose_ways, span_name
@@ -165,8 +166,8 @@ class Installation:
         """Nothing has happened since the last ``Verify``."""
         self._must_save, self._may_save = not is_saved, False
         self._save_at = self._verify_at = self._retell_until = 0.0
-        self._failures: dict[type[Effect], tuple[str, float, float]] = {}
-        """By kind of effect: why it failed, when it is tried again, and after how long."""
+        self._failures: dict[type[Effect], tuple[str, float, int]] = {}
+        """By kind of effect: why it failed, when it is tried again, and its failures in a row."""
         self._avoids_differences = False
         self._waits_for = ""
 
@@ -229,7 +230,7 @@ class Installation:
         if self._pending is not None:
             return None
         for effect in self._due(refusal, has_file, now):
-            if now >= self._failures.get(type(effect), ("", now, 0.0))[1]:
+            if now >= self._failures.get(type(effect), ("", now, 0))[1]:
                 self._pending = effect
                 break
         if isinstance(self._pending, Save):
@@ -242,10 +243,10 @@ class Installation:
         """Learn how the effect ended: with what ``Verify`` has found, or with a failure."""
         effect, self._pending = self._pending, None
         assert effect is not None, "an effect was asked for"
-        _, _, waited = self._failures.pop(type(effect), ("", 0.0, 0.0))
+        _, _, num_failed = self._failures.pop(type(effect), ("", 0.0, 0))
         if failure:
-            seconds = min(max(2 * waited, RETRY_SECONDS), RETRY_SECONDS_MAX)
-            self._failures[type(effect)] = failure, now + seconds, seconds
+            seconds = retry_seconds(num_failed + 1, RETRY_SECONDS, RETRY_SECONDS_MAX)
+            self._failures[type(effect)] = failure, now + seconds, num_failed + 1
         if isinstance(effect, Install) and self._hides_verdicts and not failure:
             self.progress.fetched, self._must_save = effect.offer.name, True
         if isinstance(effect, Save):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from math import inf
 
+from hetertrain.core.retry import retry_seconds
+
 FAILED_SECONDS_MIN = 0.2
 FAILED_SECONDS_MAX = 30.0
 PROMPT_SECONDS_MAX = 3.0
@@ -65,5 +67,5 @@ class Backoff:
 def seconds_max(num_failed: int, num_refused: int) -> float:
     """Return how long to wait at most before the next try, after so many that failed in a row."""
     if num_refused:
-        return min(REFUSED_SECONDS_MAX, REFUSED_SECONDS_MIN * 4.0 ** min(num_refused - 1, 16))
-    return min(FAILED_SECONDS_MAX, FAILED_SECONDS_MIN * 2.0 ** min(num_failed, 16))
+        return retry_seconds(num_refused, REFUSED_SECONDS_MIN, REFUSED_SECONDS_MAX, factor=4.0)
+    return retry_seconds(num_failed, 2 * FAILED_SECONDS_MIN, FAILED_SECONDS_MAX)

@@ -11,6 +11,8 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from math import inf
 
+from hetertrain.core.retry import RetryDelay
+
 ISOLATED_AFTER = 2
 """After so many closings in a row with a topic in flight, no other topic is in flight with it."""
 SUSPENDED_AFTER = 5
@@ -24,9 +26,8 @@ SUSPECTS_MAX = 1024
 
 @dataclass(slots=True)
 class _Suspect:
+    suspension: RetryDelay
     num_closings: int = 0
-    seconds: float = 0.0
-    """Of its last suspension; 0: it has had none."""
     until: float = -inf
 
 
@@ -46,12 +47,13 @@ class Suspects:
         for topic in in_flight:
             suspect = self._note(topic)
             if len(in_flight) == 1 and suspect.num_closings >= SUSPENDED_AFTER:
-                _suspend(suspect, now)
+                suspect.until = now + suspect.suspension.failed()
 
     def refused(self, refused: Iterable[str], now: float) -> None:
         """Note that the broker named these topics as refused, and then closed the connection."""
         for topic in refused:
-            _suspend(self._note(topic), now)
+            suspect = self._note(topic)
+            suspect.until = now + suspect.suspension.failed()
 
     def answered(self, topic: str) -> None:
         """Clear a topic: using it did not end the connection."""
@@ -71,13 +73,9 @@ class Suspects:
         return len(together) > 1 and any(s.num_closings >= ISOLATED_AFTER for s in suspects)
 
     def _note(self, topic: str) -> _Suspect:
-        suspect = self._topics[topic] = self._topics.pop(topic, _Suspect())
+        new = _Suspect(RetryDelay(SUSPENDED_SECONDS_MIN, seconds_max=SUSPENDED_SECONDS_MAX))
+        suspect = self._topics[topic] = self._topics.pop(topic, new)
         suspect.num_closings += 1
         if len(self._topics) > SUSPECTS_MAX:
             del self._topics[next(iter(self._topics))]
         return suspect
-
-
-def _suspend(suspect: _Suspect, now: float) -> None:
-    suspect.seconds = min(max(2 * suspect.seconds, SUSPENDED_SECONDS_MIN), SUSPENDED_SECONDS_MAX)
-    suspect.until = now + suspect.seconds
