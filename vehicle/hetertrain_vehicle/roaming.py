@@ -15,6 +15,7 @@ from __future__ import annotations
 import hashlib
 from math import inf
 
+from hetertrain.core.retry import retry_seconds
 from hetertrain.wire import topics
 from hetertrain.wire.cells import CellAddress, CellList, CellPresence, gateway_name, ranked
 
@@ -158,9 +159,8 @@ class Roaming:
         """Return how long the present cell may fail to serve."""
         if self._num_outages and not self._given_up:
             # Without any link, the favourite is where to be when the link returns.
-            return self._patience_seconds * min(
-                1 << min(self._num_outages, 8), OUTAGE_PATIENCES_MAX
-            )
+            longest = OUTAGE_PATIENCES_MAX * self._patience_seconds
+            return retry_seconds(self._num_outages, 2 * self._patience_seconds, longest)
         if self.address is None and self._was_served:
             return RETRY_SECONDS  # The cloud's broker restarts, and its fleet returns slowly.
         may_wait = self._was_served and not is_working
@@ -180,9 +180,9 @@ class Roaming:
         if best is not None or not self._given_up:
             self._retry_at = inf
         elif self._retry_at == inf:
-            seconds = min(RETRY_SECONDS * 2 ** min(self._num_fallbacks, 8), RETRY_SECONDS_MAX)
-            self._retry_at = now + seconds * (1 + self._turn) / 2
             self._num_fallbacks += 1
+            seconds = retry_seconds(self._num_fallbacks, RETRY_SECONDS, RETRY_SECONDS_MAX)
+            self._retry_at = now + seconds * (1 + self._turn) / 2
         if place_of(best) == place_of(self.address):
             self.address = best
         else:

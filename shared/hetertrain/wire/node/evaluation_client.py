@@ -21,6 +21,7 @@ from hetertrain.core.messages import NodeState
 from hetertrain.core.node.local_model import Memory, array
 from hetertrain.core.results.evaluation import Result
 from hetertrain.core.results.metrics import statistics_of
+from hetertrain.core.retry import retry_seconds
 from hetertrain.core.tiers import Tier
 from hetertrain.errors import FrameError
 from hetertrain.wire.evaluation import (
@@ -91,7 +92,7 @@ class EvaluationClient:
     _lacked_planes: bool = False
     """A large candidate was begun whole, before the aggregator had shown that it serves planes."""
     _report_at: float = 0.0
-    _retry_seconds: float = RETRY_SECONDS_MIN
+    _num_unanswered: int = 0
     _is_wanted: bool | None = None
     """Whether the aggregator takes statistics; None: it is to be asked."""
 
@@ -126,7 +127,7 @@ class EvaluationClient:
     def resume(self) -> None:
         """Repeat at once what may have been lost with a connection."""
         self._is_wanted = None
-        self._report_at, self._retry_seconds = 0.0, RETRY_SECONDS_MIN
+        self._report_at, self._num_unanswered = 0.0, 0
         if self._download is not None:
             self._download[0].ask_at = 0.0
         if self.fetch is not None:
@@ -149,12 +150,12 @@ class EvaluationClient:
             case StatisticsWanted() | ReportTaken(keys=()):
                 if self._is_wanted is None:
                     self._is_wanted = isinstance(message, StatisticsWanted)
-                    self._report_at, self._retry_seconds = 0.0, RETRY_SECONDS_MIN
+                    self._report_at, self._num_unanswered = 0.0, 0
                 return False
             case ReportTaken():
                 for key in message.keys:
                     if self.unsent.pop(key, None) is not None:
-                        self._report_at, self._retry_seconds = 0.0, RETRY_SECONDS_MIN
+                        self._report_at, self._num_unanswered = 0.0, 0
                 if not self.unsent:
                     self._is_wanted = self._is_wanted or None  # It may be updated meanwhile.
                 return False
@@ -227,10 +228,11 @@ class EvaluationClient:
         """Yield what to send now; a node that may not train fetches nothing."""
         self._expire_kept(now)
         if self.unsent and now >= self._report_at:
-            if self._retry_seconds > RETRY_SECONDS_MIN:
+            if self._num_unanswered:
                 self._is_wanted = None  # No answer came: it may be another aggregator by now.
-            self._report_at = now + self._retry_seconds
-            self._retry_seconds = min(2 * self._retry_seconds, RETRY_SECONDS_MAX)
+            self._num_unanswered += 1
+            seconds = retry_seconds(self._num_unanswered, RETRY_SECONDS_MIN, RETRY_SECONDS_MAX)
+            self._report_at = now + seconds
             yield self._report(state.node, packet_bytes_max)
         if not state.evaluates:
             return
