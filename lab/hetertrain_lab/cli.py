@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from pydantic import Field
 
 from hetertrain.cli import PARAMETERS, Command
+from hetertrain.cli.table import PIPED_COLUMNS, stdout_console
 from hetertrain.config import Settings
 from hetertrain.errors import SettingsError
 from hetertrain_cloud.operator.scaling import SCALING, scaling_parameters
@@ -28,8 +29,6 @@ if TYPE_CHECKING:
     from hetertrain_lab.demo.run import DemoSettings
 
 NEEDS = ("torch", "iotcore", "matplotlib")
-PIPED_COLUMNS = 150
-"""The width of wide tables that go to a file."""
 VEHICLES, VEHICLES_WITH_CONSOLE = 12, 8
 SECONDS = 60.0
 """How long the demo trains."""
@@ -275,8 +274,6 @@ def run_simulate(arguments: argparse.Namespace) -> int:
         return _fuzz(arguments)
     if arguments.scenario is None:
         raise SettingsError("name a scenario file, or try random ones with --fuzz N")
-    from rich.console import Console
-
     from hetertrain.cli.progress import track
     from hetertrain.storage.outputs import check_file
     from hetertrain_lab.page import is_page, terminal_table
@@ -297,7 +294,7 @@ def run_simulate(arguments: argparse.Namespace) -> int:
         settings = scenario.model_dump(mode="json", exclude_defaults=True)
         _print_json("simulate", settings | {"seed": arguments.seed}, asdict(result))
     else:
-        Console().print(terminal_table(result_rows(result)))
+        stdout_console().print(terminal_table(result_rows(result)))
     return 0
 
 
@@ -370,8 +367,6 @@ def add_bench_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_bench(arguments: argparse.Namespace) -> int:
     """Run a benchmark; show its results as tables or as JSON."""
-    from rich.console import Console
-
     from hetertrain.cli.progress import track
     from hetertrain_lab.bench.harness import Bench, tables
     from hetertrain_lab.page import terminal_table
@@ -392,9 +387,8 @@ def run_bench(arguments: argparse.Namespace) -> int:
     if arguments.json:
         _print_json(name, {"quick": arguments.quick}, results)
         return 0
-    console = Console(width=None if sys.stdout.isatty() else PIPED_COLUMNS)
     for table in tables(name, results):
-        console.print(terminal_table(table))
+        stdout_console(PIPED_COLUMNS).print(terminal_table(table))
     return 0
 
 

@@ -14,7 +14,8 @@ import matplotlib as mpl
 mpl.use("Agg")
 import matplotlib.pyplot as plt
 from rich.table import Table
-from rich.text import Text
+
+from hetertrain.cli.table import build_table
 
 BLUE, ORANGE, GREEN, GREY = "#0b6bcb", "#d9730d", "#2f8f5b", "#7a828c"
 STYLE = {
@@ -122,9 +123,4 @@ def markdown(rows: Rows) -> str:
 def terminal_table(rows: Rows) -> Table:
     """Return a table for a terminal; what it says is text, never markup."""
     title, header, lines = rows
-    table = Table(title=Text(title, "table.title"), title_justify="left")
-    for index, name in enumerate(header):
-        table.add_column(Text(name), justify="left" if index == 0 else "right")
-    for line in lines:
-        table.add_row(*map(Text, line))
-    return table
+    return build_table(header, lines, title=title, text_columns=1, overflow="ellipsis")

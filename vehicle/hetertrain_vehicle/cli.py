@@ -14,6 +14,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from hetertrain.cli import Command, enrol_command
+from hetertrain.cli.table import build_table, stdout_console
 from hetertrain.config import Settings
 from hetertrain.doctor.run import Check, doctor_command
 from hetertrain.errors import SettingsError, install_advice
@@ -257,13 +258,9 @@ def _recordings(arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 def _show_recordings(arguments: argparse.Namespace) -> None:
-    from rich.console import Console
-
     from hetertrain_vehicle.recording.commands import rows_of
 
-    _print(
-        Console(), "Recordings, which never leave", rows_of(_recordings(arguments)["recordings"])
-    )
+    _print("Recordings, which never leave", rows_of(_recordings(arguments)["recordings"]))
 
 
 def _inspect_recordings(arguments: argparse.Namespace) -> int:
@@ -304,11 +301,9 @@ def _inspect_statistics(
 
 
 def _show_statistics(statistics: dict[str, Any]) -> None:
-    from rich.console import Console
-
     from hetertrain_vehicle.statistics.disclosure import rows_of
 
-    _print(Console(), "Fleet statistics", rows_of(statistics))
+    _print("Fleet statistics", rows_of(statistics))
 
 
 def _inspect_private(
@@ -317,8 +312,6 @@ def _inspect_private(
     privacy: dict[str, Any],
     statistics: dict[str, Any],
 ) -> int:
-    from rich.console import Console
-
     from hetertrain_vehicle.private import inspection
 
     why = "with key_holder_fingerprint" if settings.plain_refusal else "in a private job"
@@ -332,7 +325,7 @@ def _inspect_private(
         report |= _recordings(arguments)
         sys.stdout.write(json.dumps(report | _skipped(settings), indent=2) + "\n")
     else:
-        _print(Console(), "What leaves", inspection.rows_of(leaving))
+        _print("What leaves", inspection.rows_of(leaving))
         _show_privacy(privacy)
         _show_statistics(statistics)
         sys.stdout.write(f"No plain update leaves a vehicle {why}.\n")
@@ -340,8 +333,6 @@ def _inspect_private(
 
 
 def _show_privacy(privacy: dict[str, Any]) -> None:
-    from rich.console import Console
-
     limit = "" if privacy["max_epsilon"] is None else f" of {privacy['max_epsilon']:g}"
     rows = {
         "key holder": privacy["key_holder_fingerprint"] or "not pinned",
@@ -355,45 +346,42 @@ def _show_privacy(privacy: dict[str, Any]) -> None:
         spent = f"ε {epsilon_text(float(row['epsilon']))}, reports: {row['reports']}"
         name = f"{row['purpose']} {row['subject']} ({row['plan'][:8]})"
         rows[name] = spent + (", one not yet delivered" if row["is_pending"] else "")
-    _print(Console(), "Privacy", rows)
+    _print("Privacy", rows)
 
 
 def _show(report: dict[str, Any]) -> None:
     """Print what ``describe`` returned, for people."""
-    from rich.console import Console
-
     from hetertrain.wire.node.uplink import HEARTBEAT_SECONDS
 
-    console = Console()
     update, payload, stays = report["update"], report["payload"], report["stays"]
     integers = update["integers"]
     shown = ", ".join(map(str, integers[:INTEGERS_SHOWN]))
     more = len(integers) - INTEGERS_SHOWN
     update |= {"integers": f"{shown} and {more} more" if more > 0 else shown or "none"}
     payload |= {"values_kept": f"{payload['values_kept']} of {payload.pop('values')}"}
-    _print(console, f"The update, from {report['source']}", update | payload)
-    _print(console, "Its frame, which goes out in chunks", report["content"])
+    _print(f"The update, from {report['source']}", update | payload)
+    _print("Its frame, which goes out in chunks", report["content"])
     if report["values"]:
         rows = {
             f"{row['index']} {row['tensor'] or ''}": f"{row['value']:.9g}"
             for row in report["values"]
         }
-        _print(console, "Its first values", rows)
-    _print(console, f"The heartbeat, each {HEARTBEAT_SECONDS:g} s", report["heartbeat"])
+        _print("Its first values", rows)
+    _print(f"The heartbeat, each {HEARTBEAT_SECONDS:g} s", report["heartbeat"])
     rows = {
         f"{row['kind']} on {row['topic']}": f"{row['count']} frames, {row['bytes']} bytes"
         for row in report["frames"]
     }
-    _print(console, "What is published for both, and nothing else", rows)
+    _print("What is published for both, and nothing else", rows)
     if report["evaluation"] is not None:
         title = "For each version, if the job evaluates on nodes; here of the local model"
         evaluation: dict[str, Any] = dict(report["evaluation"])
         for name, sent in evaluation.pop("statistics").items():
             evaluation[f"statistics of {name}"] = _statistic_text(sent)
-        _print(console, title, evaluation)
+        _print(title, evaluation)
     local = stays["local_tensors"]
     tensors = f"unknown: {stays['unknown_because']}" if local is None else ", ".join(local)
-    console.print(
+    stdout_console().print(
         f"Never leaves: {stays['data_directory']}; tensors of the model: {tensors or 'none'}",
         markup=False,
         highlight=False,
@@ -409,16 +397,9 @@ def _statistic_text(sent: dict[str, Any]) -> str:
     return f"{sent['bytes']:,} bytes about {sent['examples']:,} examples: {what}"
 
 
-def _print(console: Any, title: str, rows: dict[str, Any]) -> None:
-    from rich.markup import escape
-    from rich.table import Table
-
-    table = Table(title=escape(title), title_justify="left", show_header=False)
-    table.add_column(overflow="fold")
-    table.add_column(overflow="fold")
-    for name, value in rows.items():
-        table.add_row(escape(name), escape(str(value)))
-    console.print(table)
+def _print(title: str, rows: dict[str, Any]) -> None:
+    cells = ((name, str(value)) for name, value in rows.items())
+    stdout_console().print(build_table(("", ""), cells, title=title, show_header=False))
 
 
 def _settings() -> type[Settings]:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from hetertrain.cli import Command
+from hetertrain.cli.table import build_table, stdout_console
 from hetertrain.errors import SettingsError
 from hetertrain.text import first_of, printable
 from hetertrain.url_paths import url_path
@@ -153,16 +154,11 @@ def show(a: argparse.Namespace, row: Row) -> None:
     if a.json:
         print_json(row)
         return
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
-    table = Table(show_header=False)
-    table.add_column(style="bold")
-    table.add_column(overflow="fold")
-    for name, value in row.items():
-        table.add_row(name.replace("_", " "), Text("\n".join(map(printable, _lines(value)))))
-    Console(width=None if sys.stdout.isatty() else PIPED_COLUMNS).print(table)
+    cells = (
+        ((name.replace("_", " "), "bold"), "\n".join(map(printable, _lines(value))))
+        for name, value in row.items()
+    )
+    stdout_console(PIPED_COLUMNS).print(build_table(("", ""), cells, show_header=False))
 
 
 def _lines(value: Any) -> list[str]:
@@ -181,21 +177,14 @@ def print_table(rows: list[Row], columns: Sequence[str], empty: str = "none yet"
     """Print a list, or what an empty one means. A column is the path of a field, with dots; one
     that ends with ``?`` is left out unless a row has a value.
     """
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
-    table = Table()
     columns = [
         column.removesuffix("?")
         for column in columns
         if not column.endswith("?") or any(_field(row, column[:-1]) for row in rows)
     ]
-    for column in columns:
-        table.add_column(column.rpartition(".")[2].replace("_", " "), overflow="fold")
-    for row in rows:
-        table.add_row(*(Text(printable(_text(_field(row, column)))) for column in columns))
-    Console(width=None if sys.stdout.isatty() else PIPED_COLUMNS).print(table if rows else empty)
+    heads = [column.rpartition(".")[2].replace("_", " ") for column in columns]
+    cells = ([printable(_text(_field(row, column))) for column in columns] for row in rows)
+    stdout_console(PIPED_COLUMNS).print(build_table(heads, cells) if rows else empty)
 
 
 def _field(row: Row, path: str) -> Any:

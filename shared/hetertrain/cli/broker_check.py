@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from hetertrain.cli import broker_load
 from hetertrain.cli.command import Command
+from hetertrain.cli.table import build_table, stdout_console
 from hetertrain.config import Settings
 from hetertrain.errors import SettingsError, TransportError
 from hetertrain.text import printable
@@ -118,26 +119,16 @@ def _print_json(broker: str, results: dict[str, Result], more: dict[str, object]
 
 
 def _print_table(broker: str, results: dict[str, Result]) -> None:
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
     from hetertrain.transport.broker_properties import ALL_PROPERTIES, Outcome, missing
 
-    table = Table(title=Text(f"broker {printable(broker)}"), title_justify="left")
-    for column in ("property", "needed", "outcome", "found", "if lacking"):
-        table.add_column(column, overflow="fold", no_wrap=column in ("property", "outcome"))
+    rows = []
     for name, result in results.items():
         known, is_present = ALL_PROPERTIES[name], result.outcome is Outcome.PRESENT
         colour = "green" if is_present else "red" if known.is_needed else "yellow"
-        table.add_row(
-            name,
-            "yes" if known.is_needed else "no",
-            Text(result.outcome, colour),
-            Text(printable(result.found)),
-            "" if is_present else known.if_lacking,
-        )
-    Console().print(table)
+        needed, advice = "yes" if known.is_needed else "no", "" if is_present else known.if_lacking
+        rows.append((name, needed, (result.outcome, colour), printable(result.found), advice))
+    heads, title = ("property", "needed", "outcome", "found", "if lacking"), f"broker {broker}"
+    stdout_console().print(build_table(heads, rows, title=title, unwrapped=("property", "outcome")))
     absent = ", ".join(missing(results))
     summary = (
         f"Needed, and lacking or untested: {absent}" if absent else "It has all that is needed"

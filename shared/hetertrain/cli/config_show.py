@@ -11,6 +11,7 @@ from pathlib import Path
 
 from hetertrain import config
 from hetertrain.cli.command import Command
+from hetertrain.cli.table import build_table, stdout_console
 
 Parts = Mapping[str, Callable[[], type[config.Settings]]]
 
@@ -65,17 +66,8 @@ def _origins(settings_class: type[config.Settings], found: config.Given) -> list
 
 
 def _print_origins(rows: dict[str, list[dict[str, str]]]) -> None:
-    from rich.console import Console
-    from rich.markup import escape
-    from rich.table import Table
-
-    console = Console()
+    # A flag is the setting's name with dashes, so it needs no column of its own.
+    columns = ("setting", "value", "origin", "variable")
     for name, settings in rows.items():
-        table = Table(title=name, title_justify="left")
-        # A flag is the setting's name with dashes, so it needs no column of its own.
-        columns = ("setting", "value", "origin", "variable")
-        for column in columns:
-            table.add_column(column, overflow="fold")
-        for row in settings:
-            table.add_row(*(escape(row[column]) for column in columns))
-        console.print(table)
+        cells = ([row[column] for column in columns] for row in settings)
+        stdout_console().print(build_table(columns, cells, title=name))

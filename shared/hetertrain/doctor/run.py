@@ -20,6 +20,7 @@ from typing import Any
 
 from hetertrain import config
 from hetertrain.cli import Command
+from hetertrain.cli.table import build_table, stdout_console
 from hetertrain.errors import HetertrainError
 
 EXIT_CODES = {
@@ -191,17 +192,11 @@ def _examine_part(
 
 
 def _print(role: str, findings: dict[str, Finding]) -> None:
-    from rich.console import Console
-    from rich.markup import escape
-    from rich.table import Table
-
     colours = {Status.OK: "green", Status.FAILED: "red", Status.SKIPPED: "dim"}
     colours[Status.WARNING] = "yellow"
-    table = Table(title=f"{role} doctor", title_justify="left")
-    for column in ("layer", "status", "found", "what to do"):
-        table.add_column(column, overflow="fold")
-    for name, finding in findings.items():
-        colour = colours[finding.status]
-        status = f"[{colour}]{finding.status}[/{colour}]"
-        table.add_row(name, status, escape(finding.found), escape(finding.advice))
-    Console().print(table)
+    rows = (
+        (name, (each.status, colours[each.status]), each.found, each.advice)
+        for name, each in findings.items()
+    )
+    heads = ("layer", "status", "found", "what to do")
+    stdout_console().print(build_table(heads, rows, title=f"{role} doctor"))

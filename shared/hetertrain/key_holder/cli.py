@@ -8,6 +8,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from hetertrain.cli.command import Command
+from hetertrain.cli.table import build_table, stdout_console
 from hetertrain.config import Settings
 from hetertrain.errors import SettingsError
 from hetertrain.text import epsilon_text, printable
@@ -33,17 +34,14 @@ def run_ledger(arguments: argparse.Namespace) -> int:
     if arguments.json:
         sys.stdout.write(json.dumps(ledger, indent=2) + "\n")
         return 0
-    from rich.console import Console
-    from rich.table import Table
-
-    table = Table("plan", "subject", "state", "noise", "batches", "vehicles", box=None)
-    table.add_column(f"ε spent (δ={ledger['delta']:g})")
+    keys, rows = ("subject", "state", "noise", "batches", "vehicles"), []
     for row in ledger["plans"]:
-        counts = (str(row[key]) for key in ("subject", "state", "noise", "batches", "vehicles"))
         spent = " of ".join(epsilon_text(float(row[key])) for key in ("epsilon_spent", "epsilon"))
-        table.add_row(row["plan"][:DIGEST_SHOWN], *counts, spent)
+        rows.append((row["plan"][:DIGEST_SHOWN], *(str(row[key]) for key in keys), spent))
+    heads = ("plan", *keys, f"ε spent (δ={ledger['delta']:g})")
+    table = build_table(heads, rows, overflow="ellipsis", box=None)
     sys.stdout.write(f"fingerprint {ledger['fingerprint']}\n")
-    Console().print(table if ledger["plans"] else "no plans yet")
+    stdout_console().print(table if rows else "no plans yet")
     return 0
 
 
