@@ -24,6 +24,7 @@ from hetertrain_cloud.operator.calls import (
     show,
 )
 from hetertrain_cloud.operator.forget_command import FORGET
+from hetertrain_cloud.operator.job_requests import change_job, create_job
 from hetertrain_cloud.operator.login import (
     add_health_arguments,
     add_login_arguments,
@@ -33,12 +34,10 @@ from hetertrain_cloud.operator.login import (
     run_login,
 )
 from hetertrain_cloud.operator.new_task import NEW
-from hetertrain_cloud.operator.publishing import (
+from hetertrain_cloud.operator.publishers import (
     Keys,
     add_fleet_key,
     add_publisher,
-    change_job,
-    create_job,
     run_create,
     run_list,
     run_revoke,

@@ -11,7 +11,7 @@ from safetensors.numpy import save
 from hetertrain.errors import HetertrainError, SettingsError
 from hetertrain.transport.link_error import link_error
 from hetertrain_cloud.console.words import rate, size
-from hetertrain_cloud.operator.publishing import create_job
+from hetertrain_cloud.operator.job_requests import create_job
 
 
 def create(client, **given):

@@ -11,7 +11,7 @@ from hetertrain.identity.enrolment import write_enrolment
 from hetertrain.live.table import read_signals
 from hetertrain.setting_names import KEYS
 from hetertrain_cloud.aggregator.service import AggregatorSettings
-from hetertrain_cloud.operator.publishing import _read_options
+from hetertrain_cloud.operator.job_requests import _read_options
 from hetertrain_cloud.options import JobOptions
 from hetertrain_lab.sim.scenario import load_scenario
 from hetertrain_vehicle.training.trainer_process import node_of

@@ -17,7 +17,7 @@ from hetertrain.ota import stages
 from hetertrain.ota.rehearsal import Rehearsal, Stage, rehearse
 from hetertrain.ota.task_process import INITIAL_MODEL
 from hetertrain.task import Node
-from hetertrain_cloud.operator import publishing
+from hetertrain_cloud.operator import job_requests, publishers
 from hetertrain_lab import trial_rehearsal
 from tests.support.kernels import at_python_start, needs_sandbox
 
@@ -100,12 +100,12 @@ class Cloud:
 @pytest.fixture
 def create(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    publishing.Keys.here().add("anna")
+    publishers.Keys.here().add("anna")
 
     def create(cloud, made, **flags):
         unset = dict.fromkeys(("file", "priority", "initial_model", "publisher", "sample", "start"))
         given = {"name": "job", "parameters": {}, "task": f"{made.code / 'mine.py'}:Mine"}
-        return publishing.create_job(cloud, argparse.Namespace(**unset | given | flags))
+        return job_requests.create_job(cloud, argparse.Namespace(**unset | given | flags))
 
     return create
 

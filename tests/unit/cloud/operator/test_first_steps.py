@@ -14,8 +14,8 @@ from hetertrain import cli, read_table
 from hetertrain.errors import ControlError, SettingsError
 from hetertrain.identity.enrolment import Enrolled
 from hetertrain_cloud.control.training.job_specification import JobSpecification
-from hetertrain_cloud.operator import publishing
-from hetertrain_cloud.operator.publishing import Keys
+from hetertrain_cloud.operator import job_requests, publishing
+from hetertrain_cloud.operator.publishers import Keys
 from tests.support.cloud.job_arguments import job
 
 
@@ -37,7 +37,7 @@ def test_new_writes_the_same_sample_each_time_and_prints_commands_that_parse(cap
     assert all(Path(path).exists() for path in (tried.task, tried.data, created.sample))
     assert created.name == released.job == "fuel-2"
     assert 'JOB = "fuel-2"' in Path("my tasks/fuel-2/predict.py").read_text()
-    JobSpecification(task="task:Consumption", **publishing._read_options(created.file))
+    JobSpecification(task="task:Consumption", **job_requests._read_options(created.file))
     assert {row["vehicle"] for row in read_table(tried.data)} == {"car-1", "car-2", "car-3"}
     assert cli.main(["new", "other"]) == 0
     assert Path("other/trips.csv").read_bytes() == tried.data.read_bytes()

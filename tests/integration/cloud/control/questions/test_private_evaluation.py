@@ -15,7 +15,7 @@ from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.ota import release_files
 from hetertrain_cloud.control.questions import evaluations as drafting
 from hetertrain_cloud.operator import calls, question_commands, tracking
-from hetertrain_cloud.operator.publishing import _check_private_metric
+from hetertrain_cloud.operator.job_requests import _check_private_metric
 from tests.support.cloud.asked_fleet import NUM_VEHICLES, Client, Fleet
 from tests.support.cloud.control import code, control_plane
 from tests.support.cloud.questions import light_agent

@@ -1,0 +1,256 @@
+"""``job create`` and ``job change``: build a job's specification, upload its code, and send it."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from hetertrain.config import read_text, read_toml
+from hetertrain.core.rules.eligibility import RULES_MAX
+from hetertrain.errors import (
+    SettingsError,
+    TaskError,
+)
+from hetertrain.ota.package_outline import FORMAT_NEED
+from hetertrain.text import printable, suggestion
+from hetertrain.url_paths import url_path
+from hetertrain_cloud.control.db.json_values import TOO_DEEP, first_unfit
+from hetertrain_cloud.operator.scaling import scaling_parameters
+from hetertrain_cloud.operator.task_package import prepare
+
+POLL_SECONDS = 1.0
+CODE_SECONDS = 120.0
+CHANGE_DEFAULTS = dict.fromkeys(("task", "sample", "publisher", "initial_model")) | {
+    "new_model": False,
+    "unset": (),
+}
+"""For callers of ``change_job`` that give only the arguments of earlier versions."""
+
+
+def _read_options(file: Path) -> Any:
+    # Too slow to import for --help.
+    from hetertrain_cloud.control.training.job_specification import JobSpecification
+
+    try:
+        is_json = file.suffix.lower() == ".json"
+        options = json.loads(read_text(file, "the job")) if is_json else read_toml(file, "the job")
+        if unfit := first_unfit(options):
+            raise ValueError(f"{printable('.'.join(unfit[0]))}: {unfit[1]}")
+        json.dumps(options, allow_nan=False)  # TOML has dates; no option takes them.
+    except (ValueError, TypeError) as error:
+        raise SettingsError(f"cannot read the job {file}: {error}") from error
+    except RecursionError:
+        raise SettingsError(f"cannot read the job {file}: {TOO_DEEP}") from None
+    if not isinstance(options, dict) or not isinstance(options.get("parameters", {}), dict):
+        raise SettingsError(f"the job {file} and its parameters must be tables of keys and values")
+    known = JobSpecification.model_fields
+    for name in sorted(options.keys() - known.keys()):
+        hint = suggestion(name, known) or f"; the top-level keys are {', '.join(known)}"
+        raise SettingsError(f"unknown key {printable(name)} in {file}{hint}")
+    return options
+
+
+def _specification(a: argparse.Namespace) -> Any:
+    """Return the options of a file, with what the command line says."""
+    found = {} if a.file is None else _read_options(a.file)
+    given = {name: _plain(text) for name, text in a.parameters.items()}
+    if unfit := first_unfit(given, ("parameters",)):
+        raise SettingsError(f"--set {printable(unfit[0][1])}: {unfit[1]}")
+    found["parameters"] = found.get("parameters", {}) | given
+    if bounds := getattr(a, "bounds", None):
+        found["headline_bounds"] = bounds
+    if getattr(a, "new_run", False):
+        found["new_run"] = True
+    return found | ({} if a.priority is None else {"priority": a.priority})
+
+
+def _plain(text: str) -> bool | int | float | str:
+    """Return the number or truth value that a text is, else the text."""
+    with suppress(ValueError, RecursionError):
+        if isinstance(found := json.loads(text), bool | int | float):
+            return found
+    return text
+
+
+def create_job(client: Any, a: argparse.Namespace) -> Any:
+    """Create a job from a file of options and the command line, with the code of its task."""
+    specification = _specification(a)
+    starts_privately = a.start and specification.get("privacy") is not None
+    if starts_privately and specification.get("record") is not None:
+        raise SettingsError(
+            "a private job would spend its budget on vehicles that have recorded nothing yet. "
+            "Leave out --start: vehicles record from now on. When they have driven enough, run "
+            f"hetertrain job start {a.name}"
+        )
+    _add_code(client, a, specification)
+    job = client.post("/jobs", {"name": a.name, "specification": specification})
+    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.get("model_warnings", ()))
+    if starts_privately and job.get("record") and job["wanted"] != "running":
+        raise SettingsError(
+            f"{a.name} was created but not started: a private job would spend its budget on "
+            "vehicles that have recorded nothing yet. If they have logs, or when they have driven "
+            f"enough, run hetertrain job start {a.name}"
+        )
+    return client.post(url_path("jobs", a.name, "start")) if a.start else job
+
+
+def _add_code(client: Any, a: argparse.Namespace, specification: Any) -> None:
+    """Check and upload the task and the initial model of the command line, and name them in a
+    specification.
+    """
+    given, source = specification["parameters"], getattr(a, "scaling", None)
+    given |= scaling_parameters(source, given, client)
+    if a.initial_model is not None and not a.initial_model.is_file():
+        raise SettingsError(f"there is no initial model {a.initial_model}")
+    exports = not getattr(a, "skip_export", False)
+    if not exports and a.task is None:
+        raise SettingsError("--skip-export has no effect without --task")
+    hub_files = getattr(a, "hub_files", False)
+    if hub_files and a.task is None:
+        raise SettingsError("--hub-files has no effect without --task")
+    if a.initial_model is not None and a.task is None:
+        _check_initial_model(a.initial_model, has_task=bool(specification.get("task")))
+        specification["initial_model"] = client.upload(a.initial_model)
+    if a.task is not None:
+        is_private = specification.get("privacy") is not None
+        with prepare(
+            a.task,
+            a.publisher,
+            a.sample,
+            given,
+            a.initial_model,
+            is_private=is_private,
+            exports=exports,
+            hub_files=hub_files,
+        ) as made:
+            _set_format_need(specification, is_needed=not made.suits_older_agents)
+            if is_private:
+                _check_private_metric(specification, made.metrics)
+            _check_release_metrics(specification, made.metrics, is_private=is_private)
+            specification |= {
+                "task": made.task,
+                "package": client.upload(made.package_file),
+                "initial_model": client.upload(made.initial_model),
+            }
+        specification.setdefault("evaluate_on_nodes", specification.get("privacy") is None)
+
+
+def _set_format_need(specification: Any, *, is_needed: bool) -> None:
+    """Have older agents decline a package that they could not use, before they download it."""
+    needs = specification.get("needs", [])
+    if isinstance(needs, list) and is_needed != (FORMAT_NEED in needs):
+        if is_needed and len(needs) >= RULES_MAX:
+            raise SettingsError(f"this package adds {FORMAT_NEED!r} to needs: leave out one rule")
+        specification["needs"] = [n for n in needs if n != FORMAT_NEED] + [FORMAT_NEED] * is_needed
+
+
+def _check_initial_model(file: Path, *, has_task: bool) -> None:
+    """Refuse a file that no job could begin with. Only a task can tell whether weights fit it."""
+    from safetensors import SafetensorError, safe_open
+
+    from hetertrain.arrays import load_initial
+
+    try:
+        with safe_open(file, framework="numpy") as opened:
+            is_empty = not opened.keys()
+    except (OSError, SafetensorError) as error:
+        raise SettingsError(
+            f"the initial model {file} is not a safetensors file: {error}"
+        ) from error
+    if is_empty:
+        raise SettingsError(f"the initial model {file} has no tensors")
+    if not has_task:
+        load_initial(file)
+
+
+def _check_private_metric(specification: Any, metrics: tuple[str, ...] | None) -> None:
+    """Refuse a metric that the sample lacks: vehicles would report that only after training."""
+    name, privacy = specification.get("headline_metric"), specification["privacy"]
+    if not isinstance(privacy, dict) or privacy.get("evaluation_share") == 0:
+        return
+    if not metrics:
+        why = "give --sample to check" if metrics is None else "the sample does not show"
+        sys.stderr.write(f"warning: {why} that evaluate returns the job's headline metric\n")
+    elif name is not None and name not in metrics:
+        raise TaskError(f"headline_metric is {name!r}, but evaluate returns {', '.join(metrics)}")
+
+
+def _check_release_metrics(
+    specification: Any, metrics: tuple[str, ...] | None, *, is_private: bool
+) -> None:
+    """Say before training that no version could be released."""
+    wanted = specification.get("release_metrics")
+    if not wanted or not isinstance(wanted, list):
+        return
+    if metrics and (lacking := [name for name in wanted if name not in metrics]):
+        raise TaskError(
+            f"release_metrics has {lacking[0]!r}, but evaluate returns {', '.join(metrics)}"
+        )
+    if is_private:
+        sys.stderr.write(
+            "warning: a private job's release has only its headline metric, as a mean over "
+            "vehicles: release_metrics can name no other\n"
+        )
+
+
+def change_job(client: Any, a: argparse.Namespace) -> Any:
+    """Change the options and the code that are given, and say when each takes effect; all others
+    stay. With other code, wait until the job's model has it.
+    """
+    a = argparse.Namespace(**CHANGE_DEFAULTS | vars(a))
+    given, known = _specification(a), client.get(url_path("jobs", a.name))
+    before = known["specification"]
+    wanted = before | given | {"parameters": before["parameters"] | given["parameters"]}
+    for name in a.unset:
+        if wanted["parameters"].pop(name, None) is None:
+            raise SettingsError(f"{a.name} sets no parameter {printable(name)}")
+    if a.task is None and (a.sample or a.publisher or (a.initial_model and before.get("package"))):
+        raise SettingsError("give --task too: the job's code is packed and checked with the others")
+    if a.new_model or a.initial_model is not None:
+        if before.get("privacy") is None:
+            wanted["generation"] = before.get("generation", 0) + 1
+        elif known["version"] is not None:
+            raise SettingsError("a private job's plan is bound to its model: create another job")
+    if a.task is not None and not before.get("package") and "evaluate_on_nodes" not in given:
+        del wanted["evaluate_on_nodes"]  # The cloud runs no packaged task: as for a new job.
+    if FORMAT_NEED in before.get("needs", ()):
+        _set_format_need(wanted, is_needed=True)  # A file's rules replace only the user's own.
+    _add_code(client, a, wanted)
+    # Checking code takes a while, in which others may have changed other options.
+    changed = {name: value for name, value in wanted.items() if before.get(name) != value}
+    before = client.get(url_path("jobs", a.name))["specification"]
+    job = client.change("PUT", url_path("jobs", a.name), before | changed)
+    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.get("model_warnings", ()))
+    sys.stderr.writelines(f"{line}\n" for line in _effects(before, job))
+    return _wait_for_code(client, job)
+
+
+def _wait_for_code(client: Any, job: Any) -> Any:
+    """Return a job once its model has its present code, or as it is after ``CODE_SECONDS``."""
+    give_up_at = time.monotonic() + CODE_SECONDS
+    while job["waiting_for"]["code"] == "code_changing" and time.monotonic() < give_up_at:
+        time.sleep(POLL_SECONDS)
+        job = client.get(url_path("jobs", job["name"]))
+    if job["waiting_for"]["code"] == "code_failed":
+        raise TaskError(printable(job["waiting_for"]["text"]))
+    return job
+
+
+def _effects(before: Mapping[str, Any], job: Mapping[str, Any]) -> Iterator[str]:
+    """Say when the options take effect in which a job differs from the specification before."""
+    from hetertrain_cloud.control.training.job_specification import JobSpecification
+    from hetertrain_cloud.option_kinds import Applies, names_of
+
+    after, runs = job["specification"], job["wanted"] == "running" and job["state"] != "completed"
+    for applies in Applies:
+        names = [n for n in names_of(JobSpecification, applies) if before.get(n) != after.get(n)]
+        waits = applies == Applies.RESTART and not runs
+        text = "A change takes effect when you start the job." if waits else applies.text
+        if names:
+            yield f"{', '.join(names)}: {text}"

@@ -1,0 +1,136 @@
+"""Publishers: their keys on an operator's machine, and the commands that manage them.
+
+The fleet key and publishers' keys are in ``publishers`` beside what ``login`` keeps. None of them
+is ever sent anywhere.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from hetertrain.errors import (
+    CredentialError,
+    SettingsError,
+)
+from hetertrain.identity.security import load_or_make_key, read_key
+from hetertrain.ota.packages import (
+    check_publishers,
+    digest_of,
+    name_publishers,
+    public_bytes,
+)
+from hetertrain.storage.files import write_whole
+from hetertrain_cloud.operator.login import login_file
+
+Signer = tuple[str, ec.EllipticCurvePrivateKey, bytes]
+"""A publisher's name and key, and the frame of the list that names it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Keys:
+    """The keys of one machine."""
+
+    folder: Path
+
+    @classmethod
+    def here(cls) -> Keys:
+        """Return those of this machine."""
+        return cls(login_file().parent / "publishers")
+
+    @property
+    def fleet_key(self) -> str:
+        """The fleet key's fingerprint; empty: there is none here."""
+        path = self.folder / "fleet.key"
+        return digest_of(public_bytes(read_key(path))) if path.exists() else ""
+
+    @property
+    def names(self) -> list[str]:
+        """The publishers of the fleet."""
+        return sorted(self._listed()[1])
+
+    def _listed(self) -> tuple[int, dict[str, bytes]]:
+        path = self.folder / "publishers.frame"
+        if not path.exists():
+            return 0, {}
+        found = check_publishers(path.read_bytes(), self.fleet_key)
+        return found.number, dict(found.keys)
+
+    def add(self, name: str) -> None:
+        """Make a publisher's key, and name it in a new list."""
+        if name == "fleet":
+            raise SettingsError("the name fleet is taken by the fleet key: use another one")
+        number, keys = self._listed()
+        own = load_or_make_key(self.folder / f"{name}.key")
+        self._write(number + 1, keys | {name: public_bytes(own)})
+
+    def remove(self, name: str) -> None:
+        """Leave a publisher out of the next list.
+
+        Raises:
+            CredentialError: there is none of this name.
+        """
+        number, keys = self._listed()
+        if keys.pop(name, None) is None:
+            raise CredentialError(f"there is no publisher {name}")
+        self._write(number + 1, keys)
+
+    def _write(self, number: int, keys: dict[str, bytes]) -> None:
+        fleet_key = load_or_make_key(self.folder / "fleet.key")
+        write_whole(self.folder / "publishers.frame", (name_publishers(number, keys, fleet_key),))
+
+    def signer(self, name: str | None) -> Signer:
+        """Return a publisher who can sign here; None: the only one.
+
+        Raises:
+            CredentialError: there is none, or there are several.
+        """
+        mine = [each for each in self.names if (self.folder / f"{each}.key").exists()]
+        chosen = name or (mine[0] if len(mine) == 1 else None)
+        if chosen is None or chosen not in mine:
+            known = ", ".join(mine) or "none: hetertrain publisher create NAME"
+            raise CredentialError(f"choose the signer with --publisher; available: {known}")
+        publishers = (self.folder / "publishers.frame").read_bytes()
+        return chosen, read_key(self.folder / f"{chosen}.key"), publishers
+
+
+def add_fleet_key(made: dict[str, Any]) -> dict[str, Any]:
+    """Let a claim say whose publishers its nodes may trust, if there is a fleet key here."""
+    fleet_key = Keys.here().fleet_key
+    return made | ({"secret": f"{made['secret']}.{fleet_key}"} if fleet_key else {})
+
+
+def add_publisher(parser: argparse.ArgumentParser) -> None:
+    """Add the argument that names a publisher."""
+    parser.add_argument("name", help="the publisher's name")
+
+
+def run_create(arguments: argparse.Namespace) -> int:
+    """Make a publisher."""
+    keys = Keys.here()
+    keys.add(arguments.name)
+    sys.stderr.write(
+        f"{arguments.name} may publish; keep {keys.folder} safe, and a copy of it elsewhere\n"
+        "vehicles that enrol from now on, with claims that are created here, know the fleet key\n"
+        "the fleet key's fingerprint, which is no secret:\n"
+    )
+    sys.stdout.write(f"{keys.fleet_key}\n")
+    return 0
+
+
+def run_revoke(arguments: argparse.Namespace) -> int:
+    """Take the right to publish from somebody."""
+    Keys.here().remove(arguments.name)
+    sys.stderr.write("vehicles learn of this with the next package that somebody else publishes\n")
+    return 0
+
+
+def run_list(_arguments: argparse.Namespace) -> int:
+    """List the publishers."""
+    sys.stdout.write("".join(f"{name}\n" for name in Keys.here().names))
+    return 0

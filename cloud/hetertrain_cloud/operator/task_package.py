@@ -1,0 +1,176 @@
+"""Makes a signed package of a task on an operator's machine, after a rehearsal."""
+
+from __future__ import annotations
+
+import importlib.util
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from hetertrain.errors import (
+    SettingsError,
+    TaskError,
+    install_advice,
+)
+from hetertrain.logs.signal_task import dbc_files_in
+from hetertrain.ota.hub_files import check_no_token
+from hetertrain.ota.package_outline import OLDER_BYTES_MAX
+from hetertrain.ota.packages import (
+    files_of,
+    import_root,
+    locate,
+    unpack_archive,
+    write_package,
+)
+from hetertrain.ota.rehearsal import Rehearsal, fetch_hub_files, rehearse
+from hetertrain.ota.task_bases import is_signal_task
+from hetertrain.ota.task_imports import needed_libraries
+from hetertrain.ota.task_process import INITIAL_MODEL
+from hetertrain.storage.files import sha256_of
+from hetertrain.systems import MACOS, require_linux, system_name
+from hetertrain.task import Node
+from hetertrain.task.private import origin_of
+from hetertrain.text import printable
+from hetertrain_cloud.operator.publishers import Keys
+
+
+@dataclass(frozen=True, slots=True)
+class Prepared:
+    """A task that is ready for a job."""
+
+    task: str
+    package_file: Path
+    initial_model: Path
+    metrics: tuple[str, ...] | None = None
+    """As in ``Rehearsed``."""
+    suits_older_agents: bool = True
+
+    @property
+    def package(self) -> bytes:
+        """The whole package, read into memory."""
+        return self.package_file.read_bytes()
+
+
+@contextmanager
+def prepare(
+    reference: str,
+    publisher: str | None,
+    sample: Path | None,
+    parameters: Mapping[str, Any],
+    warm_start: Path | None = None,
+    *,
+    is_private: bool = False,
+    exports: bool = True,
+    hub_files: bool = False,
+) -> Iterator[Prepared]:
+    """Make a package of a task, after a rehearsal in a sandbox like a vehicle's. ``sample``: data
+    as a vehicle has it. ``warm_start``: the weights to begin with. ``exports``: rehearse the export
+    too. ``hub_files``: add what the task loads from hubs. The initial model of a private job
+    records how suitable the model is.
+
+    Raises:
+        CredentialError: nobody can sign it.
+        PlatformError: this system is neither Linux nor macOS.
+        SettingsError: PyTorch is not installed.
+        TaskError: it does not work; the message says why.
+    """
+    require_linux("--task", MACOS)
+    if importlib.util.find_spec("torch") is None:
+        raise SettingsError(
+            f"--task builds the model here, which needs torch: {install_advice('vehicle')}"
+        )
+    source, module, class_name = locate(reference)
+    files, signer = files_of(source), Keys.here().signer(publisher)
+    libraries = needed_libraries(files, module, class_name)
+    _check_folder(source, module, files, sample)
+    with tempfile.TemporaryDirectory(prefix="hetertrain-package-") as folder:
+        code, scratch = Path(folder) / "code", Path(folder) / "scratch"
+        package = Path(folder) / "package"
+        plan = Rehearsal(
+            task=f"{module}:{class_name}",
+            code=code,
+            scratch=scratch,
+            parameters=parameters,
+            node=None if sample is None else Node(id="sample", data_directory=sample),
+            warm_start=warm_start,
+            exports=exports,
+            is_own_code=True,
+        )
+        fetched = _hub_files(plan, source, files) if hub_files else {}
+        write_package(package, files | fetched, libraries, signer)
+        unpack_archive(package, code)
+        if is_private:
+            plan = replace(plan, private_origin=origin_of(sha256_of(package), parameters))
+        _warn_without_sandbox()
+        found = rehearse(plan)
+        sys.stderr.writelines(f"warning: {printable(text)}\n" for text in found.warnings)
+        declares = found.trains and is_signal_task(found.task, package)
+        if declares:
+            _warn_of_dbc_files(source)
+        # Released scripts send tasks whose export fails.
+        if found.failure and found.trains and sample is None and not declares:
+            sys.stderr.write(f"warning: no release will work: {printable(found.failure)}\n")
+        elif found.failure:
+            way_out = ". To train it although it cannot be released, give --skip-export"
+            raise TaskError(found.failure + way_out * found.trains)
+        if not exports:
+            sys.stderr.write("warning: the export was not checked, so a release may fail\n")
+        suits_older = not fetched and package.stat().st_size <= OLDER_BYTES_MAX
+        yield Prepared(found.task, package, scratch / INITIAL_MODEL, found.metrics, suits_older)
+
+
+def _warn_without_sandbox() -> None:
+    if sys.platform != "linux":
+        sys.stderr.write(
+            f"warning: on {system_name()} the task is rehearsed without a sandbox. On a vehicle, "
+            "it has no network, and reads only its package and its data\n"
+        )
+
+
+def _warn_of_dbc_files(source: Path) -> None:
+    """A DBC file may be confidential, so it is sent only as part of a folder."""
+    if source.is_file() and (found := dbc_files_in(source.parent)):
+        sys.stderr.write(
+            f"warning: {printable(found[0].name)} is not sent with {source.name}: give its folder "
+            "as --task, unless vehicles with CAN logs have it in their data directory\n"
+        )
+
+
+def _check_folder(
+    source: Path, module: str, files: Mapping[str, Path], sample: Path | None
+) -> None:
+    """Refuse a folder that would send its sample to the fleet, or that vehicles cannot import."""
+    is_plain = source.is_dir() and not (source / "__init__.py").exists()
+    if is_plain and not module.isidentifier():
+        raise TaskError(f"{source} is imported as a package: name it with letters, digits and _")
+    if (
+        source.is_dir()
+        and sample
+        and any(p.is_relative_to(sample.resolve()) for p in files.values())
+    ):
+        text = f"{source} is sent whole, with the sample {sample}: move the data out of it"
+        if is_plain:
+            raise TaskError(f"{text}, or give its task.py as --task")
+        sys.stderr.write(f"warning: {text}\n")  # Released scripts may send such packages.
+
+
+def _hub_files(plan: Rehearsal, source: Path, files: Mapping[str, Path]) -> dict[str, Path]:
+    """Download a task's hub files, and list them before they are signed."""
+    check_no_token(files.values())
+    scratch = plan.scratch.with_name("fetching")
+    fetched = fetch_hub_files(replace(plan, code=import_root(source), scratch=scratch))
+    for name, path in fetched.items():
+        if (size_bytes := path.stat().st_size) and "/refs/" not in name:
+            sys.stderr.write(f"hub file: {printable(name.split('/', 2)[2])}, {size_bytes:,} B\n")
+    if not fetched:
+        sys.stderr.write("warning: --hub-files found no file from a hub's default cache\n")
+    if plan.node is None:
+        sys.stderr.write(
+            "warning: without --sample, hub files that only training or evaluation loads, such as "
+            "a tokenizer, are not packed\n"
+        )
+    return fetched
