@@ -1,4 +1,4 @@
-"""Carries out what ``control.forgetting`` has begun, at the supervisor and at the control plane."""
+"""Finishes what ``control.nodes.forgetting`` began, at the supervisor and the control plane."""
 
 from __future__ import annotations
 

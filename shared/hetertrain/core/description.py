@@ -85,7 +85,7 @@ class ModelDescription:
     proximal_mu: float = 0.0
     """The weight of FedProx's term in local training; 0: there is none."""
     asks_agreement: bool = False
-    """Nodes are to report an agreement with each evaluation (``core.outliers``)."""
+    """Nodes are to report an agreement with each evaluation (``core.results.outliers``)."""
 
     def to_bytes(self) -> bytes:
         """Return it as compressed JSON, without the values of constants."""

@@ -107,7 +107,7 @@ class Need(StrEnum):
 
 
 class Mode(StrEnum):
-    """How a node takes part (``core.turns``)."""
+    """How a node takes part (``core.pacing.turns``)."""
 
     FIXED = "fixed"
     """At the policy's pace, whatever happens."""
@@ -198,7 +198,7 @@ class NodeState(Message):
     older: Count = 0
     """Of a gateway: how many of its active nodes are too old to know receipts."""
     recording: RecordingCodes | None = None
-    """A ``core.recording.Status`` by job; None: it is too old to record, or does not say."""
+    """A ``core.rules.recording.Status`` by job; None: it is too old to record, or does not say."""
     reasons: Reasons | None = None
     """Each ``core.reasons.Code`` that applies, with its arguments; None: it is too old for them."""
     codec: Count | None = None
@@ -409,7 +409,7 @@ class JobOrder(Message):
     state: Name
     """``running``: its nodes train; anything else: they rest."""
     train_when: Rules = ()
-    """When a vehicle may train (``core.eligibility``)."""
+    """When a vehicle may train (``core.rules.eligibility``)."""
     send_when: Rules = ()
     """When a vehicle may use its link."""
     signature: Signature = b""
@@ -431,7 +431,7 @@ class WantedJob(Message):
     package: PackageName = ""
     """The package that has its code; empty: it is installed on the vehicle."""
     needs: Rules = ()
-    """What a machine must have (``core.eligibility``)."""
+    """What a machine must have (``core.rules.eligibility``)."""
 
 
 @message(14)
@@ -493,7 +493,7 @@ class PartialSums(Content):
     """(base version, its cap of examples) in the order of the payload."""
     integers: tuple[Integer, ...]
     contributions: tuple[tuple[Name, Count, Count, Count, Count, Count, Number], ...]
-    """The fields of each ``core.update.Contribution`` but the last."""
+    """The fields of each ``core.aggregation.update.Contribution`` but the last."""
     parts: tuple[tuple[tuple[Count, Count], tuple[Count, ...]], ...] = ()
     """Which contributions, by their place, cover only a part of the model."""
     group_bytes: tuple[Count, ...] = ()

@@ -48,7 +48,7 @@ class Release(Message):
     """A model that may go to work in a vehicle."""
 
     manifest: Annotated[bytes, Field(max_length=MANIFEST_BYTES_MAX)]
-    """JSON of a ``core.release.Manifest``."""
+    """JSON of a ``ota.release.Manifest``."""
     publisher: Name
     publishers: bytes
     """The frame of the list that names it."""

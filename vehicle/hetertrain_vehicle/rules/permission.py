@@ -1,6 +1,6 @@
 """May the vehicle train now, may it use its link, and if not, why not?
 
-The rules are the job's and the owner's (``core.eligibility``), over what the vehicle knows of
+The rules are the job's and the owner's (``core.rules.eligibility``), over what the vehicle knows of
 itself (``signals``); what may be used up is the owner's alone (``budgets``).
 """
 

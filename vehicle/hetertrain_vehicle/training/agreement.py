@@ -1,5 +1,5 @@
-"""Measures a model's agreement with this node's held-out data (``core.outliers``): the task's
-``evaluate`` runs once more, while a hook hands each example another one's output.
+"""Measures a model's agreement with this node's held-out data (``core.results.outliers``): the
+task's ``evaluate`` runs once more, while a hook hands each example another one's output.
 
 It uses neither the training data nor the loss, so it cannot move an iterator or an optimiser.
 """

@@ -240,8 +240,8 @@ class Node(Table):
 
 
 class ForgottenNode(Table):
-    """A vehicle that is erased, or being erased (``control.forgetting``). Its name stays, so that
-    what it left at gateways and brokers is refused, and no other vehicle inherits its past.
+    """A vehicle that is erased, or being erased (``control.nodes.forgetting``). Its name stays, so
+    that what it left at gateways and brokers is refused, and no other vehicle inherits its past.
     """
 
     __tablename__ = "forgotten_node"
@@ -471,7 +471,7 @@ class FieldSample(Table):
 
 
 class ReleaseVerdict(Table):
-    """What one vehicle has said of one release (``core.rollout.Record``). A retired release keeps
+    """What one vehicle has said of one release (``ota.rollout.Record``). A retired release keeps
     only the rows of vehicles that still use it.
     """
 

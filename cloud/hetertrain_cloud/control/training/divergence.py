@@ -1,6 +1,6 @@
 """Whether a job diverges, and why it may: what the alert and the job's status both say.
 
-``core.divergence`` decides. This reads a bounded part of the history for it, and looks for
+``core.results.divergence`` decides. This reads a bounded part of the history for it, and looks for
 causes only once it has found something.
 """
 
