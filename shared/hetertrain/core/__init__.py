@@ -10,6 +10,8 @@ around the cloud's ``Aggregator``::
     while True:
         event = events.get(until=wake_at) or Tick()
         ready = machine.handle(event, now())
+        if ready.receipt:
+            send(ready.receipt)            # names the version that will hold the update
         journal.write(ready.persist)       # on disk before anything below is done
         if ready.verdict:
             send(ready.verdict)            # the node may now forget its update
@@ -25,5 +27,6 @@ The loop around a vehicle's ``Worker`` is the same, but its ``Ready`` has an upd
 then send, and steps to train. The real drivers are the files ``driver.py`` of the three parts. They
 let work go ahead of a slow disk, so that only the verdicts wait for it (``storage.store``).
 
-Read ``aggregation.update`` first: it says what an update is, and how updates become a version.
+Read ``algorithm`` first: it has the learning method, whose numbers are in ``recipe``. Then
+``aggregation.update`` says what an update is, and how updates become a version.
 """
