@@ -13,7 +13,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -360,6 +360,9 @@ def add_bench_arguments(parser: argparse.ArgumentParser) -> None:
         help="month: a table as in examples/energy; site: a folder as in examples/roads",
     )
     parser.add_argument(
+        "--seeds", type=_seeds, metavar="K,L,M", help="run these seeds instead of the benchmark's"
+    )
+    parser.add_argument(
         "--output", type=Path, metavar="DIR", help="output directory for plots (runs/bench/NAME)"
     )
     _add_json(parser)
@@ -379,13 +382,14 @@ def run_bench(arguments: argparse.Namespace) -> int:
         module = importlib.import_module(f"hetertrain_lab.bench.{BENCHES[name]}")
     except ModuleNotFoundError as error:
         raise SettingsError(f"this benchmark needs {error.name}: pip install it") from error
+    seeds = getattr(arguments, "seeds", None) or ()
+    if seeds and not hasattr(module, "SEEDS"):
+        raise SettingsError(f"'bench {name}' has no seeds to choose: leave out --seeds")
+    bench = Bench(directory=directory, is_quick=arguments.quick, table=table_file, seeds=seeds)
     with track(name, 1.0) as on_progress:
-        bench = Bench(
-            directory=directory, is_quick=arguments.quick, table=table_file, on_progress=on_progress
-        )
-        results = module.run(bench)
+        results = module.run(replace(bench, on_progress=on_progress))
     if arguments.json:
-        _print_json(name, {"quick": arguments.quick}, results)
+        _print_json(name, {"quick": arguments.quick} | ({"seeds": seeds} if seeds else {}), results)
         return 0
     for table in tables(name, results):
         stdout_console(PIPED_COLUMNS).print(terminal_table(table))
@@ -426,6 +430,13 @@ def _at_least(least: int) -> Callable[[str], int]:
         return value
 
     return parse
+
+
+def _seeds(text: str) -> tuple[int, ...]:
+    seeds = tuple(int(each) if each.strip().isdecimal() else -1 for each in text.split(","))
+    if len(set(seeds)) < len(seeds) or not all(0 <= seed < 2**32 for seed in seeds):
+        raise argparse.ArgumentTypeError("must be different numbers from 0 to 2^32 - 1, as 1,2,3")
+    return seeds
 
 
 COMMANDS = (

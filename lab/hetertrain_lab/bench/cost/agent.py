@@ -24,7 +24,7 @@ from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.transport.pipe import AgentEnd, TrainerReady
 from hetertrain.transport.shared_memory import new_memory
 from hetertrain_lab.bench.cost.codec import RESNET18_PARAMETERS
-from hetertrain_lab.bench.harness import Bench, Results, running
+from hetertrain_lab.bench.harness import Bench, Results, running, seconds_of
 from hetertrain_lab.demo.machine import cpu_seconds, memory_mib
 from hetertrain_lab.demo.monitor import Monitor, await_condition
 from hetertrain_lab.digits import DigitsTask
@@ -123,9 +123,4 @@ def _time_vectors(directory: Path) -> Results:
 
 
 def _median_ms(action: Callable[[], None]) -> float:
-    times = []
-    for _ in range(ROUND_TRIPS):
-        began = time.perf_counter()
-        action()
-        times.append(1e3 * (time.perf_counter() - began))
-    return round(median(times), 1)
+    return round(1e3 * median(seconds_of(action, time.perf_counter) for _ in range(ROUND_TRIPS)), 1)

@@ -22,7 +22,7 @@ from hetertrain import codec
 from hetertrain.codec.indices import plan_gaps
 from hetertrain.core.layout import Vector
 from hetertrain.task import Node, load_task
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, seconds_of
 from hetertrain_lab.bench.sizes import BYTES_PER_KEPT, DENSITY
 from hetertrain_lab.bench.sizes import RESNET18_PARAMETERS as RESNET18_PARAMETERS
 from hetertrain_vehicle.training.trainer import Trainer
@@ -172,12 +172,6 @@ def _times(call: Callable[[], object], copying: Callable[[], None], repeats: int
     ratios = []
     for _ in range(repeats):
         # The better of two, so that a copy is not the one that brings the cache back.
-        copied = min(_seconds(copying), _seconds(copying))
-        ratios.append(_seconds(call) / copied)
+        copied = min(seconds_of(copying, time.thread_time), seconds_of(copying, time.thread_time))
+        ratios.append(seconds_of(call, time.thread_time) / copied)
     return round(median(ratios), 3)
-
-
-def _seconds(call: Callable[[], object]) -> float:
-    began = time.thread_time()
-    call()
-    return time.thread_time() - began

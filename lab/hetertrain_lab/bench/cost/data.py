@@ -13,7 +13,6 @@ import shutil
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import replace
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
@@ -33,7 +32,7 @@ from hetertrain import read_trips
 from hetertrain.logs import cache_files
 from hetertrain_lab.bench.cost import inference, recording
 from hetertrain_lab.bench.cost.log_files import START, Table, write_frames, write_mcap, write_mdf
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, Target, seconds_of
 
 FIRST_RATIO_MAX, SECOND_RATIO_MAX = 1.3, 0.1
 TENFOLD_TIME_MAX, TENFOLD_MEMORY_MAX = 12.0, 1.5
@@ -45,6 +44,8 @@ TOPICS = [f"/m{number}" for number in READ]
 
 Series = list[tuple[Any, list[Any]]]
 """For each message, its times and each signal's values."""
+
+_seconds = partial(seconds_of, clock=time.process_time)
 
 
 def run(bench: Bench) -> Results:
@@ -74,10 +75,7 @@ def run(bench: Bench) -> Results:
         "tenfold_memory_ratio": round(many[1] / few[1], 2),
         "formats": formats,
     }
-    rest = replace(bench, on_progress=lambda share: bench.on_progress(0.6 + 0.2 * share))
-    results |= recording.run(rest)
-    rest = replace(bench, on_progress=lambda share: bench.on_progress(0.8 + 0.2 * share))
-    results |= inference.run(rest)
+    results |= recording.run(bench.part(0.6, 0.8)) | inference.run(bench.part(0.8, 1.0))
     return results | {"failures": failures(results)}
 
 
@@ -104,7 +102,7 @@ def failures(results: Results) -> list[Results]:
     return [
         {"target": target, "measured": value, "limit": limit}
         for target, value, limit in checks
-        if value is None or not value <= limit
+        if not Target(at_most=limit).is_met(value)
     ]
 
 
@@ -129,12 +127,6 @@ def _compare(path: Path, dbc: Path, alone: Callable[[], Series], runs: int) -> R
         "first_ratio": round(first_seconds / library_seconds, 2),
         "second_ratio": round(second_seconds / first_seconds, 3),
     }
-
-
-def _seconds(action: Callable[[], object]) -> float:
-    began = time.process_time()
-    action()
-    return time.process_time() - began
 
 
 def _with_copies(path: Path, dbc: Path, count: int) -> tuple[float, int]:

@@ -19,7 +19,7 @@ from hetertrain.core.layout import Array
 from hetertrain.errors import HetertrainError
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire import topics
-from hetertrain_lab.bench.harness import Bench, Results, running
+from hetertrain_lab.bench.harness import STOP_SECONDS, Bench, Results, running
 from hetertrain_lab.demo.machine import memory_mib
 from hetertrain_lab.demo.monitor import Monitor, await_condition
 
@@ -32,7 +32,6 @@ SECONDS, SECONDS_QUICK = 120.0, 40.0
 FIRST_SECONDS_MAX = 600.0
 STEP_SECONDS = 0.2
 POLL_SECONDS = 0.2
-STOP_SECONDS = 60.0
 
 
 def run(bench: Bench) -> Results:

@@ -8,11 +8,10 @@ those of one node over the whole run, accuracy is the mean over its last evaluat
 
 from __future__ import annotations
 
-from statistics import median
 from typing import Any
 
 from hetertrain.core.tiers import TIERS
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, medians
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
 from hetertrain_lab.sim.simulator import simulate
 
@@ -46,10 +45,9 @@ def run(bench: Bench) -> Results:
     """Measure dense, and each policy in each tier. The headline is the way that saves most uplink
     without losing more than allowed; the most accurate one where all lose more.
     """
-    steps, seeds = bench.choose(STEPS, QUICK_STEPS), bench.choose(SEEDS, SEEDS[:1])
-    jobs = [(policy, tier, seed, steps) for policy, tier in WAYS for seed in seeds]
-    runs = list(bench.run_all(run_one, jobs))
-    dense, *ways = (_medians(policy, tier, runs) for policy, tier in WAYS)
+    steps, seeds = bench.choose(STEPS, QUICK_STEPS), bench.choose_seeds(SEEDS)
+    runs = bench.run_cases(run_one, WAYS, seeds, steps)
+    dense, *ways = (_medians(policy, tier, runs[policy, tier]) for policy, tier in WAYS)
     for way in (dense, *ways):
         way["uplink_ratio"] = round(dense["bytes_up"] / way["bytes_up"], 2)
         way["downlink_ratio"] = round(dense["bytes_down"] / way["bytes_down"], 2)
@@ -78,8 +76,7 @@ def run_one(policy: str, tier: str, seed: int, steps: int) -> dict[str, Any]:
 
 
 def _medians(policy: str, tier: str, runs: list[dict[str, Any]]) -> dict[str, Any]:
-    mine = [each for each in runs if each["way"] == (policy, tier)]
-    figures = {name: median(each[name] for each in mine) for name in mine[0] if name != "way"}
+    figures = medians(runs, ("bytes_up", "bytes_down", "seconds_to_target", "final"))
     if figures["seconds_to_target"] == NEVER:
         figures["seconds_to_target"] = None
     return {"policy": policy, "tier": tier} | figures

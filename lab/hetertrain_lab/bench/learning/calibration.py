@@ -7,6 +7,8 @@ the pooled rows of the other three. Every car then drives its trips in order, wi
 
 from __future__ import annotations
 
+from itertools import repeat
+
 import numpy as np
 import torch
 from numpy.typing import NDArray
@@ -14,8 +16,8 @@ from numpy.typing import NDArray
 from hetertrain.ota.calibration import Calibration
 from hetertrain.tables import read_table
 from hetertrain.task import build_model
-from hetertrain_lab.bench.harness import Bench, Results
-from hetertrain_lab.bench.learning.month_tasks import TARGET_SCALE, EnergyTask, read_rows
+from hetertrain_lab.bench.harness import Bench, Results, Target
+from hetertrain_lab.bench.learning.month_tasks import TARGET_SCALE, EnergyTask, anneal, read_rows
 
 SEEDS, GROUPS = (11, 12, 13), 4
 STEPS = 300
@@ -40,7 +42,7 @@ def measure(bench: Bench) -> Results:
         return {"calibration": f"left out: the table has fewer than {GROUPS} cars", "failures": []}
     actual = TARGET_SCALE * targets.double().numpy()
     minutes, rows = np.arange(len(cars), dtype=np.float64), []
-    for seed in bench.choose(SEEDS, SEEDS[:1]):
+    for seed in bench.choose_seeds(SEEDS):
         predicted = TARGET_SCALE * _predict_unseen(inputs, targets, cars, seed)
         before = np.abs(predicted - actual)
         after = np.abs(calibrate(predicted, actual, cars, trips) - actual)
@@ -59,11 +61,12 @@ def measure(bench: Bench) -> Results:
             }
         )
     column = "fuel_ml" if "fuel_ml" in read_table(table)[0] else "energy_wh"
+    target = Target(at_least=TARGET_PERCENT[column])
     failures = [
         {"target": "calibration_percent_saved", "case": f"{table.name}, seed {row['seed']}"}
-        | {"measured": row["percent_saved"], "limit": TARGET_PERCENT[column]}
+        | {"measured": row["percent_saved"], "limit": target.limit}
         for row in rows
-        if not row["percent_saved"] >= TARGET_PERCENT[column]
+        if not target.is_met(row["percent_saved"])
     ]
     return {"calibration": rows, "failures": failures}
 
@@ -91,14 +94,8 @@ def _predict_unseen(inputs: torch.Tensor, targets: torch.Tensor, cars: Values, s
     for group in range(GROUPS):
         is_unseen = torch.from_numpy(np.isin(cars, shuffled[group::GROUPS]))
         model, batch = build_model(task, None, seed), (inputs[~is_unseen], targets[~is_unseen])
-        optimizer = task.optimizer(model)
-        decay = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
-        for _ in range(STEPS):
-            optimizer.zero_grad()
-            torch.autograd.backward(task.loss(model, batch))
-            optimizer.step()
-            decay.step()
-        predicted[is_unseen] = model(inputs[is_unseen]).squeeze(1).detach()
+        for _ in anneal(task, model, repeat(batch), STEPS):
+            predicted[is_unseen] = model(inputs[is_unseen]).squeeze(1).detach()
     return np.asarray(predicted.double().numpy())
 
 

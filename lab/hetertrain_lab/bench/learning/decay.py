@@ -13,7 +13,6 @@ from contextlib import suppress
 from functools import lru_cache
 from itertools import cycle, islice, pairwise
 from pathlib import Path
-from statistics import median
 from typing import NamedTuple
 
 import numpy as np
@@ -24,7 +23,7 @@ from hetertrain.ota.field_error import FieldVerdict, Window, judge_field
 from hetertrain.ota.probation import Trial
 from hetertrain.ota.release import WatchRule
 from hetertrain.tables import read_table
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, Target, median, missed
 from hetertrain_lab.bench.learning.month_tasks import DEFAULTS, INPUTS
 
 Errors = NDArray[np.float64]
@@ -114,7 +113,7 @@ def plan(bench: Bench) -> list[tuple[int, Path | None, int, int]]:
     with suppress(TableError):
         tables += [bench.table] if bench.table and _errors_by_car(bench.table) else []
     size = bench.choose((FLEETS, DAYS), (QUICK_FLEETS, QUICK_DAYS))
-    return [(seed, table, *size) for table in tables for seed in bench.choose(SEEDS, SEEDS[:1])]
+    return [(seed, table, *size) for table in tables for seed in bench.choose_seeds(SEEDS)]
 
 
 def measure(seed: int, table: Path | None, fleets: int, days: int) -> Results:
@@ -153,7 +152,7 @@ def measure(seed: int, table: Path | None, fleets: int, days: int) -> Results:
         "seed": seed,
         "fleet_years": round(fleets * days / DAYS, 2),
         "false_alerts": sum(each["false"] for each in runs),
-        "alert_days": float(np.median([each["alert"] for each in runs])),
+        "alert_days": float(median(each["alert"] for each in runs)),
         "alert_days_max": float(np.max([each["alert"] for each in runs])),
         "late_fleets": len(late),
         "late_cars_max": max(late, default=0),
@@ -165,13 +164,8 @@ def measure(seed: int, table: Path | None, fleets: int, days: int) -> Results:
 def summarise(runs: list[Results]) -> Results:
     """Return the runs under ``decay``, and the missed targets under ``failures``."""
     rows = sorted(runs, key=lambda row: (row["data"], row["seed"]))
-    failures = [
-        {"target": name, "case": "{data}, seed {seed}".format(**row)}
-        | {"measured": row[name], "limit": limit}
-        for row in rows
-        for name, limit in (("alert_days_max", ALERT_DAYS_MAX), ("false_alerts", 0))
-        if not row[name] <= limit
-    ]
+    targets = {"alert_days_max": Target(at_most=ALERT_DAYS_MAX), "false_alerts": Target(at_most=0)}
+    failures = [f for r in rows for f in missed(r, targets, f"{r['data']}, seed {r['seed']}")]
     return {"decay": rows, "failures": failures}
 
 

@@ -7,11 +7,11 @@ sees only their own evaluations; its best version is then measured on sound trip
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from itertools import product
-from math import inf, isfinite
+from math import inf
 
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, Target, by_case, missed, worst
 from hetertrain_lab.bench.learning.faults_run import (
     CLEAN,
     FAULTS,
@@ -23,7 +23,6 @@ from hetertrain_lab.bench.learning.faults_run import (
     Outcome,
     run_one,
 )
-from hetertrain_lab.bench.learning.month_run import worst
 from hetertrain_lab.sim.schedule import DAY_SECONDS
 
 SEEDS = (81, 82, 83)
@@ -31,27 +30,26 @@ SEEDS = (81, 82, 83)
 R2_MIN, NAMED_SHARE_MIN, NAMED_DAYS = 0.95, 0.9, 3
 
 
-def jobs(*, is_quick: bool) -> list[tuple[Case, int]]:
-    """List the runs. Those that are only for comparison have one seed."""
+def jobs(*, is_quick: bool, seeds: Sequence[int] = ()) -> list[tuple[Case, int]]:
+    """List the runs. Those that are only for comparison have the first seed."""
+    seeds = seeds or (SEEDS[:1] if is_quick else SEEDS)
     if is_quick:
         quick = (Case(False, 10, "stuck"), Case(True, 10, "x1000"), Case(False, 10, LONE_BUS))
-        return [(case, SEEDS[0]) for case in quick]
+        return list(product(quick, seeds))
     modes = (False, True)
     cases = [Case(*each) for each in product(modes, (10, 30), (*FAULTS, CLEAN, LONE_BUS))]
     cases += [Case(False, 10, LATE_FAULT), *(Case(mode, 10, LATE_BUS) for mode in modes)]
     compared = [Case(mode, 10, fault, suspends=False) for mode, fault in product(modes, FAULTS)]
     compared += [Case(mode, cars, SOUND_ONLY) for mode, cars in product(modes, (10, 30))]
     compared.append(Case(False, 10, LATE_FAULT, suspends=False))
-    return [*((c, seed) for seed in SEEDS for c in cases), *((case, SEEDS[0]) for case in compared)]
+    return [*((c, seed) for seed in seeds for c in cases), *((case, seeds[0]) for case in compared)]
 
 
 def run(bench: Bench) -> Results:
     """Run all cases; ``failures`` has a row for each target that one of them misses."""
-    planned, found = jobs(is_quick=bench.is_quick), dict[Case, list[Outcome]]()
-    for done, (case, seed) in enumerate(planned, 1):
-        found.setdefault(case, []).append(run_one(case, seed))
-        bench.on_progress(done / len(planned))
-    rows = [row(case, runs) for case, runs in found.items()]
+    planned = jobs(is_quick=bench.is_quick, seeds=bench.choose_seeds(SEEDS))
+    found = replace(bench, is_parallel=False).run_jobs(run_one, planned)
+    rows = [row(case, runs) for (case,), runs in by_case(found).items()]
     failed = [failure for each in rows for failure in failures(each)]
     return {"runs": len(planned), "failed": len(failed), "cases": rows, "failures": failed}
 
@@ -76,15 +74,11 @@ def row(case: Case, runs: Sequence[Outcome]) -> Results:
 
 
 def failures(found: Results) -> Iterator[Results]:
-    """Yield the targets that a row misses; a figure that is not finite misses its target. Late
-    cars and late faults are only reported.
-    """
-    targets = {"untrained_best": (0.0, 0.0)}
+    """Yield the targets that a row misses. Late cars and late faults are only reported."""
+    targets = {"untrained_best": Target(at_most=0.0)}
     if found["fault"] in (CLEAN, LONE_BUS, SOUND_ONLY):
-        targets["sound_suspended"] = (0.0, 0.0)
+        targets["sound_suspended"] = Target(at_most=0.0)
     elif found["fault"] in FAULTS and found["suspends"]:
-        targets |= {"worst_r2": (R2_MIN, inf), "named_share": (NAMED_SHARE_MIN, inf)}
-    case = {name: found[name] for name in Case.__dataclass_fields__}
-    for name, (least, most) in targets.items():
-        if not (isfinite(found[name]) and least <= found[name] <= most):
-            yield case | {"figure": name, "value": found[name], "limit": least}
+        targets["worst_r2"] = Target(at_least=R2_MIN)
+        targets["named_share"] = Target(at_least=NAMED_SHARE_MIN)
+    return missed(found, targets, {name: found[name] for name in Case.__dataclass_fields__})

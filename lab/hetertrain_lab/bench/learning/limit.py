@@ -9,12 +9,11 @@ steps. It is a yardstick, no wall: local steps can do with fewer than K rounds.
 
 from __future__ import annotations
 
-from statistics import median
-
 import numpy as np
 import torch
 
 from hetertrain.task import load_task, measure
+from hetertrain_lab.bench.harness import median
 from hetertrain_lab.bench.learning.schemes import TARGETS, TASK
 from hetertrain_lab.digits import BATCH_EXAMPLES, training_images
 from hetertrain_lab.driving import shuffled_batches

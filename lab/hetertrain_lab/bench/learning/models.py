@@ -10,17 +10,16 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 
 from hetertrain.errors import HetertrainError, SettingsError, TrainError
 from hetertrain.moved import forward_names
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, Target, median
 from hetertrain_lab.bench.pretrained.baselines import in_rounds, pooled
 from hetertrain_lab.bench.pretrained.contests import CONTESTS, QUICK_CONTESTS, Contest
 from hetertrain_lab.bench.pretrained.costs import measure_costs
@@ -61,17 +60,15 @@ def run(bench: Bench) -> Results:
     Raises:
         SettingsError, TaskError: a library, a model or the data is not available.
     """
-    contests, seeds = bench.choose((CONTESTS, SEEDS), (QUICK_CONTESTS, SEEDS[:1]))
+    contests, seeds = bench.choose(CONTESTS, QUICK_CONTESTS), bench.choose_seeds(SEEDS)
     _check_inputs(contests)
-    tell = bench.on_progress
     try:
-        costs = measure_costs(replace(bench, on_progress=lambda share: tell(COSTS_SHARE * share)))
+        costs = measure_costs(bench.part(0, COSTS_SHARE))
     except HetertrainError as error:
         costs = {"figures": {}, "downloads": [], "problems": [str(error)]}
-    rest = replace(bench, on_progress=lambda share: tell(COSTS_SHARE + (1 - COSTS_SHARE) * share))
     jobs = [(contest, side, seed) for contest in contests for side in SIDES for seed in seeds]
     runs = []
-    for each in rest.run_all(run_side, jobs):
+    for each in bench.part(COSTS_SHARE, 1).run_all(run_side, jobs):
         runs.append(each)
         raw = json.dumps({"runs": runs, "costs": costs})
         (bench.directory / "runs.json").write_text(raw, encoding="utf-8")
@@ -154,20 +151,16 @@ def _measures(contest: Contest, side: str, runs: Sequence[Results]) -> Results:
         "policy": contest.rounds.name.lower() if side == ROUNDS else side,
         "learning_rate": rates.get(side, contest.workload.learning_rate),
         "target": contest.target,
-        "seconds_to_target": _median(seconds),
+        "seconds_to_target": float(median(seconds)),
         "fastest": min(seconds, default=math.nan),
         "slowest": max(seconds, default=math.nan),
-        "steps": _median([point["steps"] if point else math.inf for point in points]),
-        "bytes_up": _median([point["bytes_up"] if point else math.inf for point in points]),
-        "bytes_down": _median(down),
-        "final_accuracy": _median([each["final_accuracy"] for each in runs]),
+        "steps": float(median(point["steps"] if point else math.inf for point in points)),
+        "bytes_up": float(median(point["bytes_up"] if point else math.inf for point in points)),
+        "bytes_down": median(down),
+        "final_accuracy": median(each["final_accuracy"] for each in runs),
         "final_accuracies": [each["final_accuracy"] for each in runs],
         "curves": [[(p["seconds"], p["accuracy"]) for p in each["curve"]] for each in runs],
     }
-
-
-def _median(values: Sequence[float]) -> float:
-    return float(np.median(values)) if values else math.nan
 
 
 def _compared(rows: Mapping[str, Results]) -> dict[str, float]:
@@ -188,9 +181,9 @@ def _compared(rows: Mapping[str, Results]) -> dict[str, float]:
 
 def _judged(model: str, figure: str, value: float) -> Results:
     key = figure if model == RESNET.name else ""
-    least, most = AT_LEAST.get(key, -math.inf), AT_MOST.get(key, math.inf)
-    row = {"model": model, "figure": figure, "value": value, "at_least": least, "at_most": most}
-    return row | {"is_met": math.isfinite(value) and least <= value <= most}
+    target = Target(at_least=AT_LEAST.get(key, -math.inf), at_most=AT_MOST.get(key, math.inf))
+    row = {"model": model, "figure": figure, "value": value}
+    return row | asdict(target) | {"is_met": target.is_met(value)}
 
 
 def _plot(contest: Contest, rows: Iterable[Results], directory: Path) -> Path:

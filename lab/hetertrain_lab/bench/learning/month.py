@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,14 +16,14 @@ from typing import Any
 import numpy as np
 
 from hetertrain.errors import TableError
-from hetertrain_lab.bench.harness import Bench, Results, tables
+from hetertrain_lab.bench.harness import Bench, Results, medians, tables
 from hetertrain_lab.bench.learning import calibration, decay, year
 from hetertrain_lab.bench.learning.month_run import FLEETS, POOLED_STEPS, pooled_quality, run_one
 from hetertrain_lab.bench.learning.month_tasks import read_minutes
 from hetertrain_lab.page import BLUE, ORANGE, draw, image, section, write_page
 from hetertrain_lab.sim.schedule import MONTH_DAYS
 
-SEEDS = 5
+SEEDS = (1, 2, 3, 4, 5)
 QUICK_DAYS = {"pilot": 4, "city": 1}
 QUICK_POOLED_STEPS = 3000
 COST_TASKS = ("404kb", "404kb_evaluated")
@@ -46,7 +45,7 @@ def run(bench: Bench) -> Results:
         tasks.append("table")
     cases = [(fleet, task) for fleet in reversed(FLEETS) for task in tasks]
     cases += [("pilot", task) for task in COST_TASKS]
-    seeds = range(1, bench.choose(SEEDS, 1) + 1)
+    seeds = bench.choose_seeds(SEEDS)
     jobs = [(*case, seed, bench.is_quick, bench.table) for seed in seeds for case in cases]
     table, year_table = str(bench.table or ""), "left out: name one with --table"
     try:
@@ -55,9 +54,10 @@ def run(bench: Bench) -> Results:
     except TableError as error:
         years, year_table = year.plan(bench, ""), f"left out: {error}"
     directory = bench.new_directory()
-    runs = _run_and_keep(_third(bench, 0), _measure, jobs, directory / "runs.jsonl")
-    year_runs = _run_and_keep(_third(bench, 1), year.measure, years, directory / "years.jsonl")
-    decays = list(_third(bench, 2).run_all(decay.measure, decay.plan(bench)))
+    runs = _run_and_keep(bench.part(0, 1 / 3), _measure, jobs, directory / "runs.jsonl")
+    middle = bench.part(1 / 3, 2 / 3)
+    year_runs = _run_and_keep(middle, year.measure, years, directory / "years.jsonl")
+    decays = list(bench.part(2 / 3, 1).run_all(decay.measure, decay.plan(bench)))
     results = {
         "seeds": len(seeds),
         "digits_model": "SmallDigitsTask, 13,258 weights",
@@ -71,11 +71,6 @@ def run(bench: Bench) -> Results:
     results |= {key: value for part in parts for key, value in part.items()}
     results["failures"] = failures
     return results | {"report": str(_write_report(directory, runs, year_runs, tasks, results))}
-
-
-def _third(bench: Bench, number: int) -> Bench:
-    """Return a benchmark whose progress counts as the first, second or last third."""
-    return replace(bench, on_progress=lambda share: bench.on_progress((number + share) / 3))
 
 
 def _run_and_keep(
@@ -121,8 +116,7 @@ def _seeds_of(runs: list[Results], fleet: str, task: str) -> list[Results]:
 def _medians(runs: list[Results], fleet: str, task: str, keys: tuple[str, ...]) -> Results:
     """One seed without a value leaves the median without one."""
     own = _seeds_of(runs, fleet, task)
-    medians = {key: float(np.median([each[key] for each in own])) for key in keys}
-    return {key: own[0][key] for key in ("task", "metric", "days")} | medians
+    return {key: own[0][key] for key in ("task", "metric", "days")} | medians(own, keys)
 
 
 def _write_report(
@@ -151,12 +145,9 @@ def _draw(axes: Any, runs: list[Results], task: str) -> None:
     for fleet, colour in zip(FLEETS, (BLUE, ORANGE), strict=True):
         own = _seeds_of(runs, fleet, task)
         values = np.array([each["by_day"] for each in own])
-        days, median = np.arange(values.shape[1]) + 1, np.median(values, axis=0)
         pooled = np.median([each["quality_pooled"] for each in own])
-        axes.plot(days, median, "o-", color=colour, ms=3, label=f"{fleet} {median[-1]:.4g}")
-        axes.fill_between(days, values.min(0), values.max(0), color=colour, alpha=0.15, lw=0)
+        label = f"{fleet} {np.median(values[:, -1]):.4g}"
+        year.draw_band(axes, values, colour, label, marker="o", ms=3)
         axes.axhline(pooled, color=colour, ls="--", lw=1, label=f"{fleet} pooled {pooled:.4g}")
         axes.set_title(f"{task}: {own[0]['metric']} of the averaged model at each day's end")
-    axes.set_xlabel("days")
-    axes.xaxis.get_major_locator().set_params(integer=True)
-    axes.legend(frameon=False, loc="center left", bbox_to_anchor=(1.0, 0.5))
+    year.finish_plot(axes, "days")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +14,8 @@ import torch
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.errors import SettingsError
 from hetertrain.task import build_model, find_task, make_task, measure
-from hetertrain_lab.bench.harness import Results
-from hetertrain_lab.bench.learning.month_tasks import EnergyTask
+from hetertrain_lab.bench.harness import Results, worst
+from hetertrain_lab.bench.learning.month_tasks import EnergyTask, anneal
 from hetertrain_lab.digits import DigitsTask
 from hetertrain_lab.driving import DrivingTask, shuffled_batches
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
@@ -117,13 +117,6 @@ def run_one(
     }
 
 
-def worst(values: Sequence[float], sign: float) -> float:
-    """Return the worst value, or NaN if one is missing. ``sign`` is -1 where lower is better."""
-    if not values or not all(map(math.isfinite, values)):
-        return math.nan
-    return min(values, key=lambda value: sign * value)
-
-
 def _sample_late_versions(world: SimulatedFleet) -> list[Checkpoint]:
     """Return a list that the run fills, by reservoir sampling."""
     sample: list[Checkpoint] = []
@@ -157,15 +150,9 @@ def pooled_quality(
     inputs, targets = (torch.cat(parts) for parts in zip(*shares, strict=True))
     batches = shuffled_batches(inputs, targets, POOLED_BATCH_EXAMPLES, seed)
     model = build_model(made, None, seed)
-    optimizer = made.optimizer(model)
-    decay = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
-    values = []
-    for _ in range(POOLED_CANDIDATES):
-        for _ in range(steps // POOLED_CANDIDATES):
-            optimizer.zero_grad()
-            torch.autograd.backward(made.loss(model, next(batches)))
-            optimizer.step()
-            decay.step()
-        values.append(measure(made, model, None).get(str(made.headline_metric), math.nan))
+    values = [
+        measure(made, model, None).get(str(made.headline_metric), math.nan)
+        for _ in anneal(made, model, batches, steps, POOLED_CANDIDATES)
+    ]
     best = min if made.headline_direction == "min" else max
     return best(filter(math.isfinite, values), default=math.nan)

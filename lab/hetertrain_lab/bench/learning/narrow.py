@@ -4,14 +4,13 @@ that beside what a fleet learns with them.
 
 from __future__ import annotations
 
-import multiprocessing
 import resource
 import time
-from concurrent.futures import ProcessPoolExecutor
 
 import torch
 from torch import nn
 
+from hetertrain_lab.bench.harness import worker_pool
 from hetertrain_lab.dropout import narrow_forward
 
 WAYS = {"whole": 1.0, "narrower": 0.3, "micro_batches": 1.3, "frozen_prefix": 0.8, "dropout": 0.3}
@@ -49,9 +48,7 @@ def backward(
 
 def costs() -> dict[str, dict[str, float]]:
     """Measure each way in a new process, whose peak of memory is that way's alone."""
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([__name__, "torch._dynamo"])
-    with ProcessPoolExecutor(1, context, max_tasks_per_child=1) as pool:
+    with worker_pool(__name__, 1, max_tasks_per_child=1) as pool:
         return dict(zip(WAYS, pool.map(cost, WAYS), strict=True))
 
 

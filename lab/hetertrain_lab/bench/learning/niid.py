@@ -28,8 +28,7 @@ FINAL_EVALUATIONS = 10
 def run(bench: Bench) -> Results:
     """Measure both; a row each."""
     jobs = [(policy, bench.choose(rounds, 1)) for policy, rounds in ROUNDS.items()]
-    rows = bench.run_all(run_one, jobs)
-    fedavg, sap = measures = sorted(rows, key=lambda row: str(row["policy"]))
+    fedavg, sap = measures = list(bench.run_jobs(run_one, jobs).values())
     return {
         "published_accuracy_percent": 100 * PUBLISHED_ACCURACY,
         "fedavg_accuracy_percent": 100 * fedavg["best_accuracy"],

@@ -18,7 +18,6 @@ from collections.abc import Iterator
 from functools import cache
 from itertools import product
 from operator import itemgetter
-from statistics import median
 from typing import Any
 
 import numpy as np
@@ -29,7 +28,7 @@ from torch import nn
 
 from hetertrain.errors import TrainError
 from hetertrain.task import Batch, Node, Step
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, medians
 from hetertrain_lab.bench.learning import narrow
 from hetertrain_lab.digits import (
     BATCH_EXAMPLES,
@@ -207,31 +206,28 @@ def deal() -> tuple[NDArray[np.int64], ...]:
 
 def run(bench: Bench) -> Results:
     """Measure each way with its better learning rate."""
-    seeds, seconds = bench.choose(SEEDS, SEEDS[:1]), bench.choose(SECONDS, QUICK_SECONDS)
-    jobs = [(*job, seconds) for job in product(PARTS, LEARNING_RATES, seeds)]
-    short = min(seconds, NARROW_SECONDS)
-    jobs += [(*job, seed, short) for job in NARROW_RATES.items() for seed in seeds]
+    seeds, seconds = bench.choose_seeds(SEEDS), bench.choose(SECONDS, QUICK_SECONDS)
     costs = narrow.costs()
-    runs = list(bench.run_all(run_one, jobs))
+    runs = bench.part(0, 2 / 3).run_cases(run_one, product(PARTS, LEARNING_RATES), seeds, seconds)
+    short = min(seconds, NARROW_SECONDS)
+    runs |= bench.part(2 / 3, 1).run_cases(run_one, NARROW_RATES.items(), seeds, short)
 
-    def medians(way: str, rate: float) -> dict[str, float]:
-        own = [run for run in runs if run["way"] == (way, rate)]
-        return {"learning_rate": rate} | {n: median(run[n] for run in own) for n in FIGURES}
+    def row(way: str, rate: float) -> Results:
+        return {"learning_rate": rate} | medians(runs[way, rate], FIGURES)
 
-    rows: list[dict[str, Any]] = []
-    for part in PARTS:
-        best = max((medians(part, rate) for rate in LEARNING_RATES), key=itemgetter("accuracy"))
-        rows.append({"weak_vehicles_train": part, **best})
-    found = {row["weak_vehicles_train"]: row for row in rows}
+    found = {
+        part: max((row(part, rate) for rate in LEARNING_RATES), key=itemgetter("accuracy"))
+        for part in PARTS
+    }
     first, whole = found["first"], found["all"]
     return {
         "prefix_vs_whole": whole["seconds_to_target"] / first["seconds_to_target"],
         "prefix_loss_points": 100 * (whole["accuracy"] - first["accuracy"]),
         "weak_classes_accuracy": first["accuracy_on_their_digits"],
         "left_out_accuracy": found["nothing"]["accuracy"],
-        "measures": rows,
+        "measures": [{"weak_vehicles_train": part, **best} for part, best in found.items()],
         "cheaper_steps": [
-            {"way": way, **costs[way], **medians(way, rate)} for way, rate in NARROW_RATES.items()
+            {"way": way, **costs[way], **row(way, rate)} for way, rate in NARROW_RATES.items()
         ],
     }
 

@@ -8,14 +8,14 @@ steps, with norm clipping as always, and without it.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import product
 from math import inf
-from statistics import median
 from typing import Any
 
 from hetertrain.core import policy
 from hetertrain.errors import TrainError
 from hetertrain.task import Node
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, median
 from hetertrain_lab.digits import NUM_DIGITS, SmallDigitsTask
 from hetertrain_lab.driving import Batch
 from hetertrain_lab.sim.scenario import is_attacker, parse_scenario
@@ -49,25 +49,14 @@ class MislabelledDigitsTask(SmallDigitsTask):
 
 def run(bench: Bench) -> Results:
     """Measure the fleet alone, and each attack by each share of it."""
-    steps, seeds = bench.choose(STEPS, QUICK_STEPS), bench.choose(SEEDS, SEEDS[:1])
-    ways = [("none", 0.0), *((attack, share) for attack in ATTACKS for share in SHARES)]
-    jobs = [
-        (attack, share, is_clipped, seed, steps)
-        for attack, share in ways
-        for is_clipped in (True, False)
-        for seed in seeds
-    ]
-    found = dict(bench.run_all(run_one, jobs))
-    rows = []
-    for attack, share in ways:
-        clipped, free = (
-            median(found[attack, share, is_clipped, seed, steps] for seed in seeds)
-            for is_clipped in (True, False)
-        )
-        rows.append(
-            {"attack": attack, "attackers": share, "accuracy": clipped, "without_clipping": free}
-        )
-    return {"measures": rows}
+    steps, seeds = bench.choose(STEPS, QUICK_STEPS), bench.choose_seeds(SEEDS)
+    ways = [("none", 0.0), *product(ATTACKS, SHARES)]
+    cases = [(*way, is_clipped) for way in ways for is_clipped in (True, False)]
+    rows = {way: {"attack": way[0], "attackers": way[1]} for way in ways}
+    for (attack, share, is_clipped), runs in bench.run_cases(run_one, cases, seeds, steps).items():
+        column = "accuracy" if is_clipped else "without_clipping"
+        rows[attack, share][column] = median(accuracy for _, accuracy in runs)
+    return {"measures": list(rows.values())}
 
 
 def run_one(

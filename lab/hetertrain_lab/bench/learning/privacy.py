@@ -8,7 +8,7 @@ no tuning has seen. Training draws seeded Gaussian noise; the attack and the tim
 from __future__ import annotations
 
 from dataclasses import dataclass
-from statistics import fmean, median
+from statistics import fmean
 from time import process_time
 from typing import Literal
 
@@ -17,7 +17,7 @@ import torch
 from hetertrain.key_holder.noise import secure_noise, simulated_noise
 from hetertrain.privacy.plan import LEVELS
 from hetertrain_cloud.privacy_options import PrivacyOptions
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, median
 from hetertrain_lab.bench.learning import reconstruction
 from hetertrain_lab.sim.fleet_task import FleetTask
 from hetertrain_lab.sim.private_fleet import PrivateFleet
@@ -50,10 +50,8 @@ def run(bench: Bench) -> Results:
     kinds: tuple[Kind, ...] = ("independent", "correlated")
     jobs: list[Job] = [(NUM_VEHICLES, each, kind) for kind in kinds for each in EPSILONS]
     jobs += [(NUM_VEHICLES, None, "independent"), (SMALL_FLEET, 4, "independent")]
-    found: dict[Job, list[Outcome]] = {job: [] for job in jobs}
-    seeds = bench.choose(SEEDS, SEEDS[:1])
-    for job, outcome in bench.run_all(run_one, [(job, seed) for job in jobs for seed in seeds]):
-        found[job].append(outcome)
+    runs = bench.run_cases(run_one, [(job,) for job in jobs], bench.choose_seeds(SEEDS))
+    found = {job: [outcome for _, outcome in runs[(job,)]] for job in jobs}
     r2 = {job: fmean(each.r2 for each in outcomes) for job, outcomes in found.items()}
     timed = found[NUM_VEHICLES, 4, "independent"]
     attacks = {

@@ -14,7 +14,7 @@ from time import process_time
 from typing import Any
 
 from hetertrain_cloud.options import DEADLINE_DAYS
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, Target
 from hetertrain_lab.driving import CLASS_NAMES
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
 from hetertrain_lab.sim.schedule import DAY_SECONDS
@@ -55,15 +55,13 @@ USES = (
 
 def run(bench: Bench) -> Results:
     """Run each fleet with each seed; list the runs that miss a limit."""
-    uses, seeds = bench.choose((USES, SEEDS), (USES[:-1], SEEDS[:1]))
-    jobs = [(use, seed) for seed in seeds for use in uses]
-    found = {(row["fleet"], row["seed"]): row for row in bench.run_all(run_one, jobs)}
-    runs = [(use, found[use.name, seed]) for use, seed in jobs]
+    uses, seeds = bench.choose(USES, USES[:-1]), bench.choose_seeds(SEEDS)
+    runs = bench.run_jobs(run_one, [(use, seed) for seed in seeds for use in uses])
     return {
-        "runs": [row for _, row in runs],
+        "runs": list(runs.values()),
         "failures": [
-            {"fleet": use.name, "seed": row["seed"], "reason": reason}
-            for use, row in runs
+            {"fleet": use.name, "seed": seed, "reason": reason}
+            for (use, seed), row in runs.items()
             for reason in misses(use, row)
         ],
     }
@@ -112,8 +110,8 @@ def run_one(use: Use, seed: int) -> dict[str, Any]:
 def misses(use: Use, row: dict[str, Any]) -> list[str]:
     """Say which limits a run misses. The one for each class holds where no vehicle is gone."""
     found = [] if row["is_complete"] else ["the job is not complete at its deadline"]
-    if not row["r2"] >= R2_MIN:
+    if not Target(at_least=R2_MIN).is_met(row["r2"]):
         found.append(f"R² is {row['r2']:.3f}, below {R2_MIN}")
-    if not use.gone_share and not row["worst_r2"] >= CLASS_R2_MIN:
+    if not use.gone_share and not Target(at_least=CLASS_R2_MIN).is_met(row["worst_r2"]):
         found.append(f"R² of {row['worst_class']} is {row['worst_r2']:.3f}, below {CLASS_R2_MIN}")
     return found

@@ -15,9 +15,8 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from itertools import product
 from math import inf, isfinite
-from statistics import median
 
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, median
 from hetertrain_lab.rivals import virtual
 from hetertrain_lab.rivals.course import FLEETS, Course, Finish, Setting, fashion
 from hetertrain_lab.rivals.flower_environment import FLOWER_VERSION, flower_python
@@ -150,7 +149,7 @@ class Contest:
     def __init__(self, bench: Bench, courses: Mapping[str, Course]) -> None:
         """``courses``: by the name of their fleet."""
         self._bench, self._courses = bench, courses
-        self._seeds = bench.choose(SEEDS, SEEDS[:1])
+        self._seeds = bench.choose_seeds(SEEDS)
         self._seconds_max = bench.choose(SECONDS_MAX, SECONDS_MAX_QUICK)
         self._tuner = Tuner(bench.directory, courses, self._seconds_max, bench.is_quick)
         self._sides: list[Side] = []

@@ -19,9 +19,9 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import product
-from statistics import median
 from typing import Any
 
+from hetertrain_lab.bench.harness import median
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario, plan_vehicles
 from hetertrain_lab.sim.simulator import Result, simulate
 
@@ -43,18 +43,15 @@ SECONDS_MAX = 1e7
 NEVER = float("inf")
 
 _SLOW_TO_FAST: dict[str, Any] = {"count": NUM_NODES, "step_seconds": (0.05, 0.5)}
+_UNEQUAL: dict[str, Any] = {
+    "vehicles": [_SLOW_TO_FAST | {"rate_bits_per_second": (1e6, 1e8)}],
+    "tier_rates": (1e6, 2e6, 4e6, 8e6, 16e6, 32e6, 64e6),
+}
 FLEETS: dict[str, dict[str, Any]] = {
     # Cloud, edges and vehicles: compute 1 to 10 times, links 1 to 100 Mbit/s, a large model.
-    "paper": {
-        "vehicles": [_SLOW_TO_FAST | {"rate_bits_per_second": (1e6, 1e8)}],
-        "tier_rates": (1e6, 2e6, 4e6, 8e6, 16e6, 32e6, 64e6),
-        "message_bytes": RESNET18_BYTES,
-    },
+    "paper": _UNEQUAL | {"message_bytes": RESNET18_BYTES},
     # The same fleet, with the small model's own messages: waiting dominates.
-    "compute": {
-        "vehicles": [_SLOW_TO_FAST | {"rate_bits_per_second": (1e6, 1e8)}],
-        "tier_rates": (1e6, 2e6, 4e6, 8e6, 16e6, 32e6, 64e6),
-    },
+    "compute": _UNEQUAL,
     # Compute 1 to 30 times, links 64 kbit/s to 1 Gbit/s, a fifth of the time without network.
     "harsh": {
         "vehicles": [

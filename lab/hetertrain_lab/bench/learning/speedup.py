@@ -7,13 +7,13 @@ from __future__ import annotations
 import json
 from functools import partial
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 import numpy as np
 
+from hetertrain.errors import SettingsError
 from hetertrain.storage.outputs import replacing
-from hetertrain_lab.bench.harness import Bench, Results, table
+from hetertrain_lab.bench.harness import Bench, Results, median, table
 from hetertrain_lab.bench.learning.limit import constants, limit_seconds
 from hetertrain_lab.bench.learning.schemes import (
     NEVER,
@@ -56,6 +56,8 @@ _COLOURS = {
 
 def run(bench: Bench) -> Results:
     """Run all; write a page of tables and plots, and each entry with its trials."""
+    if len(bench.seeds) > NUM_SEEDS:
+        raise SettingsError(f"'bench speedup' runs at most {NUM_SEEDS} seeds")
     scenarios = bench.choose(SCENARIOS, QUICK_SCENARIOS)
     files = ["entries.jsonl", "speedup.md", "speedup.html", *(f"{name}.png" for name in scenarios)]
     with replacing(bench.directory, files, _is_of_earlier_run):
@@ -71,7 +73,7 @@ def _is_of_earlier_run(path: Path) -> bool:
 
 
 def _run(bench: Bench, scenarios: tuple[str, ...]) -> Results:
-    seeds = bench.choose(SEEDS, SEEDS[:1])
+    seeds = bench.choose_seeds(SEEDS)
     names = tuple(contenders("paper"))
     jobs = [(scenario, name, seeds, bench.is_quick) for scenario in scenarios for name in names]
     # The longest first, so that both cores end together.

@@ -7,16 +7,13 @@ A second part, ``stability_varied``, varies the task and the time of a step inst
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
 from itertools import product
 from math import inf, isfinite
 from typing import Any
 
-import numpy as np
-
-from hetertrain_lab.bench.harness import Bench, Results
-from hetertrain_lab.bench.learning.month_run import worst
+from hetertrain_lab.bench.harness import Bench, Results, Target, median, missed, worst
 from hetertrain_lab.bench.learning.stability_run import (
     LARGE,
     LEAST_SQUARES,
@@ -33,6 +30,11 @@ ERROR_RATIO_MAX = 2.0
 """Of least squares, over the same fleet's error at the shortest round trip."""
 BEHIND_MAX = 0.02
 """Of R² or accuracy, behind FedAvg."""
+TARGETS = {
+    "error_ratio": Target(at_most=ERROR_RATIO_MAX),
+    "lead": Target(at_least=-BEHIND_MAX),
+    "worst_over_version_0": Target(at_least=0.0),
+}
 DELAYS_SHARE = 0.75
 """The cases of delay take about this share of the time, and the varied tasks the rest."""
 SAP = "sap"
@@ -85,40 +87,30 @@ def cases(*, is_quick: bool) -> list[Case]:
 
 def run(bench: Bench) -> Results:
     """Run all cases; ``failures`` has a row for each target that one of them misses."""
-    seeds = bench.choose(SEEDS, SEEDS[:1])
-    delays = _run_delays(_part(bench, 0.0, DELAYS_SHARE), seeds)
-    varied = run_varied(_part(bench, DELAYS_SHARE, 1.0), seeds)
+    seeds = bench.choose_seeds(SEEDS)
+    delays = _run_delays(bench.part(0.0, DELAYS_SHARE), seeds)
+    varied = run_varied(bench.part(DELAYS_SHARE, 1.0), seeds)
     failed = delays.pop("failures") + varied.pop("failures")
     num_cases = len(cases(is_quick=bench.is_quick)) + len(varied["tasks"])
     counts = {"cases": num_cases, "seeds": len(seeds), "failed": len(failed)}
     return counts | delays | varied | {"failures": failed}
 
 
-def _part(bench: Bench, start: float, end: float) -> Bench:
-    """Return a bench whose progress counts from ``start`` to ``end`` of the whole."""
-    return replace(bench, on_progress=lambda done: bench.on_progress(start + (end - start) * done))
-
-
 def _run_delays(bench: Bench, seeds: Sequence[int]) -> Results:
     all_cases = cases(is_quick=bench.is_quick)
     compared = [case for case in all_cases if case.task != LEAST_SQUARES]
-    jobs: list[Job] = [(case, name, TUNING_SEED) for case in compared for name in _fedavgs(case)]
-    jobs += [(case, SAP, seed) for case in all_cases for seed in seeds]
-    share = len(jobs) / (len(jobs) + len(compared) * len(seeds))
-    found = dict(_part(bench, 0.0, share).run_all(_measure, jobs))
-    chosen = {case: _tuned(case, found) for case in compared}
-    jobs = [(case, name, seed) for case, name in chosen.items() for seed in seeds]
-    found |= _part(bench, share, 1.0).run_all(_measure, jobs)
-
-    def outcomes(case: Case, name: str = SAP) -> list[Outcome]:
-        return [found[case, name, seed] for seed in seeds]
-
+    trials: list[Job] = [(case, name, TUNING_SEED) for case in compared for name in _fedavgs(case)]
+    share = len(trials) / (len(trials) + (len(all_cases) + len(compared)) * len(seeds))
+    tried = bench.part(0.0, share).run_jobs(_measure, trials)
+    chosen = {c: max(_fedavgs(c), key=lambda n: _score(tried[c, n, TUNING_SEED])) for c in compared}
+    sides = [*product(all_cases, [SAP]), *chosen.items()]
+    found = bench.part(share, 1.0).run_cases(_measure, sides, seeds)
     exact = [
-        least_squares_row(c, outcomes(c), outcomes(replace(c, round_trip_seconds=NEAR_SECONDS)))
+        least_squares_row(c, found[c, SAP], found[replace(c, round_trip_seconds=NEAR_SECONDS), SAP])
         for c in all_cases
         if c.task == LEAST_SQUARES
     ]
-    others = [compared_row(c, outcomes(c), outcomes(c, name), name) for c, name in chosen.items()]
+    others = [compared_row(c, found[c, SAP], found[c, name], name) for c, name in chosen.items()]
     failed = [failure for row in (*exact, *others) for failure in failures(row)]
     return {"least_squares": exact, "against_fedavg": others, "failures": failed}
 
@@ -127,13 +119,8 @@ def _fedavgs(case: Case) -> dict[str, dict[str, Any]]:
     return COMPRESSED_FEDAVGS if case.task == LARGE else FEDAVGS
 
 
-def _measure(case: Case, name: str, seed: int) -> tuple[Job, Outcome]:
-    changes = {} if name == SAP else _fedavgs(case)[name]
-    return (case, name, seed), run_one(case.scenario(changes), seed)
-
-
-def _tuned(case: Case, found: Mapping[Job, Outcome]) -> str:
-    return max(_fedavgs(case), key=lambda name: _score(found[case, name, TUNING_SEED]))
+def _measure(case: Case, name: str, seed: int) -> Outcome:
+    return run_one(case.scenario({} if name == SAP else _fedavgs(case)[name]), seed)
 
 
 def _score(fedavg: Outcome) -> float:
@@ -142,7 +129,7 @@ def _score(fedavg: Outcome) -> float:
 
 def least_squares_row(case: Case, runs: Sequence[Outcome], near: Sequence[Outcome]) -> Results:
     """Sum up a case's seeds beside those of the same fleet at the shortest round trip."""
-    error, near_error = (float(np.median([run.final for run in each])) for each in (runs, near))
+    error, near_error = (median(run.final for run in each) for each in (runs, near))
     return _row(case, runs, -1.0) | {"error": error, "error_ratio": error / near_error}
 
 
@@ -150,8 +137,7 @@ def compared_row(
     case: Case, runs: Sequence[Outcome], fedavg: Sequence[Outcome], setting: str
 ) -> Results:
     """Sum up a case's seeds, whose headline is better where higher, beside FedAvg's."""
-    ours = float(np.median([run.final for run in runs]))
-    theirs = float(np.median([_score(run) for run in fedavg]))
+    ours, theirs = median(run.final for run in runs), median(map(_score, fedavg))
     figures = {"score": ours, "fedavg": theirs, "lead": ours - theirs, "fedavg_setting": setting}
     return _row(case, runs, 1.0) | figures
 
@@ -159,22 +145,15 @@ def compared_row(
 def _row(case: Case, runs: Sequence[Outcome], sign: float) -> Results:
     """One seed without a value leaves a figure without one."""
     return asdict(case) | {
-        "versions": round(np.median([run.versions for run in runs])),
-        "megabytes": float(np.median([run.megabytes for run in runs])),
+        "versions": round(median(run.versions for run in runs)),
+        "megabytes": median(run.megabytes for run in runs),
         "worst_over_version_0": worst([sign * (run.worst - run.first) for run in runs], 1.0),
     }
 
 
 def failures(row: Results) -> Iterator[Results]:
     """Yield the targets that a row misses; a figure that is not finite misses its target."""
-    targets = {
-        "error_ratio": (-inf, ERROR_RATIO_MAX),
-        "lead": (-BEHIND_MAX, inf),
-        "worst_over_version_0": (0.0, inf),
-    }
+    targets = {name: target for name, target in TARGETS.items() if name in row}
     # A table takes its columns from its first row, and the varied tasks' failures name a fleet.
     case = {name: row[name] for name in Case.__dataclass_fields__} | {"fleet": None}
-    for name, (least, most) in targets.items():
-        if name in row and not (isfinite(row[name]) and least <= row[name] <= most):
-            limit = most if isfinite(most) else least
-            yield case | {"figure": name, "value": row[name], "limit": limit}
+    return missed(row, targets, case)

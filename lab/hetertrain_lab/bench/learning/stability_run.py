@@ -12,7 +12,7 @@ import torch
 from hetertrain.core.aggregator import NewVersion
 from hetertrain.errors import TrainError
 from hetertrain.task import Node
-from hetertrain_lab.bench.learning.month_run import worst
+from hetertrain_lab.bench.harness import worst
 from hetertrain_lab.driving import CLASS_NAMES, Batch, DrivingTask, share_of, training_windows
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory

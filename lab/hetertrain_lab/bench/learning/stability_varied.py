@@ -9,11 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from math import inf, isfinite, nan
-from statistics import geometric_mean, median
+from statistics import geometric_mean
 from typing import Any
 
-from hetertrain_lab.bench.harness import Bench, Results
-from hetertrain_lab.bench.learning.month_run import worst
+from hetertrain_lab.bench.harness import Bench, Results, Target, by_case, median, missed, worst
 from hetertrain_lab.bench.learning.stability_fleets import FLEETS
 from hetertrain_lab.bench.learning.stability_run import Outcome, run_one
 
@@ -51,8 +50,7 @@ def run_varied(
     """Run both sides of these fleets' tasks, and return what ``summary`` makes of them."""
     chosen = [pair for pair in pairs(is_quick=bench.is_quick) if pair[1] in fleets]
     jobs: list[Job] = [(*pair, side, seed) for pair in chosen for side in SIDES for seed in seeds]
-    found = dict(bench.run_all(_measure, jobs))
-    return summary({job: found[job] for job in jobs})
+    return summary(bench.run_jobs(run_task, jobs))
 
 
 def run_task(task: str, fleet: str, side: str, seed: int) -> Outcome:
@@ -62,20 +60,17 @@ def run_task(task: str, fleet: str, side: str, seed: int) -> Outcome:
 
 def summary(found: Mapping[Job, Outcome]) -> Results:
     """Sum up runs of both sides as the tables ``tasks``, ``fleets`` and ``failures``."""
-    runs: dict[tuple[str, str], dict[str, list[Outcome]]] = {}
-    for (task, fleet, side, _), outcome in found.items():
-        runs.setdefault((task, fleet), {}).setdefault(side, []).append(outcome)
-    tasks = [_task_row(task, fleet, sides) for (task, fleet), sides in runs.items()]
+    runs = by_case(found)
+    tasks = [
+        _task_row(task, fleet, {side: runs[task, fleet, side] for side in SIDES})
+        for task, fleet in dict.fromkeys(case[:2] for case in runs)
+    ]
     fleets = [
         _fleet_row(name, rows)
         for name in FLEETS
         if (rows := [row for row in tasks if row["fleet"] == name])
     ]
     return {"tasks": tasks, "fleets": fleets, "failures": list(_failures(tasks, fleets))}
-
-
-def _measure(task: str, fleet: str, side: str, seed: int) -> tuple[Job, Outcome]:
-    return (task, fleet, side, seed), run_task(task, fleet, side, seed)
 
 
 def _task_row(task: str, fleet: str, runs: Mapping[str, Sequence[Outcome]]) -> Results:
@@ -120,7 +115,5 @@ def _failures(tasks: Sequence[Results], fleets: Sequence[Results]) -> Iterator[R
         (slow, "bytes_over_baseline", BYTES_RATIO_MAX),
     ):
         for row in rows:
-            if not isfinite(row[figure]) or row[figure] > limit:
-                case = asdict(FLEETS[row["fleet"]].case(row.get("task", ALL_TASKS)))
-                missed = {"figure": figure, "value": row[figure], "limit": limit}
-                yield case | {"fleet": row["fleet"]} | missed
+            case = asdict(FLEETS[row["fleet"]].case(row.get("task", ALL_TASKS)))
+            yield from missed(row, {figure: Target(at_most=limit)}, case | {"fleet": row["fleet"]})

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from statistics import median
+from dataclasses import replace
 
 from hetertrain.core.strategies import BUILT_IN
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, median
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import simulate
 
@@ -14,23 +14,19 @@ TASKS = {
     "driving": "hetertrain_lab.driving:DrivingTask",
 }
 CASES = (("digits", "sap"), ("digits", "fedavg"), ("driving", "sap"))
+SEEDS = (0, 1, 2)
 STEPS = 3200
 FINAL_EVALUATIONS = 3
 
 
 def run(bench: Bench) -> Results:
     """Measure a row for each strategy: the median headline metric in each case."""
-    seeds = range(bench.choose(3, 1))
-    results: Results = {}
-    for strategy in BUILT_IN:
-        results[strategy] = {
-            f"{task}_{policy}": median(
-                final(task, policy, seed, strategy=strategy) for seed in seeds
-            )
-            for task, policy in CASES
-        }
-        bench.on_progress(len(results) / len(BUILT_IN))
-    return results
+    found = replace(bench, is_parallel=False).run_cases(
+        lambda strategy, *job: final(*job, strategy=strategy),
+        [(strategy, *case) for strategy in BUILT_IN for case in CASES],
+        bench.choose_seeds(SEEDS),
+    )
+    return {s: {"_".join(case): median(found[s, *case]) for case in CASES} for s in BUILT_IN}
 
 
 def final(task: str, policy: str, seed: int, **choices: object) -> float:

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, Target, missed
 from hetertrain_lab.bench.learning.year_data import YEAR_DAYS
 from hetertrain_lab.bench.learning.year_run import run_year
 from hetertrain_lab.bench.learning.year_task import CHECKED_DAYS, POOLED_STEPS, Year
@@ -40,24 +40,24 @@ def plan(bench: Bench, table: str) -> list[tuple[str, Year, int]]:
     """Return the arguments of ``measure`` for each run.
 
     Args:
-        bench: says whether the run is quick.
+        bench: says whether the run is quick, and may name its seeds.
         table: one of ``examples/energy``; if it is empty, all data is generated.
 
     Raises:
         TableError: the table has too few vehicles or trips for a year.
     """
-    tables = list(dict.fromkeys(("", table)))
+    tables, seeds = list(dict.fromkeys(("", table))), bench.choose_seeds(SEEDS)
     size = QUICK if bench.is_quick else {}
     long = size | {"record_days": LONG_RECORD_DAYS}
     cases = [
         (PLAIN, Year(table=each, seed=seed, **changes))
         for each in tables
         for changes in bench.choose((long, size), (long,))
-        for seed in bench.choose(SEEDS, SEEDS[:1])
+        for seed in seeds
     ]
     if not bench.is_quick:
         for name, changes in VARIATIONS.items():
-            cases.append((name, Year(table=table, seed=SEEDS[0], **long, **changes)))
+            cases.append((name, Year(table=table, seed=seeds[0], **long, **changes)))
     _ = cases[-1][1].driving  # Reads the table now, and not after the month's runs.
     return [(*case, bench.choose(POOLED_STEPS, QUICK_POOLED_STEPS)) for case in cases]
 
@@ -91,20 +91,18 @@ def _row(run: Results) -> Results:
 
 def _failures(row: Results) -> Iterator[Results]:
     """Yield the targets that a run misses. A figure without a value misses its target."""
-    limits = {"traffic": TRAFFIC_RATIO_MAX}
+    targets = {"traffic": Target(at_most=TRAFFIC_RATIO_MAX)}
     if row["record_days"] >= LONG_RECORD_DAYS:
-        limits |= dict.fromkeys(CHECKED_DAYS, ERROR_RATIO_MAX)
+        targets |= dict.fromkeys(CHECKED_DAYS, Target(at_most=ERROR_RATIO_MAX))
     case = "{case}, {data}, record_days {record_days:g}, seed {seed}".format(**row)
-    for name, limit in limits.items():
-        if not row[name] <= limit:
-            yield {"target": name, "case": case, "measured": row[name], "limit": limit}
+    return missed(row, targets, case)
 
 
 def draw_error(axes: Any, runs: list[Results], key: str) -> None:
     """Draw the released model's daily error, ``all_seasons`` or ``season``, in one data's runs."""
     for record_days, colour, own in _groups(runs):
         label = f"released, record_days {record_days:g}"
-        _draw_band(axes, np.array([each[key] for each in own]), colour, label)
+        draw_band(axes, np.array([each[key] for each in own]), colour, label)
     for name, pooled in runs[0]["pooled"].items():
         value = np.median([each["pooled"][name][key] for each in runs])
         label = "pooled, and 10 % more" if name == "winter" else ""
@@ -115,7 +113,7 @@ def draw_error(axes: Any, runs: list[Results], key: str) -> None:
     year_days = runs[0]["year"]["year_days"]
     winter = np.array([150, 240]) * year_days / YEAR_DAYS
     axes.axvspan(*winter, color="grey", alpha=0.12, lw=0, label="winter")
-    _finish(axes, "days")
+    finish_plot(axes, "days")
 
 
 def draw_traffic(axes: Any, runs: list[Results]) -> None:
@@ -124,10 +122,10 @@ def draw_traffic(axes: Any, runs: list[Results]) -> None:
         months = np.array([each["megabytes_by_month_and_car"] for each in own])
         if months.size:
             by_car = np.concatenate(months.transpose(0, 2, 1))
-            _draw_band(axes, by_car, colour, f"record_days {record_days:g}")
+            draw_band(axes, by_car, colour, f"record_days {record_days:g}")
     axes.set_title(f"{runs[0]['data']}: a car's traffic in MB")
     axes.set_ylim(0, 1.1 * axes.get_ylim()[1])
-    _finish(axes, "months")
+    finish_plot(axes, "months")
 
 
 def _groups(runs: list[Results]) -> Iterator[tuple[float, str, list[Results]]]:
@@ -136,14 +134,15 @@ def _groups(runs: list[Results]) -> Iterator[tuple[float, str, list[Results]]]:
         yield limit, colour, [each for each in runs if each["year"]["record_days"] == limit]
 
 
-def _draw_band(axes: Any, values: Any, colour: str, label: str) -> None:
+def draw_band(axes: Any, values: Any, colour: str, label: str, **line: Any) -> None:
     """Draw the median and the range of values of shape ``(runs, times)``."""
     times = np.arange(values.shape[1]) + 1
-    axes.plot(times, np.median(values, axis=0), color=colour, label=label)
+    axes.plot(times, np.median(values, axis=0), color=colour, label=label, **line)
     axes.fill_between(times, values.min(0), values.max(0), color=colour, alpha=0.15, lw=0)
 
 
-def _finish(axes: Any, unit: str) -> None:
+def finish_plot(axes: Any, unit: str) -> None:
+    """Name the unit of time, mark only whole ones, and put the legend beside the plot."""
     axes.set_xlabel(unit)
     axes.xaxis.get_major_locator().set_params(integer=True)
     if axes.lines:

@@ -13,7 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field, PositiveInt, model_validator
 from torch import nn
 
 from hetertrain.task import Node, build_model, make_task
-from hetertrain_lab.bench.learning.month_tasks import INPUTS, TARGET_SCALE
+from hetertrain_lab.bench.learning.month_tasks import INPUTS, TARGET_SCALE, anneal
 from hetertrain_lab.bench.learning.year_data import (
     YEAR_DAYS,
     Drive,
@@ -156,21 +156,15 @@ def pooled_model(year: Year, day: int, steps: int = POOLED_STEPS) -> nn.Module:
     trips choose among ten checkpoints of each.
     """
     torch.set_num_threads(1)
-    task, drives = make_task(SeasonsTask, year.model_dump()), year.driving.recorded(day)
+    drives = year.driving.recorded(day)
     training = joined([each for each in drives if not each.is_held_out])
     held_out = joined([each for each in drives if each.is_held_out] or drives)
-    best, least = build_model(task, None, year.seed), math.inf
+    best, least = build_model(make_task(SeasonsTask, year.model_dump()), None, year.seed), math.inf
     for rate in POOLED_RATES:
+        task = make_task(SeasonsTask, year.model_dump() | {"rate": rate, "has_adamw": False})
         model = build_model(task, None, year.seed)
         batches = shuffled_batches(*training, POOLED_BATCH_EXAMPLES, year.seed)
-        optimizer = torch.optim.Adam(model.parameters(), rate, fused=True)
-        decay = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
-        for _ in range(POOLED_CANDIDATES):
-            for _ in range(steps // POOLED_CANDIDATES):
-                optimizer.zero_grad()
-                torch.autograd.backward(task.loss(model, next(batches)))
-                optimizer.step()
-                decay.step()
+        for _ in anneal(task, model, batches, steps, POOLED_CANDIDATES):
             if (found := error(model, held_out)) < least:
                 least = found
                 best.load_state_dict(model.state_dict())

@@ -7,12 +7,13 @@ Meanwhile it cuts a version a second, broadcasts it and writes checkpoints, as i
 from __future__ import annotations
 
 import time
+from functools import partial
 from statistics import median
 
 import numpy as np
 
 from hetertrain.core.pacing.period import UPDATES_PER_SECOND
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, seconds_of
 from hetertrain_lab.bench.scale.load import Nodes, bear
 from hetertrain_lab.bench.scale.small_updates import measure_small
 from hetertrain_lab.bench.sizes import RESNET18_PARAMETERS
@@ -59,10 +60,5 @@ def run(bench: Bench) -> Results:
 def memcpy_milliseconds() -> float:
     """Return the CPU time of copying the large model's float32 vector: the median."""
     source = np.ones(RESNET18_PARAMETERS, np.float32)
-    target = source.copy()
-    seconds = []
-    for _ in range(COPIES):
-        began = time.thread_time()
-        np.copyto(target, source)
-        seconds.append(time.thread_time() - began)
-    return round(1e3 * median(seconds), 3)
+    copy = partial(np.copyto, source.copy(), source)
+    return round(1e3 * median(seconds_of(copy, time.thread_time) for _ in range(COPIES)), 3)

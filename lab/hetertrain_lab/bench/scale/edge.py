@@ -61,10 +61,8 @@ def run(bench: Bench) -> Results:
     """Simulate each way, then load a real gateway."""
     num_vehicles = bench.choose(NUM_VEHICLES, NUM_VEHICLES_QUICK)
     seconds = bench.choose(SECONDS, SECONDS_QUICK)
-    savings = {
-        saving["way"]: saving
-        for saving in bench.run_all(simulate_way, [(way, num_vehicles, seconds) for way in WAYS])
-    }
+    found = bench.run_jobs(simulate_way, [(way,) for way in WAYS], num_vehicles, seconds)
+    savings = dict(zip(WAYS, found.values(), strict=True))
     direct = savings["direct"]
     results: Results = {}
     for way in ("exact", "encoded"):

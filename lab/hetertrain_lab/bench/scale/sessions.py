@@ -18,7 +18,7 @@ from statistics import median
 from hetertrain.core.pacing.turns import QUIET_SECONDS
 from hetertrain.errors import SettingsError
 from hetertrain_cloud.server.mosquitto import raise_open_files_limit
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, Target
 from hetertrain_lab.bench.scale.session_cloud import JOB, Cloud, managed_cloud
 from hetertrain_lab.bench.scale.session_fleet import Fleets, fleets
 from hetertrain_lab.bench.scale.session_rights import try_rights
@@ -63,8 +63,8 @@ def run(bench: Bench) -> Results:
             f"the broker needs {plan.large + SPARE_FILES} open files, and the hard limit is "
             f"{limit}: raise it (ulimit -Hn)"
         )
-    small = [measure(bench, plan, plan.small, lambda done: bench.on_progress(0.05 * done))]
-    large = measure(bench, plan, plan.large, lambda done: bench.on_progress(0.05 + 0.85 * done))
+    small = [measure(bench, plan, plan.small, bench.part(0, 0.05).on_progress)]
+    large = measure(bench, plan, plan.large, bench.part(0.05, 0.9).on_progress)
     while len(small) < plan.small_runs:
         small.append(measure(bench, plan, plan.small))
         bench.on_progress(0.9 + 0.1 * len(small) / plan.small_runs)
@@ -225,7 +225,7 @@ def targets(results: Results, growth: list[Results], num_nodes: int) -> list[Res
     """Say of each target whether it is met; one that could not be measured is missed."""
 
     def at_most(what: str, measured: float | None, limit: float, *, counts: bool = True) -> Results:
-        is_met = counts and measured is not None and measured <= limit
+        is_met = counts and Target(at_most=limit).is_met(measured)
         return row(f"{what} ≤ {limit:g}", measured, is_met)
 
     def row(target: str, measured: object, is_met: bool) -> Results:

@@ -16,13 +16,15 @@ from typing import Any
 
 from hetertrain.errors import SettingsError, SiteError
 from hetertrain.site.alternatives import DATA_PARALLEL, ONE_DEVICE
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, Target, worst
 from hetertrain_lab.bench.site import models
 from hetertrain_lab.bench.site.padding import calibrate
 from hetertrain_lab.sites.launcher import isolation_problem, run_isolated, run_ranks
 
 MODELS = ("resnet18", "transformer")
 MEGABITS, PINNED_MEGABITS = ("1000", "100"), "50"
+SEEDS = (11,)
+"""The road forecast runs with these. The other parts measure time, and run once."""
 MICRO_BATCHES = 8
 JOB = "site"
 LIMIT_MIB = 320
@@ -50,11 +52,11 @@ def run(bench: Bench) -> Results:
     names = bench.choose(MODELS, MODELS[1:])
     total = 2 * len(names) + 2
     # First, so that a wrong folder is refused at once.
-    forecast = roads.measure(
-        bench.table,
-        is_quick=bench.is_quick,
-        on_progress=lambda share: bench.on_progress(share / total),
-    )
+    forecasts, seeds = [], bench.choose_seeds(SEEDS)
+    for index, seed in enumerate(seeds):
+        tell = bench.part(index / len(seeds) / total, (index + 1) / len(seeds) / total).on_progress
+        row = roads.measure(bench.table, is_quick=bench.is_quick, seed=seed, on_progress=tell)
+        forecasts.append({"seed": seed} | row if bench.seeds else row)
     steps: list[Row] = []
     pinned: list[Row] = []
     for index, model in enumerate(names):
@@ -67,7 +69,7 @@ def run(bench: Bench) -> Results:
         bench.on_progress((2 * index + 3) / total)
     job = _job(bench.new_directory())
     bench.on_progress(1.0)
-    return summary(steps, pinned, job, forecast)
+    return summary(steps, pinned, job, *forecasts)
 
 
 def _steps(model: str, calibration: str, ranks: int, *megabits: str) -> list[Row]:
@@ -86,9 +88,10 @@ def _job(directory: Path) -> Row:
         return found | {"error": str(error).splitlines()[-1]}
 
 
-def summary(steps: list[Row], pinned: list[Row], job: Row, forecast: Row) -> Results:
-    """Hold the measured rows against the targets."""
-    targets = list(_targets(steps, pinned, job, forecast))
+def summary(steps: list[Row], pinned: list[Row], job: Row, forecast: Row, *more: Row) -> Results:
+    """Hold the measured rows against the targets. Of several seeds' forecasts, the worst counts."""
+    forecasts = [forecast, *more]
+    targets = list(_targets(steps, pinned, job, forecasts))
     losses = [
         {"case": case, "to": way, "times_as_slow": ways[PLANNED]["seconds"] / ways[way]["seconds"]}
         for case, ways in _cases(steps)
@@ -100,7 +103,7 @@ def summary(steps: list[Row], pinned: list[Row], job: Row, forecast: Row) -> Res
         "pipeline_loses": losses,
         "pinned_first_stage": pinned,
         "job": [job],
-        "roads": [forecast],
+        "roads": forecasts,
         "targets": targets,
         "failures": [target for target in targets if not target["is_met"]],
     }
@@ -111,10 +114,9 @@ def _cases(rows: list[Row]) -> Iterator[tuple[str, dict[str, Row]]]:
         yield f"{model}, {rate:g} Mbit/s", {row["way"]: row for row in group}
 
 
-def _targets(steps: list[Row], pinned: list[Row], job: Row, forecast: Row) -> Iterator[Row]:
+def _targets(steps: list[Row], pinned: list[Row], job: Row, forecasts: list[Row]) -> Iterator[Row]:
     errors = [row["gradient_error"] for row in steps + pinned if "gradient_error" in row]
-    worst = math.nan if any(map(math.isnan, errors)) else max(errors)
-    yield _target("gradients' relative error", worst, at_most=1e-5)
+    yield _target("gradients' relative error", worst(errors, -1), at_most=1e-5)
     for case, ways in _cases(steps):
         seconds = ways[PLANNED]["seconds"]
         equal = min(ways[EQUAL_LAYERS]["seconds"], ways[EQUAL_WORK]["seconds"])
@@ -131,13 +133,12 @@ def _targets(steps: list[Row], pinned: list[Row], job: Row, forecast: Row) -> It
     yield _target("fall of the loss, in a job that exceeds a rank's memory", fall, at_least=0.01)
     back = job.get("back_seconds", math.nan)
     yield _target("seconds until a killed rank is back", back, at_most=60)
-    yield _target("roads: error above pooled", forecast["over_pooled"], at_most=0.03)
-    yield _target("roads: error below the last value", forecast["below_last_value"], at_least=0.1)
+    above, below = ([row[key] for row in forecasts] for key in ("over_pooled", "below_last_value"))
+    yield _target("roads: error above pooled", worst(above, -1), at_most=0.03)
+    yield _target("roads: error below the last value", worst(below, 1), at_least=0.1)
 
 
-def _target(
-    name: str, value: float, *, at_least: float = -math.inf, at_most: float = math.inf
-) -> Row:
-    bound = f"≥ {at_least:g}" if math.isfinite(at_least) else f"≤ {at_most:g}"
-    is_met = math.isfinite(value) and at_least <= value <= at_most
-    return {"target": name, "value": value, "bound": bound, "is_met": is_met}
+def _target(name: str, value: float, **bounds: float) -> Row:
+    target = Target(**bounds)
+    bound = f"{'≥' if 'at_least' in bounds else '≤'} {target.limit:g}"
+    return {"target": name, "value": value, "bound": bound, "is_met": target.is_met(value)}
