@@ -12,14 +12,15 @@ from itertools import product
 from math import inf
 from typing import Any
 
-from hetertrain.core import policy
+from hetertrain.core.aggregator import Aggregator
+from hetertrain.core.recipe import RECIPE
 from hetertrain.errors import TrainError
 from hetertrain.task import Node
 from hetertrain_lab.bench.harness import Bench, Results, median
 from hetertrain_lab.digits import NUM_DIGITS, SmallDigitsTask
 from hetertrain_lab.driving import Batch
 from hetertrain_lab.sim.scenario import is_attacker, parse_scenario
-from hetertrain_lab.sim.simulator import simulate
+from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 
 NUM_VEHICLES = 20
 STEP_SECONDS = (0.05, 0.5)
@@ -28,7 +29,7 @@ LEARNING_RATE = 0.4
 SEEDS = (41, 42, 43)
 FINAL_EVALUATIONS = 20
 SHARES = (0.1, 0.2)
-NORM_LIMIT_MEDIANS = policy.NORM_LIMIT_MEDIANS
+NORM_LIMIT_MEDIANS = RECIPE.weighing.norm_limit_medians
 WRONG_LABELS = "wrong labels"
 ATTACKS: dict[str, dict[str, Any]] = {
     "opposite": {"attack_factor": -1.0},
@@ -47,6 +48,14 @@ class MislabelledDigitsTask(SmallDigitsTask):
             yield pixels, NUM_DIGITS - 1 - labels if is_wrong else labels
 
 
+class _UnclippedFleet(SimulatedFleet):
+    """A fleet whose aggregator does not clip. No job option offers that, because it is unsafe."""
+
+    def cloud_recovered(self, machine: Aggregator) -> None:
+        machine.recipe = RECIPE.vary(weighing={"norm_limit_medians": inf})
+        super().cloud_recovered(machine)
+
+
 def run(bench: Bench) -> Results:
     """Measure the fleet alone, and each attack by each share of it."""
     steps, seeds = bench.choose(STEPS, QUICK_STEPS), bench.choose_seeds(SEEDS)
@@ -63,8 +72,6 @@ def run_one(
     attack: str, share: float, is_clipped: bool, seed: int, steps: int
 ) -> tuple[tuple[Any, ...], float]:
     """Run one seed; return its job and the accuracy at the end, 0 if honest vehicles gave up."""
-    # Clipping is no setting, because nobody should be without it. This process is the run's own.
-    policy.NORM_LIMIT_MEDIANS = NORM_LIMIT_MEDIANS if is_clipped else inf
     is_mislabelled = attack == WRONG_LABELS
     task = MislabelledDigitsTask if is_mislabelled else SmallDigitsTask
     scenario = parse_scenario(
@@ -84,8 +91,11 @@ def run_one(
             },
         }
     )
+    fleet = SimulatedFleet if is_clipped else _UnclippedFleet
     try:
-        final = simulate(scenario, seed, is_checked=False).final(FINAL_EVALUATIONS)
+        with memory_directory() as directory:
+            result = fleet(scenario, seed, directory, is_checked=False).run()
+        final = result.final(FINAL_EVALUATIONS)
     except TrainError:
         final = 0.0
     return (attack, share, is_clipped, seed, steps), round(final, 4)
