@@ -9,6 +9,7 @@ Ten times the logs are compared by the medians of five new processes each.
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import time
 from collections.abc import Callable, Iterator
@@ -33,6 +34,7 @@ from hetertrain.logs import cache_files
 from hetertrain_lab.bench.cost import inference, recording
 from hetertrain_lab.bench.cost.log_files import START, Table, write_frames, write_mcap, write_mdf
 from hetertrain_lab.bench.harness import Bench, Results, Target, seconds_of
+from hetertrain_lab.demo.machine import memory_mib
 
 FIRST_RATIO_MAX, SECOND_RATIO_MAX = 1.3, 0.1
 TENFOLD_TIME_MAX, TENFOLD_MEMORY_MAX = 12.0, 1.5
@@ -129,7 +131,7 @@ def _compare(path: Path, dbc: Path, alone: Callable[[], Series], runs: int) -> R
     }
 
 
-def _with_copies(path: Path, dbc: Path, count: int) -> tuple[float, int]:
+def _with_copies(path: Path, dbc: Path, count: int) -> tuple[float, float]:
     folder = path.parent / f"copies-{count}"
     folder.mkdir()
     for number in range(count):
@@ -140,17 +142,13 @@ def _with_copies(path: Path, dbc: Path, count: int) -> tuple[float, int]:
     return measured
 
 
-def _read_folder(folder: Path, first: Path, dbc: Path) -> tuple[float, int]:
-    """Return the seconds, and the peak of memory in KiB above that after imports."""
-
-    def status(name: str) -> int:
-        return int(Path("/proc/self/status").read_text("utf-8").partition(name)[2].split()[0])
-
-    before = status("VmRSS:")
+def _read_folder(folder: Path, first: Path, dbc: Path) -> tuple[float, float]:
+    """Return the seconds, and the peak of memory in MiB above that after imports."""
+    before = memory_mib(os.getpid())
     with cache_files.using(folder / ".cache"):
         read_trips(first, SIGNALS, rate=SOURCE_RATE, dbc=dbc)
         seconds = _seconds(lambda: read_trips(folder, SIGNALS, rate=SOURCE_RATE, dbc=dbc))
-    return seconds, status("VmHWM:") - before
+    return seconds, memory_mib(os.getpid(), "VmHWM") - before
 
 
 def _drive(seconds: int) -> Table:
