@@ -5,11 +5,14 @@ A vehicle speaks so to its gateway or to the cloud, and a gateway so to the clou
 frames and time and returns frames to send and what happened; the driver owns the connection and the
 outbox.
 
-It holds the chain of models of its tier: a whole model starts the chain, a difference continues it
-if it applies to the model that is held. Those that are broadcast while a whole model is still on
-its way wait for it. Chunks that do not come are asked for; where that is not
-enough, the heartbeat says which model is held, and the aggregator gives this node what it lacks.
-A large model is usually rebuilt from the one that is held (``catch_up``).
+``Uplink`` checks and dispatches messages. Each of these parts owns the state of one job:
+
+- ``upload`` sends the content in flight, and measures the link.
+- ``reassembly`` collects the chunks of arriving versions, and asks for missing ones.
+- ``model_chain`` turns complete contents into the model that the node holds.
+- ``heartbeat`` times the heartbeat. That names the held model, so the aggregator can give the node
+  what it lacks.
+- ``evaluation_client`` fetches candidates, and delivers results.
 """
 
 from __future__ import annotations
@@ -17,9 +20,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from hetertrain.codec import Decoded, Tensor
+from hetertrain.codec import Tensor
 from hetertrain.codec.payload import CODEC_VERSION, SCALED_VERSION
-from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
+from hetertrain.core.aggregation.update import Model
 from hetertrain.core.frames import Message, pack, unpack
 from hetertrain.core.messages import (
     GATEWAY_ROLE,
@@ -56,22 +59,21 @@ from hetertrain.wire.evaluation import (
     StatisticsWanted,
 )
 from hetertrain.wire.events import FrameRefused, LinkReady, Outgoing
-from hetertrain.wire.model_content import VersionFloor, read_model
-from hetertrain.wire.node.catch_up import CatchUp
+from hetertrain.wire.model_content import VersionFloor
 from hetertrain.wire.node.evaluation_client import Base, EvaluationClient, Fetched
 from hetertrain.wire.node.heartbeat import Heartbeat, paced_seconds
 from hetertrain.wire.node.log_share import LogShare
+from hetertrain.wire.node.model_chain import EARLY_MAX as EARLY_MAX  # released here
+from hetertrain.wire.node.model_chain import ModelChain
 from hetertrain.wire.node.reassembly import Reassembly
+from hetertrain.wire.node.upload import Upload
 from hetertrain.wire.outdated import NOTICE
-from hetertrain.wire.planes import ANY_BASE, CandidatePlanes, Fetch, Planes
+from hetertrain.wire.planes import CandidatePlanes, Fetch, Planes
 from hetertrain.wire.reports import LogRequest
 from hetertrain.wire.signing import Check, Sign, Signable, check_signature, signed
 from hetertrain.wire.transfer import Sender, chunk_bytes_for
 
 HEARTBEAT_SECONDS = 2.0
-EARLY_MAX = 6
-"""This many differences may wait for the model that they apply to, and more while they take less
-memory than the model does."""
 FOLLOWING_SECONDS = 0.2
 """Differences that are given together follow each other within this time."""
 Heard = (
@@ -93,7 +95,7 @@ class Uplink:
     layout: str | None = None
     """Digest of the layout that the node's own task has; None: any (a gateway has no task)."""
     heartbeat_seconds: float = HEARTBEAT_SECONDS
-    """In a small fleet."""
+    """The heartbeat interval, before large fleets lengthen it."""
     tiers: Mapping[str, Tier] = field(default_factory=lambda: TIERS)
     follows_link: bool = False
     """Propose another tier when the link's measured goodput is another one's."""
@@ -115,33 +117,26 @@ class Uplink:
     packet_bytes_max: int | None = None
     """The largest packet that the broker takes; None: it does not say."""
     invitation: Invitation | None = None
-    """The newest of the present cell."""
+    """The newest invitation from the present cell."""
     keeps_to_tier: bool = False
     """The owner has fixed the tier, so no message is sized for a faster link."""
     codec: int = CODEC_VERSION
     """The newest codec version that both the node and its aggregator know."""
     _has_planes: bool = False
     """The aggregator has shown that it serves planes."""
-    _catch_up: CatchUp | None = None
-    _sender: Sender | None = None
-    _heartbeat: Heartbeat = field(init=False)
-    _is_kept: bool = False
-    """The model is from the disk: differences apply to it, but no aggregator has confirmed it."""
     _order: int = -1
-    """Number of the newest order."""
-    _model: Model | None = None
-    _digest: str = ""
-    _early: dict[str, tuple[ModelContent, memoryview]] = field(default_factory=dict)
-    """Differences to models that have not arrived yet, by the model that each applies to."""
+    """The number of the newest job order."""
     _send: list[Outgoing] = field(default_factory=list)
     _events: list[Heard | FrameRefused] = field(default_factory=list)
     _resubscribes: bool = False
-    _estimator: BandwidthEstimator = field(init=False)
+    _chain: ModelChain = field(default_factory=ModelChain)
+    _upload: Upload = field(init=False)
+    _heartbeat: Heartbeat = field(init=False)
     _reassembly: Reassembly = field(init=False)
 
     def __post_init__(self) -> None:
         self._heartbeat = Heartbeat(self.heartbeat_seconds)
-        self._estimator = BandwidthEstimator(self.tiers, self.tier)
+        self._upload = Upload(BandwidthEstimator(self.tiers, self.tier))
         self._reassembly = Reassembly(self.tier)
 
     @property
@@ -171,17 +166,17 @@ class Uplink:
     @property
     def offered_bytes(self) -> int:
         """The size of the content that waits for its verdict; 0: none does."""
-        return 0 if self._sender is None else len(self._sender.content)
+        return 0 if self._upload.sender is None else len(self._upload.sender.content)
 
     @property
     def model_bytes(self) -> int:
         """The size of the model that is held; 0: none is."""
-        return 0 if self._model is None else self._model.checkpoint.vector.nbytes
+        return self._chain.num_bytes
 
     @property
     def awaited_bytes(self) -> int:
         """How much is still to come of the versions that are arriving."""
-        catch_up = self._catch_up if self.state.follows else None
+        catch_up = self._chain.catch_up if self.state.follows else None
         rebuilt_bytes = catch_up.fetch.awaited_bytes if catch_up else 0
         return self._reassembly.awaited_bytes + rebuilt_bytes
 
@@ -193,7 +188,7 @@ class Uplink:
     @property
     def _goodput(self) -> float:
         """The measured bits a second; the aggregator sizes a large model's versions by them."""
-        goodput = self._estimator.goodput_bits_per_second
+        goodput = self._upload.estimator.goodput_bits_per_second
         is_limited = self.keeps_to_tier and self.model_bytes > LARGE_BYTES
         return min(goodput, self.tier.rate_bits_per_second) if is_limited else goodput
 
@@ -205,7 +200,8 @@ class Uplink:
     @property
     def baseless(self) -> Fetch | None:
         """A fetch that waits for the task's initial weights; a ``Fetched`` announces it."""
-        fetches = (self._catch_up.fetch if self._catch_up else None, self.evaluation.fetch)
+        catch_up = self._chain.catch_up
+        fetches = (catch_up.fetch if catch_up else None, self.evaluation.fetch)
         return next((each for each in fetches if each is not None and each.awaits_base), None)
 
     @property
@@ -227,24 +223,22 @@ class Uplink:
 
     def hold(self, model: Model) -> None:
         """Begin with a model that the node has from elsewhere: installed with it, or kept."""
-        self.keep(model)
-        self._is_kept, self.version_floor = False, VersionFloor.of(model).newer(self.version_floor)
+        self._chain.start(model, is_kept=False)
+        self.version_floor = VersionFloor.of(model).newer(self.version_floor)
 
     @property
     def model(self) -> Model | None:
         """The version that the node holds."""
-        return None if self._is_kept else self._model
+        return self._chain.model
 
     @property
     def kept(self) -> Model | None:
         """The model given to ``keep``, until a version arrives."""
-        return self._model if self._is_kept else None
+        return self._chain.base if self._chain.is_kept else None
 
     def keep(self, model: Model) -> None:
         """Accept differences to a model of an earlier life, which may be outdated in any way."""
-        self._model, self._is_kept = model, True
-        checkpoint, run_id = model.checkpoint, model.config.run_id
-        self._digest = model_digest(checkpoint.vector, checkpoint.integers, run_id)
+        self._chain.start(model, is_kept=True)
 
     def require_layout(self, layout: str) -> None:
         """Take models of this layout only from now on.
@@ -266,16 +260,11 @@ class Uplink:
         self.is_connected = True
         self._heartbeat.connected()
         self.packet_bytes_max = packet_bytes_max
-        sender = self._sender
-        if sender is not None:
-            sender.reconnected()
-            if sender.chunk_bytes != chunk_bytes_for(sender.chunk_bytes, packet_bytes_max):
-                # Another broker, with a lower limit: the transfer starts again.
-                self._sender = self._make_sender(sender.seq, sender.content)
+        self._upload.reconnected(packet_bytes_max, self._make_sender)
         for missing in self._reassembly.resume(now):
             self._publish(self._up, missing)
-        if self._catch_up is not None:
-            self._catch_up.fetch.resume(now)
+        if self._chain.catch_up is not None:
+            self._chain.catch_up.fetch.resume(now)
         self.evaluation.resume()
         return self.beat(now)
 
@@ -293,8 +282,8 @@ class Uplink:
         """Take versions from now on, or none, and say so; what is offered is sent anyway."""
         if follows != self.state.follows:
             self.state = replace(self.state, follows=follows)
-            if self._catch_up is not None:
-                self._catch_up.fetch.resume(now)
+            if self._chain.catch_up is not None:
+                self._chain.catch_up.fetch.resume(now)
             self._reassembly.clear()
             self._resubscribes = True
         return self.beat(now)
@@ -303,25 +292,24 @@ class Uplink:
         """Go over to another cell's aggregator; what is under way starts again there."""
         self._send.append(self.farewell("offline", f"the node, which went over to {cell}"))
         self.state = replace(self.state, cell=cell, proposed_tier="", mode="")
-        self.invitation = self._catch_up = None
+        self.invitation = self._chain.catch_up = None
         self.codec, self._has_planes = CODEC_VERSION, False
         self.evaluation.plan = None  # The next aggregator may lack what this one was given.
         self._reassembly.clear()
         self._resubscribes = True
         self._heartbeat.due_at = 0.0
-        if self._sender is not None:
-            self._sender = self._make_sender(self._sender.seq, self._sender.content)
+        self._upload.restart(self._make_sender)
         return self.tick(now)
 
     def offer(self, seq: int, content: bytes, now: float) -> UplinkReady:
         """Send a content that is durable in the outbox; one at a time."""
-        assert self._sender is None, "one content is in flight at a time"
-        self._sender = self._make_sender(seq, content)
+        assert self._upload.sender is None, "one content is in flight at a time"
+        self._upload.sender = self._make_sender(seq, content)
         return self.tick(now)
 
     def withdraw(self) -> None:
         """Stop offering the content in flight, whose verdict no longer matters."""
-        self._sender = None
+        self._upload.sender = None
 
     def _make_sender(self, seq: int, content: bytes) -> Sender:
         return Sender(
@@ -344,7 +332,7 @@ class Uplink:
         self.state = replace(
             state,
             version=self.model.version if self.model else -1,
-            model=self._digest,
+            model=self._chain.digest,
             codec=self.codec,
             plan="" if self.evaluation.plan is None else self.evaluation.plan.digest,
             run_id=self.version_floor.run_id if self.version_floor else "",
@@ -355,25 +343,20 @@ class Uplink:
 
     def delivered(self, token: int, now: float) -> UplinkReady:
         """The broker has taken the frame of this token."""
-        if self._sender is not None and token == self._sender.seq:
-            self._delivered(self._sender, now)
+        if self._upload.sender_of(token):
+            self._delivered(now)
         return self.tick(now)
 
     def denied(self, token: int | None, now: float) -> UplinkReady:
         """The broker refused the frame of this token."""
-        if self._sender is not None and token == self._sender.seq:
-            self._sender.denied(now)
+        if sender := self._upload.sender_of(token):
+            sender.denied(now)
         return self.tick(now)
 
-    def _delivered(self, sender: Sender, now: float) -> None:
+    def _delivered(self, now: float) -> None:
         """Propose the tier that the link is in, at once, if it is another one."""
-        goodput = sender.delivered(now)
-        if goodput is None:
+        if (tier := self._upload.delivered(self.model_bytes, now)) is None:
             return
-        num_bytes = 0 if self._model is None else self._model.checkpoint.vector.nbytes
-        tier = self._estimator.measured(goodput.bits_per_second, goodput.num_chunks, num_bytes, now)
-        if self._estimator.is_ample(goodput.bits_per_second, len(sender.content), num_bytes):
-            self._estimator.settle(tier := self.tier)
         proposed = tier.name if self.follows_link and tier != self.tier else ""
         if proposed != self.state.proposed_tier:
             self.state = replace(self.state, proposed_tier=proposed)
@@ -402,10 +385,10 @@ class Uplink:
             if now >= self._heartbeat.due_at:
                 self._send_heartbeat(now)
             wake_at = self._heartbeat.due_at
-            if self._sender is not None:
-                for message in self._sender.due(now):
-                    self._publish(self._up, message, token=self._sender.seq)
-                wake_at = min(wake_at, max(self._sender.ask_at, now + 0.05))
+            if (sender := self._upload.sender) is not None:
+                for message in sender.due(now):
+                    self._publish(self._up, message, token=sender.seq)
+                wake_at = min(wake_at, max(sender.ask_at, now + 0.05))
             for missing in self._reassembly.due(now):
                 self._publish(self._up, missing)
             wake_at = min(wake_at, max(self._reassembly.wake_at, now + 0.05))
@@ -421,22 +404,19 @@ class Uplink:
 
     def _fetch(self, now: float) -> float:
         """Send the requests of a catch-up and of evaluations; return when to go on."""
-        state, evaluation, link = (
-            self.state,
-            self.evaluation,
-            (self.measured_tier, self.packet_bytes_max),
-        )
+        state, evaluation, chain = self.state, self.evaluation, self._chain
+        link = self.measured_tier, self.packet_bytes_max
         before, has_planes = evaluation.fetch, self._has_planes or self.codec == SCALED_VERSION
         # A candidate costs least once the node holds a recent version.
-        is_behind = state.follows and (self.model is None or self._catch_up is not None)
-        held = None if self._model is None else self._model.checkpoint
+        is_behind = state.follows and (chain.model is None or chain.catch_up is not None)
+        held = None if chain.base is None else chain.base.checkpoint
         for due in evaluation.due(state, *link, now, Base(held, has_planes, is_behind)):
             self._publish(self._up, due)
         if evaluation.fetch is not before and self.baseless is not None:
             self._events.append(Fetched())
-        if self._catch_up is None or not state.follows:
+        if chain.catch_up is None or not state.follows:
             return evaluation.wake_at(state)
-        if now >= (fetch := self._catch_up.fetch).ask_at:
+        if now >= (fetch := chain.catch_up.fetch).ask_at:
             self._publish(self._up, fetch.request(state.node, *link, now))
         return min(fetch.ask_at, evaluation.wake_at(state))
 
@@ -539,8 +519,8 @@ class Uplink:
         self.return_seconds = max(seconds, self.model.config.return_seconds if self.model else 0.0)
 
     def _resend(self, asked: Missing) -> None:
-        if self._sender is not None:
-            self._sender.missing(asked)
+        if self._upload.sender is not None:
+            self._upload.sender.missing(asked)
 
     def _handle_order(self, order: JobOrder) -> None:
         self._check(order)
@@ -566,19 +546,8 @@ class Uplink:
         if is_old and self.check is not None:
             raise FrameError("age", f"version {head.version} is older than the one before")
 
-    def _check_size(self, head: ModelContent) -> None:
-        """Refuse a model that has changed its size within a run, or under the same layout."""
-        if (held := self.model) is None:
-            return
-        is_same = (
-            head.config.run_id == held.config.run_id or head.config.layout == held.config.layout
-        )
-        sizes = held.checkpoint.vector.size, held.checkpoint.integers.size
-        if is_same and (head.size, len(head.integers)) != sizes:
-            raise FrameError("size", f"version {head.version} has another size than the one before")
-
     def _move(self, confirmed: TierConfirmed) -> None:
-        """Go over to another tier; what is under way goes on with its chunks, and its window."""
+        """Go over to the tier that the aggregator has confirmed."""
         tier = self.tiers.get(confirmed.tier)
         if tier is None:
             raise FrameError("tier", f"unknown tier {confirmed.tier!r}")
@@ -586,10 +555,8 @@ class Uplink:
             return
         self._reassembly.clear()
         self.tier = self._reassembly.tier = tier
-        self._estimator.settle(tier)
+        self._upload.change_tier(tier)
         self.state = replace(self.state, tier=tier.name, proposed_tier="")
-        if self._sender is not None:
-            self._sender.window = tier.window_chunks
         self._heartbeat.due_at = 0.0
         self._resubscribes = True
         self._events.append(tier)
@@ -607,34 +574,30 @@ class Uplink:
         arrived = self._reassembly.on_chunk(chunk, now)
         if arrived is not None:
             topic, content = arrived
-            seconds = 0.0 if self._model is None else FOLLOWING_SECONDS
+            seconds = 0.0 if self._chain.base is None else FOLLOWING_SECONDS
             self._handle_arrived(content)
             if topic == topics.inbox(self.state.node):
                 self._heartbeat.ask_for_more(now + seconds)
 
     def _settle(self, verdict: Verdict, now: float) -> None:
-        sender = self._sender
-        if sender is not None and sender.seq == verdict.seq and verdict.node == self.state.node:
+        sender = self._upload.sender_of(verdict.seq)
+        if sender is not None and verdict.node == self.state.node:
             # What was judged has arrived, though the broker did not say so yet.
             while sender.num_unacknowledged:
-                self._delivered(sender, now)
+                self._delivered(now)
             if verdict.reason == Reason.PAYLOAD:
                 self.codec = CODEC_VERSION  # An aggregator that reads more will say so again.
-            self._sender = None
+            self._upload.sender = None
             self._events.append(verdict)
 
     def _handle_arrived(self, content: memoryview | None) -> None:
         """Take a model, and the differences that came before it."""
-        before = self._digest
+        before = self._chain.digest
         while content is not None:
             self._handle_model(content)
-            content = self._next_early()
-        if self._digest != before and (held := self._model) is not None:
-            self._early = {base: e for base, e in self._early.items() if _is_ahead(e[0], held)}
-
-    def _next_early(self) -> memoryview | None:
-        early = self._early.pop(self._digest, None)
-        return None if early is None else early[1]
+            content = self._chain.pop_early()
+        if self._chain.digest != before:
+            self._chain.drop_passed()
 
     def _handle_model(self, content: memoryview) -> None:
         # Its chunks were compared with the announced digest.
@@ -644,68 +607,32 @@ class Uplink:
         self._check_layout(head.config.layout)
         self._check(head)
         self._check_age(head)
-        self._check_size(head)
-        if head.base not in ("", ANY_BASE, self._digest):
-            num_bytes = len(content) + sum(len(each) for _, each in self._early.values())
-            if len(self._early) < EARLY_MAX or num_bytes <= self.model_bytes:
-                self._early[head.base] = head, content
-            return
-        held = self.model
-        is_newer = held is None or (head.version, head.local) > (held.version, held.local)
-        if head.model == self._digest and head.sync is None and not is_newer:
-            return  # Sent again for somebody else of this tier.
-        if head.base == ANY_BASE:
-            self._begin_catch_up(head)
-            return
-        vector, integers, difference = read_model(head, self._model)
-        if model_digest(vector, integers, head.config.run_id) != head.model:
-            self._digest = ""
-            raise FrameError("model", f"version {head.version} is not what its aggregator holds")
-        self._adopt(head, Checkpoint(head.version, vector, integers), difference)
-
-    def _begin_catch_up(self, head: ModelContent) -> None:
-        if self._model is not None and head.model == self._digest:
-            self._adopt(head, replace(self._model.checkpoint, version=head.version))
-        elif self._catch_up is not None and self._catch_up.head.size == head.size:
-            self._catch_up.redirect(head)
-        elif self.state.follows:
-            client = self.evaluation
-            self._catch_up = CatchUp.begin(
-                head, self._model, client.new_memory, has_trainer=client.has_trainer
-            )
-            if self._catch_up.fetch.awaits_base:
-                self._events.append(Fetched())
+        match self._chain.on_content(head, content, self.evaluation, follows=self.state.follows):
+            case Model() as model:
+                self._announce(model)
+            case Fetched() as fetched:
+                self._events.append(fetched)
 
     def _handle_planes(self, planes: Planes, now: float) -> None:
-        if (catch_up := self._catch_up) is None:
+        if (catch_up := self._chain.catch_up) is None:
             return
         try:
             if (checkpoint := catch_up.on_planes(planes, now)) is None:
                 return
             self._check_layout(catch_up.head.config.layout)  # It may be known only now.
         except (FrameError, LayoutError):
-            self._catch_up = None
+            self._chain.catch_up = None
             raise
-        self._adopt(catch_up.head, checkpoint)
+        self._announce(self._chain.adopt(catch_up.head, checkpoint))
         self._heartbeat.due_at = now
-        self._handle_arrived(self._next_early())
+        self._handle_arrived(self._chain.pop_early())
 
-    def _adopt(
-        self, head: ModelContent, checkpoint: Checkpoint, difference: Decoded | None = None
-    ) -> None:
-        """Hold a verified model, and tell the driver."""
-        last = self._events[-1] if self._events else None
+    def _announce(self, model: Model) -> None:
+        """Tell the driver of the model that the node now holds."""
+        last, difference = self._events[-1] if self._events else None, model.difference
         if difference and difference.has_grids and isinstance(last, Model) and last.sync is None:
             self._events.pop()  # Nobody would train on it, and it takes a model's memory.
-        self._digest, self._is_kept, self._catch_up = head.model, False, None
-        self._model = Model(checkpoint, head.config, head.sync, head.local)
         self._heartbeat.answered()
         self._note_return()
-        self.version_floor = VersionFloor.of(self._model).newer(self.version_floor)
-        self._events.append(replace(self._model, difference=difference))
-
-
-def _is_ahead(head: ModelContent, held: Model) -> bool:
-    """Tell whether a difference may still find its base: it is a later one of the same run."""
-    is_later = (head.version, head.local) > (held.version, held.local)
-    return is_later and head.config.run_id == held.config.run_id
+        self.version_floor = VersionFloor.of(model).newer(self.version_floor)
+        self._events.append(model)

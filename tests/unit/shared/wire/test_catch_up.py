@@ -264,6 +264,6 @@ def test_versions_are_broadcast_half_a_period_apart(cell):
 def test_a_large_model_uses_a_link_that_is_faster_than_its_tier(goodput, size, is_fixed, factor):
     node = Uplink(STATE, TIERS["t1"], keeps_to_tier=is_fixed)
     node.hold(Model(Checkpoint(0, np.zeros(size, np.float32), np.array([0])), CONFIG))
-    node._estimator.goodput_bits_per_second = goodput
+    node._upload.estimator.goodput_bits_per_second = goodput
     tier = node.measured_tier
     assert (tier.rate_bits_per_second, tier.window_chunks) == (factor * 512_000, factor * 2)
