@@ -31,6 +31,7 @@ from hetertrain.core.messages import (
     Verdict,
     WantedJob,
 )
+from hetertrain.core.node.trainer_slot import Activity, Presence
 from hetertrain.core.node.worker import Event, NotStored, Ready, TrainerReplaced, Worker
 from hetertrain.core.private import PRIVATE, Call
 from hetertrain.core.reasons import Code, Coded, reasons_in
@@ -78,7 +79,7 @@ class VehicleDriver(Driver):
         self._code = code
         self._has_other_code = False
         """The newest version is of another package than the trainer's."""
-        self.worker = worker
+        self.worker, self.slot = worker, worker.slot
         self._outbox = outbox
         self._newest = SavedVersionFloor(self.store, uplink)
         self._progress = SavedProgress(outbox, uplink.state.job, log)
@@ -86,10 +87,8 @@ class VehicleDriver(Driver):
         self._worker_wakes_at: float | None = None
         self._evaluations = Evaluations(uplink.evaluation, worker, log)
         self.participation = Participation(worker, uplink, self.store, self._step, log)
-        self._is_training = self._has_evaluated = False
-        """The trainer has an order to train; it holds a candidate instead of the local model."""
-        self._building: Fetch | None = None
-        """The fetch for which the trainer is writing the task's initial weights."""
+        self._base_for: Fetch | None = None
+        """The fetch whose base the trainer writes, while its activity is ``BUILDING``."""
         self._ready: TrainerReady | None = None
         self._matched: ModelDescription | None = None
         self._described: ModelDescription | None = None
@@ -114,10 +113,6 @@ class VehicleDriver(Driver):
         self._has_job = uplink.state.job != topics.NO_JOB
         self._refusal = ""
         """Why the vehicle may not train now by its rules; empty: it may."""
-        self._held: TrainCommand | None = None
-        """What is to be trained when the rest, or an evaluation, is over."""
-        self._without: tuple[str, str] | None = None
-        """What the vehicle does and waits for while there is no trainer; None: there is one."""
 
     def recover(self, now: float, writer: Writer | None = None) -> None:
         """Offer again what was under way when the vehicle last ended. From now on ``writer`` writes
@@ -251,31 +246,35 @@ class VehicleDriver(Driver):
 
     def trained(self, report: Trained, now: float) -> None:
         """Take the trainer's report."""
-        if self._building is not None:
-            self._building.awaits_base, self._building = False, None
-            self.upstream.apply(self.uplink.tick(now), now)
-            self._order()
-            return
-        if report.differing and report.differing != self._differing:
-            self._log.error("frozen_tensors_differ", tensors=report.differing)
-        self._differing = report.differing
-        if self._evaluations.running is not None:
-            self._evaluations.end(report)
-            self.upstream.apply(self.uplink.tick(now), now)
-        else:
-            self._is_training = False
-            # The fleet's period waits for the first step time; a turn has no period.
-            is_news = not self._step_seconds and self.participation.mode != Mode.TURN
-            if report.steps:
-                self._step_seconds = report.seconds / report.steps
-            self.participation.take_report(report)
-            if report.examples and report.examples != self.worker.examples:
-                self.participation.plateau.on_data(report.examples, str(report.examples))
-            if is_news and self._step_seconds:
-                self.beat(None, now)
-            self._step(report, now)
-            self._follow(now)
+        activity = self.slot.finish()
+        if activity is not Activity.BUILDING:
+            if report.differing and report.differing != self._differing:
+                self._log.error("frozen_tensors_differ", tensors=report.differing)
+            self._differing = report.differing
+        match activity:
+            case Activity.BUILDING:
+                assert self._base_for is not None, "it was noted with the order"
+                self._base_for.awaits_base, self._base_for = False, None
+                self.upstream.apply(self.uplink.tick(now), now)
+            case Activity.EVALUATING:
+                self._evaluations.end(report)
+                self.upstream.apply(self.uplink.tick(now), now)
+            case _:
+                self._take_steps(report, now)
         self._order()
+
+    def _take_steps(self, report: Trained, now: float) -> None:
+        # The fleet's period waits for the first step time; a turn has no period.
+        is_news = not self._step_seconds and self.participation.mode != Mode.TURN
+        if report.steps:
+            self._step_seconds = report.seconds / report.steps
+        self.participation.take_report(report)
+        if report.examples and report.examples != self.worker.examples:
+            self.participation.plateau.on_data(report.examples, str(report.examples))
+        if is_news and self._step_seconds:
+            self.beat(None, now)
+        self._step(report, now)
+        self._follow(now)
 
     def data_changed(self, examples: int, stamp: str, now: float) -> None:
         """Learn how many examples the node holds; ``stamp`` changes whenever they do."""
@@ -285,7 +284,7 @@ class VehicleDriver(Driver):
 
     def await_trainer(self) -> None:
         """There is no trainer yet: what comes before it is ready waits for it."""
-        self._without = ("loading", "the trainer, which loads the task")
+        self.slot.presence = Presence.LOADING
         self.uplink.evaluation.has_trainer = True
 
     def introduce(self, trainer: TrainerReady) -> None:
@@ -326,11 +325,11 @@ class VehicleDriver(Driver):
         if len(reason) > FAILURE_CHARACTERS_MAX:
             begin = reason[: FAILURE_CHARACTERS_MAX - FAILURE_END_CHARACTERS - 1]
             self._failure = f"{begin}…{reason[-FAILURE_END_CHARACTERS:]}"
-        if self._evaluations.running is not None:  # Else it would end the next trainer too.
+        if self.slot.activity is Activity.EVALUATING:  # Else it would end the next trainer too.
             self._evaluations.end(Trained(steps=0, seconds=0.0, failure=self._failure))
-        self._without = ("train_failed", f"another trainer: {self._failure}")
+        self.slot.on_failure()
         # A version may be what repairs the trainer, so none waits for it.
-        self.uplink.evaluation.has_trainer, self._building = False, None
+        self.uplink.evaluation.has_trainer, self._base_for = False, None
         while (fetch := self.uplink.baseless) is not None:
             fetch.awaits_base = False
         self._train_failures += 1
@@ -343,8 +342,7 @@ class VehicleDriver(Driver):
 
     def trainer_replaced(self, now: float) -> None:
         """There is a trainer again: it goes on from what the last one reported."""
-        self._without, self._held, self._described = None, None, None
-        self._is_training, self._building = False, None
+        self._described = self._base_for = None
         self.uplink.evaluation.has_trainer = True
         self._step(TrainerReplaced(), now)
         self._order()
@@ -356,7 +354,7 @@ class VehicleDriver(Driver):
         if now >= self.upstream.wakes_at:
             self.notice(now)
         if now >= self.participation.offline_at:
-            is_able = self._need() in (Need.LEARNING, Need.NEW_DATA) and self._without is None
+            is_able = self._need() in (Need.LEARNING, Need.NEW_DATA) and self._has_trainer
             if (model := self.participation.begin_offline(now, is_able=is_able)) is not None:
                 self._take_model(model, now)
         if self.worker.rests_on_work:
@@ -389,12 +387,16 @@ class VehicleDriver(Driver):
         except StoreError as error:
             self._log.error("store_failed", error=str(error))
 
+    @property
+    def _has_trainer(self) -> bool:
+        return self.slot.presence is Presence.READY
+
     def _need(self) -> Need | None:
         if not self.participation.takes_turns:
             return None
         if self.rests:
             return Need.NOTHING
-        has_failed = self._without is not None and self._without[0] == "train_failed"
+        has_failed = self.slot.presence is Presence.FAILED
         return Need.REPAIR if has_failed else self.participation.plateau.need
 
     def _activity(self) -> tuple[str, str]:
@@ -403,18 +405,20 @@ class VehicleDriver(Driver):
         doing_now, waiting_for = str(worker.state), worker.waiting_for().text
         if not self._has_job:
             doing_now, waiting_for = NO_JOB, "a job that it is wanted for"
-        elif not self._has_code and self.circumstances.package_held_by:
-            doing_now, waiting_for = NOT_ELIGIBLE, self.circumstances.package_held_by
         elif not self._has_code:
-            doing_now, waiting_for = "loading", "its task's code"
+            held_by = self.circumstances.package_held_by
+            doing_now = NOT_ELIGIBLE if held_by else "loading"
+            waiting_for = held_by or "its task's code"
         elif self._is_ordered_to_rest:
             doing_now, waiting_for = "resting", "the job's start"
         elif self._has_other_code:
             doing_now, waiting_for = "loading", "the job's new code"
         elif self._refusal:
             doing_now, waiting_for = NOT_ELIGIBLE, self._refusal
-        elif self._without is not None:
-            doing_now, waiting_for = self._without
+        elif self.slot.presence is Presence.FAILED:
+            doing_now, waiting_for = "train_failed", f"another trainer: {self._failure}"
+        elif self.slot.presence is Presence.LOADING:
+            doing_now, waiting_for = "loading", "the trainer, which loads the task"
         elif self._disk_failure or self._silence:
             why = self._silence or self._disk_failure
             waiting_for = f"the disk, to send what it learns: {why}"[:500]
@@ -432,7 +436,7 @@ class VehicleDriver(Driver):
         self.uplink.report(
             replace(
                 self.uplink.state,
-                active=int(self._without is None and self._follows),
+                active=int(self._has_trainer and self._follows),
                 mode=self.participation.mode,
                 need=self._need(),
                 awaits=worker.unmerged.awaited,
@@ -579,47 +583,47 @@ class VehicleDriver(Driver):
             self.upstream.apply(self.uplink.flushed(ready.flushed, now), now)
         if ready.train is not None:
             self._train(ready.train, now)
-        if ready.interrupt and self._without is None and self._evaluations.running is None:
+        if ready.interrupt and self._has_trainer and self.slot.activity is not Activity.EVALUATING:
             self._trainer.interrupt()
 
     def _train(self, command: TrainCommand, now: float) -> None:
         # Only now is the local model the worker's to read.
         self._progress.tick(self.worker, now, self.circumstances.room_bytes)
-        self._held = command
+        self.slot.waiting = command
         self._order()
 
     def _order(self) -> None:
         """Give a trainer that is free its next order: evaluating goes before training."""
-        if self.rests or self._without is not None or self._evaluations.running is not None:
-            return
-        if self._order_base() or self._has_other_code:
+        slot = self.slot
+        if self.rests or not slot.is_free or self._order_base() or self._has_other_code:
             return
         has_joined = self.worker.version != -1 or self.participation.is_standby
-        if has_joined and not self._is_training and (order := self._evaluations.begin()):
+        if has_joined and (order := self._evaluations.begin()):
             command, vector = order
-        elif self._held is not None:
-            command, vector, self._held = self._held, self.worker.local.vector, None
-            command = self.worker.with_start(command) if self._has_evaluated else command
+        elif slot.waiting is not None:
+            command, vector, slot.waiting = slot.waiting, self.worker.local.vector, None
+            command = self.worker.with_start(command) if slot.holds_other_model else command
             if self.participation.plateau.resumption.is_resumed:
                 command = replace(command, is_resumed=True)
         else:
             return
-        self._has_evaluated, self._is_training = command.measures, not command.measures
+        slot.begin(Activity.EVALUATING if command.measures else Activity.TRAINING)
         if self._matched is not None and self._matched is not self._described:
             self._described = self._matched
             command = replace(command, description=self._matched.to_bytes())
         self._trainer.order(command if command.measures else self._with_anchor(command), vector)
 
     def _order_base(self) -> bool:
-        """Have a free trainer supply the base that a fetch awaits; return whether it is at that."""
-        while not (self._building or self._is_training) and (fetch := self.uplink.baseless):
+        """Order the free trainer to write the base that a fetch awaits; return whether it does."""
+        while fetch := self.uplink.baseless:
             ready, vector = self._ready, fetch.replica.vector
             if ready is None or (ready.builds and ready.size == vector.size):
-                self._building, self._has_evaluated = fetch, True
+                self._base_for = fetch
+                self.slot.begin(Activity.BUILDING)
                 self._trainer.order(TrainCommand(steps=0, is_fresh=False, builds=True), vector)
-            else:
-                fetch.awaits_base, self.upstream.wakes_at = False, 0.0
-        return self._building is not None
+                return True
+            fetch.awaits_base, self.upstream.wakes_at = False, 0.0
+        return False
 
     def _with_anchor(self, command: TrainCommand) -> TrainCommand:
         """Add what FedProx needs: the version itself, without this node's progress."""

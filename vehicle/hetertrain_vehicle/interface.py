@@ -8,6 +8,7 @@ from typing import Protocol
 
 from hetertrain.core.messages import Assignment, TrainCommand, Trained
 from hetertrain.core.node.local_model import Memory
+from hetertrain.core.node.trainer_slot import TrainerSlot
 from hetertrain.link.upstream import Link, Upstream
 from hetertrain.logging import Logger
 from hetertrain.storage.store import Store
@@ -44,6 +45,9 @@ class Driver(ABC):
     by ``wakes_at``. ``now`` is in seconds of a monotonic clock. Each kind of job builds its own
     heartbeat, so that a field added to a plain job's cannot leave a private vehicle.
     """
+
+    slot: TrainerSlot
+    """What the trainer is doing."""
 
     def __init__(
         self, uplink: Uplink, store: Store, link: Link, trainer: TrainerPort, log: Logger

@@ -269,7 +269,7 @@ def test_what_another_cell_may_have_counted_does_not_return_to_the_progress(
     )
     driver.handle(mqtt.Received(topics.inbox("n0"), pack(late)), now)
     assert outbox.pending() is None
-    assert (driver.worker._steps_unsent > 0) is returns
+    assert (driver.worker.work.steps > 0) is returns
 
 
 @pytest.mark.parametrize("outcome", [*Outcome])
@@ -294,7 +294,7 @@ def test_a_vehicle_starts_and_trains_on_though_its_pending_update_and_its_note_a
     driver.handle(mqtt.Received(topics.inbox("n0"), pack(verdict)), 2.0)
 
     assert outbox.pending() is None
-    assert driver.worker._steps_unsent == 0, "nothing can be read that would go back"
+    assert driver.worker.work.steps == 0, "nothing can be read that would go back"
     num_orders = len(wire.orders)
     driver.trained(report(driver.worker, np.full(SIZE, 1e-3, np.float32), 1, 0.1), 3.0)
     assert len(wire.orders) == num_orders + 1

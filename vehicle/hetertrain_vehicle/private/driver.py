@@ -100,6 +100,7 @@ class PrivateDriver(Driver):
         super().__init__(uplink, store, link, trainer, log)
         self.machine = Reporter(uplink.state.job, LastTurn(**json.loads(store.noted(NOTE) or "{}")))
         self._turns = Turns(trainer, new_memory, log, is_fixed=hides_timing)
+        self.slot = self._turns.slot
         self._budget, self._seq, self._plain_refusal = budget, first_seq, plain_refusal
         self._num_reports = 0
         self._number = 0

@@ -13,6 +13,7 @@ import numpy as np
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.layout import Vector
 from hetertrain.core.node.local_model import Memory, array
+from hetertrain.core.node.trainer_slot import Activity, Presence, TrainerSlot
 from hetertrain.core.private import PrivateCommand, turn_seconds
 from hetertrain.logging import Logger
 from hetertrain_vehicle.interface import TrainerPort
@@ -51,12 +52,13 @@ class Turns:
         """Of all turns that have ended or were cancelled."""
         self._turn: _Turn | None = None
         self._memory: Memory = array(0)
-        self._has_trainer = self._is_training = self._cannot_train = False
+        self.slot = TrainerSlot(Presence.LOADING)
+        self._cannot_train = False
 
     @property
     def may_begin(self) -> bool:
         """Whether a turn need not wait for a trainer."""
-        return self.is_fixed or self._cannot_train or (self._has_trainer and not self._is_training)
+        return self.is_fixed or self._cannot_train or self.slot.is_free
 
     @property
     def due_at(self) -> float:
@@ -95,43 +97,45 @@ class Turns:
         turn, self._turn = self._turn, None
         if turn is not None:
             self.seconds += now - turn.began_at
-            if turn.is_ordered and self._is_training:
+            if turn.is_ordered and self.slot.activity is Activity.TRAINING:
                 self._trainer.interrupt()
 
     def trainer_ready(self) -> None:
         """There is a trainer of the job's model."""
-        self._has_trainer, self._is_training, self._cannot_train = True, False, False
+        self.slot.on_ready()
+        self._cannot_train = False
         self._order()
 
     def trainer_failed(self, *, is_transient: bool = False) -> None:
         """There is none. After one that never loaded, and unless that ``is_transient``, turns do
         not wait for the next.
         """
-        self._cannot_train = not (self._has_trainer or is_transient)
-        self._has_trainer = self._is_training = False
+        self._cannot_train = not (self.slot.presence is Presence.READY or is_transient)
+        self.slot.on_failure()
         if self._turn is not None and self._turn.is_ordered and self._turn.delta is None:
             self._turn.delta = np.zeros(self._memory.size, np.float32)
 
     def trainer_released(self) -> None:
         """There is none, since none was needed."""
-        self._has_trainer = False
+        self.slot.presence = Presence.LOADING
 
     def trained(self, *, is_interrupted: bool) -> None:
         """The trainer is free again; its delta may be that of an earlier turn."""
-        self._is_training = False
+        self.slot.finish()
         if self._turn is not None and self._turn.is_ordered and not is_interrupted:
             self._turn.delta = np.array(self._memory[:])
         self._order()
 
     def _order(self) -> None:
         turn = self._turn
-        if turn is None or turn.is_ordered or self._is_training or not self._has_trainer:
+        if turn is None or turn.is_ordered or not self.slot.is_free:
             return
         model, call = turn.order.model, turn.order.call
         if self._memory.size != model.checkpoint.vector.size:
             self._memory = self._new_memory(model.checkpoint.vector.size)
         self._memory[:] = model.checkpoint.vector
-        turn.is_ordered = self._is_training = True
+        turn.is_ordered = True
+        self.slot.begin(Activity.TRAINING)
         command = PrivateCommand(
             steps=call.steps,
             learning_rate=call.learning_rate,

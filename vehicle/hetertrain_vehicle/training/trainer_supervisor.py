@@ -14,6 +14,7 @@ from typing import Protocol
 
 from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.core.node.local_model import Memory
+from hetertrain.core.node.trainer_slot import Activity
 from hetertrain.errors import FrameError, TrainError
 from hetertrain.logging import Logger
 from hetertrain.transport.pipe import (
@@ -101,7 +102,6 @@ class TrainerSupervisor:
         self._release_at = math.inf
         self.lacks_data = False
         """Whether a trainer that has failed to load would fail again, so that none is started."""
-        self._has_order = False
         self._paused_at: float | None = None
         self._paused_seconds = 0.0
         """How long the trainer's process has stood still during its present order."""
@@ -157,7 +157,7 @@ class TrainerSupervisor:
             return
         match said.what:
             case Trained() as report:
-                self._has_order, report = False, self._without_pauses(report)
+                report = self._without_pauses(report)
                 self._watchdog.answered(report.steps, report.seconds)
                 self._seconds_reported += report.cpu_seconds
                 self.driver.trained(report, now)
@@ -171,7 +171,7 @@ class TrainerSupervisor:
                 self.driver.data_changed(examples, stamp, now)
             case TrainFailed() as failed:
                 self._on_failure(failed, now)
-            case None if self._watchdog.is_ending and not self._has_order:
+            case None if self._watchdog.is_ending and self.driver.slot.activity is Activity.IDLE:
                 self.close()
                 self._pipe = None
                 self._trainers.stop()
@@ -247,7 +247,7 @@ class TrainerSupervisor:
         """Begin to train ``vector``; never blocks."""
         assert self._pipe is not None, "the driver waits for a trainer"
         self._watchdog.ordered(command.steps, time.monotonic())
-        self._has_order, self._paused_seconds = True, 0.0
+        self._paused_seconds = 0.0
         self._paused_at = None if self._paused_at is None else time.monotonic()
         self._pipe.order(command, vector)
 
@@ -277,7 +277,7 @@ class TrainerSupervisor:
         self._trainers.resume()
 
     def _start(self, now: float) -> None:
-        self._life, self._has_order, self._paused_at = self._life + 1, False, None
+        self._life, self._paused_at = self._life + 1, None
         self._pipe = AgentEnd(self._trainers.start())
         self._watchdog.started(now)
         arguments = (self._pipe, self._life)

@@ -42,7 +42,7 @@ class LocalModel:
         self.vector: Memory = self.model
         """What is trained, as of the last step boundary."""
         self.was_clamped = False
-        """Whether the last update was."""
+        """The last update had values cut off."""
         self._residual: Memory = self.model
         self._sent: list[codec.Decoded] = []
         """What lies between the model and the reference: updates, and what ``learn`` and ``follow``

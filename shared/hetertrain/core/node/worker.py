@@ -1,35 +1,25 @@
-"""The state machine of a training node: train, publish, rebase, flush and hold. It never trains or
-sends itself.
+"""The state machine of a training node: it decides when to train, publish, rebase, flush and hold.
+It never trains or sends itself. Its parts are:
 
-::
+- ``states``: its states and duties, their diagrams, and the table of legal transitions.
+- ``unsent_work``: what it has learnt and has not sent. That survives a rebase onto a new version.
+- ``unmerged``: its sent updates that the version lacks. They stay on top of the version, too.
+- ``cadence``: when the next update is due.
+- ``trainer_slot``: what its trainer is doing.
 
-    JOINING --model--> TRAINING --pace reached, link free--> publish, TRAINING
-    (semi-asynchronous)
-                          |   ^                          \\-> publish, HOLDING
-                          (hold_after_update)
-             sync notice  |   |  the sync's model, the next version, or the deadline
-                          v   |
-                       FLUSHING --flush published, or nothing to flush--> HOLDING
-
-When a version arrives, the node rebases at its next step boundary: unsent progress survives
-(``local_model``), and so do updates that the version lacks, which also set the pace (``unmerged``).
-A node that is dismissed, or has taken its turn, publishes what it has and trains no more until it
-is invited (``turns``).
+Each event is first noted. If the trainer has an order, the worker can only interrupt it. Everything
+else happens at a step boundary (``_at_boundary``), when the local vector is the worker's again.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from enum import StrEnum
-from math import ceil, inf
-
-import numpy as np
+from math import ceil
 
 from hetertrain import codec
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.events import Tick, Waiting
-from hetertrain.core.layout import Integers, Range, Vector
 from hetertrain.core.messages import (
     Outcome,
     Pull,
@@ -41,48 +31,24 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
+from hetertrain.core.node.cadence import Cadence, Pace
 from hetertrain.core.node.large_values import LargeValues
 from hetertrain.core.node.local_model import LocalModel
+from hetertrain.core.node.states import Cause, Duty, after
+from hetertrain.core.node.states import State as State  # released here
+from hetertrain.core.node.trainer_slot import TrainerSlot
 from hetertrain.core.node.unmerged import Unmerged
-from hetertrain.core.pacing.turns import TURN_STEPS
-from hetertrain.core.policy import (
-    BUDGET_SHARE,
-    HOLD_SECONDS,
-    LATE_DAMPING,
-    PERIODS_MAX,
-    Statistics,
-    SyncPolicy,
-    WeightPolicy,
-)
-from hetertrain.core.retry import RetryDelay
+from hetertrain.core.node.unsent_work import Progress as Progress  # released here
+from hetertrain.core.node.unsent_work import UnsentWork
+from hetertrain.core.policy import BUDGET_SHARE, HOLD_SECONDS, PERIODS_MAX, Statistics, SyncPolicy
 from hetertrain.core.tiers import Tier
 
-SLICE_SECONDS = 0.25
-"""How much training is ordered at a time; a step boundary is at most one step away in any case."""
-SLICE_VALUES_PER_SECOND, SLICE_SECONDS_MAX = 1e6, 10.0
-"""Each slice ends with a copy of the model, so a large model has longer ones."""
 DRAFT_VALUES_PER_SECOND = 200_000
 """A draft costs as much CPU time and flash as an update, so a large model has few."""
 TURN_SECONDS_MAX = 120.0
 """A turn ends after so much training, however few its steps: the trip may be short."""
 UNSENT_SECONDS_MAX = 300.0
 """Training pauses when so much of it waits for the link."""
-FRESH_LAG = 16
-"""Unsent progress that is further behind is discounted by its staleness."""
-SETTLE_PERIODS = 0.6
-"""A node trains on the version with its last update for this share of its period at least."""
-CARRIED_PERIODS = 1.5
-"""Of what a node learns while it waits for that version, so many periods' worth is kept. The rest
-is mostly drift towards its own data."""
-
-
-class State(StrEnum):
-    """What a worker is doing."""
-
-    JOINING = "joining"
-    TRAINING = "training"
-    FLUSHING = "flushing"
-    HOLDING = "holding"
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +58,7 @@ class TrainerReplaced:
 
 @dataclass(frozen=True, slots=True)
 class NotStored:
-    """The disk did not take the update that was just made: it was not sent, and is no more."""
+    """The disk did not take the update that was just made, so it was dropped and never sent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,18 +77,6 @@ class Dismissed:
 
 Notice = Sync | Pull | Receipt | Invited | Dismissed
 Event = Model | Trained | TrainerReplaced | Verdict | NotStored | Notice | Tick
-
-
-@dataclass(frozen=True, slots=True)
-class Progress:
-    """What a node has learnt and has in no update."""
-
-    delta: Vector
-    integers: Integers
-    steps: int
-    examples: int
-    version: int = -1
-    """What it was learnt on; -1: not known."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,48 +124,35 @@ class Worker:
     num_steps: int = 0
     local: LocalModel = field(default_factory=LocalModel)
     unmerged: Unmerged = field(default_factory=Unmerged)
-    is_dismissed: bool = False
     tensors: tuple[codec.Tensor, ...] | None = None
     """As for ``codec.encode``: None until the aggregator is known to read scales."""
-    _fills_link: bool = False
-    """The last update was cut to the link's budget. What follows is mostly the rest of the same
-    work, so it does not wait for a version."""
-    _invited: Invited = field(default_factory=Invited)
-    _weights: WeightPolicy = field(default_factory=WeightPolicy)
+    duty: Duty = Duty.PACED
+    slot: TrainerSlot = field(default_factory=TrainerSlot)
+    work: UnsentWork = field(init=False)
+    cadence: Cadence = field(init=False)
     _large: LargeValues = field(default_factory=LargeValues)
-    _learnt_on: int = -1
-    """The version of the newest unsent step."""
-    _seconds_unsent: float = 0.0
-    _turn_steps: int = 0
-    """Made since the invitation."""
-    _is_late: bool = False
-    """Work came back as too stale: it waits for the next invitation, and so for a newer base."""
-    _integers: Integers = field(default_factory=lambda: np.empty(0, np.int64))
     _pending: Model | None = None
-    _is_training: bool = False
-    _is_interrupted: bool = False
+    """The newest version, until the rebase onto it at the next step boundary."""
+    _is_bounded: bool = False
+    """The last invitation asked for a pause when much work waits for the link."""
+    _turn_steps_left: int = 0
+    """The steps that remain of the turn, while the duty is ``TURN``."""
+    _sync: int | None = None
+    """The synchronisation that the node flushes or holds for."""
+    _hold_until: float | None = None
+    """The deadline of ``FLUSHING`` and ``HOLDING``."""
     _must_restart: bool = False
+    """The local vector has changed, so the next order makes the trainer load it."""
     _is_fresh: bool = False
+    """The next order resets the trainer's optimiser."""
     _parameters: str = "{}"
     _is_untried: bool = False
     """No step was made with changed parameters yet: an update would pass for work with them."""
-    _covers: Range | None = None
-    """Which values the trainer trains; None: it has not said so yet."""
-    _steps_unsent: int = 0
-    _published_at: float = 0.0
-    _store_delay: RetryDelay = field(default_factory=RetryDelay)
-    _store_at: float = 0.0
-    """No update is made before: there is no room for it."""
-    _has_sent: bool = False
-    """An update was made on the present model."""
-    _refused_until: float = 0.0
-    """No update is made on the present model before: it would be refused."""
-    _step_seconds: float = SLICE_SECONDS
-    _is_pulled: bool = False
-    _sync: int | None = None
-    _hold_until: float | None = None
     _wake_at: float | None = None
     """The timer that was asked for last. Each ``Ready`` replaces the driver's timer."""
+
+    def __post_init__(self) -> None:
+        self.work, self.cadence = UnsentWork(self.local), Cadence(self.unmerged)
 
     def handle(self, event: Event, now: float) -> Ready:
         """Take one event at time ``now`` (seconds of any monotonic clock)."""
@@ -222,7 +163,7 @@ class Worker:
             case Trained():
                 self._handle_progress(event)
             case TrainerReplaced():
-                self._is_training = self._is_interrupted = False
+                self.slot.on_ready()
                 self._must_restart = True
             case Verdict():
                 self._settle(event, now)
@@ -234,36 +175,55 @@ class Worker:
                 pass
             case _:
                 self._handle_notice(event, now)
-        if self._is_training:
-            interrupt = not self._is_interrupted and self._should_interrupt(now)
-            self._is_interrupted = self._is_interrupted or interrupt
+        if self.slot.has_open_order:
+            interrupt = not self.slot.is_interrupted and self._should_interrupt(now)
+            self.slot.is_interrupted |= interrupt
             return Ready(interrupt=interrupt)
         ready = self._at_boundary(now)
         self._wake_at = ready.wake_at
         return ready
 
+    @property
+    def is_dismissed(self) -> bool:
+        """Whether the node rests until it is invited."""
+        return self.duty in (Duty.RESTING, Duty.LATE)
+
+    @property
+    def _pace(self) -> Pace:
+        rate = self.tier.rate_bits_per_second
+        return Pace(self.policy, self.policy.period_seconds(rate, self.local.size))
+
+    def _change_state(self, cause: Cause) -> None:
+        self.state = after(self.state, cause)
+        if self.state is State.TRAINING:
+            self._sync = self._hold_until = None
+
+    def _change_duty(self, cause: Cause) -> None:
+        self.duty = after(self.duty, cause)
+
     def _sits_out(self, sync: Sync) -> bool:
         """Tell whether the node only answers a synchronisation: it takes turns, or its flush would
         miss the deadline.
         """
-        is_far = self.unmerged.delay_seconds > sync.deadline_seconds
-        return self.is_dismissed or self._invited.steps is not None or is_far
+        return self.duty is not Duty.PACED or self.unmerged.delay_seconds > sync.deadline_seconds
 
     def _handle_notice(self, notice: Notice, now: float) -> None:
         match notice:
             case Receipt():
                 self.unmerged.on_receipt(notice, now)
-            case Sync():
-                self._begin_flush(notice, now)
+            case Sync() if self.state is not State.JOINING:
+                self._change_state(Cause.SYNC)
+                self._sync = notice.sync
+                self._hold_until = now + min(notice.deadline_seconds, HOLD_SECONDS)
             case Pull():
-                self._is_pulled = True
+                self.cadence.is_pulled = True
             case Dismissed():
-                self.is_dismissed = True
+                self._change_duty(Cause.DISMISSED)
             case Invited():
-                if self.is_dismissed and not self._steps_unsent:
-                    self._published_at, self._is_pulled = now, False
-                self._turn_steps, self._is_late = 0, False
-                self._invited, self.is_dismissed = notice, False
+                if self.is_dismissed and not self.work.steps:
+                    self.cadence.begin_period(now)
+                self._change_duty(Cause.INVITED if notice.steps is None else Cause.INVITED_TO_TURN)
+                self._turn_steps_left, self._is_bounded = notice.steps or 0, notice.is_bounded
 
     def _note_model(self, model: Model) -> None:
         """Keep a new version until the next step boundary."""
@@ -274,16 +234,10 @@ class Worker:
             self.local.follow(model.checkpoint.vector, difference)
         self._pending, self.policy = model, model.config.policy
 
-    def _begin_flush(self, notice: Sync, now: float) -> None:
-        if self.state is not State.JOINING:
-            self._sync = notice.sync
-            self._hold_until = now + min(notice.deadline_seconds, HOLD_SECONDS)
-            self.state = State.FLUSHING
-
     @property
     def rests_on_work(self) -> bool:
         """Whether it rests with steps that are in no update."""
-        return self.is_dismissed and not self._is_training and self._steps_unsent > 0
+        return self.is_dismissed and not self.slot.has_open_order and self.work.steps > 0
 
     def unsent(self) -> Progress | None:
         """Return what is in no update, the residual included; None: there is nothing. Not while the
@@ -292,30 +246,27 @@ class Worker:
         if self.version == -1:
             return None
         delta = self.local.unsent()
-        if not self._steps_unsent and not delta.any():
+        if not self.work.steps and not delta.any():
             return None
-        return Progress(delta, self._integers, self._steps_unsent, self.examples, self.version)
+        return Progress(delta, self.work.integers, self.work.steps, self.examples, self.version)
 
     def draft(self, now: float) -> Draft | None:
         """Return how to save the unsent progress; None unless a long period holds it back."""
-        is_paced = self.in_flight is None and self._invited.steps is None and not self.is_dismissed
-        if self.policy.stretch == 1 or not is_paced or not self._steps_unsent:
+        is_paced = self.in_flight is None and self.duty is Duty.PACED
+        if self.policy.stretch == 1 or not is_paced or not self.work.steps:
             return None
         policy = replace(self.policy, pace_seconds=self.policy.budget_seconds)
         seconds = policy.period_seconds(self.tier.rate_bits_per_second, self.local.size)
         seconds = max(seconds, self.local.size / DRAFT_VALUES_PER_SECOND)
-        waited = now - self._published_at
-        if waited < seconds or seconds >= self._period_seconds():
+        waited = now - self.cadence.period_began_at
+        if waited < seconds or seconds >= self._pace.period_seconds:
             return None
         return Draft(seconds, policy.tolerance(waited))
 
     def restore(self, progress: Progress) -> None:
-        """Have what an earlier life had not sent; the first model is to come."""
-        assert self.version == -1, "only who has no model yet begins with progress"
-        self.local.learn(codec.Decoded(progress.delta.size, progress.delta))
-        self._integers = progress.integers
-        self._steps_unsent += progress.steps
-        self._learnt_on = progress.version
+        """Add the work that was saved before the last stop. Call this before the first model."""
+        assert self.version == -1, "only a worker without a model begins with progress"
+        self.work.restore(progress)
         self.examples = self.examples or progress.examples
 
     take_up = restore  # Its name up to 0.3.0.
@@ -323,29 +274,28 @@ class Worker:
     def _should_interrupt(self, now: float) -> bool:
         if self.is_dismissed:
             return True
-        is_pulled = self._is_pulled and self._invited.steps is None and now >= self._ready_at()
-        is_asked = self.state is State.FLUSHING or is_pulled
+        is_pulled = self.cadence.is_pulled and self.duty is Duty.PACED
+        is_asked = self.state is State.FLUSHING or (
+            is_pulled and now >= self.cadence.ready_at(self._pace)
+        )
         can_answer = is_asked and self.in_flight is None
         must_hold = self.state is State.FLUSHING and self.policy.hold_at_sync
         return self._pending is not None or can_answer or must_hold or self._is_due(now)
 
     def _handle_progress(self, report: Trained) -> None:
-        self._is_training = self._is_interrupted = False
-        self._integers = np.asarray(report.integers, np.int64)
-        self._steps_unsent += report.steps
+        self.slot.close_order()
+        self.work.add(report, self.version)
         self.num_steps += report.steps
         self.examples = report.examples or self.examples
-        self._covers = report.covers
-        if report.steps:
-            self._large.on_loss(report.loss)
-            self._is_untried = False
-            self._step_seconds = report.seconds / report.steps
-            self._learnt_on = self.version
-            self._seconds_unsent += report.seconds
-            self._turn_steps += report.steps
-            if (turn := self._invited.steps) is not None:
-                is_long = self._seconds_unsent >= TURN_SECONDS_MAX
-                self.is_dismissed |= self._turn_steps >= turn or is_long
+        if not report.steps:
+            return
+        self._large.on_loss(report.loss)
+        self._is_untried = False
+        self.cadence.step_seconds = report.seconds / report.steps
+        if self.duty is Duty.TURN:
+            self._turn_steps_left -= report.steps
+            if self._turn_steps_left <= 0 or self.work.seconds >= TURN_SECONDS_MAX:
+                self._change_duty(Cause.TURN_OVER)
 
     def keep_nothing_refused(self) -> None:
         """Let the update in flight not return if it is refused: another aggregator, to which it was
@@ -355,56 +305,38 @@ class Worker:
             self.in_flight = replace(self.in_flight, payload=b"")
 
     def _settle(self, verdict: Verdict, now: float) -> None:
-        """End the flight; a rejected delta returns, discounted, to the unsent progress, unless its
-        run has ended.
-
-        A node that holds for the next version while its update was refused trains on: the version
-        waits for an update of it.
-        """
+        """End the flight. A rejected update returns to the unsent work, unless its run is over."""
         update, self.in_flight = self.in_flight, None
-        self._store_delay = RetryDelay()
+        self.cadence.on_verdict(verdict, self.policy, now)
         self.unmerged.on_verdict(verdict)
         self._large.on_verdict(verdict)
-        if verdict.is_refusal and self.state is State.HOLDING and self._sync is None:
-            self._resume()
-        if verdict.outcome is not Outcome.REJECTED:
-            return
-        if self._has_sent:
-            # Only another model changes that, and a long download is to halve nothing twice. But
-            # the version that a stepwise node holds for may wait for an update of it.
-            wait = 0.0 if self.policy.hold_after_update else HOLD_SECONDS
-            self._refused_until = now + wait
-        if update is not None and update.payload and verdict.reason != Reason.RUN_ID:
-            refused = codec.parse(update.payload, codec.announced_size(update.payload))
+        if verdict.is_refusal:
+            self._end_hold_for_update()
+        returns = verdict.outcome is Outcome.REJECTED and verdict.reason != Reason.RUN_ID
+        if returns and update is not None and update.payload:
             is_stale = verdict.reason == Reason.LAG
-            self._is_late = is_stale and self.is_dismissed
-            factor = self._discount(update.base_version) if is_stale else LATE_DAMPING
-            self.local.learn(refused.scaled(factor))
-            if not self._steps_unsent:
-                self._learnt_on = update.base_version if is_stale else self.version
-            self._steps_unsent = max(self._steps_unsent + update.steps * is_stale, 1)
-
-    def _discount(self, base: int) -> float:
-        """Return what work that began on version ``base`` counts for on the present one."""
-        lag = self.version - base
-        is_stale = base >= 0 and lag > min(FRESH_LAG, self.policy.max_lag)
-        return self._weights.discount(lag) if is_stale else 1.0
+            self.work.take_refused(update, self.version, self.policy.max_lag, is_stale=is_stale)
+            if self.is_dismissed:
+                self._change_duty(Cause.REFUSED_AS_STALE if is_stale else Cause.REFUSED)
 
     def _take_back(self, now: float) -> None:
-        """Have an update's progress again as if it had not been made, and wait before the next."""
+        """Undo the update that was just made, and wait before making the next."""
         update, self.in_flight = self.in_flight, None
         assert update is not None, "it was just made"
         self.next_seq = update.seq
-        self.unmerged.drop(update.seq)
         self.num_updates -= 1
-        self._steps_unsent += update.steps
-        self.local.learn(codec.parse(update.payload, self.local.size))
-        self._store_at = now + self._store_delay.failed()
+        self.unmerged.drop(update.seq)
+        self.work.take_back(update)
+        self.cadence.on_not_stored(now)
+        self._end_hold_for_update()
+
+    def _end_hold_for_update(self) -> None:
+        """Train on after an update has failed, because the awaited version still needs one."""
         if self.state is State.HOLDING and self._sync is None:
-            self._resume()
+            self._change_state(Cause.UPDATE_RETURNED)
 
     def _at_boundary(self, now: float) -> Ready:
-        """Decide what to do between two steps."""
+        """Decide what to do between two steps: first publish, then rebase, then train or wait."""
         if self.state is State.JOINING and self._pending is None:
             return Ready()
         publish: Update | None = None
@@ -412,21 +344,18 @@ class Worker:
         if self.state is State.FLUSHING and self.in_flight is None:
             publish = self._publish(now, self._sync)
             flushed = self._sync if publish is None else None
-            if self.policy.hold_at_sync:
-                self.state = State.HOLDING
-            else:
-                self._resume()
-        elif self.state is State.TRAINING and self.in_flight is None and self._is_due(now):
+            self._change_state(Cause.HOLD if self.policy.hold_at_sync else Cause.FLUSHED)
+        elif self.state is State.TRAINING and self._is_due(now):
             publish = self._publish(now, None)
             if self.policy.hold_after_update:
-                self.state = State.HOLDING
+                self._change_state(Cause.HOLD)
                 self._hold_until = now + HOLD_SECONDS
         self._rebase(now)
-        if self.state in (State.HOLDING, State.FLUSHING) and self._is_hold_over(now):
-            self._resume()
+        if self._hold_until is not None and now >= self._hold_until:
+            self._change_state(Cause.DEADLINE)
         trains_on = self.state is State.FLUSHING and not self.policy.hold_at_sync
         if self._pauses or (self.state is not State.TRAINING and not trains_on):
-            retry_at = max(self._store_at, self._refused_until)
+            retry_at = self.cadence.blocked_until
             wake_at = self._hold_until or (retry_at if now < retry_at else None)
             return Ready(publish, flushed, wake_at=wake_at)
         return Ready(publish, flushed, self._train(now))
@@ -435,9 +364,9 @@ class Worker:
     def _pauses(self) -> bool:
         if self.in_flight is not None and self.policy.clock_bound is not None:
             return True  # The verdict is withheld while this node is too far ahead.
-        if self.is_dismissed or self.in_flight is None or not self._invited.is_bounded:
+        if self.is_dismissed or self.in_flight is None or not self._is_bounded:
             return self.is_dismissed
-        return self._seconds_unsent >= max(UNSENT_SECONDS_MAX, PERIODS_MAX * self._period_seconds())
+        return self.work.seconds >= max(UNSENT_SECONDS_MAX, PERIODS_MAX * self._pace.period_seconds)
 
     def _rebase(self, now: float) -> None:
         """Move onto the pending model, carrying the unsent progress."""
@@ -448,111 +377,59 @@ class Worker:
                 self.local.rebase(self.local.model, unmerged=self.unmerged.deltas)
                 self._must_restart = True
             return
-        checkpoint = model.checkpoint
-        ends_hold = self._sync is None or model.sync == self._sync
-        self._weights = model.config.weights
-        self._large.on_version(model.config.statistics.get(model.version, Statistics()))
-        before = self._discount(self._learnt_on)
-        is_other_run = self.run_id not in ("", model.config.run_id)
-        self.version, self.run_id = model.version, model.config.run_id
-        share = min(1.0, self._discount(self._learnt_on) / before) if self._steps_unsent else 1.0
-        if is_other_run:
+        share = self.work.move_to(model, self.version)
+        if self.run_id not in ("", model.config.run_id):
             # Progress and optimiser state would bring back what a rollback has discarded.
-            share, self._steps_unsent, self._seconds_unsent = 0.0, 0, 0.0
-            self._is_fresh, self._published_at = True, now
-        carried = self._carried_share() if is_merged else 1.0
-        self.local.rebase(checkpoint.vector, share, self.unmerged.deltas, carried)
-        self._has_sent, self._refused_until = False, 0.0
-        is_first = self._integers.shape != checkpoint.integers.shape
-        integers = checkpoint.integers
-        self._integers = integers if is_first else np.maximum(integers, self._integers)
+            self.work.clear()
+            share, self._is_fresh, self.cadence.period_began_at = 0.0, True, now
+        self.version, self.run_id = model.version, model.config.run_id
+        carried = self.cadence.carried_share(self._pace, self.work.steps) if is_merged else 1.0
+        self.local.rebase(model.checkpoint.vector, share, self.unmerged.deltas, carried)
+        self._large.on_version(model.config.statistics.get(model.version, Statistics()))
+        self.cadence.on_rebase()
         self._must_restart = True
         self._is_fresh = self._is_fresh or model.sync is not None
         if self._parameters != model.config.policy.parameters:
             self._parameters = model.config.policy.parameters
             self._is_untried = self.state is not State.JOINING
             self._is_fresh = self._is_fresh or self._is_untried
-        if self.state is State.JOINING and not self._steps_unsent:
+        if self.state is State.JOINING and not self.work.steps:
             # The first update spans a period, as all others do: one of a single step would show the
             # fleet a norm that is usual for nobody. Progress of an earlier life goes at once.
-            self._published_at = now
-        if self.state is State.JOINING or (self.state is State.HOLDING and ends_hold):
-            self._resume()
-
-    def _carried_share(self) -> float:
-        """Return what is kept of the progress made while the last update was on its way; a turn's
-        worth of steps at least, which is too little to drift.
-        """
-        delay, seconds = self.unmerged.delay_seconds, CARRIED_PERIODS * self._period_seconds()
-        if self._fills_link or delay <= seconds or self._steps_unsent <= TURN_STEPS:
-            return 1.0
-        return max(seconds / delay, TURN_STEPS / self._steps_unsent)
-
-    def _resume(self) -> None:
-        self.state = State.TRAINING
-        self._sync = None
-        self._hold_until = None
-
-    def _is_hold_over(self, now: float) -> bool:
-        return self._hold_until is not None and now >= self._hold_until
+            self.cadence.period_began_at = now
+        ends_hold = self.state is State.HOLDING and self._sync in (None, model.sync)
+        if self.state is State.JOINING or ends_hold:
+            self._change_state(Cause.MODEL)
 
     def _is_due(self, now: float) -> bool:
         if self.in_flight is not None or not self._may_publish(now):
             return False
-        if self.is_dismissed or self._invited.steps is not None:
-            return self.is_dismissed and not self._is_late
-        if now < self._ready_at():
-            return False
-        if self._is_pulled:
-            return True
-        policy = self.policy
-        if policy.pace_steps is not None and self._steps_unsent >= policy.pace_steps:
-            return True
-        return now >= self._paced_at()
-
-    def _paced_at(self) -> float:
-        """Return when the policy's pace in seconds asks for the next update."""
-        if self.policy.pace_seconds is None:
-            return inf
-        return self._published_at + self._period_seconds()
-
-    def _ready_at(self) -> float:
-        """Return when the earlier updates allow the next. A pace in steps may be far shorter than
-        the period, so only the delay then says how long to train on the new version.
-        """
-        seconds = 0.0 if self.policy.pace_steps else SETTLE_PERIODS * self._period_seconds()
-        return self.unmerged.ready_at(seconds, waits=not self._fills_link)
+        if self.duty is Duty.PACED:
+            return now >= self.cadence.due_at(self._pace, self.work.steps)
+        return self.duty is Duty.RESTING
 
     def _may_publish(self, now: float) -> bool:
         """Tell whether there is progress, all that it is weighed by, room to store it, and an
         aggregator that takes it.
         """
-        has_progress = self._steps_unsent > 0 and self.examples > 0 and self._covers is not None
-        return (
-            has_progress
-            and not self._is_untried
-            and now >= max(self._store_at, self._refused_until)
-        )
-
-    def _period_seconds(self) -> float:
-        rate = self.tier.rate_bits_per_second
-        return self.policy.period_seconds(rate, self.local.size)
+        has_progress = self.work.steps > 0 and self.examples > 0 and self.work.covers is not None
+        return has_progress and not self._is_untried and now >= self.cadence.blocked_until
 
     def _publish(self, now: float, sync: int | None) -> Update | None:
         """Encode the unsent progress to the tier's byte budget; None: there is none to send."""
         if not self._may_publish(now):
             return None
-        assert self._covers is not None, "else it may not publish"
+        assert self.work.covers is not None, "else it may not publish"
         restarts = not self.policy.is_dense
         # What the last update before a rest leaves out waits long, or is lost with the power.
-        waited = HOLD_SECONDS if self.is_dismissed else now - self._published_at
+        waited = HOLD_SECONDS if self.is_dismissed else now - self.cadence.period_began_at
         budget = self.policy.budget_bytes(
             self.tier, self.local.size, waited, is_flush=sync is not None
         )
         encoded = self.local.make_update(
             budget,
             returns=restarts,
-            covers=self._covers,
+            covers=self.work.covers,
             tolerance=self.policy.tolerance(waited),
             clamp=self._large.clamp(),
             tensors=self.tensors,
@@ -563,64 +440,61 @@ class Worker:
             seq=self.next_seq,
             base_version=self.version,
             examples=self.examples,
-            steps=self._steps_unsent,
+            steps=self.work.steps,
             layout=self.layout,
             run_id=self.run_id,
             sync=sync,
-            integers=plain_integers(self._integers),
-            covers=self._covers,
+            integers=plain_integers(self.work.integers),
+            covers=self.work.covers,
             payload=encoded.payload,
         )
         if self.policy.awaits_merge:
             self.unmerged.add(update, encoded.decoded, now, is_timed=not self.is_dismissed)
             airtime = self.tier.seconds_for(len(update.payload))
-            self._fills_link = restarts and 2 * airtime > BUDGET_SHARE * self._period_seconds()
+            budget_seconds = BUDGET_SHARE * self._pace.period_seconds
+            self.cadence.fills_link = restarts and 2 * airtime > budget_seconds
         self.next_seq += 1
         self.num_updates += 1
         self.num_clamped += self.local.was_clamped
-        self.in_flight, self._has_sent = update, True
-        self._steps_unsent, self._seconds_unsent = 0, 0.0
-        self._published_at = now
-        self._is_pulled = False
+        self.in_flight = update
+        self.work.clear()
+        self.cadence.on_update(now)
         return update
 
-    def _train(self, now: float) -> TrainCommand:
-        seconds, left = SLICE_SECONDS, max(self._ready_at(), self._paced_at()) - now
-        if self.num_updates:  # The step time is known by now.
-            longer = min(self.local.size / SLICE_VALUES_PER_SECOND, SLICE_SECONDS_MAX)
-            seconds = max(seconds, longer)
-        if 0 < left < seconds:  # Nodes that are alike then stay in step.
-            seconds = left + self._step_seconds / 2
-        steps = max(1, round(seconds / max(self._step_seconds, 1e-6)))
-        steps_max = 0
-        if self._invited.steps is not None:
-            steps_max = max(1, self._invited.steps - self._turn_steps)
-            steps = min(steps, steps_max)
-        elif self.policy.pace_steps is not None and now >= self._ready_at():
-            steps_max = max(1, self.policy.pace_steps - self._steps_unsent)
-            steps = min(steps, steps_max)
+    def _slice(self, now: float) -> tuple[int, int]:
+        """Return the steps of the next order, and the most that it may train (0: no limit)."""
+        pace = self._pace
+        # A large model's slices grow only after the first update, when the step time is known.
+        steps = self.cadence.slice_steps(pace, self.local.size if self.num_updates else 0, now)
+        if self.duty is Duty.TURN:
+            left, least = self._turn_steps_left, 1
         elif self.policy.pace_steps is not None:
-            # No update can leave for now, so single steps would only keep the agent busy.
-            waiting = ceil(min(steps, (self._ready_at() - now) / max(self._step_seconds, 1e-6)))
-            steps = max(waiting, min(steps, self.policy.pace_steps - self._steps_unsent))
-            steps_max = max(1, steps, self.policy.pace_steps - self._steps_unsent)
+            left = self.policy.pace_steps - self.work.steps
+            # While no update can leave, single steps would only keep the agent busy.
+            least = max(1, ceil(min(steps, self.cadence.steps_until_ready(pace, now))))
+        else:
+            return steps, 0
+        return max(least, min(steps, left)), max(least, left)
+
+    def _train(self, now: float) -> TrainCommand:
+        steps, steps_max = self._slice(now)
         command = TrainCommand(
             steps=steps,
             steps_max=steps_max,
             is_fresh=self._is_fresh,
             parameters=self._parameters,
-            integers=plain_integers(self._integers) if self._must_restart else (),
+            integers=plain_integers(self.work.integers) if self._must_restart else (),
             has_start=self._must_restart,
             version=self.version,
             run_id=self.run_id,
         )
         self._must_restart = self._is_fresh = False
-        self._is_training = True
+        self.slot.open_order()
         return command
 
     def with_start(self, command: TrainCommand) -> TrainCommand:
         """Return a command for a trainer that has held another model since its last one."""
-        return replace(command, has_start=True, integers=plain_integers(self._integers))
+        return replace(command, has_start=True, integers=plain_integers(self.work.integers))
 
     def waiting_for(self) -> Waiting:
         """Say what the node does or waits for, for people and programs."""
