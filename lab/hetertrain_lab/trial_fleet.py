@@ -100,7 +100,7 @@ class TrialFleet(ExplainedFleet):
         machine, workers = self.cloud.driver.machine, (each.driver.worker for each in self.vehicles)
         if machine.open.contributions or self._newest.version < machine.checkpoint.version:
             return False
-        return not any(each.in_flight or each._steps_unsent for each in workers)
+        return not any(each.in_flight or each.work.steps for each in workers)
 
 
 def run_fleet(probe: Probe, timing: Timing, label: str = "trains the fleet") -> FleetRun:

@@ -38,7 +38,7 @@ def test_a_crash_costs_about_one_step_however_long_the_period():
         fleet = SimulatedFleet(plan, 0, directory)
         result = fleet.run()
     workers = [vehicle.driver.worker for vehicle in fleet.vehicles]
-    lost = fleet.ledger.steps_unsent.total() - sum(each._steps_unsent for each in workers)
+    lost = fleet.ledger.steps_unsent.total() - sum(each.work.steps for each in workers)
 
     assert workers[0].policy.pace_seconds > 8
     assert result.crashes > 20

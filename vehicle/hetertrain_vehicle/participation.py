@@ -1,5 +1,5 @@
-"""A vehicle's side of ``core.turns``: obeys invitations, says what it has to learn, and keeps its
-model over ignition, so that the next trip needs only the differences.
+"""A vehicle's side of ``core.pacing.turns``: obeys invitations, says what it has to learn, and
+keeps its model over ignition, so that the next trip needs only the differences.
 """
 
 from __future__ import annotations
@@ -14,14 +14,13 @@ from hetertrain.core.aggregation.update import Model
 from hetertrain.core.messages import Invitation, Mode, Trained
 from hetertrain.core.node.plateau import Plateau, Resumption
 from hetertrain.core.node.worker import Dismissed, Event, Invited, Worker
+from hetertrain.core.recipe import RECIPE, former_constants
 from hetertrain.logging import Logger
 from hetertrain.storage.model_cache import ModelCache
 from hetertrain.storage.store import Store
 from hetertrain.wire.node.uplink import Uplink
 
 MODEL_FILE = "model.frame"
-OFFLINE_SECONDS = 60.0
-"""A vehicle that has no link so long after its start takes one turn on the model that it kept."""
 KEEP_SECONDS, KEEP_BYTES_PER_SECOND = 900.0, 16_384
 """The model is written at most so often, to spare the flash."""
 
@@ -44,8 +43,9 @@ class Participation:
         noted = json.loads(store.noted(self._name) or "{}")
         resumption = Resumption(**noted.get("resumption", {}))
         self.plateau = Plateau(**noted.get("plateau", {}), resumption=resumption)
+        self.plateau.rules = worker.recipe.stopping
         self._offline_steps: int = noted.get("offline_steps", 0)
-        """Of a turn on the kept model; 0: it was taken, or the job has no turns."""
+        """The steps of a turn on the kept model; 0 if it was taken, or the job has no turns."""
         self._offline_codec: int = noted.get("codec", uplink.codec)
         """What the aggregator of the last trip accepted."""
         self._path = store.path.with_name(MODEL_FILE)
@@ -60,7 +60,8 @@ class Participation:
         self._settled_at = now + KEEP_SECONDS
         if self.takes_turns and (model := self._cache.load()) is not None:
             self._uplink.keep(model)
-            self.offline_at = now + OFFLINE_SECONDS if self._offline_steps else inf
+            seconds = self._worker.recipe.schedule.offline_seconds
+            self.offline_at = now + seconds if self._offline_steps else inf
 
     @property
     def mode(self) -> str:
@@ -115,7 +116,7 @@ class Participation:
     def begin_offline(self, now: float, *, is_able: bool) -> Model | None:
         """Begin a turn without a link, once for each kept model; return the model to train."""
         worker, model = self._worker, self._uplink.kept
-        self.offline_at = now + OFFLINE_SECONDS
+        self.offline_at = now + worker.recipe.schedule.offline_seconds
         if not is_able or self._uplink.is_connected:
             return None
         self.offline_at = inf
@@ -172,3 +173,6 @@ class Participation:
 
 def _is_named(model: Model, invitation: Invitation) -> bool:
     return (model.config.run_id, model.version) >= (invitation.run_id, invitation.version)
+
+
+__getattr__ = former_constants(__name__, RECIPE.schedule)

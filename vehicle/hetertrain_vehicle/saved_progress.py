@@ -29,7 +29,7 @@ from hetertrain.core.frames import Message, Payload, message
 from hetertrain.core.layout import LAYOUT_OF_RUN
 from hetertrain.core.messages import Count, Digest, Integer, Name
 from hetertrain.core.node.worker import DRAFT_VALUES_PER_SECOND, Draft, Progress, Worker
-from hetertrain.core.policy import ENOUGH_BYTES, ENOUGH_BYTES_MIN, TOLERANCE_MIN
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
 from hetertrain.storage.outbox import Outbox
@@ -63,11 +63,11 @@ class SavedVector(Message):
 class SavedProgress:
     """A file beside the outbox of one node; one thread owns both."""
 
-    def __init__(self, outbox: Outbox, job: str, log: Logger) -> None:
+    def __init__(self, outbox: Outbox, job: str, log: Logger, *, recipe: Recipe = RECIPE) -> None:
         self._file = VectorFile(outbox.store.path.with_name(FILE), SavedVector, log)
         self._outbox = outbox
         self._job, self._layout = job, ""
-        self._log = log
+        self._log, self._rules = log, recipe.compression
         self._save_at = SAVE_SECONDS
         self._saved: tuple[int, int, bool] | None = None
         """What the worker had done when it was written; None: this life has written nothing."""
@@ -122,7 +122,7 @@ class SavedProgress:
         elif now >= self._save_at:
             self._save_at = now + SAVE_SECONDS  # To look costs as much as to write.
             is_large = worker.local.size >= MODEL_VALUES_MIN
-            draft = Draft(self._pause_seconds, TOLERANCE_MIN) if is_large else None
+            draft = Draft(self._pause_seconds, self._rules.tolerance_min) if is_large else None
             self.save(worker, now, room_bytes, draft)
 
     def save(
@@ -166,7 +166,7 @@ class SavedProgress:
         draft: Draft | None,
         tensors: tuple[Tensor, ...] | None,
     ) -> None:
-        enough = ENOUGH_BYTES * progress.delta.size + 2 * ENOUGH_BYTES_MIN
+        enough = self._rules.enough_bytes * progress.delta.size + 2 * self._rules.enough_bytes_min
         budget = round(min(SAVE_BYTES_PER_SECOND * draft.seconds, enough)) if draft else None
         num_bytes, path = min(budget or inf, progress.delta.nbytes), self._file.path
         try:

@@ -26,6 +26,8 @@ class Schedule:
     model to one node's data."""
     turn_seconds_max: float = 120.0
     """A turn also ends after this much training, because the trip may be short."""
+    offline_seconds: float = 60.0
+    """A vehicle that has no link this long after its start takes one turn on its kept model."""
     turn_interval_seconds: float = 4 * HOUR
     """A node's next turn is due after this time, even if no other node has had one."""
     turn_nodes: int = 32
@@ -115,6 +117,12 @@ class Sending:
     values_per_second: float = 4e6
     """A period lasts at least a second for this many values, so that an agent spends only about a
     tenth of it on one update and one version."""
+    slice_seconds: float = 0.25
+    """A node orders this much training at a time. A new version interrupts it after a step."""
+    slice_values_per_second: float = 1e6
+    """A slice lasts at least a second for this many values, because each ends with a copy."""
+    slice_seconds_max: float = 10.0
+    """A large model's slice lasts at most this time."""
     settle_periods: float = 0.6
     """Before its next update, a node trains for this share of a period on the version that holds
     its last one."""
@@ -129,6 +137,10 @@ class Sending:
     """A node waits for that version for at least this many of its usual delays."""
     patience_seconds_max: float = 300.0
     """A node waits for that version for at most this time."""
+    delays_kept: int = 3
+    """The usual delay is the least of the last this many, so that one outage does not count."""
+    lags_max: int = 2
+    """A node stops reapplying a sent update once its lag exceeds this many times ``max_lag``."""
     carried_periods: float = 1.5
     """Of what a node learns while it waits for that version, it keeps this many periods' worth.
     The rest is mostly drift towards its own data."""
@@ -138,6 +150,12 @@ class Sending:
     """Unsent progress that is more versions behind than this is discounted for its staleness."""
     late_damping: float = 0.5
     """A node keeps this share of a delta that was rejected for another reason than staleness."""
+    loss_growth_max: float = 10.0
+    """A node clamps values that would be refused only while its loss is within this many times its
+    first. Beyond that, its training has diverged."""
+    first_bound: float = 1.0
+    """Such values are clamped to this bound until the fleet has a median norm. Nothing clips an
+    update before, so one faulty node would decide."""
     older_gather_max: float = 0.2
     """This bounds a policy's ``cut_gather`` while nodes without receipts train, because each delay
     makes them repeat work."""

@@ -23,6 +23,7 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.core.node.worker import Worker
+from hetertrain.core.recipe import RECIPE
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import LayoutError
 from hetertrain.logging import silent_logger
@@ -349,3 +350,13 @@ def test_a_restarted_vehicle_takes_no_older_run_or_version_that_is_sent_again(
 
     driver, _ = start(tmp_path, job="another")
     assert driver.uplink.version_floor is None
+
+
+def test_a_drivers_recipe_reaches_its_worker_and_its_plateau(tmp_path: Path) -> None:
+    recipe = RECIPE.vary(stopping={"gain": 0.1}, sending={"fresh_lag": 2})
+    state = NodeState(node="n0", job="job", cell="cloud", tier="t3", role="vehicle", is_online=True)
+    worker = Worker("n0", CONFIG.policy, TIERS["t3"], examples=1, layout=LAYOUT, next_seq=1)
+    uplink, outbox = Uplink(state, TIERS["t3"]), Outbox(Store(tmp_path / FILE), first_seq=1)
+    driver = VehicleDriver(worker, uplink, outbox, Wire(), Wire(), silent_logger(), recipe=recipe)
+    assert (worker.work.rules.fresh_lag, driver.participation.plateau.rules.gain) == (2, 0.1)
+    driver.close(0.0)

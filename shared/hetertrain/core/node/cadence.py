@@ -13,19 +13,9 @@ from math import inf
 
 from hetertrain.core.messages import Outcome, Verdict
 from hetertrain.core.node.unmerged import Unmerged
-from hetertrain.core.pacing.turns import TURN_STEPS
 from hetertrain.core.policy import HOLD_SECONDS, SyncPolicy
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.retry import RetryDelay
-
-SLICE_SECONDS = 0.25
-"""How much training is ordered at a time; a step boundary is at most one step away in any case."""
-SLICE_VALUES_PER_SECOND, SLICE_SECONDS_MAX = 1e6, 10.0
-"""Each slice ends with a copy of the model, so a large model has longer ones."""
-SETTLE_PERIODS = 0.6
-"""A node trains on the version with its last update for this share of its period at least."""
-CARRIED_PERIODS = 1.5
-"""Of what a node learns while it waits for that version, so many periods' worth is kept. The rest
-is mostly drift towards its own data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +31,7 @@ class Cadence:
     """The timing of one node's updates."""
 
     unmerged: Unmerged
+    recipe: Recipe = RECIPE
     period_began_at: float = 0.0
     """When the last update was made, or when training began after a pause."""
     is_pulled: bool = False
@@ -48,8 +39,8 @@ class Cadence:
     fills_link: bool = False
     """The last update was cut to the link's budget. What follows is mostly the rest of the same
     work, so it does not wait for a version."""
-    step_seconds: float = SLICE_SECONDS
-    """The time of one step in the trainer's last report."""
+    step_seconds: float = RECIPE.sending.slice_seconds
+    """The time of one step in the trainer's last report; a guess before the first."""
     _store_delay: RetryDelay = field(default_factory=RetryDelay)
     _store_at: float = 0.0
     """When to try the disk again after it did not take an update."""
@@ -73,7 +64,7 @@ class Cadence:
         """Return when the earlier updates allow the next. A pace in steps may be far shorter than
         the period, so only the delay then says how long to train on the new version.
         """
-        seconds = 0.0 if pace.policy.pace_steps else SETTLE_PERIODS * pace.period_seconds
+        seconds = 0.0 if pace.policy.pace_steps else pace.period_seconds
         return self.unmerged.ready_at(seconds, waits=not self.fills_link)
 
     def _paced_at(self, pace: Pace) -> float:
@@ -85,7 +76,9 @@ class Cadence:
         """Return how many steps to order at once for a model of ``num_values``. The slice ends
         when the next update is due, so that nodes which are alike stay in step.
         """
-        seconds = max(SLICE_SECONDS, min(num_values / SLICE_VALUES_PER_SECOND, SLICE_SECONDS_MAX))
+        rules = self.recipe.sending
+        by_size = min(num_values / rules.slice_values_per_second, rules.slice_seconds_max)
+        seconds = max(rules.slice_seconds, by_size)
         left = max(self.ready_at(pace), self._paced_at(pace)) - now
         if 0 < left < seconds:
             seconds = left + self.step_seconds / 2
@@ -102,10 +95,11 @@ class Cadence:
         """Return what is kept of the progress made while the last update was on its way; a turn's
         worth of steps at least, which is too little to drift.
         """
-        delay, seconds = self.unmerged.delay_seconds, CARRIED_PERIODS * pace.period_seconds
-        if self.fills_link or delay <= seconds or unsent_steps <= TURN_STEPS:
+        delay, turn_steps = self.unmerged.delay_seconds, self.recipe.schedule.turn_steps
+        seconds = self.recipe.sending.carried_periods * pace.period_seconds
+        if self.fills_link or delay <= seconds or unsent_steps <= turn_steps:
             return 1.0
-        return max(seconds / delay, TURN_STEPS / unsent_steps)
+        return max(seconds / delay, turn_steps / unsent_steps)
 
     def begin_period(self, now: float) -> None:
         """Start the wait for the next update, and forget a pull."""
@@ -122,7 +116,7 @@ class Cadence:
 
     def on_verdict(self, verdict: Verdict, policy: SyncPolicy, now: float) -> None:
         """Block updates after a rejection, until another model arrives."""
-        self._store_delay = RetryDelay()
+        self._store_delay.reset()
         if verdict.outcome is Outcome.REJECTED and self._has_sent:
             # Each refusal damps the work again, which a long download must not cause twice. But the
             # version that a stepwise node holds for may be waiting for this node's update.

@@ -14,11 +14,7 @@ from math import inf
 
 from hetertrain.core.messages import Reason, Verdict
 from hetertrain.core.policy import VALUE_LIMIT_MIN, Statistics
-
-LOSS_GROWTH_MAX = 10.0
-"""Training has diverged once its loss is so many times the first."""
-FIRST_BOUND = 1.0
-"""Before the fleet has a median, nothing clips an update, and one faulty node would decide."""
+from hetertrain.core.recipe import RECIPE, Sending, former_constants
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +29,7 @@ class Clamp:
 class LargeValues:
     """What one node knows of its training and of its aggregator's limit."""
 
+    rules: Sending = RECIPE.sending
     _first_loss: float | None = None
     _is_sound: bool = False
     _usual: Statistics = field(default_factory=Statistics)
@@ -46,7 +43,7 @@ class LargeValues:
         if (first := self._first_loss) is None or loss is None:
             self._first_loss, self._is_sound = loss if first is None else first, False
         else:
-            self._is_sound = loss - first <= (LOSS_GROWTH_MAX - 1) * abs(first)
+            self._is_sound = loss - first <= (self.rules.loss_growth_max - 1) * abs(first)
 
     def on_version(self, usual: Statistics) -> None:
         """Take the statistics of the version that the next updates start from."""
@@ -65,4 +62,8 @@ class LargeValues:
             return Clamp()
         # Half, because the codec may round a value up by two thirds.
         bound = self._expected / 2
-        return Clamp(max(bound, VALUE_LIMIT_MIN), bound if self._usual.norm_median else FIRST_BOUND)
+        to = bound if self._usual.norm_median else self.rules.first_bound
+        return Clamp(max(bound, VALUE_LIMIT_MIN), to)
+
+
+__getattr__ = former_constants(__name__, RECIPE.sending)

@@ -14,26 +14,17 @@ corrections faster than it sees their effect.
 
 from __future__ import annotations
 
-from collections import deque
 from dataclasses import dataclass, field
 from math import inf
 
 from hetertrain import codec
+from hetertrain.core import algorithm
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.messages import NO_UPDATE, Receipt, Update, Verdict
+from hetertrain.core.recipe import RECIPE, Sending, former_constants
 
-SETTLE_DELAYS, SETTLE_SECONDS_MAX = 0.1, 5.0
-"""A node trains on the version with its update for this share of its delay at least."""
-PATIENCE_SECONDS, PATIENCE_DELAYS = 15.0, 3.0
-"""Without that version, the next update leaves after the longer of these: a gateway that has lost
-its cloud still collects the work of cars that are about to park."""
-DELAYS_KEPT = 3
 UPDATES_MAX, BYTES_MIN = 64, 1 << 20
 """At most so many are kept, in as many bytes as the model has, or ``BYTES_MIN`` if that is more."""
-PATIENCE_SECONDS_MAX = 300.0
-"""It is also the patience when the next update would push the oldest one out."""
-LAGS_MAX = 2
-"""An update that is so many times ``max_lag`` behind no longer fits the version."""
 
 
 @dataclass(slots=True)
@@ -54,11 +45,12 @@ class _Sent:
 class Unmerged:
     """One node's updates on their way into a version. Times are seconds of a monotonic clock."""
 
+    rules: Sending = RECIPE.sending
     _sent: list[_Sent] = field(default_factory=list)
     _held: tuple[int, int] = (-1, 0)
     _run_id: str = ""
     """The place and the run of the newest model."""
-    _delays: deque[float] = field(default_factory=lambda: deque(maxlen=DELAYS_KEPT))
+    _delays: list[float] = field(default_factory=list)
     _rebased_at: float = -inf
     """When the node moved onto the version with its last update."""
     _gets_receipts: bool = True
@@ -85,24 +77,22 @@ class Unmerged:
         is_large = num_bytes >= BYTES_MIN and num_bytes >= 4 * self._sent[0].delta.size
         return is_large or len(self._sent) >= UPDATES_MAX
 
-    def ready_at(self, settle_seconds: float, *, waits: bool = True) -> float:
+    def ready_at(self, period_seconds: float, *, waits: bool = True) -> float:
         """Return when the next update may leave, as far as the earlier ones are concerned.
 
         Args:
-            settle_seconds: the least training on the version with the last update.
+            period_seconds: the node trains for a share of it on the version with its last update.
             waits: False: only the room for another unmerged update matters.
         """
-        if self._is_full:
-            return self._sent[-1].at + PATIENCE_SECONDS_MAX
+        if self._is_full:  # The next update would push the oldest one out.
+            return self._sent[-1].at + self.rules.patience_seconds_max
         if not waits:
             return -inf
         if self._sent and self._sent[-1].is_merged:
             return inf  # Until the rebase, at the next step boundary.
         if self._sent:
-            patience = max(PATIENCE_SECONDS, PATIENCE_DELAYS * self.delay_seconds)
-            return self._sent[-1].at + min(patience, PATIENCE_SECONDS_MAX)
-        by_delay = min(SETTLE_DELAYS * self.delay_seconds, SETTLE_SECONDS_MAX)
-        return self._rebased_at + max(settle_seconds, by_delay)
+            return self._sent[-1].at + algorithm.patience(self.delay_seconds, self.rules)
+        return self._rebased_at + algorithm.settling(period_seconds, self.delay_seconds, self.rules)
 
     def add(self, update: Update, delta: codec.Decoded, now: float, *, is_timed: bool) -> None:
         """Keep an update that was just made.
@@ -149,7 +139,7 @@ class Unmerged:
 
     def on_model(self, model: Model, now: float) -> None:
         """Note that a model has arrived; the node moves onto it at its next step boundary."""
-        oldest = model.version - LAGS_MAX * model.config.policy.max_lag
+        oldest = model.version - self.rules.lags_max * model.config.policy.max_lag
         self._sent = [
             each
             for each in self._sent
@@ -166,7 +156,7 @@ class Unmerged:
         for each in reversed(self._sent):
             is_merged |= each.place is not None and each.place <= self._held
             if is_merged and not each.is_merged and each.is_timed and each is self._sent[-1]:
-                self._delays.append(now - each.at)
+                self._delays = [*self._delays, now - each.at][-self.rules.delays_kept :]
             each.is_merged |= is_merged
 
     def forget_merged(self, now: float) -> bool:
@@ -176,3 +166,6 @@ class Unmerged:
         self._sent = [each for each in self._sent if not each.is_merged]
         self._rebased_at = now
         return True
+
+
+__getattr__ = former_constants(__name__, RECIPE.sending)

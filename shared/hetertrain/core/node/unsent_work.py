@@ -15,10 +15,8 @@ from hetertrain.core.aggregation.update import Model
 from hetertrain.core.layout import Integers, Range, Vector
 from hetertrain.core.messages import Trained, Update
 from hetertrain.core.node.local_model import LocalModel
-from hetertrain.core.policy import LATE_DAMPING, WeightPolicy
-
-FRESH_LAG = 16
-"""Unsent progress that is further behind is discounted by its staleness."""
+from hetertrain.core.policy import WeightPolicy
+from hetertrain.core.recipe import RECIPE, Sending
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +36,7 @@ class UnsentWork:
     """One node's unsent work. An argument ``version`` is the version that the node trains on."""
 
     local: LocalModel
+    rules: Sending = RECIPE.sending
     steps: int = 0
     seconds: float = 0.0
     """The time spent training since the last update."""
@@ -75,8 +74,8 @@ class UnsentWork:
     def take_refused(self, update: Update, version: int, max_lag: int, *, is_stale: bool) -> None:
         """Add a refused update: discounted by its lag if it ``is_stale``, and otherwise damped."""
         refused = codec.parse(update.payload, codec.announced_size(update.payload))
-        factor = self._discount(update.base_version, version, max_lag) if is_stale else LATE_DAMPING
-        self.local.learn(refused.scaled(factor))
+        discount = self._discount(update.base_version, version, max_lag)
+        self.local.learn(refused.scaled(discount if is_stale else self.rules.late_damping))
         if not self.steps:
             self._learnt_on = update.base_version if is_stale else version
         self.steps = max(self.steps + update.steps * is_stale, 1)
@@ -97,5 +96,5 @@ class UnsentWork:
     def _discount(self, base: int, version: int, max_lag: int) -> float:
         """Return what work that began on version ``base`` counts for on ``version``."""
         lag = version - base
-        is_stale = base >= 0 and lag > min(FRESH_LAG, max_lag)
+        is_stale = base >= 0 and lag > min(self.rules.fresh_lag, max_lag)
         return self._weights.discount(lag) if is_stale else 1.0

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from math import ceil
 
 from hetertrain import codec
+from hetertrain.core import algorithm
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.events import Tick, Waiting
@@ -40,15 +41,12 @@ from hetertrain.core.node.trainer_slot import TrainerSlot
 from hetertrain.core.node.unmerged import Unmerged
 from hetertrain.core.node.unsent_work import Progress as Progress  # released here
 from hetertrain.core.node.unsent_work import UnsentWork
-from hetertrain.core.policy import BUDGET_SHARE, HOLD_SECONDS, PERIODS_MAX, Statistics, SyncPolicy
+from hetertrain.core.policy import HOLD_SECONDS, Statistics, SyncPolicy
+from hetertrain.core.recipe import RECIPE, Recipe, former_constants
 from hetertrain.core.tiers import Tier
 
 DRAFT_VALUES_PER_SECOND = 200_000
 """A draft costs as much CPU time and flash as an update, so a large model has few."""
-TURN_SECONDS_MAX = 120.0
-"""A turn ends after so much training, however few its steps: the trip may be short."""
-UNSENT_SECONDS_MAX = 300.0
-"""Training pauses when so much of it waits for the link."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +124,7 @@ class Worker:
     unmerged: Unmerged = field(default_factory=Unmerged)
     tensors: tuple[codec.Tensor, ...] | None = None
     """As for ``codec.encode``: None until the aggregator is known to read scales."""
+    recipe: Recipe = field(default=RECIPE, kw_only=True)
     duty: Duty = Duty.PACED
     slot: TrainerSlot = field(default_factory=TrainerSlot)
     work: UnsentWork = field(init=False)
@@ -133,10 +132,9 @@ class Worker:
     _large: LargeValues = field(default_factory=LargeValues)
     _pending: Model | None = None
     """The newest version, until the rebase onto it at the next step boundary."""
-    _is_bounded: bool = False
-    """The last invitation asked for a pause when much work waits for the link."""
-    _turn_steps_left: int = 0
-    """The steps that remain of the turn, while the duty is ``TURN``."""
+    _invited: Invited = field(default_factory=Invited)
+    _turn_steps: int = 0
+    """Steps trained since the last invitation."""
     _sync: int | None = None
     """The synchronisation that the node flushes or holds for."""
     _hold_until: float | None = None
@@ -153,6 +151,12 @@ class Worker:
 
     def __post_init__(self) -> None:
         self.work, self.cadence = UnsentWork(self.local), Cadence(self.unmerged)
+        self.use_recipe(self.recipe)
+
+    def use_recipe(self, recipe: Recipe) -> None:
+        """Have the worker and its parts take their learning constants from ``recipe``."""
+        self.recipe = self.cadence.recipe = recipe
+        self.work.rules = self.unmerged.rules = self._large.rules = recipe.sending
 
     def handle(self, event: Event, now: float) -> Ready:
         """Take one event at time ``now`` (seconds of any monotonic clock)."""
@@ -191,7 +195,7 @@ class Worker:
     @property
     def _pace(self) -> Pace:
         rate = self.tier.rate_bits_per_second
-        return Pace(self.policy, self.policy.period_seconds(rate, self.local.size))
+        return Pace(self.policy, self.policy.period_seconds(rate, self.local.size, self.recipe))
 
     def _change_state(self, cause: Cause) -> None:
         self.state = after(self.state, cause)
@@ -223,7 +227,7 @@ class Worker:
                 if self.is_dismissed and not self.work.steps:
                     self.cadence.begin_period(now)
                 self._change_duty(Cause.INVITED if notice.steps is None else Cause.INVITED_TO_TURN)
-                self._turn_steps_left, self._is_bounded = notice.steps or 0, notice.is_bounded
+                self._invited, self._turn_steps = notice, 0
 
     def _note_model(self, model: Model) -> None:
         """Keep a new version until the next step boundary."""
@@ -256,12 +260,13 @@ class Worker:
         if self.policy.stretch == 1 or not is_paced or not self.work.steps:
             return None
         policy = replace(self.policy, pace_seconds=self.policy.budget_seconds)
-        seconds = policy.period_seconds(self.tier.rate_bits_per_second, self.local.size)
-        seconds = max(seconds, self.local.size / DRAFT_VALUES_PER_SECOND)
+        size = self.local.size
+        seconds = policy.period_seconds(self.tier.rate_bits_per_second, size, self.recipe)
+        seconds = max(seconds, size / DRAFT_VALUES_PER_SECOND)
         waited = now - self.cadence.period_began_at
         if waited < seconds or seconds >= self._pace.period_seconds:
             return None
-        return Draft(seconds, policy.tolerance(waited))
+        return Draft(seconds, policy.tolerance(waited, recipe=self.recipe))
 
     def restore(self, progress: Progress) -> None:
         """Add the work that was saved before the last stop. Call this before the first model."""
@@ -292,10 +297,11 @@ class Worker:
         self._large.on_loss(report.loss)
         self._is_untried = False
         self.cadence.step_seconds = report.seconds / report.steps
-        if self.duty is Duty.TURN:
-            self._turn_steps_left -= report.steps
-            if self._turn_steps_left <= 0 or self.work.seconds >= TURN_SECONDS_MAX:
-                self._change_duty(Cause.TURN_OVER)
+        self._turn_steps += report.steps
+        if self.duty is Duty.TURN and algorithm.is_turn_over(
+            self._turn_steps, self.work.seconds, self._invited.steps or 0, self.recipe.schedule
+        ):
+            self._change_duty(Cause.TURN_OVER)
 
     def keep_nothing_refused(self) -> None:
         """Let the update in flight not return if it is refused: another aggregator, to which it was
@@ -364,9 +370,10 @@ class Worker:
     def _pauses(self) -> bool:
         if self.in_flight is not None and self.policy.clock_bound is not None:
             return True  # The verdict is withheld while this node is too far ahead.
-        if self.is_dismissed or self.in_flight is None or not self._is_bounded:
+        if self.is_dismissed or self.in_flight is None or not self._invited.is_bounded:
             return self.is_dismissed
-        return self.work.seconds >= max(UNSENT_SECONDS_MAX, PERIODS_MAX * self._pace.period_seconds)
+        sendable_seconds = self.recipe.compression.periods_max * self._pace.period_seconds
+        return self.work.seconds >= max(self.recipe.sending.unsent_seconds_max, sendable_seconds)
 
     def _rebase(self, now: float) -> None:
         """Move onto the pending model, carrying the unsent progress."""
@@ -424,13 +431,13 @@ class Worker:
         # What the last update before a rest leaves out waits long, or is lost with the power.
         waited = HOLD_SECONDS if self.is_dismissed else now - self.cadence.period_began_at
         budget = self.policy.budget_bytes(
-            self.tier, self.local.size, waited, is_flush=sync is not None
+            self.tier, self.local.size, waited, is_flush=sync is not None, recipe=self.recipe
         )
         encoded = self.local.make_update(
             budget,
             returns=restarts,
             covers=self.work.covers,
-            tolerance=self.policy.tolerance(waited),
+            tolerance=self.policy.tolerance(waited, recipe=self.recipe),
             clamp=self._large.clamp(),
             tensors=self.tensors,
         )
@@ -451,7 +458,7 @@ class Worker:
         if self.policy.awaits_merge:
             self.unmerged.add(update, encoded.decoded, now, is_timed=not self.is_dismissed)
             airtime = self.tier.seconds_for(len(update.payload))
-            budget_seconds = BUDGET_SHARE * self._pace.period_seconds
+            budget_seconds = self.recipe.compression.budget_share * self._pace.period_seconds
             self.cadence.fills_link = restarts and 2 * airtime > budget_seconds
         self.next_seq += 1
         self.num_updates += 1
@@ -466,8 +473,8 @@ class Worker:
         pace = self._pace
         # A large model's slices grow only after the first update, when the step time is known.
         steps = self.cadence.slice_steps(pace, self.local.size if self.num_updates else 0, now)
-        if self.duty is Duty.TURN:
-            left, least = self._turn_steps_left, 1
+        if self._invited.steps is not None:
+            left, least = self._invited.steps - self._turn_steps, 1
         elif self.policy.pace_steps is not None:
             left = self.policy.pace_steps - self.work.steps
             # While no update can leave, single steps would only keep the agent busy.
@@ -515,3 +522,6 @@ class Worker:
                 return Waiting("sync", f"sync {self._sync}: the synchronisation's model")
             case _:
                 return Waiting("version", f"the version after {self.version}")
+
+
+__getattr__ = former_constants(__name__, RECIPE.sending, RECIPE.schedule)

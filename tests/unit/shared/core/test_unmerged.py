@@ -10,9 +10,10 @@ import pytest
 from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.events import Tick
 from hetertrain.core.messages import NO_UPDATE, Outcome, Receipt, Sync, Verdict
-from hetertrain.core.node.unmerged import PATIENCE_SECONDS, PATIENCE_SECONDS_MAX, UPDATES_MAX
+from hetertrain.core.node.unmerged import UPDATES_MAX
 from hetertrain.core.node.worker import Ready, Worker
 from hetertrain.core.policy import SYNC_PRESETS, SyncPolicy
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.tiers import TIERS
 from tests.support.builders import LAYOUT, make_config, report
 
@@ -110,10 +111,12 @@ def test_the_next_update_waits_for_training_on_the_version_with_the_last() -> No
     assert node.train(0.2).publish.base_version == 1
 
 
-def test_the_wait_for_a_version_has_a_deadline() -> None:
+@pytest.mark.parametrize("recipe", [RECIPE, RECIPE.vary(sending={"patience_seconds": 40.0})])
+def test_the_wait_for_a_version_has_a_deadline(recipe: Recipe) -> None:
     node = sent()
+    node.worker.use_recipe(recipe)
     node.verdict()
-    assert node.train(PATIENCE_SECONDS - 1).publish is None
+    assert node.train(recipe.sending.patience_seconds - 1).publish is None
     assert node.train(1.0).publish is not None
 
 
@@ -123,20 +126,23 @@ def test_long_outages_do_not_stretch_that_deadline_without_end() -> None:
         node.cycle(3600.0)
     assert node.train(5.0).publish is not None
     node.verdict()
-    assert node.train(PATIENCE_SECONDS_MAX).publish is not None
+    assert node.train(RECIPE.sending.patience_seconds_max).publish is not None
 
 
 @pytest.mark.parametrize(("size", "most"), [(8, UPDATES_MAX), (1 << 19, 8)])
 def test_an_outage_takes_bounded_memory_and_work_still_leaves(size: int, most: int) -> None:
     node, rng = Node(size=size, tier="t4"), np.random.default_rng(0)
     for _ in range(most + 2):
-        assert node.train(PATIENCE_SECONDS_MAX, rng.normal(size=size)).publish is not None
+        assert (
+            node.train(RECIPE.sending.patience_seconds_max, rng.normal(size=size)).publish
+            is not None
+        )
         node.verdict()
 
     kept = node.worker.unmerged.deltas
     assert 1 < len(kept) <= most
     assert sum(each.num_bytes for each in kept[:-1]) < max(4 * size, 1 << 20)
-    assert node.train(PATIENCE_SECONDS, 1.0).publish is None
+    assert node.train(RECIPE.sending.patience_seconds, 1.0).publish is None
 
 
 @pytest.mark.parametrize(("outcome", "kept"), [(Outcome.REJECTED, 4.5), (Outcome.QUARANTINED, 0)])
@@ -166,7 +172,7 @@ def test_a_wrong_receipt_holds_an_update_only_until_the_next_is_merged() -> None
     node = sent()
     node.verdict()
     node.receipt(1 << 40)
-    assert node.train(PATIENCE_SECONDS, 1.0).publish is not None
+    assert node.train(RECIPE.sending.patience_seconds, 1.0).publish is not None
     node.receipt(1)
     node.version(1, 10.0)
     node.train(0.1)

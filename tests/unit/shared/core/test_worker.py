@@ -14,7 +14,6 @@ from hetertrain.core.events import Tick
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import Outcome, Pull, Reason, Receipt, Sync, Trained, Verdict
 from hetertrain.core.node.worker import (
-    UNSENT_SECONDS_MAX,
     Invited,
     NotStored,
     Progress,
@@ -29,6 +28,7 @@ from hetertrain.core.policy import (
     SYNC_PRESETS,
     SyncPolicy,
 )
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.tiers import TIERS
 from tests.support.builders import LAYOUT, make_config, make_update, report
 
@@ -37,8 +37,8 @@ SIZE = 20_000
 NONE = np.empty(0, np.int64)
 
 
-def make_worker(policy: SyncPolicy = SAP, tier: str = "t3") -> Worker:
-    return Worker("n0", policy, TIERS[tier], examples=100, layout=LAYOUT, next_seq=1)
+def make_worker(policy: SyncPolicy = SAP, tier: str = "t3", recipe: Recipe = RECIPE) -> Worker:
+    return Worker("n0", policy, TIERS[tier], examples=100, layout=LAYOUT, next_seq=1, recipe=recipe)
 
 
 def model(
@@ -444,14 +444,23 @@ def test_offline_work_counts_by_its_staleness_and_keeps_its_steps(is_verdict_fir
     np.testing.assert_allclose(codec.decode(again.payload, SIZE), vector_of(1.0) / 4, atol=1e-5)
 
 
-def test_training_pauses_when_much_of_it_waits_for_the_link():
-    worker = make_worker()
+@pytest.mark.parametrize("recipe", [RECIPE, RECIPE.vary(sending={"unsent_seconds_max": 20.0})])
+def test_training_pauses_when_much_of_it_waits_for_the_link(recipe: Recipe):
+    worker = make_worker(recipe=recipe)
     worker.handle(Invited(is_bounded=True), 0.0)
     worker.handle(model(0), 0.0)
     assert worker.handle(trained(worker, 1.0), 2.0).publish is not None
-    long = replace(trained(worker, 2.0), seconds=UNSENT_SECONDS_MAX)
+    long = replace(trained(worker, 2.0), seconds=recipe.sending.unsent_seconds_max)
     assert worker.handle(long, 400.0).train is None
     assert worker.handle(settled(worker), 900.0).train is not None
+
+
+def test_a_turn_ends_after_the_time_that_the_recipe_allows():
+    worker = make_worker(recipe=RECIPE.vary(schedule={"turn_seconds_max": 3.0}))
+    worker.handle(Invited(100), 0.0)
+    worker.handle(model(0), 0.0)
+    assert worker.handle(replace(trained(worker, 1.0), seconds=2.0), 2.0).publish is None
+    assert worker.handle(replace(trained(worker, 2.0), seconds=1.0), 3.0).publish is not None
 
 
 def test_a_turn_that_could_not_be_stored_is_tried_again():
