@@ -9,7 +9,8 @@ from math import inf
 
 from hetertrain.core.messages import GATEWAY_ROLE, Need, NodeState
 from hetertrain.core.pacing.turns import QUIET_SECONDS
-from hetertrain.core.policy import PERIOD_STEPS, SyncPolicy
+from hetertrain.core.policy import SyncPolicy
+from hetertrain.core.recipe import RECIPE
 
 UNANSWERED_SECONDS_MAX = PACED_SECONDS_MAX = 30.0
 WINDOW_REPEAT_SECONDS = 35.0
@@ -92,7 +93,7 @@ def paced_seconds(state: NodeState, policy: SyncPolicy) -> float:
     """
     if state.role == GATEWAY_ROLE or not state.active:
         return 0.0
-    period = min(policy.pace_seconds or 0.0, PERIOD_STEPS * state.step_seconds)
+    period = min(policy.pace_seconds or 0.0, RECIPE.sending.period_steps * state.step_seconds)
     return min(period / 2, PACED_SECONDS_MAX)
 
 
