@@ -9,6 +9,7 @@ heartbeat shows that it fell behind is given what it lacks, alone.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
@@ -80,6 +81,20 @@ class _Given:
 
 
 @dataclass(slots=True)
+class _Follower:
+    """What is being sent to one node alone, because it is behind its tier."""
+
+    served_until: float = 0.0
+    """Until this time, what the node was given last is under way, and it is given nothing else."""
+    given: _Given | None = None
+    """Set while the node catches up by differences."""
+    fetching: int | None = None
+    """The number of the content whose chunks the node asked for last."""
+    rebuilding: str = ""
+    """The digest of the model whose planes the node asked for last."""
+
+
+@dataclass(slots=True)
 class Broadcaster:
     """Brings each node of one cell the model that its tier holds."""
 
@@ -104,23 +119,16 @@ class Broadcaster:
     """Those of the model; empty: they are not known."""
     origin: Vector | None = None
     """The job's initial model; None in a gateway, whose models come on a grid."""
-    _rebuilding: dict[str, str] = field(default_factory=dict)
-    """The model whose planes each node asked for last."""
     _seq: int = 0
     """Numbers everything that goes out in chunks."""
-    _served_until: dict[str, float] = field(default_factory=dict)
-    """Until then a node has what it was given last under way."""
-    _given: dict[str, _Given] = field(default_factory=dict)
-    """Of the nodes that are catching up by differences."""
-    _fetching: dict[str, int] = field(default_factory=dict)
-    """The number of the content whose chunks each node asked for last."""
+    _followers: defaultdict[str, _Follower] = field(default_factory=lambda: defaultdict(_Follower))
     _resumed: dict[str, Missing] = field(default_factory=dict)
     """The requests of nodes that have reconnected amid a content, from before their heartbeats."""
     _queued: dict[str, None] = field(default_factory=dict)
     """Nodes that wait for room in the cohort, and have no model yet, in their order."""
     _queued_at: float = 0.0
     _has_gateways: bool = False
-    """One has been heard. Only gateways need the statistics of earlier versions."""
+    """A gateway has sent a heartbeat. Only gateways need the statistics of earlier versions."""
 
     def connected(self, packet_bytes_max: int | None) -> None:
         """The connection stands; nothing larger than the broker takes is offered from now on."""
@@ -171,11 +179,10 @@ class Broadcaster:
         """
         if before is not None and before.tier != state.tier:
             self._leave(before.tier)
-        given = self._given.get(state.node)
-        is_amid = given is not None and state.model in given.models[:-1]
+        follower = self._followers[state.node]
+        is_amid = follower.given is not None and state.model in follower.given.models[:-1]
         if before is not None and before.model != state.model and not is_amid:
-            self._served_until.pop(state.node, None)  # It has what it was given.
-            self._rebuilding.pop(state.node, None)
+            follower.served_until, follower.rebuilding = 0.0, ""  # It has what it was given.
         if state.role == GATEWAY_ROLE and not self._has_gateways:
             self._has_gateways = True
             self.forget_offers()  # They lack the statistics.
@@ -193,10 +200,9 @@ class Broadcaster:
             return
         if state.model == feed.digest:
             feed.behind.pop(state.node, None)
-            self._served_until.pop(state.node, None)
-            self._given.pop(state.node, None)
+            follower.served_until, follower.given = 0.0, None
             self._confirm_model(feed, state, now)
-        elif now >= self._served_until.get(state.node, 0.0):
+        elif now >= follower.served_until:
             self._catch_up(feed, state, now, is_back=before is None)
 
     hear = on_heartbeat  # Its name up to 0.3.0.
@@ -239,7 +245,7 @@ class Broadcaster:
 
     def _queue(self, state: NodeState, now: float) -> None:
         is_small = self.model is not None and self.model.checkpoint.vector.nbytes <= SMALL_BYTES
-        is_idle = state.doing == STANDBY and now >= self._served_until.get(state.node, 0.0)
+        is_idle = state.doing == STANDBY and now >= self._followers[state.node].served_until
         if is_small and is_idle and not state.model and self.awaits_room(state.node):
             self._queued[state.node] = None
 
@@ -261,10 +267,7 @@ class Broadcaster:
 
     def forget(self, node: str) -> None:
         """A node is gone."""
-        self._served_until.pop(node, None)
-        self._given.pop(node, None)
-        self._fetching.pop(node, None)
-        self._rebuilding.pop(node, None)
+        self._followers.pop(node, None)
         self._queued.pop(node, None)
         for feed in self.feeds.values():
             if feed.sending is not None:
@@ -307,7 +310,8 @@ class Broadcaster:
         a time: one for each round trip would not outpace the broadcasts.
         """
         node, difference = state.node, feed.after(state.model)
-        given = self._given.pop(node, None)
+        follower = self._followers[node]
+        given, follower.given = follower.given, None
         if difference is None:
             if now >= feed.snapshot_until and not feed.needs_snapshot:
                 if not feed.behind:
@@ -328,9 +332,9 @@ class Broadcaster:
         for offer in offers:
             self._give(feed, node, offer, now)
         airtime = feed.tier.seconds_for(sum(len(offer.content) for offer in offers[:-1]))
-        self._served_until[node] += 2 * airtime
+        follower.served_until += 2 * airtime
         models = tuple(offer.model for offer in offers)
-        self._given[node] = _Given(models, feed.digest if models[-1] == feed.digest else goal)
+        follower.given = _Given(models, feed.digest if models[-1] == feed.digest else goal)
 
     def _serve(self, feed: TierFeed, now: float) -> None:
         """Give those who need a whole model one: each alone, or by broadcast if most do."""
@@ -368,7 +372,9 @@ class Broadcaster:
     def _head_for(self, feed: TierFeed, node: str, now: float) -> Offer:
         """Return the head of a model for a node to rebuild: the one it has begun, if possible."""
         assert feed.held is not None, "the tier holds a model"
-        pinned = feed.pinned.get(self._rebuilding.get(node, "")) or feed.pinned.get(feed.to_rebuild)
+        pinned = feed.pinned.get(self._followers[node].rebuilding) or feed.pinned.get(
+            feed.to_rebuild
+        )
         if pinned is None:
             head = pack_head(self._head(feed.held, feed.digest, None, ANY_BASE))
             pinned = feed.pin(self._offer(feed, SplitBytes(head, memoryview(b"")), "", now), now)
@@ -387,8 +393,9 @@ class Broadcaster:
             return
         check_request(request, pinned.source)
         num_bytes = serve(request, pinned.source, self.publish, self.traffic)
-        pinned.used_at, self._rebuilding[node] = now, request.model
-        self._served_until[node] = now + transfer_timeout_seconds(feed.tier.seconds_for(num_bytes))
+        follower = self._followers[node]
+        pinned.used_at, follower.rebuilding = now, request.model
+        follower.served_until = now + transfer_timeout_seconds(feed.tier.seconds_for(num_bytes))
         feed.behind.pop(node, None)
 
     def _snapshot(self, feed: TierFeed, now: float) -> Offer:
@@ -410,7 +417,7 @@ class Broadcaster:
         indices: Sequence[int] = range(offer.num_chunks)
         if (asked := self._resumed.pop(node, None)) and asked.seq == offer.begin.seq:
             indices = missing_chunks(asked, offer.num_chunks)
-        elif self._fetching.get(node) == offer.begin.seq:
+        elif self._followers[node].fetching == offer.begin.seq:
             indices = ()
         self._send_to(feed, node, offer, indices, now)
 
@@ -426,7 +433,8 @@ class Broadcaster:
         if state is None or feed is None or feed.held is None:
             return  # Not heard yet; its heartbeat tells what it needs.
         if not asked.payload:
-            self._served_until[node] = now + RETRY_SECONDS_MIN + feed.tier.seconds_for(BURST_BYTES)
+            airtime = feed.tier.seconds_for(BURST_BYTES)
+            self._followers[node].served_until = now + RETRY_SECONDS_MIN + airtime
             if feed.sending is not None and feed.sending.offer.begin.seq == asked.seq:
                 feed.sending.report(node, asked.first)
             return
@@ -438,7 +446,7 @@ class Broadcaster:
             feed.behind[node] = None
             feed.is_overtaken |= not feed.leads_on(state.model) and not self._rebuilds(state)
             return
-        self._fetching[node] = asked.seq
+        self._followers[node].fetching = asked.seq
         missing = missing_chunks(asked, offer.num_chunks)
         self._send_to(feed, node, offer, missing, now)
 
@@ -448,7 +456,7 @@ class Broadcaster:
         window = indices[: feed.tier.window_chunks]
         self._publish(topics.inbox(node), offer, window)
         airtime = feed.tier.seconds_for(len(window) * offer.begin.chunk_bytes)
-        self._served_until[node] = now + transfer_timeout_seconds(airtime)
+        self._followers[node].served_until = now + transfer_timeout_seconds(airtime)
         if offer is feed.snapshot:
             feed.snapshot_used_at = now
 
@@ -469,7 +477,7 @@ class Broadcaster:
             if left.newest is not None and not feed.needs_snapshot:
                 feed.hold(left.held, left.digest, left.newest)
             self.feeds[tier.name] = feed
-        self._served_until.pop(state.node, None)
+        self._followers[state.node].served_until = 0.0
         self.publish(topics.inbox(state.node), TierConfirmed(tier=tier.name))
 
     def _leave(self, tier: str) -> None:

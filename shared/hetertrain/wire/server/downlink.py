@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from math import inf
 
 from hetertrain.codec.payload import SCALED_VERSION
 from hetertrain.core.aggregation.gate import quarantine
@@ -102,8 +101,24 @@ def silence_seconds(state: NodeState) -> float:
 
 
 @dataclass(slots=True)
+class _Presence:
+    """What is known of an online node beside its heartbeat."""
+
+    heard_at: float
+    misplaced_at: float | None = None
+    """When the node was last told that the job is not of its kind: private or plain."""
+    uncertified: NodeState | None = None
+    """The heartbeat of a node that calls itself a gateway, and has yet to show its certificate.
+    Until then, it counts for one node."""
+
+
+@dataclass(slots=True)
 class Downlink:
-    """One aggregator's conversation with the nodes of its cell."""
+    """One aggregator's conversation with the nodes of its cell.
+
+    The driver steers ``turns``, ``selection`` and ``evaluation``. The downlink passes them what
+    nodes say, and sends the invitations and plans that result.
+    """
 
     job: str
     cell: str
@@ -122,18 +137,15 @@ class Downlink:
     """Takes the place of ``turns`` in a private job; None: the job is plain."""
     codec: int = SCALED_VERSION
     """The newest codec version that updates may have. A gateway passes them on to its cloud."""
-    _misplaced: dict[str, float] = field(default_factory=dict)
-    """When nodes were told that the job is not of their kind."""
+    _present: dict[str, _Presence] = field(default_factory=dict)
+    """Has the same keys as ``nodes``."""
     _clocks: Clocks = field(default_factory=Clocks)
     _outdated: OutdatedNodes = field(default_factory=OutdatedNodes)
     _certified: set[str] = field(default_factory=set)
     """Gateways that have shown their certificate, where signatures are asked for."""
-    _uncertified: dict[str, NodeState] = field(default_factory=dict)
-    """What nodes said that call themselves gateways and have not shown one: each counts for one."""
     _certificate: bytes = b""
-    """With which all that is kept on offer was signed."""
+    """The certificate that signed the cached offers."""
     _certificate_at: float = 0.0
-    _heard_at: dict[str, float] = field(default_factory=dict)
     _silence_at: float = 0.0
     """When to look next for those who fell silent: not at each frame of a fleet of thousands."""
     _scan_after: float = 0.0
@@ -191,7 +203,7 @@ class Downlink:
 
     def silence_of(self, node: str, now: float) -> float:
         """Return how many seconds ago a node was heard that is there."""
-        return max(0.0, now - self._heard_at[node])
+        return max(0.0, now - self._present[node].heard_at)
 
     def connected(self, packet_bytes_max: int | None) -> None:
         """The connection stands; nothing larger than the broker takes is offered from now on."""
@@ -211,8 +223,9 @@ class Downlink:
 
     def select(self, selection: Selection | None, now: float) -> None:
         """Go on as a private job's aggregator, or with None as a plain job's."""
-        self.selection, self._misplaced = selection, {}
+        self.selection = selection
         for state in list(self.nodes.values()):
+            self._present[state.node].misplaced_at = None
             self.turns.gone(state.node, now)
             self._handle_state(state, now)
 
@@ -312,10 +325,9 @@ class Downlink:
                 STALLED_SECONDS / 4 if len(self._receivers) > len(self._away) else IDLE_SECONDS
             )
             self._silence_at = now + max(self.heartbeat_seconds, min(period, longest)) / 2
-            heard = self._heard_at.items()
-            self._heard_at = {node: min(now, at + busy_seconds) for node, at in heard}
-            for node, heard_at in list(self._heard_at.items()):
-                if now > heard_at + self.silence_seconds(node):
+            for node, presence in list(self._present.items()):
+                presence.heard_at = min(now, presence.heard_at + busy_seconds)
+                if now > presence.heard_at + self.silence_seconds(node):
                     self._forget(node, now)
             for node, receiver in list(self._receivers.items()):
                 if now > receiver.moved_at + STALLED_SECONDS and node not in self._away:
@@ -373,8 +385,8 @@ class Downlink:
         is_state = topic == topics.state(sender, self.job, self.cell)
         if isinstance(message, NodeState) is not is_state:
             raise FrameError("identity", f"{sender} sent {type(message).__name__} on {topic}")
-        if sender in self._heard_at:
-            self._heard_at[sender] = now  # Whatever it says, it is there.
+        if sender in self._present:
+            self._present[sender].heard_at = now  # Whatever it says, it is there.
         if isinstance(message, Chunk):
             self._handle_chunk(message, now, unverified_head)
         else:
@@ -445,18 +457,20 @@ class Downlink:
         if (state.job, state.cell) != (self.job, self.cell):
             raise FrameError("identity", f"{state.node} says here that it is in {state.cell}")
         if not state.is_online:
-            if state.node in self._heard_at:
+            if state.node in self.nodes:
                 self._forget(state.node, now)
             return
         for tier in (state.tier, state.proposed_tier or state.tier):
             if tier not in self.tiers:
                 raise FrameError("tier", f"unknown tier {tier!r}")
         before = self.nodes.get(state.node)
+        presence = self._present.setdefault(state.node, _Presence(now))
+        presence.heard_at = now
         num_active = self._num_active(state)
         if num_active != state.active:
             state = replace(state, active=num_active)
         if state.votes is not None:
-            most = 1 if state.node in self._uncertified else CELL_NODES_MAX
+            most = 1 if presence.uncertified else CELL_NODES_MAX
             state = replace(state, votes=(min(state.votes[0], most), state.votes[1]))
         if not self._may_train(state, now) and (state.follows or state.active):
             state = replace(state, follows=False, active=0)  # It is about to be told to rest.
@@ -465,7 +479,6 @@ class Downlink:
         self._silence_at = min(self._silence_at, now + period / 2)
         self.nodes[state.node] = state
         self._clocks.on_heartbeat(state)
-        self._heard_at[state.node] = now
         self._events.append(state)
         self._agree_on_codec(state)
         if (report := self.evaluation.on_heartbeat(state, before, now)) is not None:
@@ -478,22 +491,22 @@ class Downlink:
 
     def _may_train(self, state: NodeState, now: float) -> bool:
         """Schedule a node, or tell it that the job is not of its kind."""
-        node = state.node
+        node, presence = state.node, self._present[state.node]
         if self.selection is None:
             held = state.call if isinstance(state, PrivateState) else None
-            is_told = held and node in self._misplaced
+            is_told = held and presence.misplaced_at is not None
             if held is not None and not is_told and self.broadcaster.model is not None:
-                self._misplaced[node] = now
+                presence.misplaced_at = now
                 self._call(Call(node=node, number=min(held + 1, 1 << 61)))
             return self.turns.on_heartbeat(state, now)
         if not is_too_old(state):
-            is_gateway = state.role == GATEWAY_ROLE and node not in self._uncertified
+            is_gateway = state.role == GATEWAY_ROLE and not presence.uncertified
             self.selection.on_heartbeat(state, CELL_NODES_MAX if is_gateway else 1, now)
             return isinstance(state, PrivateState)
-        if now >= self._misplaced.get(node, -inf) + REPEAT_SECONDS:
-            self._misplaced[node] = now
+        if presence.misplaced_at is None or now >= presence.misplaced_at + REPEAT_SECONDS:
+            presence.misplaced_at = now
             self._events.append(FrameRefused("frame_privacy", TOO_OLD, node))
-        if now < self._misplaced[node] + NOTICE_SECONDS:
+        if now < presence.misplaced_at + NOTICE_SECONDS:
             self._publish(topics.inbox(node), UPGRADE_NOTICE)
         return False
 
@@ -505,24 +518,22 @@ class Downlink:
                 self._events.append(FrameRefused("frame_identity", text, state.node))
             return min(state.active, 1)
         if self.check is not None and state.node not in self._certified:
-            self._uncertified[state.node] = state
+            self._present[state.node].uncertified = state
             return min(state.active, 1)
         return min(state.active, CELL_NODES_MAX)
 
     def _certify(self, announced: Begin, now: float) -> None:
         """Let a gateway count for its cell from now on, which has signed for other nodes' work."""
-        heard = self._uncertified.pop(announced.node, None) if announced.relays else None
-        if heard is not None:
+        presence = self._present.get(announced.node)
+        if announced.relays and presence is not None and presence.uncertified:
+            heard, presence.uncertified = presence.uncertified, None
             self._certified.add(announced.node)
             self._handle_state(heard, now)
 
     def _forget(self, node: str, now: float) -> None:
         (self.selection or self.turns).gone(node, now)
-        self._misplaced.pop(node, None)
         self._clocks.forget(node)
-        del self._heard_at[node]
-        self._uncertified.pop(node, None)
-        self.nodes.pop(node, None)
+        del self._present[node], self.nodes[node]
         self.broadcaster.forget(node)
         self.evaluation.forget(node)
         if node in self._receivers:
