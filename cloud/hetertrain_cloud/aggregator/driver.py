@@ -323,7 +323,8 @@ class JobDriver:
             return
         self._must_sync = False
         nodes = self.cell.downlink.nodes.values()
-        if not has_version or any(s.plan is None or s.role == GATEWAY_ROLE for s in nodes):
+        may_be_older = (not s.peer.fetches_candidates or s.role == GATEWAY_ROLE for s in nodes)
+        if not has_version or any(may_be_older):
             self._step(SyncOrdered(), now)
 
     def finish(self) -> bool:

@@ -273,10 +273,10 @@ class NodeEvaluation:
         self._follow_exclusions(now)
         for state in self._cell.downlink.nodes.values():
             if (state.active or state.doing == STANDBY) and state.role != GATEWAY_ROLE:
-                if state.plan is None:
-                    self._older_at = now
-                else:
+                if state.peer.fetches_candidates:
                     self._enlist(state.node, now)
+                else:
+                    self._older_at = now
         if rounds.is_open and self._stopped_seconds > REOPEN_SECONDS:
             self._begin(rounds.on_offer[0].candidate, rounds.on_offer[0].digest, now)
         if rounds.is_open and len(rounds.answered()) >= self._needed(now) and not self._awaits(now):
@@ -356,7 +356,7 @@ class NodeEvaluation:
         if not self.has_older_agents(now) or age >= OLDER_PATIENCE_SECONDS:
             return False
         return any(
-            s.plan is None and s.role != GATEWAY_ROLE and s.active
+            not s.peer.fetches_candidates and s.role != GATEWAY_ROLE and s.active
             for s in downlink.nodes.values()
             if max(s.measured, 0) < (self.rounds.challenger or 0)
         )

@@ -10,12 +10,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import cache
 from typing import Annotated
 
 from pydantic import Field
 
 from hetertrain.core.frames import SPARSE, Message, Payload, message
 from hetertrain.core.layout import WHOLE
+from hetertrain.core.peer import Peer
 from hetertrain.core.policy import JobConfig, Statistics
 from hetertrain.core.reasons import ARGUMENTS_MAX
 from hetertrain.core.results.metrics import METRIC_NAME_CHARACTERS_MAX, METRICS_MAX
@@ -118,8 +120,18 @@ class Mode(StrEnum):
     """A node's word that it has taken its turn."""
 
 
+_shared_peer = cache(Peer)
+"""Nodes with the same abilities share one record, which saves memory in a large fleet."""
+
+
+class _KeepsPeer(Message):
+    """Gives a heartbeat a place for its ``Peer`` that is no field, and so does not travel."""
+
+    __slots__ = ("_peer",)
+
+
 @message(1)
-class NodeState(Message):
+class NodeState(_KeepsPeer):
     """A node's heartbeat (retained, and as its last will): whether it is there and what it does."""
 
     node: Name
@@ -209,9 +221,27 @@ class NodeState(Message):
     """By job, the days that its recordings span, and the days that the owner's bounds can keep."""
 
     @property
+    def peer(self) -> Peer:
+        """What the node that sent this heartbeat can do. The fields are read only once."""
+        peer: Peer | None = getattr(self, "_peer", None)
+        if peer is None:
+            peer = _shared_peer(
+                fetches_candidates=self.plan is not None,
+                gets_invitations=self.invitation is not None,
+                takes_turns=self.need is not None,
+                schedules_cell=self.votes is not None,
+                gets_receipts=self.awaits is not None,
+                gives_reasons=self.reasons is not None,
+                reads_scales=self.codec is not None,
+                rebuilds_models=self.codec is not None,
+            )
+            object.__setattr__(self, "_peer", peer)
+        return peer
+
+    @property
     def num_older(self) -> int:
         """How many of the training nodes that it stands for get no receipts."""
-        return self.active if self.awaits is None else min(self.older, self.active)
+        return min(self.older, self.active) if self.peer.gets_receipts else self.active
 
     @property
     def evaluates(self) -> bool:

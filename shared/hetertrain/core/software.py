@@ -26,7 +26,7 @@ def software_of(state: NodeState, frame: bytes = b"") -> str:
     """
     if state.agent != FIRST:
         return state.agent if not state.agent or _VERSION.fullmatch(state.agent) else OTHER
-    return "0.3.0" if state.plan is not None or "plan" in _field_names(frame) else "0.2.0"
+    return "0.3.0" if state.peer.fetches_candidates or "plan" in _field_names(frame) else "0.2.0"
 
 
 def _field_names(frame: bytes) -> set[object]:

@@ -22,7 +22,7 @@ TOO_OLD = "its software knows no private jobs, so it gets no model: upgrade it"
 
 def is_too_old(state: NodeState) -> bool:
     """Tell whether a heartbeat is of a release that knows no private jobs."""
-    return not isinstance(state, PrivateState) and state.invitation is None
+    return not isinstance(state, PrivateState) and not state.peer.gets_invitations
 
 
 def report_frame(

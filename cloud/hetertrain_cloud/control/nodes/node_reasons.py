@@ -25,7 +25,7 @@ _DISK = re.compile(r"\d+ MiB of state are over the (\S+) that it may take")
 
 def reasons_of(state: NodeState) -> Mapping[str, Arguments]:
     """Return a node's reason codes with their arguments, whatever its version."""
-    return dict(_parse(state)) if state.reasons is None else state.reasons
+    return (state.reasons or {}) if state.peer.gives_reasons else dict(_parse(state))
 
 
 def held_by(state: NodeState) -> str:

@@ -210,7 +210,7 @@ class Broadcaster:
     def _note_reader(self, feed: TierFeed, state: NodeState, now: float) -> None:
         for each in self.feeds.values():
             each.readers.forget(state.node, now)
-        if state.codec is None:
+        if not state.peer.reads_scales:
             feed.readers.add_older(state.node, now)
             if feed.is_scaled:
                 feed.restart()
@@ -223,7 +223,7 @@ class Broadcaster:
         return not self.model.config.policy.is_dense and self.model.config.policy.name != PRIVATE
 
     def _rebuilds(self, state: NodeState) -> bool:
-        return self._has_planes and state.codec is not None
+        return self._has_planes and state.peer.rebuilds_models
 
     def on_grid(self, checkpoint: Checkpoint) -> Checkpoint:
         """Return a large model rounded so that nodes can rebuild it cheaply; any other as it is."""
@@ -646,7 +646,8 @@ def _syncs_whole(model: Model, tier: Tier, nodes: Sequence[NodeState]) -> bool:
     if tier.seconds_for(num_bytes + codec.MINIMUM_BUDGET_BYTES) > policy.sync_deadline_seconds:
         return False
     has_older = any(
-        s.plan is None or (s.role == GATEWAY_ROLE and (s.codec is None or s.older > 0))
+        not s.peer.fetches_candidates
+        or (s.role == GATEWAY_ROLE and (not s.peer.reads_scales or s.older > 0))
         for s in nodes
     )
     return num_bytes <= SMALL_BYTES or (policy.evaluate_on_nodes and has_older)

@@ -254,7 +254,7 @@ class Downlink:
     def send_receipt(self, receipt: Receipt, now: float) -> DownlinkReady:
         """Tell a node which version holds its work, unless it is too old to know such messages."""
         state = self.nodes.get(receipt.node)
-        if state is not None and state.awaits is not None:
+        if state is not None and state.peer.gets_receipts:
             self._publish(topics.inbox(receipt.node), receipt)
         return self.tick(now)
 
@@ -486,7 +486,8 @@ class Downlink:
         self.broadcaster.on_heartbeat(state, before, now)
 
     def _agree_on_codec(self, state: NodeState) -> None:
-        if state.codec not in (None, self.codec) and state.evaluates and self.selection is None:
+        writes_other = state.codec != self.codec and state.peer.reads_scales
+        if writes_other and state.evaluates and self.selection is None:
             self._publish(topics.inbox(state.node), CodecAccepted(codec=self.codec))
 
     def _may_train(self, state: NodeState, now: float) -> bool:

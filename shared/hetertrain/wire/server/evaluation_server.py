@@ -89,9 +89,7 @@ class EvaluationServer:
                 (state.active or state.doing in ("loading", STANDBY)) and self._owed(state.node)
             )
 
-        return [
-            name for name, state in self.nodes.items() if state.plan is not None and owes(state)
-        ]
+        return [name for name, s in self.nodes.items() if s.peer.fetches_candidates and owes(s)]
 
     def _owed(self, node: str) -> tuple[Candidate, ...]:
         return tuple(each for each, nodes in self._answered.items() if node not in nodes)
@@ -100,7 +98,7 @@ class EvaluationServer:
         self, state: NodeState, before: NodeState | None, now: float
     ) -> EvaluationReport | None:
         """Take a heartbeat; return the new result that an older agent reports in it, if any."""
-        if state.plan is not None:
+        if state.peer.fetches_candidates:
             self._tell(state, now)
         elif state.metrics and (before is None or before.measured != state.measured):
             examples = examples_in(state.metrics)
