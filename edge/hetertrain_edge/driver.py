@@ -113,6 +113,8 @@ class GatewayDriver:
         """The newest order of an operator."""
         self._log = log
         self._stores = Stores(directory, first_seq, forward, inbox_bytes_max, uplink, log)
+        self.turns = downlink.turns
+        """Decides which vehicles of the cell train."""
         self.cell = Cell(downlink, south, self._take_cell, log)
         # Nodes may hold a version before their gateway does: until then they keep their work.
         self.cell.limit(0)
@@ -383,7 +385,7 @@ class GatewayDriver:
         fetched, downlink = self.uplink.evaluation, self.cell.downlink
         downlink.codec, downlink.broadcaster.tensors = self.uplink.codec, fetched.tensors
         if fetched.plan is not None and fetched.lacks is None:
-            self.cell.downlink.evaluation.offer(fetched.plan, fetched.blobs)
+            self.cell.evaluation.offer(fetched.plan, fetched.blobs)
             self.cell.tick(now)
 
     def _take_invitation(self, invitation: Invitation, now: float) -> None:
@@ -394,9 +396,8 @@ class GatewayDriver:
             self.store.note(INVITATION_NOTE, json.dumps(asdict(invitation)), can_wait=True)
 
     def _follow(self, invitation: Invitation, now: float) -> None:
-        downlink = self.cell.downlink
-        downlink.turns.follow(invitation, now)
-        downlink.leave_out(Exclusions(excluded=frozenset(invitation.left_out)), now)
+        self.turns.follow(invitation, now)
+        self.cell.downlink.leave_out(Exclusions(excluded=frozenset(invitation.left_out)), now)
 
     def _relay_order(self) -> None:
         """Pass the newest order on; a cell's broker that started again has forgotten it."""
@@ -434,7 +435,7 @@ class GatewayDriver:
         if self.machine is None or self._stores.failure:
             self._machine_wakes_at = now + 1.0
             return  # There is no version yet to work on, or nothing to write it down.
-        self.machine.left_out = self.cell.downlink.turns.left_out
+        self.machine.left_out = self.turns.left_out
         self._apply(self.machine.handle(event, now), self.machine, now)
 
     def _apply(self, ready: Ready, machine: Gateway, now: float) -> None:
@@ -444,7 +445,7 @@ class GatewayDriver:
             self._stores.config.cover({update.base_version}, machine.statistics)
             self._stores.backlog.accept(update)
             self._versions.accepted(update, now)
-            self.cell.downlink.turns.worked((update.node,), now)
+            self.turns.worked((update.node,), now)
             self._updates_by_lag[machine.version - update.base_version] += 1
         if ready.verdict is not None:
             verdict = ready.verdict
@@ -573,7 +574,7 @@ class GatewayDriver:
 
     def _report(self, now: float) -> None:
         (backlog_updates, backlog_bytes), fetched = self.backlog, self.uplink.evaluation
-        votes = self.cell.downlink.turns.present
+        votes, nodes = self.turns.present, self.cell.downlink.nodes.values()
         has_job = self.uplink.state.job != topics.NO_JOB
         doing = "joining" if self.machine is None and has_job else "collecting"
         if not self._is_wanted:
@@ -583,16 +584,14 @@ class GatewayDriver:
         self.uplink.report(
             replace(
                 self.private.stated(now),
-                owes=bool(
-                    fetched.lacks or fetched.unsent or self.cell.downlink.evaluation.awaited()
-                ),
+                owes=bool(fetched.lacks or fetched.unsent or self.cell.evaluation.awaited()),
                 votes=(votes.able, votes.learning),
                 awaits=NO_UPDATE,
-                older=sum(each.num_older for each in self.cell.downlink.nodes.values()),
+                older=sum(each.num_older for each in nodes),
                 backlog_updates=backlog_updates,
                 backlog_bytes=backlog_bytes,
-                step_seconds=median_step_seconds(self.cell.downlink.nodes.values()),
-                active=sum(each.active for each in self.cell.downlink.nodes.values()),
+                step_seconds=median_step_seconds(nodes),
+                active=sum(each.active for each in nodes),
                 doing=f"{doing}; {self.own_work}"[:500] if self.own_work else doing,
                 waiting_for=waiting_for[:500],
                 reasons=reasons_in(waiting_for, self.own_work),

@@ -135,9 +135,7 @@ def test_an_excluded_car_rests_and_counts_nowhere_until_it_is_included(make, gat
 @pytest.mark.parametrize("forward", ["exact", "encoded"])
 @pytest.mark.slow
 def test_a_gateway_that_knows_no_exclusion_brings_only_the_others_work(make, monkeypatch, forward):
-    monkeypatch.setattr(
-        GatewayDriver, "_follow", lambda self, *told: self.cell.downlink.turns.follow(*told)
-    )
+    monkeypatch.setattr(GatewayDriver, "_follow", lambda self, *told: self.turns.follow(*told))
     fleet = make(gateways={"count": 1, "forward": forward})
     *sound, faulty = fleet.vehicles
     run(fleet, 10, *fleet.processes)
@@ -164,7 +162,7 @@ def test_cars_that_have_left_hold_up_neither_turns_nor_the_evaluation(make):
     leave_out(fleet, departed=sold)
 
     assert contributors(fleet, 25) == {last.name}
-    assert fleet.cloud.driver.cell.downlink.turns.fleet_size == 1
+    assert fleet.cloud.driver.turns.fleet_size == 1
     assert newest_complete(fleet).version > waiting.version
 
 

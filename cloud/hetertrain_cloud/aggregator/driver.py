@@ -120,6 +120,8 @@ class JobDriver:
         try_strategy(strategy)
         self._strategy, self._weights = strategy, weights
         self._layout = layout
+        self.turns = downlink.turns
+        """Decides which nodes train."""
         downlink.broadcaster.tensors, downlink.broadcaster.origin = layout.tensors(), initial.vector
         self._directory = directory
         self._keep_journal = keep_journal
@@ -155,7 +157,7 @@ class JobDriver:
         """Those in effect: new ones only once a version has work that was done with them."""
         self._must_sync, self._stalled_at = False, inf
         self.machine = self._recover(initial, policy, weights)
-        self.machine.adapts_pace = bool(downlink.turns.steps)
+        self.machine.adapts_pace = bool(self.turns.steps)
         self.machine.period = Period(timings, downlink.tiers)
         self._first_version = self.machine.checkpoint.version
         self._must_sync |= self._parameters != policy.parameters
@@ -252,7 +254,7 @@ class JobDriver:
         """
         self.store.start(writer, now)
         for node, at in self.versions.history.contributors(FLEET_VERSIONS).items():
-            self.cell.downlink.turns.worked((node,), now - max(0.0, self._wall_seconds() - at))
+            self.turns.worked((node,), now - max(0.0, self._wall_seconds() - at))
         self.cell.announce(self.machine.model(), now)
 
     def take_over(self, before: Cell, now: float) -> None:
@@ -276,7 +278,7 @@ class JobDriver:
 
     def leave_out(self, exclusions: Exclusions, now: float) -> None:
         """Go on without the nodes that the control plane names; suspensions stay as they are."""
-        suspended = self.cell.downlink.turns.exclusions.suspended
+        suspended = self.cell.exclusions.suspended
         self.cell.leave_out(replace(exclusions, suspended=suspended), now)
         if self.evaluation is not None:
             self.evaluation.wake()
@@ -414,7 +416,7 @@ class JobDriver:
             self._machine_wakes_at = inf
             return
         if isinstance(event, Content):
-            self.machine.left_out = self.cell.downlink.turns.left_out
+            self.machine.left_out = self.turns.left_out
             self._adapt_weights()
         accepted_into = self.machine.checkpoint.version
         ready = self.machine.handle(event, now)
@@ -426,7 +428,7 @@ class JobDriver:
         if ready.verdict is not None:
             verdict = ready.verdict
             if verdict.known:
-                self.cell.downlink.turns.tell_gateways((node for node, _ in verdict.known), now)
+                self.turns.tell_gateways((node for node, _ in verdict.known), now)
             self.store.then(lambda now: self.cell.answer(verdict, now), now)
         for refused in ready.refused:
             self.cell.note(refused)
@@ -439,7 +441,7 @@ class JobDriver:
 
     def _adapt_weights(self) -> None:
         machine, weights = self.machine, self._weights
-        machine.is_apart = self.cell.downlink.turns.is_apart
+        machine.is_apart = self.turns.is_apart
         if machine.is_apart:
             weights = machine.turn_weights(weights)
         if weights != machine.weights and (
@@ -457,7 +459,7 @@ class JobDriver:
         parameters = self._parameters
         if new_version.contributions:
             self._add_version(new_version, now)
-            self.cell.downlink.turns.worked((each.node for each in new_version.contributions), now)
+            self.turns.worked((each.node for each in new_version.contributions), now)
         save = self._take_snapshot(model, now)
 
         def announce(now: float) -> None:
@@ -541,7 +543,7 @@ class JobDriver:
         """Say what the aggregator does right now."""
         machine = self.machine
         silence = self.store.silence(now)
-        waiting = self.cell.downlink.turns.waiting_for(now) or machine.waiting_for()
+        waiting = self.turns.waiting_for(now) or machine.waiting_for()
         waiting = Waiting("store", silence) if silence else waiting
         return AggregatorStatus(
             job=self.cell.downlink.job,
@@ -562,6 +564,6 @@ class JobDriver:
             cut_in_seconds=machine.seconds_to_cut(now),
             nodes_for_cut=machine.nodes_for_cut,
             nodes_in_cut=machine.open.num_nodes,
-            plateau_seconds=self.cell.downlink.turns.plateau_seconds(now),
+            plateau_seconds=self.turns.plateau_seconds(now),
             **asdict(self.cell.downlink.traffic),
         )

@@ -98,9 +98,7 @@ class JobEvaluation:
             )
         else:
             blob = Blob(tail=files.description.to_bytes())
-            cell.downlink.evaluation.offer(
-                EvaluationPlan(description=blob.name()), {blob.name(): blob}
-            )
+            cell.evaluation.offer(EvaluationPlan(description=blob.name()), {blob.name(): blob})
         self.wakes_at = self._soonest_at = 0.0
         self._busy_at = inf
         self._last: Subject | None = None

@@ -104,7 +104,7 @@ class NodeEvaluation:
         self._unreadable: set[int] = set()
         """Released versions whose models are not here."""
         self._sync_seconds = options.sync_policy().sync_seconds
-        self._server = cell.downlink.evaluation
+        self._server = cell.evaluation
         self._description = Blob(tail=files.description.to_bytes())
         self._blobs: dict[str, Blob] = {}
         self.rounds = Rounds()
@@ -231,7 +231,7 @@ class NodeEvaluation:
     def take(self, report: EvaluationReport, now: float) -> None:
         """Store results; they count from the next ``tick``."""
         for result in map(with_agreement, report.results):
-            if result.node in self._cell.downlink.turns.exclusions.forgotten:
+            if result.node in self._cell.exclusions.forgotten:
                 continue
             if result.request is None:
                 self._older[result.node], self._older_at = result, now
@@ -249,7 +249,7 @@ class NodeEvaluation:
             )
 
     def _enlist(self, node: str, now: float) -> None:
-        if node in self._cell.downlink.turns.exclusions.forgotten:
+        if node in self._cell.exclusions.forgotten:
             return
         at, roster = self._elapsed(now), self.rounds.roster
         if node not in roster:
@@ -299,13 +299,13 @@ class NodeEvaluation:
 
     def _follow_exclusions(self, now: float) -> None:
         """Pass the suspended nodes to the cell, and copy the cell's exclusions to ``rounds``."""
-        turns, suspended = self._cell.downlink.turns, frozenset(self.watch.suspended)
-        if suspended != turns.exclusions.suspended:
-            self._cell.leave_out(replace(turns.exclusions, suspended=suspended), now)
-        if turns.exclusions is not self._followed:
-            self._followed, rounds = turns.exclusions, self.rounds
-            rounds.left_out, rounds.distrusted = turns.left_out, turns.exclusions.distrusted()
-            rounds.elsewhere = turns.exclusions.elsewhere
+        cell, suspended = self._cell, frozenset(self.watch.suspended)
+        if suspended != cell.exclusions.suspended:
+            cell.leave_out(replace(cell.exclusions, suspended=suspended), now)
+        if (exclusions := cell.exclusions) is not self._followed:
+            self._followed, rounds = exclusions, self.rounds
+            rounds.left_out, rounds.distrusted = exclusions.left_out(), exclusions.distrusted()
+            rounds.elsewhere = exclusions.elsewhere
             self._changed |= rounds.entries.keys()
 
     def _go_on(self, now: float) -> None:

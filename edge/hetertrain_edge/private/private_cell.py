@@ -50,6 +50,8 @@ class PrivateCell:
         self._cell, self._north, self._batch_policy, self._log = cell, north, batch_policy, log
         self._seq = first_seq
         self._random = np.random.default_rng(first_seq)
+        self._selection: Selection | None = None
+        """Decides which vehicles of the cell report; None: the job is plain."""
         self._backlog: Backlog | None = None
         self._relay: ReportRelay | None = None
         """None: there is no version yet, or the disk has failed."""
@@ -94,10 +96,11 @@ class PrivateCell:
 
     def be(self, now: float, *, is_private: bool) -> None:
         """Take the cloud's word on the job's kind."""
-        uplink, downlink = self._north.uplink, self._cell.downlink
-        if is_private is (downlink.selection is None):
+        uplink = self._north.uplink
+        if is_private is (self._selection is None):
             uplink.state = restate(uplink.state, is_private=is_private)
-            downlink.select(Selection(self._random, self._earliest) if is_private else None, now)
+            self._selection = Selection(self._random, self._earliest) if is_private else None
+            self._cell.downlink.select(self._selection, now)
         if is_private:
             self._invite(now)
         else:
@@ -120,7 +123,7 @@ class PrivateCell:
 
     def accept(self, report: MaskedReport, now: float) -> None:
         """Store a report, and then acknowledge it. Without a verdict, its vehicle keeps it."""
-        selection = self._cell.downlink.selection
+        selection = self._selection
         if self._relay is None or self._backlog is None or selection is None or self.is_draining:
             return
         self._relay.accept(report, now)
@@ -153,7 +156,7 @@ class PrivateCell:
 
     def stated(self, now: float) -> NodeState:
         """Return the gateway's heartbeat, with how its cell stands in a private job."""
-        state, selection = self._north.uplink.state, self._cell.downlink.selection
+        state, selection = self._north.uplink.state, self._selection
         if not isinstance(state, PrivateState) or selection is None:
             return state
         return replace(
@@ -165,10 +168,9 @@ class PrivateCell:
 
     def waiting_for(self, now: float) -> Waiting | None:
         """Say what the cell waits for; None: the job is plain."""
-        selection = self._cell.downlink.selection
-        if selection is None:
+        if self._selection is None:
             return None
-        counts = f"{selection.under_way(now)} under way, {self.backlog[0]} to forward"
+        counts = f"{self._selection.under_way(now)} under way, {self.backlog[0]} to forward"
         return Waiting("reports", f"masked reports: {counts}")
 
     def _earliest(self, node: str) -> int:
@@ -192,7 +194,7 @@ class PrivateCell:
         return self._relay is not None and not self.is_draining
 
     def _invite(self, now: float) -> None:
-        call, selection = self._call, self._cell.downlink.selection
+        call, selection = self._call, self._selection
         if call is None or not call.plan or selection is None:
             return
         if not call.batch:

@@ -42,6 +42,7 @@ class Cell:
         on_refused: Callable[[Refusal], None] = lambda _refusal: None,
     ) -> None:
         self.downlink = downlink
+        self.evaluation = downlink.evaluation
         self.link = link
         self.refused: Counter[str] = Counter()
         self.wakes_at = 0.0
@@ -56,6 +57,11 @@ class Cell:
         self._on_event = on_event
         self._on_refused = on_refused
         self._log = log
+
+    @property
+    def exclusions(self) -> Exclusions:
+        """The nodes that are left out, as last given to ``leave_out``."""
+        return self.downlink.exclusions
 
     def take(self, event: mqtt.Event, now: float) -> None:
         """Take what happened on the connection.
@@ -108,12 +114,12 @@ class Cell:
 
     def acknowledge(self, report: EvaluationReport, now: float) -> None:
         """Acknowledge results of an evaluation."""
-        self.downlink.evaluation.acknowledge(report)
+        self.evaluation.acknowledge(report)
         self.tick(now)
 
     def note(self, verdict: Verdict) -> None:
         """Count and log a refusal."""
-        if verdict.is_refusal and verdict.node not in self.downlink.turns.exclusions.forgotten:
+        if verdict.is_refusal and verdict.node not in self.exclusions.forgotten:
             self.refused[str(verdict.outcome)] += 1
             self._log.warning(
                 "update_refused",
@@ -146,7 +152,7 @@ class Cell:
 
     def refuse(self, refused: FrameRefused) -> None:
         """Count and log a frame that could not be used."""
-        if refused.node in self.downlink.turns.exclusions.forgotten:
+        if refused.node in self.exclusions.forgotten:
             return  # Such as the empty frame that deletes its retained heartbeat.
         self.refused[refused.reason] += 1
         self._log.warning(

@@ -117,6 +117,7 @@ class PrivateJobDriver:
         self._privacy, self._layout, self._key_holder = options.privacy, layout, key_holder
         self._parked, self._parameters = parked, options.parameters_json()
         self._wall_seconds, self._log = wall_seconds, log
+        self._left_out = frozenset[str]()
         self._batch_size = self._privacy.schedule().batch
         if 4 * layout.size * self._batch_size > BATCH_BYTES_MAX:
             raise SettingsError(
@@ -270,6 +271,7 @@ class PrivateJobDriver:
         """Neither invite these vehicles nor use their reports, but for those of a batch that has
         been chosen: the key holder may have it.
         """
+        self._left_out = exclusions.left_out()
         self.cell.leave_out(exclusions, now)
         if self.batches is not None:
             self._go_on(now)
@@ -326,7 +328,7 @@ class PrivateJobDriver:
         self.cell.limit(0 if is_full or self.store.waiting_bytes > WAITING_BYTES_MAX else None)
 
     def _earliest(self, node: str) -> int:
-        if node in self.cell.downlink.turns.left_out:
+        if node in self._left_out:
             return NEVER
         return 0 if self.batches is None else self.batches.earliest(node)
 
@@ -351,7 +353,7 @@ class PrivateJobDriver:
             content = read_report(frame, self.cell.downlink.job, self.cell.downlink.check)
         except FrameError as error:
             return quarantine(carrier, Reason.REPORT, str(error))
-        if content.node in self.cell.downlink.turns.left_out:
+        if content.node in self._left_out:
             return quarantine(content, Reason.LEFT_OUT, LEFT_OUT)
         verdict, report = batches.examine(content)
         if report is not None:
@@ -365,7 +367,7 @@ class PrivateJobDriver:
         batches = self.batches
         assert batches is not None, "there is a plan"
         if not batches.chosen:
-            self._drop_reports(batches, self.cell.downlink.turns.left_out)
+            self._drop_reports(batches, self._left_out)
         if (progress := (batches.opened, len(batches.waiting))) != self._progress:
             self._progress, self._progress_at = progress, now
         self._rule_met = self._rule_met or self.evaluation.standing.outcome
@@ -474,7 +476,7 @@ class PrivateJobDriver:
 
     def _shown(self, nodes: Collection[str]) -> list[str]:
         """Return the names, sorted and without those of forgotten vehicles."""
-        return sorted(set(nodes) - self.cell.downlink.turns.exclusions.forgotten)
+        return sorted(set(nodes) - self.cell.exclusions.forgotten)
 
     def _drop_reports(self, batches: Batches, nodes: Collection[str]) -> None:
         """Delete these vehicles' waiting reports, while no batch is chosen."""
@@ -595,8 +597,10 @@ class PrivateJobDriver:
                 n for n, each in self.cell.downlink.nodes.items() if each.role != GATEWAY_ROLE
             )
             under_way, idle_seconds = self._selection.under_way(now), now - self._progress_at
-            turns = self.cell.downlink.turns
-            known = {*online, *(set(self._parked) - turns.exclusions.elsewhere)} - turns.left_out
+            known = {
+                *online,
+                *(set(self._parked) - self.cell.exclusions.elsewhere),
+            } - self._left_out
             found = batches.waiting_for(under_way, known, idle_seconds)
             self._diagnosis = now + DIAGNOSIS_SECONDS, found
         return self._diagnosis[1]

@@ -33,7 +33,7 @@ def live(
 ) -> JobDriver:
     """Start the job, make versions, and be killed."""
     driver = start(directory, strategy=strategy, policy=SAP, run_id=run_id_at(NOW, 0))
-    driver.cell.downlink.turns.steps = 8 * is_apart
+    driver.turns.steps = 8 * is_apart
     try:
         make_versions(driver, num_versions)
         driver.tick(1000.0)
