@@ -23,6 +23,7 @@ from hetertrain.core.pacing.period import TIMINGS
 from hetertrain.core.pacing.turns import TURN_STEPS
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain.core.private import STEPS_MAX, TURN_SECONDS_MAX, TURN_SECONDS_MIN
+from hetertrain.core.results.evaluation import Direction
 from hetertrain.core.rules.comparison import Comparison, holds, split_ending
 from hetertrain.core.strategies import AUTO, BUILT_IN, FEDAVG, StrategyConfig
 from hetertrain.errors import SettingsError
@@ -331,6 +332,13 @@ class JobOptions(BaseModel):
         headline = () if self.privacy else ("headline_metric", "headline_direction")
         given = (name for name in ("stop_when", *headline) if getattr(self, name) is not None)
         return "" if self.evaluate_on_nodes else next(given, "")
+
+    def with_headline(self, name: str | None, direction: Direction | None) -> Self:
+        """Return these options with the task's headline metric and direction, where unset."""
+        if self.headline_metric not in (None, name):
+            return self
+        direction = self.headline_direction or direction
+        return self.model_copy(update={"headline_metric": name, "headline_direction": direction})
 
     def sync_policy(self) -> SyncPolicy:
         """Return the scheme's preset with what was set beside it."""

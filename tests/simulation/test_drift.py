@@ -10,11 +10,9 @@ from hetertrain.core.messages import Trained
 from hetertrain.wire.node.evaluation_client import EvaluationClient
 from hetertrain_cloud.control.training.divergence import judge
 from hetertrain_cloud.control.training.models import best, model_file
-from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.comparison_record import read_comparison
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.released_file import ReleasedVersions, write_released
-from hetertrain_lab.sim import processes
 from hetertrain_lab.sim.scenario import Scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 from hetertrain_lab.sim.trainers import SyntheticLearner
@@ -44,14 +42,12 @@ def error_of(vector, weather):
 
 
 @pytest.fixture
-def fleet(monkeypatch):
+def fleet():
     """Three cars that have trained for a summer, with a round every 15 seconds."""
     vehicles = [{"count": 3, "step_seconds": (0.3, 0.5), "restart_seconds": NEVER}]
-    plain = {"sync": {"evaluate_on_nodes": True}, "learning": {"parameters": SIZE}}
+    job = {"evaluate_on_nodes": True, "evaluation_seconds": 15}
+    plain = {"job": job, "learning": {"parameters": SIZE}}
     scenario = Scenario.model_validate(plain | {"name": "seasons", "vehicles": vehicles})
-    monkeypatch.setattr(
-        processes.cloud, "JobOptions", lambda **kw: JobOptions(**kw, evaluation_seconds=15)
-    )
     with memory_directory() as directory:
         made = SimulatedFleet(scenario, 1, directory, is_checked=False)
         made.weather, made.folder = SimpleNamespace(target=SUMMER), directory / "cloud"

@@ -18,7 +18,6 @@ from hetertrain.wire.server import evaluation_server
 from hetertrain_cloud.control.api.jobs import measurements
 from hetertrain_cloud.control.training.divergence import judge
 from hetertrain_cloud.control.training.models import best, model_file
-from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.sim import processes
 from hetertrain_lab.sim.scenario import Scenario
@@ -46,10 +45,11 @@ class Car(SyntheticLearner):
 
 
 @pytest.fixture
-def make(monkeypatch):
+def make():
     def fleet(options=None, vehicles=None, seed=1, **more):
         plain = {
             "name": "evaluated",
+            "job": options or {},
             "sync": {"evaluate_on_nodes": True},
             "vehicles": [
                 {"count": 3, "step_seconds": (0.3, 0.5), "restart_seconds": NEVER}
@@ -57,9 +57,6 @@ def make(monkeypatch):
             ],
             "learning": {"parameters": SIZE},
         }
-        monkeypatch.setattr(
-            processes.cloud, "JobOptions", lambda **kw: JobOptions(**kw | (options or {}))
-        )
         made = SimulatedFleet(
             Scenario.model_validate(plain | more), seed, directory, is_checked=False
         )

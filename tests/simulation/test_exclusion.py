@@ -9,10 +9,8 @@ from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import Mode, Trained
 from hetertrain.core.results.metrics import check_metrics, statistics_of
 from hetertrain_cloud.control.training.models import best, kept, model_file, order_rollback
-from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_edge.driver import GatewayDriver
-from hetertrain_lab.sim import processes
 from hetertrain_lab.sim.scenario import Scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 from hetertrain_lab.sim.trainers import SyntheticLearner
@@ -39,16 +37,15 @@ class Car(SyntheticLearner):
 
 
 @pytest.fixture
-def make(monkeypatch):
+def make():
     def fleet(options=None, grams=(), **more):
         plain = {
             "name": "faulty",
+            "job": {"evaluation_seconds": 10} | (options or {}),
             "sync": {"evaluate_on_nodes": True},
             "vehicles": [{"count": 4, "step_seconds": (0.3, 0.5), "restart_seconds": NEVER}],
             "learning": {"parameters": SIZE},
         }
-        options = {"evaluation_seconds": 10} | (options or {})
-        monkeypatch.setattr(processes.cloud, "JobOptions", lambda **kw: JobOptions(**kw | options))
         made = SimulatedFleet(Scenario.model_validate(plain | more), 1, directory, is_checked=False)
         made.lesson.learner = lambda index, _life: Car(index, index in grams)
         made.folder = directory / "cloud"

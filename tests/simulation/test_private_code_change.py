@@ -2,10 +2,10 @@
 
 from functools import partial
 
-from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
+from hetertrain_cloud.aggregator.assembly import Assembly
 from hetertrain_cloud.aggregator.private.journal import replay_private
 from hetertrain_cloud.store.history import JobHistory
-from hetertrain_lab.sim.private import cloud
+from hetertrain_lab.sim.processes import cloud
 from tests.support.simulation.private_world import World
 
 
@@ -15,8 +15,8 @@ def test_new_code_gets_the_newest_model_and_what_is_left_of_the_budget(tmp_path,
     world.until(lambda: world.version == 3)
     before = world.cloud.model.checkpoint.digest()
     world.stop()
-    corrected = partial(PrivateJobDriver, code_number=1, package="new")
-    monkeypatch.setattr(cloud, "PrivateJobDriver", corrected)
+    corrected = partial(Assembly, code_number=1, package="new")
+    monkeypatch.setattr(cloud, "Assembly", corrected)
 
     world.start()
 

@@ -95,6 +95,7 @@ class JobDriver:
         package: str | None = None,
         code_number: int = 0,
         generation: int = 0,
+        max_versions: int | None = None,
         evaluation: EvaluationSetup | None = None,
         link: Link,
         on_version: Callable[[NewVersion], None] = lambda _version: None,
@@ -111,6 +112,7 @@ class JobDriver:
         keeps every update, so that a replay can repeat the whole job. ``package``: the SHA-256 of
         what has the task's code, to be noted with each version. Where it, ``code_number`` or
         ``generation`` is not the newest version's, the job goes on as ``CodeChange`` says.
+        ``check_end`` ends the job at version ``max_versions``; None: never.
 
         Raises:
             SettingsError: the job's model does not fit its new code.
@@ -124,7 +126,7 @@ class JobDriver:
         """Decides which nodes train."""
         downlink.broadcaster.tensors, downlink.broadcaster.origin = layout.tensors(), initial.vector
         self._directory = directory
-        self._keep_journal = keep_journal
+        self._keep_journal, self._max_versions = keep_journal, max_versions
         self._compared: set[str] = set()
         """Nodes whose run was compared with ours."""
         self._run_id = run_id
@@ -161,7 +163,9 @@ class JobDriver:
         self.machine.period = Period(timings, downlink.tiers)
         self._first_version = self.machine.checkpoint.version
         self._must_sync |= self._parameters != policy.parameters
-        self._is_finished = self._had_older = False
+        self._had_older = False
+        self.is_finished = False
+        """Whether the job takes no more updates, and makes no more versions."""
         self.evaluation = (
             None
             if evaluation is None
@@ -313,7 +317,7 @@ class JobDriver:
     def _limit(self) -> None:
         """Take no more updates while the disk is behind."""
         is_behind = self.store.waiting_bytes > WAITING_BYTES_MAX
-        self.cell.limit(0 if is_behind or self._is_finished else None)
+        self.cell.limit(0 if is_behind or self.is_finished else None)
 
     def _spread_parameters(self, now: float) -> None:
         """Order a synchronisation where versions do not bring nodes new parameters: none comes if
@@ -329,11 +333,19 @@ class JobDriver:
         if not has_version or any(may_be_older):
             self._step(SyncOrdered(), now)
 
+    def check_end(self) -> str:
+        """Return why the job is complete, or an empty text. At ``max_versions``, ``finish`` it."""
+        outcome = "" if self.evaluation is None else self.evaluation.standing.outcome
+        last = self._max_versions
+        if last is not None and self.machine.checkpoint.version >= last and self.finish():
+            return outcome or f"reached max_versions ({last})"
+        return outcome
+
     def finish(self) -> bool:
         """Make no more versions; return whether the nodes are done with evaluating the last."""
-        if self.evaluation is not None and not self._is_finished:
+        if self.evaluation is not None and not self.is_finished:
             self.evaluation.wake()
-        self._is_finished = True
+        self.is_finished = True
         on_nodes = None if self.evaluation is None else self.evaluation.on_nodes
         is_durable = self._durable_version == self.machine.checkpoint.version
         return on_nodes is None or (is_durable and on_nodes.finish())
@@ -412,7 +424,7 @@ class JobDriver:
             self.evaluation.resume(first, self._parameters, now)
 
     def _step(self, event: Event, now: float) -> None:
-        if self._is_finished:
+        if self.is_finished:
             self._machine_wakes_at = inf
             return
         if isinstance(event, Content):

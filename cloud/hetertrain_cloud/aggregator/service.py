@@ -18,7 +18,6 @@ from pydantic import Field
 
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.frames import pack
-from hetertrain.core.pacing.turns import Turns
 from hetertrain.errors import SettingsError, StoreError
 from hetertrain.link.upstream import Link
 from hetertrain.logging import get_logger
@@ -31,6 +30,7 @@ from hetertrain.transport.single_instance import SingleInstance
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.server.downlink import Downlink
+from hetertrain_cloud.aggregator.assembly import Assembly
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.aggregator.fence import Fence
 from hetertrain_cloud.aggregator.initial_model import InitialModel, from_file, from_task
@@ -163,16 +163,9 @@ class AggregatorService:
         if self._evaluator is not None and settings.evaluate_on_nodes:
             has_data = self._evaluator.evaluate(first_model.initial).result.metrics
             self._evaluator = self._evaluator if has_data else None
-        name, direction = first_model.headline
-        if settings.headline_metric not in (None, name):
-            name, direction = settings.headline_metric, None
-        headline = {
-            "headline_metric": name,
-            "headline_direction": settings.headline_direction or direction,
-        }
         in_cloud = None if self._evaluator is None else self._evaluator.offer
         self._setup = EvaluationSetup(
-            settings.model_copy(update=headline),
+            settings.with_headline(*first_model.headline),
             first_model.frozen,
             in_cloud,
             against=None if self._evaluator is None else self._evaluator.compare_with,
@@ -205,67 +198,36 @@ class AggregatorService:
         subscriptions = (*Downlink(job, topics.CLOUD_CELL).subscriptions, outdated)
         return mqtt.Connection(endpoint, subscriptions, self._mailbox.put, claim=claim)
 
-    def _build_private_driver(self, initial: Checkpoint, name: str | None) -> PrivateJobDriver:
-        # Late: a plain job's aggregator stays without the key holder's client.
-        from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
+    def _build_driver(self, initial: Checkpoint) -> JobDriver | PrivateJobDriver:
+        settings, privacy = self._settings, self._settings.privacy
+        marked_code = settings.package if settings.code_number and privacy is None else None
+        assembly = Assembly(
+            job=settings.job,
+            setup=self._setup,
+            layout=self._layout,
+            initial=initial,
+            run_id=run_id_at(time.time(), secrets.randbits(16), marked_code),
+            directory=settings.directory,
+            link=self._link,
+            wall_seconds=time.time,
+            log=self._log,
+            parked=settings.parked_nodes,
+            package=settings.package,
+            code_number=settings.code_number,
+            sign=settings.signer(),
+            check=settings.verifier(),
+        )
+        if privacy is None:
+            return assembly.plain_driver(JobDriver, time.monotonic())
+        # A plain job's aggregator does not load the key holder's client.
         from hetertrain_cloud.key_holders import KeyHolders
 
-        settings = self._settings
-        sign, check = settings.signer(), settings.verifier()
-        downlink = Downlink(settings.job, topics.CLOUD_CELL, sign=sign, check=check)
-        downlink.connected(self._connection.packet_bytes_max)
         key_holders = KeyHolders(settings.key_holders_file, settings.own_key_holder_state)
-        return PrivateJobDriver(
-            downlink=downlink,
-            layout=self._layout,
-            initial=initial,
-            evaluation=self._setup,
-            key_holder=key_holders.reach(name),
-            caller=self._caller,
+        return assembly.private_driver(
+            key_holders.reach(privacy.key_holder),
+            self._caller,
             instance=settings.plan_instance,
             seed=secrets.randbits(128),
-            run_id=run_id_at(time.time(), secrets.randbits(16)),
-            directory=settings.directory,
-            package=settings.package,
-            code_number=settings.code_number,
-            parked=settings.parked_nodes,
-            link=self._link,
-            wall_seconds=time.time,
-            log=self._log,
-        )
-
-    def _build_driver(self, initial: Checkpoint) -> JobDriver | PrivateJobDriver:
-        settings = self._settings
-        if settings.privacy is not None:
-            return self._build_private_driver(initial, settings.privacy.key_holder)
-        sign, check = settings.signer(), settings.verifier()
-        turns = Turns(settings.turn_steps())
-        turns.expect(settings.parked_nodes, time.monotonic())
-        downlink = Downlink(settings.job, topics.CLOUD_CELL, sign=sign, check=check, turns=turns)
-        downlink.connected(self._connection.packet_bytes_max)
-        return JobDriver(
-            downlink=downlink,
-            layout=self._layout,
-            initial=initial,
-            policy=settings.sync_policy(),
-            weights=settings.weight_policy(),
-            strategy=settings.strategy_config(),
-            timings=settings.adaptive_timings(),
-            run_id=run_id_at(
-                time.time(),
-                secrets.randbits(16),
-                settings.package if settings.code_number else None,
-            ),
-            directory=settings.directory,
-            keep_journal=settings.keep_journal,
-            new_run=settings.new_run,
-            package=settings.package,
-            code_number=settings.code_number,
-            generation=settings.generation,
-            link=self._link,
-            evaluation=self._setup,
-            wall_seconds=time.time,
-            log=self._log,
         )
 
     @property
@@ -315,6 +277,7 @@ class AggregatorService:
     def _start_driver(self) -> None:
         if self._fence is not None:
             self._fence.attach(self._driver.store, self._newest)
+        self._driver.cell.downlink.connected(self._connection.packet_bytes_max)
         self._driver.start(time.monotonic(), WriterThreads(self._mailbox.put))
         self._exclusions = ExclusionsReader(self._settings.directory)
         self._poll_exclusions(time.monotonic())
@@ -431,11 +394,8 @@ class AggregatorService:
 
     def _is_complete(self) -> bool:
         """Tell whether the job is to end by itself."""
-        last, self.outcome = self._settings.max_versions, self._evaluation.standing.outcome
-        if not isinstance(self._driver, JobDriver):
-            self.outcome = self._driver.outcome  # It ends its plan first.
-        elif last is not None and self.version >= last and self._driver.finish():
-            self.outcome = self.outcome or f"reached max_versions ({last})"
+        driver = self._driver
+        self.outcome = driver.check_end() if isinstance(driver, JobDriver) else driver.outcome
         if self.outcome:
             self._log.info("job_completed", reason=self.outcome)
         return bool(self.outcome)

@@ -32,6 +32,7 @@ from hetertrain.task import (
 from hetertrain.task.failures import describe
 from hetertrain.task.private import with_frozen
 from hetertrain.wire.topics import CLOUD_CELL
+from hetertrain_cloud.options import JobOptions
 from hetertrain_vehicle.training.trainer import Trainer
 
 
@@ -131,16 +132,19 @@ class FleetTask:
 class Selection:
     """Picks the best of successive models, as a job does."""
 
-    def __init__(self, task: Task | None, headline: Headline | None = None) -> None:
-        """Without a ``headline``, the task and its first results fix one."""
-        self._task, self.headline = task, headline
+    def __init__(
+        self, task: Task | None, headline: Headline | None = None, options: JobOptions | None = None
+    ) -> None:
+        """Without a ``headline``, the job's options, the task and its first results fix one."""
+        self._task, self.headline, self._options = task, headline, options or JobOptions()
         self.best: dict[str, Result] = {}
 
     def offer(self, results: list[Result]) -> bool:
         """Take the next model's results; tell whether it is the best so far."""
         task, by_node = self._task, {result.node: result for result in results}
         if self.headline is None and task is not None:
-            self.headline = choose_headline(results, task.headline_metric, task.headline_direction)
+            job = self._options.with_headline(task.headline_metric, task.headline_direction)
+            self.headline = choose_headline(results, job.headline_metric, job.headline_direction)
         if self.headline is None or not is_better(self.headline, by_node, self.best):
             return False
         self.best = by_node

@@ -36,7 +36,17 @@ CHUNK_SECONDS = 0.25
 """A tier's chunk takes about this long on its link."""
 STRIDE = 7
 """Coprime to usual group sizes: the order of rates against that of speeds."""
-
+TOP_OPTIONS = frozenset(
+    {"policy", "strategy", "strategy_options", "pacing", "compression", "outliers", "privacy"}
+    | {"pace_seconds", "pace_steps", "server_rate", "deadline_days"}
+)
+"""The job options that are also keys at the top of a scenario."""
+REFUSED_OPTIONS = {
+    "seed": "the simulation's own seed makes the initial model: give --seed",
+    "generation": "a simulated job has no earlier model to replace",
+    "new_run": "a simulated cloud that has lost its disk always begins a new run",
+}
+"""The job options that cannot take effect in a simulation, with the reasons."""
 
 P = TypeVar("P", SyncPolicy, WeightPolicy)
 
@@ -210,6 +220,8 @@ class Scenario(_Part):
     deadline_days: float | None = None
     privacy: PrivacyOptions | None = None
     """These eleven are a job's options of the same names. ``privacy`` gets a new job's defaults."""
+    job: dict[str, Any] = {}
+    """Any options of a job, by name. The eleven above are moved to the top when this is read."""
     sync: dict[str, Any] = {}
     """Changes to the policy's rules of cut, sync and pace."""
     weights: dict[str, Any] = {}
@@ -250,6 +262,16 @@ class Scenario(_Part):
             return {"seconds": days * DAY_SECONDS} | plain
         return plain
 
+    @model_validator(mode="before")
+    @classmethod
+    def _move_options_to_top(cls, plain: Any) -> Any:
+        if not isinstance(plain, dict) or not isinstance(job := plain.get("job"), dict):
+            return plain
+        moved = {name: job[name] for name in TOP_OPTIONS & job.keys()}
+        if twice := moved.keys() & plain.keys():
+            raise ValueError(f"give {min(twice)} at the top or in [job], not both")
+        return plain | moved | {"job": {name: job[name] for name in job if name not in moved}}
+
     @model_validator(mode="after")
     def _check_days(self) -> Self:
         if self.days is not None and self.seconds != self.days * DAY_SECONDS:
@@ -281,13 +303,11 @@ class Scenario(_Part):
         """Return what the scenario chooses of a job's options.
 
         Raises:
-            SettingsError: a job would be refused with them.
+            SettingsError: a job would be refused with them, or one cannot take effect here.
         """
-        names = {"policy", "strategy", "strategy_options", "pacing", "compression", "pace_seconds"}
-        options = self.model_dump(include=names | {"pace_steps", "server_rate", "deadline_days"})
-        if self.outliers != "alert":
-            on_nodes = self.privacy is None and bool(self.sync.get("evaluate_on_nodes"))
-            options |= {"outliers": self.outliers, "evaluate_on_nodes": on_nodes}
+        options = self.model_dump(include=set(TOP_OPTIONS)) | self.job
+        if "evaluate_on_nodes" in self.sync:
+            options["evaluate_on_nodes"] = self.sync["evaluate_on_nodes"]
         if self.privacy is not None:
             count = self.privacy.vehicles or sum(group.count for group in self.vehicles)
             options["privacy"] = self.privacy.for_new_job().model_dump() | {"vehicles": count}
@@ -295,11 +315,30 @@ class Scenario(_Part):
         elif self.pacing == "auto" and self.steps is not None:
             options["pacing"] = "fixed"
         try:
-            return JobOptions(**options)
+            checked = JobOptions(**options)
         except ValidationError as error:
             first = error.errors()[0]
             parts = ("scenario", *first["loc"][:1], first["msg"])
             raise SettingsError(": ".join(map(str, parts))) from error
+        for name in self.job:
+            if reason := self._refusal(name, checked):
+                raise SettingsError(f"scenario: job.{printable(name)}: {reason}")
+        return checked
+
+    def _refusal(self, name: str, options: JobOptions) -> str:
+        """Say why a key of ``job`` would have no effect; an empty text means that it has one."""
+        if name not in JobOptions.model_fields:
+            return f"unknown key{suggestion(name, JobOptions.model_fields)}"
+        if name in self.sync:
+            return "it is also set in [sync]"
+        has_task, on_nodes = self.learning.task is not None, options.evaluate_on_nodes
+        if name == "parameters" and (self.learning.task_parameters or not has_task):
+            return "it needs learning.task, without learning.task_parameters"
+        if name.startswith("headline_") and not (has_task or on_nodes):
+            return "it needs learning.task or evaluate_on_nodes"
+        if name == "stop_when" and not on_nodes:
+            return "the simulated cloud evaluates nothing: use evaluate_on_nodes or learning.target"
+        return REFUSED_OPTIONS.get(name, "")
 
     def policies(self) -> tuple[SyncPolicy, WeightPolicy]:
         """Return the preset with the scenario's changes.

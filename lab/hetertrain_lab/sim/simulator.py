@@ -37,6 +37,10 @@ class SimulatedFleet(Fleet[CloudProcess, VehicleProcess], PlainWorld):
             return VehicleProcess(self, plan, index)
         return ScheduledVehicle(self, plan, index, trips)
 
+    @property
+    def _is_complete(self) -> bool:
+        return bool(self.cloud.outcome)
+
     def _tally(self) -> Tally:
         driver = self.cloud.driver
         return Tally(driver.machine.checkpoint, driver.updates_by_lag, driver.cell.refused)
@@ -45,7 +49,8 @@ class SimulatedFleet(Fleet[CloudProcess, VehicleProcess], PlainWorld):
         machine = self.cloud.driver.machine
         kept = set(machine.open.contributions)
         lost = self.ledger.lost(kept, calm_at)
-        if lost and not self._is_orphaned:
+        # After a job's last version, gateways keep the updates that they have acknowledged.
+        if lost and not (self._is_orphaned or (self.cells and self.cloud.driver.is_finished)):
             raise ViolationError(
                 f"update {lost[0]} was acknowledged and is lost ({len(lost)} in all)"
             )

@@ -25,10 +25,7 @@ from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_edge.updates.forwarding import Form
 from hetertrain_lab.sim.fleet_task import Selection
-from hetertrain_lab.sim.invariants import (
-    Ledger,
-    ViolationError,
-)
+from hetertrain_lab.sim.invariants import Ledger, ViolationError
 from hetertrain_lab.sim.network import Clock, VirtualBroker
 from hetertrain_lab.sim.scenario import Scenario, plan_gateways
 from hetertrain_lab.sim.schedule import DAY_SECONDS
@@ -61,6 +58,7 @@ class World(ABC):
         self, scenario: Scenario, seed: int, directory: Path, num_vehicles: int, *, is_checked: bool
     ) -> None:
         self.scenario, self.seed, self.directory = scenario, seed, directory
+        self.options = options = scenario.options()
         self.clock = Clock()
         self.rng = random.Random(f"{scenario.name} {seed}")  # noqa: S311  # replayed, not secret
         self.log = silent_logger()
@@ -75,9 +73,14 @@ class World(ABC):
         self._evaluate_at = 0.0
         self._average = Average() if scenario.learning.averages else None
         self.is_checked = is_checked
-        self.lesson = Lesson(scenario.learning, num_vehicles, seed, directory / "data")
+        parameters = options.parameters or scenario.learning.task_parameters
+        learning = scenario.learning.model_copy(update={"task_parameters": parameters})
+        self.lesson = Lesson(learning, num_vehicles, seed, directory / "data")
         self.layout, self.initial = self.lesson.layout, self.lesson.initial
-        self._selection = Selection(self.lesson.task)
+        task = self.lesson.task
+        if task is not None and (options.headline_metric or options.headline_direction):
+            self.options = options.with_headline(task.headline_metric, task.headline_direction)
+        self._selection = Selection(task, options=options)
         self._newest = self.initial
         self._best: Evaluation | None = None
         self._last: Evaluation | None = None
@@ -167,8 +170,8 @@ class PlainWorld(World):
         self, scenario: Scenario, seed: int, directory: Path, num_vehicles: int, *, is_checked: bool
     ) -> None:
         self.policy, self.weights = scenario.policies()
-        self.strategy = scenario.options().strategy_config()
         super().__init__(scenario, seed, directory, num_vehicles, is_checked=is_checked)
+        self.strategy = self.options.strategy_config()
         self.open_since: float | None = None
         """When the cloud's open version got its first update."""
         self._is_orphaned = False

@@ -8,14 +8,12 @@ from hetertrain.errors import PrivacyError
 from hetertrain.storage.writer import Done, Job
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
-from hetertrain.wire.server.downlink import Downlink
-from hetertrain.wire.signing import CLOUD_SIGNER
 from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
-from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_cloud.key_holders import NamedKeyHolder
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.sim.private.world import PrivateWorld
-from hetertrain_lab.sim.processes import CLOUD_SHAPE, JOB, Process, between
+from hetertrain_lab.sim.processes import CLOUD_SHAPE, Process, between
+from hetertrain_lab.sim.processes.cloud import assemble
 
 KEY_HOLDER = "trustee"
 
@@ -64,25 +62,12 @@ class PrivateCloud(Process):
 
     def build(self) -> None:
         """Recover the job from its directory."""
-        fleet, beat = self.fleet, self.fleet.scenario.heartbeat_seconds
-        keys = fleet.credentials(CLOUD_SIGNER)
-        downlink = Downlink(JOB, self.name, fleet.tiers, heartbeat_seconds=beat, **keys)
-        self.links = [link := self.new_link(self.name, downlink.subscriptions, self.shape)]
-        self.driver = PrivateJobDriver(
-            downlink=downlink,
-            layout=fleet.layout,
-            initial=fleet.initial,
-            evaluation=EvaluationSetup(fleet.options),
-            key_holder=NamedKeyHolder(name=KEY_HOLDER, port=fleet.key_holder, is_independent=True),
-            caller=KeyHolderCalls(self),
+        fleet, self.links = self.fleet, []
+        self.driver = assemble(self, parked=fleet.enrolled).private_driver(
+            NamedKeyHolder(name=KEY_HOLDER, port=fleet.key_holder, is_independent=True),
+            KeyHolderCalls(self),
             instance=self.instance,
             seed=fleet.rng.getrandbits(64),
-            run_id=fleet.run_id(),
-            directory=self.directory,
-            parked=fleet.enrolled,
-            link=link,
-            wall_seconds=lambda: fleet.wall_milliseconds() / 1000,
-            log=fleet.log,
         )
         self.driver.start(fleet.clock.now, self.writer)
         if fleet.is_checked and not fleet.cells:  # A gateway may still hold what it acknowledged.

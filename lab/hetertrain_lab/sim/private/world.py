@@ -34,9 +34,8 @@ class PrivateWorld(World):
     def __init__(
         self, scenario: Scenario, seed: int, directory: Path, num_vehicles: int, *, is_checked: bool
     ) -> None:
-        self.options = scenario.options()
-        assert self.options.privacy is not None, "the job is private"
         super().__init__(scenario, seed, directory, num_vehicles, is_checked=is_checked)
+        assert self.options.privacy is not None, "the job is private"
         self.broker.has_secrets = True
         self.write_meter = None  # It would miss the privacy ledgers, which are in memory.
         self.ledger = ReportLedger(self.options.privacy.training_epsilon)

@@ -1,25 +1,41 @@
-"""The simulated aggregator of a plain job."""
+"""The simulated aggregator of a plain job, and the assembly that a private job shares with it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from hetertrain.core.aggregator import NewVersion
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.server.downlink import Downlink
+from hetertrain.wire.signing import CLOUD_SIGNER
+from hetertrain_cloud.aggregator.assembly import Assembly
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.evaluation.job import EvaluationSetup
-from hetertrain_cloud.options import JobOptions
-from hetertrain_lab.sim.invariants import (
-    Ledger,
-    check_aggregator,
-)
-from hetertrain_lab.sim.processes.base import (
-    JOB,
-    Process,
-)
+from hetertrain_lab.sim.invariants import Ledger, check_aggregator
+from hetertrain_lab.sim.processes.base import JOB, Process
 from hetertrain_lab.sim.world import PlainWorld
+
+
+def assemble(cloud: Process, parked: Collection[str]) -> Assembly:
+    """Return the assembly of a simulated aggregator, and make its link if it has none."""
+    fleet, subscriptions = cloud.fleet, Downlink(JOB, topics.CLOUD_CELL).subscriptions
+    cloud.links = cloud.links or [cloud.new_link(cloud.name, subscriptions, cloud.shape)]
+    return Assembly(
+        job=JOB,
+        setup=EvaluationSetup(fleet.options),
+        layout=fleet.layout,
+        initial=fleet.initial,
+        run_id=fleet.run_id(),
+        directory=cloud.directory,
+        link=cloud.links[0],
+        wall_seconds=lambda: fleet.wall_milliseconds() / 1000,
+        log=fleet.log,
+        parked=parked,
+        tiers=fleet.tiers,
+        heartbeat_seconds=fleet.scenario.heartbeat_seconds,
+        **fleet.credentials(CLOUD_SIGNER),
+    )
 
 
 class WatchedJobDriver(JobDriver):
@@ -39,6 +55,8 @@ class CloudProcess(Process):
 
     fleet: PlainWorld
     driver: WatchedJobDriver
+    outcome = ""
+    """Why the job is complete, in any life so far; empty: it is not."""
 
     def build(self) -> None:
         """Recover the job from its directory."""
@@ -46,8 +64,13 @@ class CloudProcess(Process):
         self._build_driver()
 
     def act(self, action: Callable[[], None]) -> None:
-        """Let the process do something; as the service does, roll back over the same link."""
-        super().act(action)
+        """Let the process do something; then end the job or roll it back, as the service does."""
+
+        def work() -> None:
+            action()
+            self.outcome = self.driver.check_end() or self.outcome
+
+        super().act(work)
         if self.is_up and self.driver.must_roll_back:
             super().act(self._roll_back)
 
@@ -59,30 +82,18 @@ class CloudProcess(Process):
 
     def _build_driver(self) -> None:
         fleet = self.fleet
-        downlink = Downlink(
-            JOB, topics.CLOUD_CELL, fleet.tiers, heartbeat_seconds=fleet.scenario.heartbeat_seconds
-        )
-        downlink.turns.steps = fleet.scenario.options().turn_steps()
-        downlink.turns.expect(fleet.enrolled if self.num_starts == 1 else (), fleet.clock.now)
-        self.links = self.links or [self.new_link(self.name, downlink.subscriptions, self.shape)]
-        on_nodes = fleet.policy.evaluate_on_nodes
-        options = JobOptions(evaluate_on_nodes=on_nodes, outliers=fleet.scenario.options().outliers)
-        self.driver = WatchedJobDriver(
-            downlink=downlink,
-            layout=fleet.layout,
-            initial=fleet.initial,
-            policy=fleet.policy,
+        assembly = assemble(self, parked=fleet.enrolled if self.num_starts == 1 else ())
+        # An evaluation also sends vehicles the job's description, which only these jobs need here.
+        is_described = fleet.options.evaluate_on_nodes or fleet.strategy.proximal_mu
+        self.driver = assembly.plain_driver(
+            WatchedJobDriver,
+            fleet.clock.now,
+            policy=fleet.policy,  # These three have the changes in [sync] and [weights].
             weights=fleet.weights,
-            strategy=fleet.strategy,
             timings=fleet.scenario.adaptive_timings(),
-            run_id=fleet.run_id(),
-            directory=self.directory,
             new_run=True,
-            evaluation=EvaluationSetup(options) if on_nodes or fleet.strategy.proximal_mu else None,
-            link=self.links[0],
+            evaluation=assembly.setup if is_described else None,
             on_version=fleet.version_made,
-            wall_seconds=lambda: fleet.wall_milliseconds() / 1000,
-            log=fleet.log,
         )
         self.driver.ledger = fleet.ledger
         fleet.cloud_recovered(self.driver.machine)
@@ -98,7 +109,7 @@ class CloudProcess(Process):
         """Check the open version too."""
         super().check()
         fleet, machine = self.fleet, self.driver.machine
-        if not machine.open.contributions:
+        if not machine.open.contributions or self.driver.is_finished:
             fleet.open_since = None
         elif fleet.open_since is None:
             fleet.open_since = fleet.clock.now

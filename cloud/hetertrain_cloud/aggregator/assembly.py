@@ -1,0 +1,108 @@
+"""Builds a job's driver from the job's options.
+
+The service and the simulator both use this assembly, so an option that is read here, or from the
+``EvaluationSetup``, takes effect in both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.pacing.turns import Turns
+from hetertrain.core.tiers import TIERS, Tier
+from hetertrain.link.upstream import Link
+from hetertrain.logging import Logger
+from hetertrain.storage.writer import Writer
+from hetertrain.wire import topics
+from hetertrain.wire.node.uplink import HEARTBEAT_SECONDS
+from hetertrain.wire.server.downlink import Downlink
+from hetertrain.wire.signing import Check, Sign
+from hetertrain_cloud.aggregator.driver import JobDriver
+from hetertrain_cloud.evaluation.job import EvaluationSetup
+
+if TYPE_CHECKING:
+    from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
+    from hetertrain_cloud.key_holders import NamedKeyHolder
+
+D = TypeVar("D", bound=JobDriver)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Assembly:
+    """What a process supplies for a job. ``JobDriver`` and ``Downlink`` describe the fields."""
+
+    job: str
+    setup: EvaluationSetup
+    """Has the job's options."""
+    layout: ParameterLayout
+    initial: Checkpoint
+    run_id: str
+    directory: Path
+    link: Link
+    wall_seconds: Callable[[], float]
+    log: Logger
+    parked: Collection[str] = ()
+    """Vehicles that count as part of the fleet before they first connect."""
+    package: str | None = None
+    code_number: int = 0
+    sign: Sign | None = None
+    check: Check | None = None
+    tiers: Mapping[str, Tier] = field(default_factory=lambda: TIERS)
+    heartbeat_seconds: float = HEARTBEAT_SECONDS
+
+    def plain_driver(self, kind: type[D], now: float, **changes: Any) -> D:
+        """Recover a plain job. ``changes`` replace arguments of ``kind``, which may raise."""
+        options = self.setup.options
+        turns = Turns(options.turn_steps())
+        turns.expect(self.parked, now)
+        build = partial(
+            kind,
+            policy=options.sync_policy(),
+            weights=options.weight_policy(),
+            strategy=options.strategy_config(),
+            timings=options.adaptive_timings(),
+            keep_journal=options.keep_journal,
+            new_run=options.new_run,
+            generation=options.generation,
+            max_versions=options.max_versions,
+        )
+        return build(**self._arguments(turns) | changes)
+
+    def private_driver(
+        self, key_holder: NamedKeyHolder, caller: Writer, *, instance: str, seed: int
+    ) -> PrivateJobDriver:
+        """Recover a private job. ``PrivateJobDriver`` describes the arguments and the errors."""
+        # A plain job's aggregator does not load the key holder's client.
+        from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
+
+        return PrivateJobDriver(
+            key_holder=key_holder,
+            caller=caller,
+            instance=instance,
+            seed=seed,
+            parked=self.parked,
+            **self._arguments(Turns()),
+        )
+
+    def _arguments(self, turns: Turns) -> dict[str, Any]:
+        """Return the arguments that the drivers of both kinds of job take."""
+        link_terms = self.job, topics.CLOUD_CELL, self.tiers, self.heartbeat_seconds
+        return {
+            "downlink": Downlink(*link_terms, sign=self.sign, check=self.check, turns=turns),
+            "layout": self.layout,
+            "initial": self.initial,
+            "evaluation": self.setup,
+            "run_id": self.run_id,
+            "directory": self.directory,
+            "package": self.package,
+            "code_number": self.code_number,
+            "link": self.link,
+            "wall_seconds": self.wall_seconds,
+            "log": self.log,
+        }
