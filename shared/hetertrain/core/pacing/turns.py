@@ -50,7 +50,7 @@ class Votes:
         """Read a heartbeat. A node that cannot tell counts as learning."""
         if state.role == GATEWAY_ROLE and state.votes is not None:
             return cls(state.votes[0], min(state.votes))
-        if state.need is None:
+        if not state.peer.takes_turns:
             return cls(state.active, state.active)
         is_able = state.need not in (Need.NOTHING, Need.REPAIR)
         return cls(int(is_able), int(state.need == Need.LEARNING))
@@ -213,8 +213,8 @@ class Turns:
             if (state.invitation or 0) >= held.number:
                 guest.invitation = replace(held, number=(state.invitation or 0) + 1)
             self._untold[state.node] = None
-        is_invited = state.need is None or guest.invitation is None or guest.mode != Mode.REST
-        return is_invited and state.node not in self.left_out
+        rests = guest.invitation is not None and guest.mode == Mode.REST and state.peer.takes_turns
+        return not rests and state.node not in self.left_out
 
     hear = on_heartbeat  # Its name up to 0.3.0.
 
@@ -223,7 +223,7 @@ class Turns:
 
     def _count(self, before: NodeState | None, state: NodeState, now: float) -> None:
         old, new = self._votes(before), self._votes(state)
-        if new.able and state.need is None and state.votes is None:
+        if new.able and not (state.peer.takes_turns or state.peer.schedules_cell):
             self._unscheduled.add(state.node)
         else:
             self._unscheduled.discard(state.node)
@@ -369,12 +369,12 @@ class Turns:
         return -inf if member is None else member.worked_at
 
     def _decide(self, guest: _Guest, now: float, *, has_room: bool) -> None:
-        need, learns = guest.state.need, self._is_together and self._plateau_at is None
-        if need is not None and guest.state.node in self.left_out:
+        state, learns = guest.state, self._is_together and self._plateau_at is None
+        if state.peer.takes_turns and state.node in self.left_out:
             self._invite(guest, Mode.REST, now, AWAITS_INCLUSION)
-        elif need is None or not self.steps:
+        elif not (state.peer.takes_turns and self.steps):
             self._invite(guest, Mode.FIXED, now)
-        elif need == Need.NOTHING:
+        elif state.need == Need.NOTHING:
             self._invite(guest, Mode.REST, now, AWAITS_ROOM)
         elif learns and guest.mode in (Mode.TURN, Mode.CONTINUOUS):
             self._invite(guest, Mode.CONTINUOUS, now)
@@ -410,14 +410,16 @@ class Turns:
         return 2 * (others + 1) > self.fleet_size
 
     def _invite(self, guest: _Guest, mode: Mode, now: float, reason: str = "") -> None:
-        state, held = guest.state, guest.invitation
-        if state.invitation is None:
+        state, held, heard = guest.state, guest.invitation, guest.state.invitation or 0
+        if not state.peer.gets_invitations:
             return
-        wanted = self._invitation(state, mode, reason, held.number if held else state.invitation)
+        wanted = self._invitation(state, mode, reason, held.number if held else heard)
         if state.role == GATEWAY_ROLE:
             wanted = replace(wanted, left_out=self._named)
         # A gateway may remember another one from before its restart.
-        is_assumed = state.votes is None and wanted == Invitation(number=0, mode=Mode.FIXED)
+        is_assumed = not state.peer.schedules_cell and wanted == Invitation(
+            number=0, mode=Mode.FIXED
+        )
         if wanted == held or is_assumed:
             return
         if mode not in (Mode.TURN, Mode.CONTINUOUS):
@@ -425,7 +427,7 @@ class Turns:
         elif mode != guest.mode:
             self._cohort.add(state.node)
             guest.moved_at, guest.num_updates = now, 0
-        guest.invitation = replace(wanted, number=max(wanted.number, state.invitation) + 1)
+        guest.invitation = replace(wanted, number=max(wanted.number, heard) + 1)
         self._untold[state.node] = None
 
     def _invitation(self, state: NodeState, mode: Mode, reason: str, number: int) -> Invitation:
