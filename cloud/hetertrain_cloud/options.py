@@ -20,9 +20,9 @@ from pydantic import (
 )
 
 from hetertrain.core.pacing.period import TIMINGS
-from hetertrain.core.pacing.turns import TURN_STEPS
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain.core.private import STEPS_MAX, TURN_SECONDS_MAX, TURN_SECONDS_MIN
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.results.evaluation import Direction
 from hetertrain.core.rules.comparison import Comparison, holds, split_ending
 from hetertrain.core.strategies import AUTO, BUILT_IN, FEDAVG, StrategyConfig
@@ -373,11 +373,11 @@ class JobOptions(BaseModel):
         """Return the task's parameters as nodes get them."""
         return json.dumps(self.parameters, sort_keys=True)
 
-    def turn_steps(self) -> int:
+    def turn_steps(self, recipe: Recipe = RECIPE) -> int:
         """Return the local steps of a vehicle's turn; 0: vehicles train all the time."""
         is_open = self.policy == "sap" and self.pace_seconds is None and self.max_versions is None
         if self.pacing == "adaptive" or (self.pacing == "auto" and is_open):
-            return self.sync_policy().pace_steps or TURN_STEPS
+            return self.sync_policy().pace_steps or recipe.schedule.turn_steps
         return 0
 
     def strategy_config(self) -> StrategyConfig:
@@ -385,9 +385,12 @@ class JobOptions(BaseModel):
         is_plain = self.strategy == AUTO and (self.policy != "sap" or self.server_rate is not None)
         return StrategyConfig.of(FEDAVG.name if is_plain else self.strategy, self.strategy_options)
 
-    def weight_policy(self) -> WeightPolicy:
+    def weight_policy(self, recipe: Recipe = RECIPE) -> WeightPolicy:
         """Return the scheme's weights with what was set beside it."""
         weights = WEIGHT_PRESETS[self.policy]
+        if self.policy == "sap":
+            exponent, share = recipe.weighing.lag_exponent, recipe.server_step.fleet_share
+            weights = replace(weights, lag_exponent=exponent, fleet_share=share)
         if self.server_rate is None:
             return weights
         return replace(weights, server_rate=self.server_rate)

@@ -47,6 +47,7 @@ from hetertrain.core.messages import (
 from hetertrain.core.pacing.period import median_step_seconds
 from hetertrain.core.private import PRIVATE, Call, MaskedReport
 from hetertrain.core.reasons import Code, Coded, reasons_in
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.tiers import Tier
 from hetertrain.errors import StoreError
 from hetertrain.link.cell import Cell
@@ -94,6 +95,7 @@ class GatewayDriver:
         batch_policy: BatchPolicy | None = None,
         inbox_bytes_max: int = INBOX_BYTES_MAX,
         local_after_seconds: float | None = None,
+        recipe: Recipe = RECIPE,
     ) -> None:
         """Open the store in ``directory``; in a new one partials count from ``first_seq``. Where
         the cell has a broker of its own, an operator's orders must be relayed to it.
@@ -115,6 +117,7 @@ class GatewayDriver:
         self._stores = Stores(directory, first_seq, forward, inbox_bytes_max, uplink, log)
         self.turns = downlink.turns
         """Decides which vehicles of the cell train."""
+        self._recipe = self.turns.recipe = downlink.broadcaster.recipe = recipe
         self.cell = Cell(downlink, south, self._take_cell, log)
         # Nodes may hold a version before their gateway does: until then they keep their work.
         self.cell.limit(0)
@@ -222,6 +225,7 @@ class GatewayDriver:
             statistics=dict(config.statistics),
             bytes_max=self._stores.forwarding.bytes_max(head.size),
             batch_policy=self._batch_policy,
+            recipe=self._recipe,
         )
         for state in self.cell.downlink.nodes.values():
             machine.members.handle(state)
@@ -496,9 +500,8 @@ class GatewayDriver:
             self._end_unsent(Outcome.QUARANTINED, now)
             return
         waited, is_flush = now - self._written_at, passage.batch.sync is not None
-        budget = machine.policy.budget_bytes(
-            self.uplink.measured_tier, machine.gate.size, waited, is_flush=is_flush
-        )
+        tier, size, policy = self.uplink.measured_tier, machine.gate.size, machine.policy
+        budget = policy.budget_bytes(tier, size, waited, is_flush=is_flush, recipe=self._recipe)
         self._written_at = now
         self.num_partials += 1
         store, outbox = self._stores.store, self._stores.backlog.outbox
@@ -590,7 +593,7 @@ class GatewayDriver:
                 older=sum(each.num_older for each in nodes),
                 backlog_updates=backlog_updates,
                 backlog_bytes=backlog_bytes,
-                step_seconds=median_step_seconds(nodes),
+                step_seconds=median_step_seconds(nodes, self._recipe),
                 active=sum(each.active for each in nodes),
                 doing=f"{doing}; {self.own_work}"[:500] if self.own_work else doing,
                 waiting_for=waiting_for[:500],

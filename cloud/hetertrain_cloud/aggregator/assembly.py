@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.pacing.turns import Turns
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.tiers import TIERS, Tier
 from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
@@ -55,22 +56,24 @@ class Assembly:
     check: Check | None = None
     tiers: Mapping[str, Tier] = field(default_factory=lambda: TIERS)
     heartbeat_seconds: float = HEARTBEAT_SECONDS
+    recipe: Recipe = RECIPE
 
     def plain_driver(self, kind: type[D], now: float, **changes: Any) -> D:
         """Recover a plain job. ``changes`` replace arguments of ``kind``, which may raise."""
         options = self.setup.options
-        turns = Turns(options.turn_steps())
+        turns = Turns(options.turn_steps(self.recipe))
         turns.expect(self.parked, now)
         build = partial(
             kind,
             policy=options.sync_policy(),
-            weights=options.weight_policy(),
+            weights=options.weight_policy(self.recipe),
             strategy=options.strategy_config(),
             timings=options.adaptive_timings(),
             keep_journal=options.keep_journal,
             new_run=options.new_run,
             generation=options.generation,
             max_versions=options.max_versions,
+            recipe=self.recipe,
         )
         return build(**self._arguments(turns) | changes)
 
@@ -93,8 +96,10 @@ class Assembly:
     def _arguments(self, turns: Turns) -> dict[str, Any]:
         """Return the arguments that the drivers of both kinds of job take."""
         link_terms = self.job, topics.CLOUD_CELL, self.tiers, self.heartbeat_seconds
+        downlink = Downlink(*link_terms, sign=self.sign, check=self.check, turns=turns)
+        downlink.broadcaster.recipe = self.recipe
         return {
-            "downlink": Downlink(*link_terms, sign=self.sign, check=self.check, turns=turns),
+            "downlink": downlink,
             "layout": self.layout,
             "initial": self.initial,
             "evaluation": self.setup,

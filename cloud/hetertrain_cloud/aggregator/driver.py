@@ -29,6 +29,7 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, Bundle, Content, NodeState, PartialSums
 from hetertrain.core.pacing.period import Period
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.errors import FrameError, SettingsError
 from hetertrain.link.cell import Cell, Refusal
@@ -87,6 +88,7 @@ class JobDriver:
         policy: SyncPolicy,
         weights: WeightPolicy,
         strategy: StrategyConfig = FEDAVG,
+        recipe: Recipe = RECIPE,
         timings: frozenset[str] = frozenset(),
         run_id: str,
         directory: Path,
@@ -120,10 +122,11 @@ class JobDriver:
             StrategyError: the strategy, or one that the journal names, does not work.
         """
         try_strategy(strategy)
-        self._strategy, self._weights = strategy, weights
+        self._strategy, self._weights, self._recipe = strategy, weights, recipe
         self._layout = layout
         self.turns = downlink.turns
         """Decides which nodes train."""
+        self.turns.recipe = downlink.broadcaster.recipe = recipe
         downlink.broadcaster.tensors, downlink.broadcaster.origin = layout.tensors(), initial.vector
         self._directory = directory
         self._keep_journal, self._max_versions = keep_journal, max_versions
@@ -191,24 +194,23 @@ class JobDriver:
     ) -> Aggregator:
         """Restore the machine from checkpoint and journal; then apply our configuration."""
         versions, layout = self.versions, self._layout
+        build = partial(new_machine, layout, strategy=self._strategy, recipe=self._recipe)
         if (source := versions.new_start(initial)) is not None:
-            run_id = versions.new_run_id()
-            machine = new_machine(layout, source, policy, weights, run_id, self._strategy)
+            machine = build(source, policy, weights, versions.new_run_id())
         elif (stored := versions.load()) is None:
-            run_id = versions.new_run_id()
-            machine = new_machine(layout, initial, policy, weights, run_id, self._strategy)
+            machine = build(initial, policy, weights, versions.new_run_id())
             versions.save(machine.model(), machine.snapshot(), self._parameters)
         elif "privacy" in stored.snapshot:
             raise SettingsError(f"the job in {self._directory} is private: give its [privacy]")
         else:
-            machine = restored(stored, layout)
+            machine = restored(stored, layout, self._recipe)
         damaged: list[FrameError] = []
         if source is None:
             cuts = repeat(machine, self._inbox.since(machine.checkpoint.version), damaged.append)
             versions.verify(machine.checkpoint, (each.model.checkpoint for each in cuts))
         checkpoint, run_id = versions.recover(machine.checkpoint, machine.gate.run_id, damaged)
         if versions.rollback is not None:
-            machine = new_machine(layout, checkpoint, policy, weights, run_id, self._strategy)
+            machine = build(checkpoint, policy, weights, run_id)
             self._roll_back(machine, versions.rollback)
         else:
             if self.store.lost_power:

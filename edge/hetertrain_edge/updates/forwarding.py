@@ -36,6 +36,7 @@ from hetertrain.core.layout import Vector
 from hetertrain.core.messages import Count, Digest, Outcome, PartialSums
 from hetertrain.core.policy import Statistics
 from hetertrain.core.queue import SUMS_BYTES_MAX
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.logging import Logger
 from hetertrain.storage.store import Write
 from hetertrain.storage.vector_file import VectorFile
@@ -74,6 +75,7 @@ class Passage:
     """Of its updates, where they go up one by one."""
     partial: Partial = field(default_factory=Partial)
     """Their sums, else."""
+    recipe: Recipe = RECIPE
 
     @property
     def is_empty(self) -> bool:
@@ -123,7 +125,7 @@ class Forwarding:
             sums_bytes = 8 * size * len(batch.bases)
             is_less = batch.num_bytes < min(sums_bytes, bundle_bytes_max(size))
             form = Form.BUNDLE if is_less or self._is_large(size) else Form.EXACT
-        return Passage(batch, form)
+        return Passage(batch, form, recipe=machine.recipe)
 
     def add(self, passage: Passage, updates: Loaded, machine: Gateway) -> None:
         """Add the next updates of a batch."""
@@ -209,7 +211,7 @@ class Forwarding:
             usual = statistics.get(base, Statistics())
             limit = np.float32(usual.value_limit * len(by_base[base]) / 2)
             sums = np.clip(sums, -limit, limit)
-            most = sums_norm_max(by_base[base], usual) / 2
+            most = sums_norm_max(by_base[base], usual, passage.recipe) / 2
             norm = float(np.square(sums, dtype=np.float64).sum()) ** 0.5
             if norm > most:
                 sums = sums * np.float32(most / norm)

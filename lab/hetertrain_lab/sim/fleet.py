@@ -13,6 +13,7 @@ from typing import Generic, TypeVar
 
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.private import PRIVATE
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.results.evaluation import Headline
 from hetertrain.errors import HetertrainError, TaskError, TrainError
 from hetertrain.wire import topics
@@ -123,8 +124,10 @@ class Fleet(World, Generic[C, V]):
         *,
         is_checked: bool = True,
         on_progress: Callable[[float], None] | None = None,
+        recipe: Recipe = RECIPE,
     ) -> None:
         """Prepare; ``is_checked``: hold the ledger, which costs as much again as the aggregator."""
+        self.recipe = recipe
         plans = plan_vehicles(scenario, topics.CLOUD_CELL)
         super().__init__(scenario, seed, directory, len(plans), is_checked=is_checked)
         self._on_progress = on_progress

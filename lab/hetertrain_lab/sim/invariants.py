@@ -24,6 +24,7 @@ from hetertrain.core.events import Attendance
 from hetertrain.core.layout import VARIANCE, Marks
 from hetertrain.core.messages import Update
 from hetertrain.core.policy import Statistics, SyncPolicy, WeightPolicy
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.errors import HetertrainError
 
@@ -56,6 +57,7 @@ class Ledger:
     """Gateways pass sums on as they are; else a version cannot be repeated from its updates."""
     strategy: StrategyConfig = FEDAVG
     blocks: tuple[Block, ...] | None = None
+    recipe: Recipe = RECIPE
     optimizer: ServerOptimizer = field(init=False)
     stored: dict[Key, Update] = field(default_factory=dict)
     weights_of: dict[int, WeightPolicy] = field(default_factory=dict)
@@ -116,14 +118,14 @@ class Ledger:
             update = self.stored[key] if self.may_restart else self.stored.pop(key)
             delta = codec.parse(update.payload, self.initial.vector.size)
             statistics = self.statistics.get(update.base_version, Statistics())
-            partial.add(update, delta, statistics)
+            partial.add(update, delta, statistics, self.recipe)
         self.weights = self.weights_of.pop(version, self.weights)
         before = self.checkpoint
         cap, attendance = (
             self.statistics[before.version].examples_cap,
             self.attendance_of.pop(version, None),
         )
-        terms = self.fleet.terms(partial, self.weights, cap, attendance)
+        terms = self.fleet.terms(partial, self.weights, cap, attendance, self.recipe)
         self.checkpoint = cut(
             before,
             partial,
@@ -134,6 +136,7 @@ class Ledger:
             variances=np.flatnonzero(self.buffers == VARIANCE),
             optimizer=self.optimizer,
             phase=terms.phase,
+            recipe=self.recipe,
         )
         self.statistics[version] = self.fleet.learn(
             partial,
@@ -142,6 +145,7 @@ class Ledger:
             before.version,
             self.policy.max_lag,
             attendance,
+            self.recipe,
         )
         self.digest = digest
         if self.is_exact and self.checkpoint.digest() != digest:

@@ -15,6 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError,
 
 from hetertrain.config import read_toml
 from hetertrain.core.policy import SYNC_PRESETS, SyncPolicy, WeightPolicy
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.tiers import TIERS, Tier
 from hetertrain.errors import SettingsError
 from hetertrain.task import Node
@@ -340,7 +341,7 @@ class Scenario(_Part):
             return "the simulated cloud evaluates nothing: use evaluate_on_nodes or learning.target"
         return REFUSED_OPTIONS.get(name, "")
 
-    def policies(self) -> tuple[SyncPolicy, WeightPolicy]:
+    def policies(self, recipe: Recipe = RECIPE) -> tuple[SyncPolicy, WeightPolicy]:
         """Return the preset with the scenario's changes.
 
         Raises:
@@ -351,7 +352,7 @@ class Scenario(_Part):
             raise SettingsError(f"policy {self.policy!r} is unknown: use one of {known}")
         fixed = {"budget_seconds": pace} if (pace := self.sync.get("pace_seconds")) else {}
         sync = _changed(self.options().sync_policy(), fixed | self.sync)
-        return sync, _changed(self.options().weight_policy(), self.weights)
+        return sync, _changed(self.options().weight_policy(recipe), self.weights)
 
     def adaptive_timings(self) -> frozenset[str]:
         """Name the timings that follow the step time; those in ``sync`` count as set."""

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from hetertrain.core.node.worker import State
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.wire import topics
 from hetertrain_lab.sim.fleet import CALM_SECONDS, EVALUATIONS_MEAN, Fleet, Result, Tally
 from hetertrain_lab.sim.ignition import ScheduledVehicle
@@ -74,6 +75,7 @@ def simulate(
     *,
     is_checked: bool = True,
     on_progress: Callable[[float], None] | None = None,
+    recipe: Recipe = RECIPE,
 ) -> Result:
     """Run a scenario with a seed, its state in memory where the machine has a file system there.
 
@@ -83,7 +85,9 @@ def simulate(
     """
     kind = SimulatedFleet if scenario.privacy is None else SimulatedPrivateFleet
     with memory_directory() as directory:
-        fleet = kind(scenario, seed, directory, is_checked=is_checked, on_progress=on_progress)
+        fleet = kind(
+            scenario, seed, directory, is_checked=is_checked, on_progress=on_progress, recipe=recipe
+        )
         return fleet.run()
 
 

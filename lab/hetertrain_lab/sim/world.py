@@ -17,6 +17,7 @@ from hetertrain.core.aggregator import Aggregator, NewVersion
 from hetertrain.core.frames import unpack, unpack_as
 from hetertrain.core.messages import Outcome, Update, Verdict
 from hetertrain.core.policy import JobConfig, Statistics
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.results.evaluation import Summary, summarise
 from hetertrain.logging import silent_logger
 from hetertrain.wire import topics
@@ -51,6 +52,8 @@ class Evaluation:
 class World(ABC):
     """One run of a scenario, without its processes."""
 
+    recipe: Recipe = RECIPE
+    """The learning method of all its processes. A fleet sets it before anything else."""
     watches_frames = False
     """Whether ``_delivered`` is called in a run that is not checked, too."""
 
@@ -169,7 +172,7 @@ class PlainWorld(World):
     def __init__(
         self, scenario: Scenario, seed: int, directory: Path, num_vehicles: int, *, is_checked: bool
     ) -> None:
-        self.policy, self.weights = scenario.policies()
+        self.policy, self.weights = scenario.policies(self.recipe)
         super().__init__(scenario, seed, directory, num_vehicles, is_checked=is_checked)
         self.strategy = self.options.strategy_config()
         self.open_since: float | None = None
@@ -186,6 +189,7 @@ class PlainWorld(World):
             is_exact,
             self.strategy,
             blocks_of(self.layout.places),
+            self.recipe,
         )
         config = JobConfig(
             layout=self.layout.digest,

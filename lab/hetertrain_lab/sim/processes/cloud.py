@@ -34,6 +34,7 @@ def assemble(cloud: Process, parked: Collection[str]) -> Assembly:
         parked=parked,
         tiers=fleet.tiers,
         heartbeat_seconds=fleet.scenario.heartbeat_seconds,
+        recipe=fleet.recipe,
         **fleet.credentials(CLOUD_SIGNER),
     )
 

@@ -87,6 +87,7 @@ class GatewayProcess(Process):
             forward=gateways.forward,
             inbox_bytes_max=gateways.inbox_bytes_max,
             local_after_seconds=gateways.local_after_seconds,
+            recipe=fleet.recipe,
         )
         self.driver.recover(fleet.clock.now, self.writer)
 

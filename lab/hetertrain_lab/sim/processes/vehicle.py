@@ -199,6 +199,7 @@ class VehicleProcess(Vehicle):
             examples=fleet.lesson.examples(self._index),
             layout=fleet.layout.digest,
             next_seq=outbox.next_seq,
+            recipe=fleet.recipe,
         )
         uplink = new_uplink(self, self._tier, "vehicle", self.cell, fleet.layout.digest)
         link = self.new_link(self.name, uplink.subscriptions, self.shape, uplink.will)

@@ -30,8 +30,8 @@ from hetertrain.core.messages import (
     NodeState,
     TierConfirmed,
 )
-from hetertrain.core.policy import BUDGET_SHARE
 from hetertrain.core.private import PRIVATE
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.tiers import SMALL_BYTES, Tier
 from hetertrain.errors import FrameError
 from hetertrain.wire import topics
@@ -119,6 +119,7 @@ class Broadcaster:
     """Those of the model; empty: they are not known."""
     origin: Vector | None = None
     """The job's initial model; None in a gateway, whose models come on a grid."""
+    recipe: Recipe = RECIPE
     _seq: int = 0
     """Numbers everything that goes out in chunks."""
     _followers: defaultdict[str, _Follower] = field(default_factory=lambda: defaultdict(_Follower))
@@ -511,8 +512,9 @@ class Broadcaster:
         link = self.tiers[feed.tier.name].as_measured(slowest, checkpoint.vector.nbytes)
         # The window stays, because nodes expect their tier's.
         feed.tier = replace(feed.tier, rate_bits_per_second=link.rate_bits_per_second)
+        size, waited = checkpoint.vector.size, now - feed.sent_at
         budget = policy.budget_bytes(
-            feed.tier, checkpoint.vector.size, now - feed.sent_at, is_flush=sync is not None
+            feed.tier, size, waited, is_flush=sync is not None, recipe=self.recipe
         )
         is_exact = budget is None or (
             sync is not None and _syncs_whole(self.model, feed.tier, nodes)
@@ -564,10 +566,11 @@ class Broadcaster:
         is_relayed = any(state.role == GATEWAY_ROLE for state in nodes)
         is_scaled = feed.readers.are_current and policy.name != PRIVATE
         gridded = self.tensors if self._has_planes else ()
+        tolerance = policy.tolerance(now - feed.sent_at, is_version=True, recipe=self.recipe)
         encoded = codec.encode(
             feed.settled.difference(self.model.checkpoint.vector, feed.held.vector, gridded),
             budget,
-            0.0 if is_relayed else policy.tolerance(now - feed.sent_at, is_version=True),
+            0.0 if is_relayed else tolerance,
             tensors=self.tensors if is_scaled else None,
             with_grids=self._has_planes,
         )
@@ -606,7 +609,8 @@ class Broadcaster:
         sent.offer.due_at = feed.free_at + DUE_HEARTBEATS * self.heartbeat_seconds
         airtime = feed.tier.seconds_for(len(sent.offer.content))
         if sent.offer.base:
-            feed.free_at = max(feed.free_at, feed.sent_at + airtime / BUDGET_SHARE)
+            share = self.recipe.compression.budget_share
+            feed.free_at = max(feed.free_at, feed.sent_at + airtime / share)
             if (
                 self.model is not None
                 and self._has_planes
