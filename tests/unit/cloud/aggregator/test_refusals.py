@@ -153,7 +153,7 @@ def test_every_reason_is_explained() -> None:
     frames = {
         f"frame_{reason}"
         for path in (*SHARED.glob("wire/**/*.py"), SHARED / "core/frames.py")
-        if path.name not in ("uplink.py", "reassembly.py", "catch_up.py")  # a node's end
+        if path.parent.name != "node"  # a node's end
         for reason in literal.findall(path.read_text(encoding="utf-8"))
     }
     assert {"frame_signature", "frame_chunk"} <= frames
