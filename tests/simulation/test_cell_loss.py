@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from hetertrain.core.node.unmerged import PATIENCE_SECONDS
+from hetertrain.core.recipe import RECIPE
 from hetertrain_edge.updates.forwarding import Form
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet
 
 CUT_OFF_AT, MUTED_AT = 2.0, 5.0
-KILLED_AT = MUTED_AT + PATIENCE_SECONDS
+KILLED_AT = MUTED_AT + RECIPE.sending.patience_seconds
 """Without a version, a vehicle sends its next update only so much later."""
 DRAINS_AT, DRAINED_AT, BACK_AT, ENDS_AT = (KILLED_AT + after for after in (4.0, 8.0, 8.5, 14.0))
 

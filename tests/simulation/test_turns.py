@@ -2,7 +2,7 @@
 
 import pytest
 
-from hetertrain.core.pacing.turns import TURN_STEPS
+from hetertrain.core.recipe import RECIPE
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simulate
@@ -53,7 +53,7 @@ def test_a_trip_is_one_turn_and_downloads_only_what_has_changed(make):
     fleet = make()
     for car in fleet.vehicles:
         steps, num_bytes = trip(fleet, car, 1200)
-        assert steps == TURN_STEPS
+        assert steps == RECIPE.schedule.turn_steps
         assert num_bytes < 4 * SIZE / 2 or car is fleet.vehicles[0], "the first never rested"
     steps, num_bytes = trip(fleet, car, 1200)
     assert steps == 0
@@ -66,11 +66,11 @@ def test_a_decay_resumes_a_resting_car_once_although_its_power_is_cut(make, monk
     monkeypatch.setattr(
         SimulatedTrainer, "order", lambda *given: (orders.append(given[1]), order(*given))
     )
-    assert trip(fleet, car, 60)[0] == TURN_STEPS
+    assert trip(fleet, car, 60)[0] == RECIPE.schedule.turn_steps
     assert trip(fleet, car, 60)[0] == 0
     assert not any(each.is_resumed for each in orders)
     fleet.cloud.act(lambda: fleet.cloud.driver.cell.on_decay(7, fleet.clock.now))
-    assert trip(fleet, car, 60)[0] == TURN_STEPS
+    assert trip(fleet, car, 60)[0] == RECIPE.schedule.turn_steps
     assert orders[-1].is_resumed
     car.start()
     assert car.driver.participation.plateau.resumption.decayed_at == 7
@@ -80,14 +80,14 @@ def test_a_restarted_cloud_remembers_the_parked_cars(make):
     fleet = make()
     fleet.cloud.crash()
     run(fleet, 20)
-    assert trip(fleet, fleet.vehicles[0], 120)[0] == TURN_STEPS
+    assert trip(fleet, fleet.vehicles[0], 120)[0] == RECIPE.schedule.turn_steps
 
 
 @pytest.mark.slow
 def test_a_car_alone_in_its_cell_takes_turns_with_the_whole_fleet(make):
     fleet = make(gateways={"count": 4})
     assert trip(fleet, fleet.vehicles[3], 60)[0] == 0
-    assert fleet.vehicles[3].usage().steps == TURN_STEPS
+    assert fleet.vehicles[3].usage().steps == RECIPE.schedule.turn_steps
 
 
 def test_a_car_without_a_link_takes_one_turn_which_keeps_its_base_version(make, monkeypatch):
@@ -96,7 +96,7 @@ def test_a_car_without_a_link_takes_one_turn_which_keeps_its_base_version(make, 
     base = car.driver.worker.version
     with monkeypatch.context() as offline:
         offline.setattr(car, "reachable", list)
-        assert [trip(fleet, car, 1200)[0] for _ in range(2)] == [TURN_STEPS, 0]
+        assert [trip(fleet, car, 1200)[0] for _ in range(2)] == [RECIPE.schedule.turn_steps, 0]
     version = fleet.cloud.driver.machine.checkpoint.version
     trip(fleet, car, 60)
     (made,) = JobHistory(fleet.directory / "cloud").row(version + 1)["contributions"]

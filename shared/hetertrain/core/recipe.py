@@ -298,7 +298,7 @@ class Recipe:
 RECIPE = Recipe()
 
 
-def former_constants(module: str, *parts: Any, **renamed: str) -> Callable[[str], Any]:
+def former_constants(module: str, *parts: Any, **renamed: str) -> Callable[[str], object]:
     """Return a ``__getattr__`` that keeps a module's constants of up to 0.5.0 importable.
 
     Args:

@@ -16,7 +16,7 @@ from hetertrain.core.pacing.turns import QUIET_SECONDS
 from hetertrain.core.policy import SyncPolicy
 from hetertrain.core.recipe import DAY, RECIPE
 from hetertrain.core.tiers import TIERS, Tier
-from hetertrain.wire.node.heartbeat import PACED_SECONDS_MAX
+from hetertrain.wire.node.heartbeat import PACED_SECONDS_MAX, PACED_STEPS_MAX
 from hetertrain.wire.node.uplink import HEARTBEAT_SECONDS
 from hetertrain.wire.traffic import FLOAT_BYTES
 from hetertrain.wire.transfer import FRAME_BYTES_MAX, chunk_bytes_for
@@ -130,8 +130,7 @@ def demands(fleet: Fleet, packet_bytes_max: int | None = None) -> dict[str, Dema
     syncs = 1 / (stretch * (_POLICY.sync_seconds or seconds))
     updates = 1 / seconds + syncs
     cuts = updates * min(training * max(fleet.gateways, 1), 1 / _POLICY.cut_fraction)
-    steps_seconds = RECIPE.sending.period_steps * fleet.step_seconds
-    beat_seconds = min(seconds / 2, steps_seconds / 2, PACED_SECONDS_MAX)
+    beat_seconds = min(seconds / 2, PACED_STEPS_MAX * fleet.step_seconds / 2, PACED_SECONDS_MAX)
     beat = _small(1 / max(HEARTBEAT_SECONDS, beat_seconds))
     beats = beat * training + _small((online - training) / QUIET_SECONDS)
     update, versions = link.deltas(updates), link.deltas(cuts) + _small(syncs)

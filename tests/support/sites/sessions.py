@@ -22,7 +22,7 @@ import hetertrain
 from hetertrain import site
 from hetertrain.arrays import layout_of_arrays, write_initial
 from hetertrain.core.description import fingerprint
-from hetertrain.core.pacing.turns import TURN_STEPS
+from hetertrain.core.recipe import RECIPE
 from hetertrain.errors import LayoutError, SiteError, TrainError
 from hetertrain.site.ranks import all_gather, broadcast
 from hetertrain.task import FROZEN_KEY
@@ -184,7 +184,7 @@ def a_site_takes_one_turn_and_rests_longer_than_a_step_may_take():
         stage = cut(network())
         session = site.join("fleet", stage, takes_turns=True, **settings)
         with session, with_slow_exchanges():
-            while sum(steps) < TURN_STEPS:
+            while sum(steps) < RECIPE.schedule.turn_steps:
                 steps.append((checkpoint := next(session)).steps)
                 train(stage, checkpoint.steps)
                 # Only the first stage's rank needs to know the data.
@@ -199,7 +199,7 @@ def a_site_takes_one_turn_and_rests_longer_than_a_step_may_take():
         has_ended.set()
         if dist.get_rank() == 0:
             arrival.join()
-    assert sum(steps) == TURN_STEPS
+    assert sum(steps) == RECIPE.schedule.turn_steps
     assert len(steps) <= 2  # After the first, the site knows what an exchange costs.
     assert rested_seconds > STEP_TIMEOUT_SECONDS
 

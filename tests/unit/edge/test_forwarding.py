@@ -18,14 +18,9 @@ from hetertrain.core.events import Tick
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.gateway import Batch, Gateway
 from hetertrain.core.messages import Bundle, Outcome, PartialSums, Reason, Update
-from hetertrain.core.policy import (
-    EXAMPLES_CAP_FIRST,
-    NORM_LIMIT_MEDIANS,
-    SYNC_PRESETS,
-    Statistics,
-    WeightPolicy,
-)
+from hetertrain.core.policy import EXAMPLES_CAP_FIRST, SYNC_PRESETS, Statistics, WeightPolicy
 from hetertrain.core.queue import Queued
+from hetertrain.core.recipe import RECIPE
 from hetertrain.logging import silent_logger
 from hetertrain_edge.updates.forwarding import Form, Forwarding, Passage
 from tests.support.builders import (
@@ -401,7 +396,7 @@ def test_a_bundle_cannot_say_what_was_usual_beyond_what_can_have_been() -> None:
         assert verdict.outcome is Outcome.MERGED
         assert machine.open.mass.total <= EXAMPLES_CAP_FIRST
         moves = np.linalg.norm(work_in(machine.open)) / machine.open.mass.total
-        assert moves <= 1.01 * CHANGE_MAX * NORM_LIMIT_MEDIANS * usual_now
+        assert moves <= 1.01 * CHANGE_MAX * RECIPE.weighing.norm_limit_medians * usual_now
         machine.open, machine.seen = Partial(), Seen()
 
 

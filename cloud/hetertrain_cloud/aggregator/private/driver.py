@@ -597,10 +597,8 @@ class PrivateJobDriver:
                 n for n, each in self.cell.downlink.nodes.items() if each.role != GATEWAY_ROLE
             )
             under_way, idle_seconds = self._selection.under_way(now), now - self._progress_at
-            known = {
-                *online,
-                *(set(self._parked) - self.cell.exclusions.elsewhere),
-            } - self._left_out
+            parked = set(self._parked) - self.cell.exclusions.elsewhere
+            known = {*online, *parked} - self._left_out
             found = batches.waiting_for(under_way, known, idle_seconds)
             self._diagnosis = now + DIAGNOSIS_SECONDS, found
         return self._diagnosis[1]

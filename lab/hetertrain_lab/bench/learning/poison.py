@@ -12,7 +12,6 @@ from itertools import product
 from math import inf
 from typing import Any
 
-from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.recipe import RECIPE
 from hetertrain.errors import TrainError
 from hetertrain.task import Node
@@ -20,7 +19,7 @@ from hetertrain_lab.bench.harness import Bench, Results, median
 from hetertrain_lab.digits import NUM_DIGITS, SmallDigitsTask
 from hetertrain_lab.driving import Batch
 from hetertrain_lab.sim.scenario import is_attacker, parse_scenario
-from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
+from hetertrain_lab.sim.simulator import simulate
 
 NUM_VEHICLES = 20
 STEP_SECONDS = (0.05, 0.5)
@@ -30,6 +29,7 @@ SEEDS = (41, 42, 43)
 FINAL_EVALUATIONS = 20
 SHARES = (0.1, 0.2)
 NORM_LIMIT_MEDIANS = RECIPE.weighing.norm_limit_medians
+UNCLIPPED = RECIPE.vary(weighing={"norm_limit_medians": inf})
 WRONG_LABELS = "wrong labels"
 ATTACKS: dict[str, dict[str, Any]] = {
     "opposite": {"attack_factor": -1.0},
@@ -46,14 +46,6 @@ class MislabelledDigitsTask(SmallDigitsTask):
         is_wrong = is_attacker(int(node.labels["index"]), float(node.labels["attackers"]))
         for pixels, labels in super().train_batches(node):
             yield pixels, NUM_DIGITS - 1 - labels if is_wrong else labels
-
-
-class _UnclippedFleet(SimulatedFleet):
-    """A fleet whose aggregator does not clip. No job option offers that, because it is unsafe."""
-
-    def cloud_recovered(self, machine: Aggregator) -> None:
-        machine.recipe = RECIPE.vary(weighing={"norm_limit_medians": inf})
-        super().cloud_recovered(machine)
 
 
 def run(bench: Bench) -> Results:
@@ -91,11 +83,9 @@ def run_one(
             },
         }
     )
-    fleet = SimulatedFleet if is_clipped else _UnclippedFleet
+    recipe = RECIPE if is_clipped else UNCLIPPED
     try:
-        with memory_directory() as directory:
-            result = fleet(scenario, seed, directory, is_checked=False).run()
-        final = result.final(FINAL_EVALUATIONS)
+        final = simulate(scenario, seed, is_checked=False, recipe=recipe).final(FINAL_EVALUATIONS)
     except TrainError:
         final = 0.0
     return (attack, share, is_clipped, seed, steps), round(final, 4)

@@ -143,7 +143,7 @@ class YearFleet(SimulatedFleet):
         if not day % MONTH_DAYS:
             files = (each for each in self.cloud.directory.rglob("*") if each.is_file())
             diary.job_megabytes.append(sum(each.stat().st_size for each in files) / 1e6)
-        if driver.cell.downlink.turns.plateau_seconds(self.clock.now):
+        if driver.turns.plateau_seconds(self.clock.now):
             diary.resting_days.append(day)
 
     def _release_if_better(self, day: int) -> None:

@@ -154,8 +154,9 @@ class Worker:
         self.use_recipe(self.recipe)
 
     def use_recipe(self, recipe: Recipe) -> None:
-        """Have the worker and its parts take their learning constants from ``recipe``."""
+        """Have the worker and its parts follow ``recipe``. Call this before the first event."""
         self.recipe = self.cadence.recipe = recipe
+        self.cadence.step_seconds = recipe.sending.slice_seconds
         self.work.rules = self.unmerged.rules = self._large.rules = recipe.sending
 
     def handle(self, event: Event, now: float) -> Ready:

@@ -417,10 +417,8 @@ class Turns:
         if state.role == GATEWAY_ROLE:
             wanted = replace(wanted, left_out=self._named)
         # A gateway may remember another one from before its restart.
-        is_assumed = not state.peer.schedules_cell and wanted == Invitation(
-            number=0, mode=Mode.FIXED
-        )
-        if wanted == held or is_assumed:
+        is_default = wanted == Invitation(number=0, mode=Mode.FIXED)
+        if wanted == held or (is_default and not state.peer.schedules_cell):
             return
         if mode not in (Mode.TURN, Mode.CONTINUOUS):
             self._cohort.discard(state.node)

@@ -10,9 +10,10 @@ from math import inf
 from hetertrain.core.messages import GATEWAY_ROLE, Need, NodeState
 from hetertrain.core.pacing.turns import QUIET_SECONDS
 from hetertrain.core.policy import SyncPolicy
-from hetertrain.core.recipe import RECIPE
 
 UNANSWERED_SECONDS_MAX = PACED_SECONDS_MAX = 30.0
+PACED_STEPS_MAX = 10
+"""A period of more steps than this does not lengthen the heartbeat interval any further."""
 WINDOW_REPEAT_SECONDS = 35.0
 """Heartbeats repeat a release's window for so long; a gateway forwards them each 30 seconds."""
 _NO_NUMBERS = str.maketrans("", "", "0123456789.,-")
@@ -93,7 +94,7 @@ def paced_seconds(state: NodeState, policy: SyncPolicy) -> float:
     """
     if state.role == GATEWAY_ROLE or not state.active:
         return 0.0
-    period = min(policy.pace_seconds or 0.0, RECIPE.sending.period_steps * state.step_seconds)
+    period = min(policy.pace_seconds or 0.0, PACED_STEPS_MAX * state.step_seconds)
     return min(period / 2, PACED_SECONDS_MAX)
 
 

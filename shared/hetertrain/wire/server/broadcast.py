@@ -373,9 +373,8 @@ class Broadcaster:
     def _head_for(self, feed: TierFeed, node: str, now: float) -> Offer:
         """Return the head of a model for a node to rebuild: the one it has begun, if possible."""
         assert feed.held is not None, "the tier holds a model"
-        pinned = feed.pinned.get(self._followers[node].rebuilding) or feed.pinned.get(
-            feed.to_rebuild
-        )
+        begun = self._followers[node].rebuilding
+        pinned = feed.pinned.get(begun) or feed.pinned.get(feed.to_rebuild)
         if pinned is None:
             head = pack_head(self._head(feed.held, feed.digest, None, ANY_BASE))
             pinned = feed.pin(self._offer(feed, SplitBytes(head, memoryview(b"")), "", now), now)

@@ -21,13 +21,7 @@ from hetertrain.core.node.worker import (
     TrainerReplaced,
     Worker,
 )
-from hetertrain.core.policy import (
-    BUDGET_SHARE,
-    HOLD_SECONDS,
-    LATE_DAMPING,
-    SYNC_PRESETS,
-    SyncPolicy,
-)
+from hetertrain.core.policy import HOLD_SECONDS, SYNC_PRESETS, SyncPolicy
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.tiers import TIERS
 from tests.support.builders import LAYOUT, make_config, make_update, report
@@ -233,7 +227,7 @@ def test_a_rejected_update_returns_damped_once_however_long_the_next_model_takes
     worker.handle(trained(worker, 3.0), 701.0)
     again = worker.handle(report(worker, worker.local.vector[:], 1), 703.0).publish
     assert again.base_version == 99
-    expected = (LATE_DAMPING * vector_of(1.0) + np.float32(2.0)) * 100**-0.25
+    expected = (RECIPE.sending.late_damping * vector_of(1.0) + np.float32(2.0)) * 100**-0.25
     np.testing.assert_allclose(codec.decode(again.payload, SIZE), expected, atol=1e-5)
 
 
@@ -289,7 +283,7 @@ def test_an_update_that_is_refused_before_the_first_model_returns_too() -> None:
     worker.handle(settled(worker, Outcome.REJECTED), 1.0)
     worker.handle(model(3), 2.0)
     again = worker.handle(report(worker, worker.local.vector[:], 1), 4.0).publish
-    expected = LATE_DAMPING * vector_of(1.0)
+    expected = RECIPE.sending.late_damping * vector_of(1.0)
     sent = codec.decode(again.payload, SIZE)
     np.testing.assert_allclose(sent + worker.local.unsent(), expected, atol=1e-4)
     assert sent.mean() == pytest.approx(expected.mean(), rel=0.05)
@@ -300,7 +294,9 @@ def test_an_update_never_exceeds_what_its_link_carries(tier: str) -> None:
     worker = make_worker(tier=tier)
     worker.handle(model(0), 10.0)
     payload = worker.handle(trained(worker, 1.0), 11.5).publish.payload
-    assert len(payload) <= TIERS[tier].budget_bytes(4 * SAP.pace_seconds, BUDGET_SHARE)
+    assert len(payload) <= TIERS[tier].budget_bytes(
+        4 * SAP.pace_seconds, RECIPE.compression.budget_share
+    )
 
 
 def test_it_trains_on_through_a_sync_where_the_policy_says_so() -> None:
@@ -346,7 +342,7 @@ def test_a_thin_link_paces_itself_to_what_it_can_carry() -> None:
     size = 10_000_000
     assert SAP.period_seconds(5e8, size) == SAP.pace_seconds
     thin = SAP.period_seconds(64_000, size)
-    assert thin * 64_000 / 8 * BUDGET_SHARE == pytest.approx(0.001 * size * 2.0)
+    assert thin * 64_000 / 8 * RECIPE.compression.budget_share == pytest.approx(0.001 * size * 2.0)
 
 
 def test_a_policy_without_any_pace_is_refused() -> None:

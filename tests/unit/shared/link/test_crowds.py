@@ -9,8 +9,9 @@ import pytest
 
 from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.messages import STANDBY, Invitation, Mode, Need
-from hetertrain.core.pacing.turns import COHORT_NODES, TURN_STEPS, Turns
+from hetertrain.core.pacing.turns import Turns
 from hetertrain.core.policy import RETURNS_PER_SECOND
+from hetertrain.core.recipe import RECIPE
 from hetertrain.core.tiers import SMALL_BYTES, TIERS
 from hetertrain.wire import topics
 from hetertrain.wire.node.heartbeat import UNANSWERED_SECONDS_MAX
@@ -24,7 +25,7 @@ class Crowd:
 
     def __init__(self, num_nodes: int, model_bytes: int) -> None:
         self.now = 0.0
-        self.aggregator = Downlink("job", "cloud", turns=Turns(TURN_STEPS))
+        self.aggregator = Downlink("job", "cloud", turns=Turns(RECIPE.schedule.turn_steps))
         checkpoint = Checkpoint(0, np.zeros(model_bytes // 4, np.float32), np.empty(0, np.int64))
         self.aggregator.announce(Model(checkpoint, CONFIG, None), 0.0)
         states = (replace(STATE, node=f"n{i}", need=Need.LEARNING) for i in range(num_nodes))
@@ -56,13 +57,14 @@ class Crowd:
 
 
 @pytest.mark.parametrize(
-    ("model_bytes", "num_holding"), [(4000, COHORT_NODES + 40), (SMALL_BYTES + 4, COHORT_NODES)]
+    ("model_bytes", "num_holding"),
+    [(4000, RECIPE.schedule.cohort_nodes + 40), (SMALL_BYTES + 4, RECIPE.schedule.cohort_nodes)],
 )
 def test_nodes_that_wait_for_room_get_the_model_if_it_is_small(
     model_bytes: int, num_holding: int
 ) -> None:
-    nodes = Crowd(COHORT_NODES + 40, model_bytes).nodes.values()
-    assert sum(node.state.follows for node in nodes) == COHORT_NODES
+    nodes = Crowd(RECIPE.schedule.cohort_nodes + 40, model_bytes).nodes.values()
+    assert sum(node.state.follows for node in nodes) == RECIPE.schedule.cohort_nodes
     assert sum(node.model is not None for node in nodes) == num_holding
 
 
