@@ -77,7 +77,7 @@ _FOLDERS = {
         "backlog cell_versions forwarding local_versions saved_config stores"
     ),
     ("hetertrain_lab", "hetertrain_lab.demo"): (
-        "at_work browser console_demo fleet machine monitor proxy references screenshots"
+        "at_work browser console_demo fleet machine monitor proxy references"
     ),
     ("hetertrain_lab", "hetertrain_lab.reports"): "live report simulation_report",
     ("hetertrain_lab", "hetertrain_lab.sim"): (
@@ -116,6 +116,9 @@ MOVED = {
     "hetertrain.logs.units": "hetertrain.signals.units",
     "hetertrain_vehicle.signals": "hetertrain.live.table",
     "hetertrain_vehicle.rules.signals": "hetertrain.live.table",
+    "hetertrain_lab.reference": "hetertrain_tools.reference",
+    "hetertrain_lab.screenshots": "hetertrain_tools.screenshots",
+    "hetertrain_lab.demo.screenshots": "hetertrain_tools.screenshots",
     "hetertrain_lab.process": "hetertrain_lab.sim.processes",
     "hetertrain_lab.progress": "hetertrain.cli.progress",
     "hetertrain_cloud.server.probes": "hetertrain.transport.probes",

@@ -19,8 +19,8 @@ import hetertrain
 from hetertrain.arrays import load_initial
 from hetertrain.ota.released import Released
 from hetertrain.task import build_model, evaluate
-from hetertrain_lab.reference import public
-from hetertrain_lab.reference.exports import split_example
+from hetertrain_tools.reference import public
+from hetertrain_tools.reference.exports import split_example
 
 DEFINITIONS = public.definitions()
 DOCTESTS = ("hetertrain.metrics", "is_held_out", "read_log", "read_trips")

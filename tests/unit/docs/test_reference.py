@@ -14,7 +14,7 @@ from urllib.parse import unquote, urlsplit
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from hetertrain_lab.reference import NOTICE, errors, markdown, metrics, pages
+from hetertrain_tools.reference import NOTICE, errors, markdown, metrics, pages
 from tests.support.cloud.control import control_plane
 from tests.support.paths import ROOT
 

@@ -16,7 +16,7 @@ from hetertrain_cloud.console.specification import SHOWN_BOUND_MAX
 from hetertrain_cloud.control.training.jobs import JobSpecification, presets
 from hetertrain_cloud.option_kinds import declarations
 from hetertrain_cloud.options import JobOptions
-from hetertrain_lab.reference.markdown import code, codes, sentence, table
+from hetertrain_tools.reference.markdown import code, codes, sentence, table
 
 INTRODUCTION = f"""# Settings and job options
 

@@ -11,7 +11,7 @@ from pathlib import PurePath
 from hetertrain import config
 from hetertrain.cli import Command, KeyValues, installed_commands
 from hetertrain.cli.parser import build_parser
-from hetertrain_lab.reference.markdown import code, codes, sentence, table
+from hetertrain_tools.reference.markdown import code, codes, sentence, table
 
 INTRODUCTION = """# Command line
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from hetertrain_cloud.control import alerts
 from hetertrain_cloud.control.api import cells, field, system
-from hetertrain_lab.reference.markdown import code, codes, prose, sentence, table
-from hetertrain_lab.reference.source import calls, texts
+from hetertrain_tools.reference.markdown import code, codes, prose, sentence, table
+from hetertrain_tools.reference.source import calls, texts
 
 INTRODUCTION = """# Prometheus metrics
 

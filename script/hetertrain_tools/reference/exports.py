@@ -7,8 +7,8 @@ import re
 import textwrap
 from collections.abc import Iterator
 
-from hetertrain_lab.reference import public
-from hetertrain_lab.reference.markdown import code, prose, table
+from hetertrain_tools.reference import public
+from hetertrain_tools.reference.markdown import code, prose, table
 
 INTRODUCTION = """# Python API
 

@@ -13,8 +13,8 @@ from hetertrain.cli import INTERRUPTED, OUTPUT_CLOSED
 from hetertrain.doctor.run import EXIT_CODES
 from hetertrain_cloud.operator.release_commands import NOTHING_TO_RELEASE_EXIT_CODE
 from hetertrain_cloud.text.refusal_help import EXPLANATIONS
-from hetertrain_lab.reference.markdown import code, prose, table
-from hetertrain_lab.reference.source import Function, calls, texts
+from hetertrain_tools.reference.markdown import code, prose, table
+from hetertrain_tools.reference.source import Function, calls, texts
 
 INTRODUCTION = f"""# Errors and exit codes
 

@@ -3,7 +3,7 @@
 import argparse
 from pathlib import Path
 
-from hetertrain_lab.reference import pages
+from hetertrain_tools.reference import pages
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("folder", type=Path)

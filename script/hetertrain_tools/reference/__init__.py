@@ -3,7 +3,7 @@
 The output depends on the source alone: not on the terminal, the machine or the Python version.
 """
 
-from hetertrain_lab.reference import commands, errors, exports, metrics, settings
+from hetertrain_tools.reference import commands, errors, exports, metrics, settings
 
 NOTICE = "<!-- Generated from the code by script/docs. Do not edit. -->"
 
