@@ -187,6 +187,13 @@ class View:
             self.say(done)
         return answer if answer is not None else True
 
+    async def order(
+        self, request: tuple[str, str], done: str, changed: Callable[[], Any], body: object = None
+    ) -> None:
+        """Send a ``(method, path)`` request; if it succeeds, say ``done`` and await ``changed``."""
+        if await self.attempt(self.api.send(*request, body), done):
+            await changed()
+
     def refuse(self, problem: ProblemAnswer) -> None:
         """Say why the API refused; when the session has expired, with the way back in."""
         if problem.status != 401:

@@ -48,36 +48,21 @@ COLUMNS = (
 def cell_list(view: View) -> List:
     """Show the cells."""
 
-    def ask(question: str, text: str, word: str, method: str, path: str) -> None:
-        async def do() -> None:
-            if await view.attempt(view.api.send(method, path), "Request accepted."):
-                await cells.refresh()
-
-        view.confirm(question, text, word, do)
+    def ask(word: str, text: str, cell: Cell, method: str, *action: str) -> None:
+        request = method, url_path("cells", cell["name"], *action)
+        do = partial(view.order, request, "Request accepted.", cells.refresh)
+        view.confirm(f"{word} {cell['name']}?", text, word, do)
 
     def drain(cell: Cell) -> None:
         text = "Its vehicles move to other cells, and it forwards its backlog to the cloud."
-        ask(
-            f"Drain {cell['name']}?",
-            text,
-            "Drain",
-            "POST",
-            url_path("cells", cell["name"], "drain"),
-        )
+        ask("Drain", text, cell, "POST", "drain")
 
     def resume(cell: Cell) -> None:
-        text = "Its share of the vehicles returns to it."
-        ask(
-            f"Resume {cell['name']}?",
-            text,
-            "Resume",
-            "POST",
-            url_path("cells", cell["name"], "resume"),
-        )
+        ask("Resume", "Its share of the vehicles returns to it.", cell, "POST", "resume")
 
     def remove(cell: Cell) -> None:
         text = "Its gateways are decommissioned. If it is restarted, it enrols again."
-        ask(f"Remove {cell['name']}?", text, "Remove", "DELETE", url_path("cells", cell["name"]))
+        ask("Remove", text, cell, "DELETE")
 
     actions = [
         Action("Drain", drain, lambda cell: not cell["is_to_drain"] and cell["state"] != "drained"),

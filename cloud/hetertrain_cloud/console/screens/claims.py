@@ -201,9 +201,8 @@ class Enrolment:
         self._lists.append(expiring)
 
     async def _order(self, action: str, done: str, node: Mapping[str, Any]) -> None:
-        request = self._view.api.send("POST", url_path("nodes", node["name"], action))
-        if await self._view.attempt(request, f"{node['name']} {done}."):
-            await self._refresh()
+        request = "POST", url_path("nodes", node["name"], action)
+        await self._view.order(request, f"{node['name']} {done}.", self._refresh)
 
     def _refuse(self, node: Mapping[str, Any]) -> None:
         text = "It gets no certificate, and needs another claim to try again."
@@ -211,11 +210,8 @@ class Enrolment:
         self._view.confirm(f"Refuse {node['name']}?", text, "Refuse", then)
 
     def _revoke(self, claim: Claim) -> None:
-        async def do() -> None:
-            request = self._view.api.send("DELETE", url_path("claims", claim["id"]))
-            if await self._view.attempt(request, "The claim is revoked."):
-                await self._refresh()
-
+        request = "DELETE", url_path("claims", claim["id"])
+        do = partial(self._view.order, request, "The claim is revoked.", self._refresh)
         text = "No more nodes can join with it. Nodes that joined with it stay."
         self._view.confirm("Revoke this claim?", text, "Revoke", do)
 

@@ -59,9 +59,8 @@ def job_actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Ac
 
     async def order(action: str, job: Job) -> None:
         done = {"start": "will start", "pause": "will pause", "stop": "will stop"}[action]
-        request = view.api.send("POST", url_path("jobs", job["name"], action))
-        if await view.attempt(request, f"{job['name']} {done} within seconds."):
-            await changed()
+        request = "POST", url_path("jobs", job["name"], action)
+        await view.order(request, f"{job['name']} {done} within seconds.", changed)
 
     def stop(job: Job) -> None:
         text = "Nodes stop training for it. Its versions are kept, and you can start it again."

@@ -222,9 +222,8 @@ def release_actions(view: View, changed: Callable[[], Awaitable[object]]) -> lis
     """Return what the viewer may do to a release."""
 
     async def approve(release: Release) -> None:
-        request = view.api.send("POST", url_path("releases", release["name"], "approve"))
-        if await view.attempt(request, f"{release['name']} is rolling out."):
-            await changed()
+        request = "POST", url_path("releases", release["name"], "approve")
+        await view.order(request, f"{release['name']} is rolling out.", changed)
 
     if not view.may("releases:write"):
         return []

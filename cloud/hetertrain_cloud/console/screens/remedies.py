@@ -101,11 +101,9 @@ def remedy_of(view: View, alert: Alert, changed: Changed) -> Remedy | None:
 
 
 def _exclude(view: View, job: str, node: str, changed: Changed) -> None:
-    async def do() -> None:
-        request = view.api.send("POST", url_path("jobs", job, "exclude"), {"nodes": [node]})
-        if await view.attempt(request, f"{node} will be excluded within seconds."):
-            await changed()
-
+    request = "POST", url_path("jobs", job, "exclude")
+    done = f"{node} will be excluded within seconds."
+    do = partial(view.order, request, done, changed, {"nodes": [node]})
     text = (
         "Training and evaluation ignore an excluded vehicle. An unusual but healthy vehicle looks "
         "the same as a faulty one. You can include it again on the job's page."

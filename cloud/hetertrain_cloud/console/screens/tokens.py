@@ -42,11 +42,8 @@ def token_list(view: View, user: str = "", *, may_revoke: bool) -> List:
     """Show the tokens of a user, or of all."""
 
     def revoke(token: Token) -> None:
-        async def do() -> None:
-            request = view.api.send("DELETE", url_path("tokens", token["id"]))
-            if await view.attempt(request, "The token is revoked."):
-                await tokens.refresh()
-
+        request = "DELETE", url_path("tokens", token["id"])
+        do = partial(view.order, request, "The token is revoked.", tokens.refresh)
         text = "Programs that use it stop working at once. Tokens created with it are revoked, too."
         view.confirm("Revoke this token?", text, "Revoke", do)
 

@@ -143,10 +143,8 @@ class VersionActions:
         new_evaluation(self._view, self._job, version["version"])
 
     async def _keep(self, version: Version) -> None:
-        request = self._view.api.send("POST", self._path(version, "promote"))
         done = f"The model of version {version['version']:,} is kept permanently."
-        if await self._view.attempt(request, done):
-            await self._changed()
+        await self._view.order(("POST", self._path(version, "promote")), done, self._changed)
 
     async def roll_back(self, version: Version, caution: str = "") -> None:
         """Ask whether to roll back to a version, with a ``caution`` in the question, and do so."""
