@@ -17,6 +17,7 @@ from nicegui.element import Element
 from nicegui.elements.dark_mode import DarkMode
 from nicegui.events import GenericEventArguments
 
+from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.client import ApiClient, ProblemAnswer
 from hetertrain_cloud.console.connection import KEEP_SECONDS, Connection
@@ -389,6 +390,11 @@ def to(path: str, **query: object) -> str:
     """
     given = {name: value for name, value in query.items() if value not in (None, "")}
     return f"{MOUNT}{path}" + (f"?{urlencode(given, doseq=True)}" if given else "")
+
+
+def link_cell(kind: str, name: str) -> dict[str, str]:
+    """Return a table cell that links a name to its page; ``kind`` is ``"jobs"``, for example."""
+    return {"text": name, "href": to(url_path(kind, name))}
 
 
 def crumbs(*above: tuple[str, str], here: str) -> None:

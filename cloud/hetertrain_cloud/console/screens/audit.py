@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
 
-from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.elements import (
     Copy,
@@ -21,7 +20,7 @@ from hetertrain_cloud.console.elements import (
 )
 from hetertrain_cloud.console.forms import Dialog
 from hetertrain_cloud.console.list_screen import Action, Column, Filter, List, Table
-from hetertrain_cloud.console.view import Screen, View, to
+from hetertrain_cloud.console.view import Screen, View, link_cell
 
 Entry = Mapping[str, Any]
 SECONDS = 5.0
@@ -39,7 +38,7 @@ def changed_thing(entry: Entry) -> dict[str, str]:
     """Return a cell with the way to what was changed, if it has a page."""
     name, kind = entry["object"], entry["kind"]
     has_page = kind in ("node", "job", "release", "question")
-    return {"text": name} | ({"href": to(url_path(f"{kind}s", name))} if has_page else {})
+    return link_cell(f"{kind}s", name) if has_page else {"text": name}
 
 
 COLUMNS = (

@@ -21,7 +21,7 @@ from hetertrain_cloud.console.elements import Region, card, empty, icon, link, t
 from hetertrain_cloud.console.forms import Field, unlisted
 from hetertrain_cloud.console.list_screen import Column, Table
 from hetertrain_cloud.console.screens.job import CURVE_POINTS, CURVE_SECONDS, axis_field
-from hetertrain_cloud.console.view import Screen, View, crumbs, to
+from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
 
 JOBS = 200
 JOBS_MAX = len(COLOURS)
@@ -57,7 +57,7 @@ def _best_row(job: Mapping[str, Any]) -> dict[str, Any]:
     return {
         "key": job["name"],
         "title": evaluations.metric_title(metric, job["headline"]),
-        "job": {"text": job["name"], "href": to(url_path("jobs", job["name"]))},
+        "job": link_cell("jobs", job["name"]),
         "best": evaluations.headline_cell(metric, job["best_metrics"], job["best_evaluation"]),
         "version": job["best"],
         "after": job["reached"].get("elapsed_seconds"),

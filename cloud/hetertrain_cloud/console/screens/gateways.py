@@ -9,7 +9,7 @@ from typing import Any
 from hetertrain_cloud.console import words
 from hetertrain_cloud.console.elements import card, link
 from hetertrain_cloud.console.list_screen import Column, List
-from hetertrain_cloud.console.screens.cells import cell_list
+from hetertrain_cloud.console.screens import cells
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.view import Screen, View, to
 
@@ -59,11 +59,7 @@ def uplink(gateway: Gateway) -> str | None:
 
 def backlog(gateway: Gateway) -> str | None:
     """Say what a gateway still has to deliver."""
-    if gateway["job"] is None:
-        return None
-    num = gateway["backlog_updates"]
-    size = words.size(gateway["backlog_bytes"])
-    return f"{words.many(num, 'update')}, {size}" if num else "nothing"
+    return None if gateway["job"] is None else cells.backlog(gateway)
 
 
 def version(gateway: Gateway) -> str | None:
@@ -95,7 +91,7 @@ async def build(view: View) -> None:
         if view.may("claims:write"):
             link("Add a gateway", ADD, "button button-primary")
     has_cells = bool((await view.api.get("/cells", limit=1))["items"])
-    lists = [cell_list(view)] if has_cells else []
+    lists = [cells.cell_list(view)] if has_cells else []
     with card("Gateways" if has_cells else "", "card-flush"):
         read = partial(view.api.get, "/gateways")
         nothing = view.offer("claims:write", *NOTHING)

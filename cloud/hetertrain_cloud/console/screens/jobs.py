@@ -10,7 +10,7 @@ from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.elements import Stat, Tone, callout, card, link, pill, tag
 from hetertrain_cloud.console.list_screen import Action, Column, List
-from hetertrain_cloud.console.view import Screen, View, tabs, to
+from hetertrain_cloud.console.view import Screen, View, link_cell, tabs, to
 from hetertrain_cloud.text import figure_text
 from hetertrain_cloud.text.job_text import state_word
 from hetertrain_cloud.text.split_text import num_assigned
@@ -189,9 +189,7 @@ def job_tabs(view: View, name: str) -> None:
 
 
 COLUMNS = (
-    Column(
-        "Job", lambda job: {"text": job["name"], "href": to(url_path("jobs", job["name"]))}, "link"
-    ),
+    Column("Job", lambda job: link_cell("jobs", job["name"]), "link"),
     Column(
         "State",
         lambda job: {"text": state_word(job), "tone": TONES.get(job["state"], "quiet")},

@@ -27,7 +27,7 @@ from hetertrain_cloud.console.elements import (
 )
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.list_screen import Column, Filter, List, Options
-from hetertrain_cloud.console.view import Screen, View, to
+from hetertrain_cloud.console.view import Screen, View, link_cell, to
 
 Node = Mapping[str, Any]
 JOBS = 200
@@ -55,7 +55,7 @@ def work_shares(by_doing: Mapping[str, int]) -> None:
 
 def node_cell(name: str) -> dict[str, str]:
     """Return a cell with the way to a node."""
-    return {"text": name, "href": to(url_path("nodes", name))}
+    return link_cell("nodes", name)
 
 
 def cell_cell(name: str) -> dict[str, str]:

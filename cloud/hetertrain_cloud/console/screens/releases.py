@@ -29,7 +29,7 @@ from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.list_screen import Action, Column, List, Table, buttons
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.screens.versions import GROUPS, privacy_facts
-from hetertrain_cloud.console.view import Screen, View, crumbs, to
+from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, first_sentence
 from hetertrain_cloud.text import field_text, figure_text
 from hetertrain_cloud.text.input_text import input_facts
@@ -88,16 +88,10 @@ def stage_text(release: Release) -> str:
 
 
 COLUMNS = (
-    Column(
-        "Release",
-        lambda each: {"text": each["name"], "href": to(url_path("releases", each["name"]))},
-        "link",
-    ),
+    Column("Release", lambda each: link_cell("releases", each["name"]), "link"),
     Column("State", state_cell, "pill"),
     Column("In the field", lambda each: field_text.brief(each["field"]) or "none reported"),
-    Column(
-        "Job", lambda each: {"text": each["job"], "href": to(url_path("jobs", each["job"]))}, "link"
-    ),
+    Column("Job", lambda each: link_cell("jobs", each["job"]), "link"),
     Column("Version", "version", "number"),
     Column("Offered to", stage_text),
     Column("Passed", "good", "number"),

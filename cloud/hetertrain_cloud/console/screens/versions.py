@@ -26,7 +26,7 @@ from hetertrain_cloud.console.list_screen import ROWS, Action, Column, List, Tab
 from hetertrain_cloud.console.screens.jobs import job_tabs, rollback_of, state_pill
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.screens.questions import new_evaluation
-from hetertrain_cloud.console.view import Screen, View, crumbs, to
+from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
 from hetertrain_cloud.text import figure_text
 from hetertrain_cloud.text.job_text import state_word
 
@@ -251,14 +251,7 @@ RESULTS = (
     Column("Problem", lambda each: each["problem"] or (each["outlier"] or {}).get("text", "")),
 )
 PRIVATE_RESULTS = (
-    Column(
-        "Question",
-        lambda each: {
-            "text": each["question"],
-            "href": to(url_path("questions", each["question"])),
-        },
-        "link",
-    ),
+    Column("Question", lambda each: link_cell("questions", each["question"]), "link"),
     Column("Asked of", "node"),
     Column(
         "Metric",
