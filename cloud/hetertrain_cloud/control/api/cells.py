@@ -23,8 +23,8 @@ from hetertrain_cloud.control.api.convention import (
     NameCursor,
     Page,
     Plane,
+    listed,
     needs,
-    page_of,
 )
 from hetertrain_cloud.control.api.limits import limited
 from hetertrain_cloud.control.db.database import find
@@ -116,11 +116,8 @@ def _update_access(plane: ControlPlane, nodes: Iterable[Node], *, must_succeed: 
 @router.get("/cells", dependencies=READ)
 def list_cells(plane: Plane, limit: Limit = 50, cursor: NameCursor = None) -> Page[CellShown]:
     """List a data centre's cells, by name."""
-    query = select(Cell).where(Cell.name > (cursor or "")).order_by(Cell.name).limit(limit + 1)
-    with plane.database.read() as transaction:
-        rows = transaction.scalars(query).all()
-    page, next_cursor = page_of(rows, limit, lambda cell: cell.name)
-    return Page(items=[_shown(cell, plane.now()) for cell in page], next_cursor=next_cursor)
+    query = select(Cell).where(Cell.name > (cursor or "")).order_by(Cell.name)
+    return listed(plane, query, limit, "name", lambda cell: _shown(cell, plane.now()))
 
 
 @router.get("/cells/{name}", dependencies=READ)

@@ -30,6 +30,7 @@ from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.db.problems import ProblemError
 from hetertrain_cloud.control.db.tables import Claim, Table, Token
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.questions.tables import Question
 from hetertrain_cloud.control.users import Principal, by_session, by_token, csrf_token_of
 
 SESSION_COOKIE = "hetertrain_session"
@@ -165,21 +166,28 @@ def page_of(
     return rows[:limit], str(key(rows[limit - 1]))
 
 
-def listed(plane: ControlPlane, query: Select[R], limit: int, key: str, shown: type[B]) -> Page[B]:
-    """Answer with a page of a query's rows; ``key`` is the column that the query orders by."""
+def listed(
+    plane: ControlPlane, query: Select[R], limit: int, key: str, shown: type[B] | Callable[[R], B]
+) -> Page[B]:
+    """Answer with a page of a query's rows; ``key`` is the column that the query orders by.
+
+    ``shown`` is the class of the items, or a function that makes an item of a row.
+    """
     with plane.database.read() as transaction:
         rows = transaction.scalars(query.limit(limit + 1)).all()
     page, next_cursor = page_of(rows, limit, lambda row: str(getattr(row, key)))
-    return Page(items=[shown.of(row) for row in page], next_cursor=next_cursor)
+    show: Callable[..., B] = getattr(shown, "of", shown)
+    return Page(items=[show(row) for row in page], next_cursor=next_cursor)
 
 
-def newest_first(table: type[Claim] | type[Token], cursor: str | None) -> Select[Any]:
-    """Select by when things were made; ``cursor`` is the id of the one after which to begin."""
-    query = select(table).order_by(table.created_at.desc(), table.id.desc())
+def newest_first(table: type[Claim | Question | Token], cursor: str | None) -> Select[Any]:
+    """Select a table's rows, newest first, after the row whose primary key is ``cursor``."""
+    (key,) = table.__mapper__.primary_key
+    query = select(table).order_by(table.created_at.desc(), key.desc())
     if cursor is None:
         return query
-    at = select(table.created_at).where(table.id == cursor).scalar_subquery()
-    is_same = and_(table.created_at == at, table.id < cursor)
+    at = select(table.created_at).where(key == cursor).scalar_subquery()
+    is_same = and_(table.created_at == at, key < cursor)
     return query.where(or_(table.created_at < at, is_same))
 
 

@@ -7,7 +7,6 @@ from typing import Literal
 
 from fastapi import APIRouter
 from pydantic import Field
-from sqlalchemy import and_, or_, select
 
 from hetertrain.privacy.estimates import (
     ColumnFigures,
@@ -26,8 +25,9 @@ from hetertrain_cloud.control.api.convention import (
     NameCursor,
     Page,
     Plane,
+    listed,
     needs,
-    page_of,
+    newest_first,
 )
 from hetertrain_cloud.control.api.jobs import JobName
 from hetertrain_cloud.control.api.versions import VersionNumber
@@ -205,15 +205,7 @@ def list_questions(
     plane: Plane, limit: Limit = 50, cursor: NameCursor = None
 ) -> Page[QuestionListed]:
     """List questions, newest first."""
-    query = select(Question).order_by(Question.created_at.desc(), Question.name.desc())
-    if cursor is not None:
-        at = select(Question.created_at).where(Question.name == cursor).scalar_subquery()
-        is_same = and_(Question.created_at == at, Question.name < cursor)
-        query = query.where(or_(Question.created_at < at, is_same))
-    with plane.database.read() as transaction:
-        rows = transaction.scalars(query.limit(limit + 1)).all()
-    page, next_cursor = page_of(rows, limit, lambda row: row.name)
-    return Page(items=[_listed(row) for row in page], next_cursor=next_cursor)
+    return listed(plane, newest_first(Question, cursor), limit, "name", _listed)
 
 
 @router.get("/questions/{name}", dependencies=READ)

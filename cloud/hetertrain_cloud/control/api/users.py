@@ -25,7 +25,6 @@ from hetertrain_cloud.control.api.convention import (
     listed,
     needs,
     newest_first,
-    page_of,
     plane_of,
     set_etag,
     set_session_cookie,
@@ -303,10 +302,7 @@ def list_users(
 ) -> Page[UserShown]:
     """List users, by name."""
     query = select(User).order_by(User.name).where(User.name > (cursor or ""))
-    with plane.database.read() as transaction:
-        rows = transaction.scalars(query.limit(limit + 1)).all()
-    page, next_cursor = page_of(rows, limit, lambda user: user.name)
-    return Page(items=[_shown(request, user) for user in page], next_cursor=next_cursor)
+    return listed(plane, query, limit, "name", lambda user: _shown(request, user))
 
 
 @router.post("/users", status_code=201, dependencies=[needs("users:write")])
