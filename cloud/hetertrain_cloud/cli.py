@@ -6,6 +6,7 @@ import argparse
 
 from hetertrain.cli import Command
 from hetertrain.cli.broker_command import BROKER_RENEW
+from hetertrain.cli.table import print_json
 from hetertrain.config import Settings
 from hetertrain.startup import large_imports
 from hetertrain_cloud.backup import commands as backup
@@ -32,7 +33,6 @@ def add_replay_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_replay(arguments: argparse.Namespace) -> int:
     """Repeat a job's journal; say whether it gives the versions of its history."""
-    import json
     import sys
     from dataclasses import asdict
 
@@ -46,7 +46,7 @@ def run_replay(arguments: argparse.Namespace) -> int:
     is_private = bool(plan_of(JobHistory(settings.directory)))
     found = (replay_private if is_private else replay)(settings.directory, layout)
     if arguments.json:
-        sys.stdout.write(json.dumps(asdict(found) | {"is_clean": found.is_clean}, indent=2) + "\n")
+        print_json(asdict(found) | {"is_clean": found.is_clean})
     else:
         span = f"versions {found.first_version} to {found.last_version}, {found.updates} updates"
         faults = [f"version {version} is another model" for version in found.different]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import importlib
-import json
 import math
 import os
 import platform
@@ -20,7 +19,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from pydantic import Field
 
 from hetertrain.cli import PARAMETERS, Command
-from hetertrain.cli.table import PIPED_COLUMNS, stdout_console
+from hetertrain.cli.table import PIPED_COLUMNS, print_json, stdout_console
 from hetertrain.config import Settings
 from hetertrain.errors import SettingsError
 from hetertrain_cloud.operator.scaling import SCALING, scaling_parameters
@@ -405,9 +404,7 @@ def _add_json(parser: argparse.ArgumentParser) -> None:
 def _print_json(name: str, settings: dict[str, Any], results: dict[str, Any]) -> None:
     machine = {"architecture": platform.machine(), "cores": os.cpu_count()}
     document = {"name": name, "settings": settings, "machine": machine, "results": results}
-    # JSON has neither NaN nor infinity.
-    strict = json.loads(json.dumps(document), parse_constant=lambda _: None)
-    sys.stdout.write(json.dumps(strict, indent=2) + "\n")
+    print_json(document, is_strict=True)
 
 
 def _broker_settings() -> type[Settings]:

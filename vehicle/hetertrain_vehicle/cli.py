@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import importlib.util
-import json
 import signal
 import sys
 import time
@@ -14,7 +13,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from hetertrain.cli import Command, enrol_command
-from hetertrain.cli.table import build_table, stdout_console
+from hetertrain.cli.table import build_table, print_json, stdout_console
 from hetertrain.config import Settings
 from hetertrain.doctor.run import Check, doctor_command
 from hetertrain.errors import SettingsError, install_advice
@@ -203,7 +202,7 @@ def run_inspect(arguments: argparse.Namespace) -> int:
     report = inspection.describe(leaving, num_values=arguments.values)
     report |= {"privacy": privacy, "statistics": statistics} | _recordings(arguments)
     if arguments.json:
-        sys.stdout.write(json.dumps(report | _skipped(settings), indent=2) + "\n")
+        print_json(report | _skipped(settings))
     else:
         _show(report)
         if privacy["plans"]:
@@ -267,7 +266,7 @@ def _inspect_recordings(arguments: argparse.Namespace) -> int:
     if arguments.dry_run or arguments.values or arguments.content or arguments.statistics:
         raise SettingsError("--recordings shows nothing else: leave out all flags but --json")
     if arguments.json:
-        sys.stdout.write(json.dumps(_recordings(arguments), indent=2) + "\n")
+        print_json(_recordings(arguments))
     else:
         _show_recordings(arguments)
     return 0
@@ -291,9 +290,7 @@ def _inspect_statistics(
             "--statistics shows no update: leave out --dry-run, --values, --content"
         )
     if arguments.json:
-        sys.stdout.write(
-            json.dumps({"privacy": privacy, "statistics": statistics}, indent=2) + "\n"
-        )
+        print_json({"privacy": privacy, "statistics": statistics})
     else:
         _show_privacy(privacy)
         _show_statistics(statistics)
@@ -323,7 +320,7 @@ def _inspect_private(
     if arguments.json:
         report = {"private": leaving, "privacy": privacy, "statistics": statistics}
         report |= _recordings(arguments)
-        sys.stdout.write(json.dumps(report | _skipped(settings), indent=2) + "\n")
+        print_json(report | _skipped(settings))
     else:
         _print("What leaves", inspection.rows_of(leaving))
         _show_privacy(privacy)

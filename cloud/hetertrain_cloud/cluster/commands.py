@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import argparse
-import json
 import sys
 from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hetertrain.cli.table import print_json
 from hetertrain.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def run_migrate(arguments: argparse.Namespace) -> int:
             raise SettingsError(f"{arguments.to} needs store_url and database_url in [cloud]")
         done = migrate(source, objects, progress)
     if arguments.json:
-        sys.stdout.write(json.dumps(asdict(done), indent=2) + "\n")
+        print_json(asdict(done))
     elif done.was_complete:
         sys.stdout.write("the migration was complete already: nothing was changed\n")
     else:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import json
-import sys
 
 from hetertrain.cli import Command
+from hetertrain.cli.table import print_json
 from hetertrain.errors import SettingsError
 
 
@@ -44,7 +43,7 @@ def _run(arguments: argparse.Namespace) -> int:
         if topics.check_name(role, name) in RESERVED_NAMES or name in users:
             raise SettingsError(f"{role} {name!r} is a reserved name, or is named twice")
         users[name] = access.node_rights(name, role, jobs)
-    sys.stdout.write(json.dumps(definitions(users), indent=2) + "\n")
+    print_json(definitions(users))
     return 0
 
 

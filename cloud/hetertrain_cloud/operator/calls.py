@@ -5,13 +5,13 @@
 from __future__ import annotations
 
 import argparse
-import json
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from hetertrain.cli import Command
 from hetertrain.cli.table import build_table, stdout_console
+from hetertrain.cli.table import print_json as print_json
 from hetertrain.errors import SettingsError
 from hetertrain.text import first_of, printable
 from hetertrain.url_paths import url_path
@@ -166,11 +166,6 @@ def _lines(value: Any) -> list[str]:
     if isinstance(value, dict) and any(isinstance(each, dict) for each in value.values()):
         return [f"{key}: {_text(each)}" for key, each in value.items() if each not in (None, "")]
     return [_text(value)]
-
-
-def print_json(value: object) -> None:
-    """Print for programs."""
-    sys.stdout.write(json.dumps(value, indent=2) + "\n")
 
 
 def print_table(rows: list[Row], columns: Sequence[str], empty: str = "none yet") -> None:

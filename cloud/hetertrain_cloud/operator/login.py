@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from hetertrain.cli.table import print_json
 from hetertrain.config import read_text
 from hetertrain.errors import ControlError, CredentialError, SettingsError
 from hetertrain_cloud.operator.sso_login import sign_in
@@ -172,7 +173,7 @@ def run_health(arguments: argparse.Namespace) -> int:
         pem = read_text(arguments.authority_file, "the authority's certificate")
     with ControlClient(arguments.url, authority_pem=pem) as client:
         ready = client.ready()
-    sys.stdout.write(json.dumps(ready, indent=2) + "\n")
+    print_json(ready)
     return 0 if ready["is_ready"] and not (ready["broker"] or ready["access"]) else NOT_READY
 
 

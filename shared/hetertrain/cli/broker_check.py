@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from hetertrain.cli import broker_load
 from hetertrain.cli.command import Command
-from hetertrain.cli.table import build_table, stdout_console
+from hetertrain.cli.table import build_table, print_json, stdout_console
 from hetertrain.config import Settings
 from hetertrain.errors import SettingsError, TransportError
 from hetertrain.text import printable
@@ -115,7 +115,7 @@ def _print_json(broker: str, results: dict[str, Result], more: dict[str, object]
         for name, result in results.items()
     ]
     report = {"broker": broker, "missing": missing(results), "properties": rows} | more
-    sys.stdout.write(json.dumps(report, indent=2) + "\n")
+    print_json(report)
 
 
 def _print_table(broker: str, results: dict[str, Result]) -> None:

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import argparse
-import json
-import sys
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 
 from hetertrain import config
 from hetertrain.cli.command import Command
-from hetertrain.cli.table import build_table, stdout_console
+from hetertrain.cli.table import build_table, print_json, stdout_console
 
 Parts = Mapping[str, Callable[[], type[config.Settings]]]
 
@@ -35,7 +33,7 @@ def _run(installed: Parts, namespace: argparse.Namespace) -> int:
     config.warn(warning for each in found.values() for warning in each.warnings)
     rows = {name: _origins(part, found[name]) for name, part in parts.items()}
     if namespace.json:
-        sys.stdout.write(json.dumps(rows, indent=2) + "\n")
+        print_json(rows)
     else:
         _print_origins(rows)
     return 0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 import re
 import sys
 from collections.abc import Iterable, Iterator
@@ -13,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hetertrain.cli.command import Command
-from hetertrain.cli.table import print_table
+from hetertrain.cli.table import print_json, print_table
 from hetertrain.errors import LogError, SettingsError, SignalError, TableError, install_advice
 from hetertrain.log_formats import suffixes
 from hetertrain.text import duration, many, printable
@@ -73,8 +72,7 @@ def _run(arguments: argparse.Namespace) -> int:
         ],
     }
     if arguments.json:
-        strict = json.loads(json.dumps(found), parse_constant=lambda _: None)
-        sys.stdout.write(json.dumps(strict, indent=2) + "\n")
+        print_json(found, is_strict=True)
     else:
         _show(title, found)
     if arguments.plot is not None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import importlib
-import json
 import os
 import sys
 from collections.abc import Sequence
@@ -14,7 +13,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from hetertrain.cli.command import Command
-from hetertrain.cli.table import print_table
+from hetertrain.cli.table import print_json, print_table
 from hetertrain.errors import SettingsError, TaskError, install_advice
 from hetertrain.text import printable
 
@@ -62,8 +61,7 @@ def _run(arguments: argparse.Namespace) -> int:
     if os.environ["RANK"] == "0":
         found = report(profile, micro_batches, arguments.first)
         if arguments.json:
-            strict = json.loads(json.dumps(found), parse_constant=lambda _: None)
-            sys.stdout.write(json.dumps(strict, indent=2) + "\n")
+            print_json(found, is_strict=True)
         else:
             show(found)
     return 0

@@ -1,10 +1,12 @@
-"""Tables for the terminal. Their titles and cells are text, never markup or control characters.
+"""What commands print: tables for people, and JSON for programs.
 
+A table's title and cells are text, never markup or control characters.
 ``rich`` is imported on first use, so that an agent or a gateway never loads it.
 """
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Literal
@@ -69,3 +71,10 @@ def print_table(heads: Sequence[str], rows: Iterable[Sequence[str]], text_column
     look["padding"] = (0, 0, 0, int(console.width > NARROW_COLUMNS))
     cells = (map(printable, row) for row in rows)
     console.print(build_table(heads, cells, text_columns=text_columns, unwrapped=numbers, **look))
+
+
+def print_json(value: object, *, is_strict: bool = False) -> None:
+    """Print indented JSON; if ``is_strict``, with null in place of NaN and infinity."""
+    if is_strict:
+        value = json.loads(json.dumps(value), parse_constant=lambda _: None)
+    sys.stdout.write(json.dumps(value, indent=2) + "\n")

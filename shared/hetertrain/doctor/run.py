@@ -8,9 +8,7 @@ The checks are those of ``checks_node`` and ``checks_link``; a part adds its own
 from __future__ import annotations
 
 import argparse
-import json
 import queue
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -20,7 +18,7 @@ from typing import Any
 
 from hetertrain import config
 from hetertrain.cli import Command
-from hetertrain.cli.table import build_table, stdout_console
+from hetertrain.cli.table import build_table, print_json, stdout_console
 from hetertrain.errors import HetertrainError
 
 EXIT_CODES = {
@@ -160,7 +158,7 @@ def doctor_command(
                 {"layer": name, "status": f.status, "found": f.found, "advice": f.advice}
                 for name, f in findings.items()
             ]
-            sys.stdout.write(json.dumps({"exit_code": code, "findings": rows}, indent=2) + "\n")
+            print_json({"exit_code": code, "findings": rows})
         else:
             _print(role, findings)
         return code
