@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import argparse
+import sys
+from contextlib import closing
+from dataclasses import asdict
+from pathlib import Path
 
 from hetertrain.cli import Command
 from hetertrain.cli.broker_command import BROKER_RENEW
 from hetertrain.cli.table import print_json
 from hetertrain.config import Settings
+from hetertrain.errors import SettingsError
 from hetertrain.startup import large_imports
 from hetertrain_cloud.backup import commands as backup
 from hetertrain_cloud.cluster import commands as cluster
@@ -33,9 +38,6 @@ def add_replay_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_replay(arguments: argparse.Namespace) -> int:
     """Repeat a job's journal; say whether it gives the versions of its history."""
-    import sys
-    from dataclasses import asdict
-
     from hetertrain_cloud.aggregator.private.journal import replay_private
     from hetertrain_cloud.aggregator.replay import replay
     from hetertrain_cloud.store.history import JobHistory
@@ -71,8 +73,6 @@ def run_cloud(arguments: argparse.Namespace) -> int:
 
 def add_broker_files_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags of the broker's files."""
-    from pathlib import Path
-
     parser.add_argument("--to", type=Path, required=True, help="the folder to write into")
     parser.add_argument(
         "--broker-hosts", required=True, metavar="HOSTS", help="the broker's names and addresses"
@@ -81,8 +81,6 @@ def add_broker_files_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_broker_files(arguments: argparse.Namespace) -> int:
     """Write certificates and first access rights for a Mosquitto."""
-    import sys
-
     from hetertrain.identity.security import utc_now
     from hetertrain_cloud.backup.resume import check_complete
     from hetertrain_cloud.control.pki.authority import Authority, write_broker_files
@@ -100,8 +98,6 @@ def run_broker_files(arguments: argparse.Namespace) -> int:
 
 def run_authority_create(arguments: argparse.Namespace) -> int:
     """Create the fleet's authority and a token for the first admin, where they are missing."""
-    import sys
-
     from hetertrain.identity.security import utc_now, write_private
     from hetertrain_cloud.backup.resume import check_complete
     from hetertrain_cloud.control.pki.authority import Authority
@@ -122,10 +118,6 @@ def run_authority_create(arguments: argparse.Namespace) -> int:
 
 def run_authority_adopt(arguments: argparse.Namespace) -> int:
     """Make a PostgreSQL database accept another authority."""
-    import sys
-    from contextlib import closing
-
-    from hetertrain.errors import SettingsError
     from hetertrain.identity.security import read_certificate, utc_now
     from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE
     from hetertrain_cloud.control.pki.shared_authority import bind, open_authority
@@ -150,8 +142,6 @@ def run_authority_adopt(arguments: argparse.Namespace) -> int:
 
 def run_authority_extend(arguments: argparse.Namespace) -> int:
     """Give the fleet's authority another ten years, with the same key."""
-    import sys
-
     from hetertrain.identity.security import read_certificate, utc_now
     from hetertrain_cloud.control.pki.authority import CERTIFICATE_FILE, Authority
 

@@ -8,15 +8,16 @@ import signal
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import asdict
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from hetertrain.cli import Command, enrol_command
 from hetertrain.cli.table import build_table, print_json, stdout_console
-from hetertrain.config import Settings
+from hetertrain.config import Settings, flag_name, flags_of, forget_secrets
 from hetertrain.doctor.run import Check, doctor_command
-from hetertrain.errors import SettingsError, install_advice
+from hetertrain.errors import LayoutError, SettingsError, TrainError, install_advice
 from hetertrain.storage.outputs import check_file
 from hetertrain.text import epsilon_text
 from hetertrain_vehicle.predict_command import PREDICT
@@ -41,7 +42,6 @@ def add_vehicle_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_vehicle(arguments: argparse.Namespace) -> int:
     """Be a vehicle's agent; it starts the trainer, or was started by it."""
-    from hetertrain.config import forget_secrets
     from hetertrain_vehicle.agent import Agent
     from hetertrain_vehicle.training.trainer_process import GivenTrainer
 
@@ -107,7 +107,6 @@ def _work_on_own_job(settings: VehicleSettings) -> int:
 
 def _work_as_assigned(settings: VehicleSettings) -> int:
     """Work on the jobs that the control plane names, one after the other."""
-    from hetertrain.errors import LayoutError, TrainError
     from hetertrain.logging import get_logger
     from hetertrain.upgrade.formats import check_folder
     from hetertrain_vehicle.agent import Agent
@@ -213,7 +212,6 @@ def run_inspect(arguments: argparse.Namespace) -> int:
 
 def _use_running_settings(arguments: argparse.Namespace) -> None:
     """Inspect with the settings of the agent that runs, if one does; this command's flags win."""
-    from hetertrain.config import flag_name, flags_of
     from hetertrain_vehicle.running_settings import running_settings
 
     given = arguments.settings
@@ -235,8 +233,6 @@ def _use_running_settings(arguments: argparse.Namespace) -> None:
 
 
 def _skipped(settings: VehicleSettings) -> dict[str, Any]:
-    from dataclasses import asdict
-
     from hetertrain_vehicle.training.data_reading import last_skipped
 
     return {"skipped": [asdict(each) for each in last_skipped(settings)]}
