@@ -7,7 +7,6 @@ on all data. All are measured on what every vehicle has held out.
 
 from __future__ import annotations
 
-import resource
 import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -20,6 +19,7 @@ from rich.console import Console
 from hetertrain.cli.progress import track, working
 from hetertrain.errors import SettingsError, TaskError, TrainError
 from hetertrain.task import Node
+from hetertrain.transport.mosquitto import raise_open_files_limit
 from hetertrain_cloud.privacy_options import STEPS as PRIVATE_STEPS
 from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_lab.demo.references import References
@@ -61,7 +61,7 @@ from hetertrain_lab.trial_timing import SECONDS, Timing, plan_timing
 
 __all__ = ["TrialSettings", "deal_rows", "run_trial"]
 OPEN_FILES = 10_240
-"""Some versions of macOS refuse a higher limit."""
+"""Each simulated vehicle keeps files open. macOS starts with 256, and may refuse more than this."""
 
 
 def run_trial(settings: TrialSettings) -> dict[str, object]:
@@ -71,7 +71,7 @@ def run_trial(settings: TrialSettings) -> dict[str, object]:
         SettingsError, TaskError, TrainError: the data or the task cannot be used.
     """
     check_settings(settings)
-    _raise_open_files_limit()
+    raise_open_files_limit(OPEN_FILES)
     folders = _find_folders(settings)
     size = settings.num_vehicles or (VEHICLES if folders is None else folders.num_found)
     privacy = None
@@ -89,14 +89,6 @@ def run_trial(settings: TrialSettings) -> dict[str, object]:
             data = TrialData(num_vehicles=size)
         with reading_data() as skipped:
             return _run_on(data, settings, privacy, skipped)
-
-
-def _raise_open_files_limit() -> None:
-    """Make room for the files that each simulated vehicle keeps open; macOS starts with 256."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def _find_folders(settings: TrialSettings) -> Folders | None:

@@ -68,10 +68,10 @@ def local_host(listen_host: str) -> str:
     return _LOOPBACKS.get(listen_host, listen_host)
 
 
-def raise_open_files_limit() -> int:
-    """Raise this process's limit of open files, often 1,024, as far as allowed; return it."""
+def raise_open_files_limit(most: int = OPEN_FILES_MAX) -> int:
+    """Raise this process's limit of open files, often 1,024, towards ``most``; return the limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)
+    wanted = most if hard == resource.RLIM_INFINITY else min(hard, most)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
     return max(soft, wanted)
