@@ -7,9 +7,11 @@ The numbers are in ``recipe``. The state machines keep the state, and call these
     3. how an update counts     aggregation.update, aggregation.statistics
     4. how the server steps     aggregator, aggregation.fleet_step, aggregation.momentum
 
-A *fleet* is whoever took part lately. It is *together* while most of it can train at once, and
+A *fleet* is whoever took part lately. It is *together* while enough of it can train at once, and
 then trains continuously. Otherwise it is *apart*, and each node takes *turns* of one update. An
 update's *lag* is the number of versions made since the one that it started from.
+
+Journals are replayed with parts 3 and 4, so a change there needs a new name for the recipe.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ def is_turn_over(steps: int, seconds: float, invited_steps: int, rules: Schedule
 
 
 def turn_interval(fleet: int, rules: Schedule) -> float:
-    """Return the seconds until a node's next turn, unless most others have had theirs before."""
+    """Return the most seconds until a node's next turn. A small fleet's turns can come sooner."""
     return rules.turn_interval_seconds * max(1.0, fleet / rules.turn_nodes)
 
 
@@ -113,7 +115,9 @@ def clip(norm: float, median_norm: float, rules: Weighing) -> float:
 
 
 def staleness_discount(lag: int, exponent: float) -> float:
-    """Return (1 + lag)^-exponent, as in FedAsync. ``sap`` takes ``Weighing.lag_exponent``."""
+    """Return (1 + lag)^-exponent, as in FedAsync. The default scheme's exponent is
+    ``Weighing.lag_exponent``, and those of the baselines are in ``policy.WEIGHT_PRESETS``.
+    """
     factor: float = (1.0 + lag) ** -exponent
     return max(round(factor * FACTOR_GRID), 1) / FACTOR_GRID
 
@@ -129,15 +133,15 @@ def relative_discount(discount: float, mean_discount: float, rules: Weighing) ->
 def divisor(own: float, concurrent: float, fleet: float, fleet_share: float) -> float:
     """Return the divisor, in examples, of a fleet that is together. Momentum follows this step.
 
-    The step's ``own`` nodes and those that worked unseen beside them (``concurrent``, which counts
-    both) correct the same error. Nor does the model follow a small part of the ``fleet`` all the
-    way. A ``fleet_share`` of 0 gives the plain weighted mean.
+    ``own`` counts the examples of this step's nodes, and ``concurrent`` adds those of the nodes
+    that trained at the same time: they all correct the same error. Nor does the model follow a
+    small part of the ``fleet`` all the way. A ``fleet_share`` of 0 gives the plain weighted mean.
     """
     return max(fleet_share * fleet, concurrent) if fleet_share else own
 
 
 def turn_share(crowd: int, fleet: int, fleet_share: float, rules: Schedule) -> float:
-    """Return the share of the ``fleet`` whose examples divide a turn. Turns build on each other, so
+    """Return a turn's divisor as a share of the ``fleet``'s examples. Turns build on each other, so
     only the ``crowd`` that trains at once counts; a large fleet has enough turns to average more.
     """
     share = max(1.0, fleet_share * crowd) / max(1, fleet)

@@ -1,11 +1,11 @@
 """The numbers of the learning method. ``algorithm`` has the formulas that read them.
 
-Every machine takes a ``Recipe``, and production passes ``RECIPE``. It does not travel, so a node
-uses that of its own software. A job's options, such as ``pace_steps``, take precedence.
+Every state machine takes a ``Recipe``, and production passes ``RECIPE``. A node uses that of its
+own software, except for the few numbers that the cloud sends. A job's options take precedence.
 
-A journal names the recipe of each step. So a change to ``Weighing`` or ``ServerStep``, or to a
-formula that reads them, needs a new ``Recipe.name``, and an entry for the old one in
-``upgrade.old_recipes``.
+A journal names the recipe of each step. So a change to ``Weighing`` or ``ServerStep`` needs a new
+``Recipe.name``, and an entry for the old one in ``upgrade.old_recipes``. A changed formula also
+needs a field that selects the old one, as ``norm_rises_at_once`` and ``old_push`` do.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ class Schedule:
     """A fleet that has only taken turns on this many days is usually apart."""
     meeting_seconds: float = HOUR
     """A fleet that is usually apart must meet for this long to be together. A small fleet's trips
-    overlap by chance, and one such meeting would cost more than a month of turns."""
+    overlap by chance, and one such meeting would cost more traffic than a month of turns."""
     learning_share: float = 0.5
     """A job is on a plateau when less than this share of its nodes still improves."""
     pause_share: float = 0.25
-    """On a plateau, the pause between a node's turns is this share of the plateau's duration."""
+    """On a plateau, the pause between a node's turns grows by this share of the plateau's age."""
     pause_seconds_min: float = 5.0
     """The first pause of a plateau has this length."""
     pause_seconds_max: float = 3 * DAY
@@ -86,13 +86,13 @@ class Stopping:
     jump: float = 1.0
     """A plateau ends when new data raises a turn's loss by this share of the turn before."""
     jump_of_first: float = 0.1
-    """A jump must exceed that by this share of the first loss."""
+    """A jump must also add this share of the node's first loss."""
     block_updates: int = 8
     """On a plateau, drift is measured on blocks of this many updates."""
     rise: float = 0.25
     """A plateau ends when a block's loss exceeds that of its first block by this share."""
     rise_of_first: float = 0.01
-    """A rise must exceed that by this share of the first loss."""
+    """A rise must also add this share of the node's first loss."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,12 +115,12 @@ class Sending:
     large_factor_max: float = 2.0
     """A large model has at most this many times the usual steps in a period."""
     values_per_second: float = 4e6
-    """A period lasts at least a second for this many values, so that an agent spends only about a
-    tenth of it on one update and one version."""
+    """A period lasts at least the model's size over this, in seconds, so that an agent spends only
+    about a tenth of it on one update and one version."""
     slice_seconds: float = 0.25
     """A node orders this much training at a time. A new version interrupts it after a step."""
     slice_values_per_second: float = 1e6
-    """A slice lasts at least a second for this many values, because each ends with a copy."""
+    """A slice lasts at least the model's size over this, in seconds: each ends with a copy."""
     slice_seconds_max: float = 10.0
     """A large model's slice lasts at most this time."""
     settle_periods: float = 0.6
@@ -154,11 +154,11 @@ class Sending:
     """A node clamps values that would be refused only while its loss is within this many times its
     first. Beyond that, its training has diverged."""
     first_bound: float = 1.0
-    """Such values are clamped to this bound until the fleet has a median norm. Nothing clips an
-    update before, so one faulty node would decide."""
+    """Such values are clamped to this bound until the fleet has a median norm. Until then, the server
+    cannot clip, so one faulty node would decide."""
     older_gather_max: float = 0.2
-    """This bounds a policy's ``cut_gather`` while nodes without receipts train, because each delay
-    makes them repeat work."""
+    """While nodes without receipts train, a step waits for further updates for at most this share
+    of the time since the last one, because each delay makes those nodes repeat work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,7 +217,9 @@ class Weighing:
 
 @dataclass(frozen=True, slots=True)
 class ServerStep:
-    """How far the weighted mean moves the model, and the momentum that follows it."""
+    """How far the weighted mean moves the model, and the momentum that follows it. A *pass* is one
+    update of each node. ``aggregation.momentum`` explains blocks, trust and the orthogonal push.
+    """
 
     fleet_share: float = 0.5
     """Under ``sap``, updates of a smaller share of the fleet move the model proportionally less. It
@@ -241,8 +243,8 @@ class ServerStep:
     decay: float = 0.4
     """Momentum forgets this share of its velocity in one pass over the fleet."""
     fade_steps: int = 5
-    """Momentum fades in up to this many steps an update. With fewer, it filters what a local
-    optimiser's momentum has filtered already, and the model oscillates."""
+    """Momentum has its full strength from this many local steps per update. With fewer, it filters
+    what a local optimiser's momentum has filtered already, and the model oscillates."""
     opposed: float = 0.25
     """A block's trust falls while the cosine of its delta and velocity is below minus this."""
     trust_fall: float = 0.1
