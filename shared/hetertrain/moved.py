@@ -186,4 +186,4 @@ def renamed_arguments(**names: str) -> Callable[[C], C]:
     return decorate
 
 
-sys.meta_path.append(_Aliases())
+sys.meta_path.insert(0, _Aliases())  # First, or a moved package's stale folder would be found.

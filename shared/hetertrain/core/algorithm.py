@@ -89,10 +89,11 @@ def patience(delay: float, rules: Sending) -> float:
     return min(seconds, rules.patience_seconds_max)
 
 
-def settling(period: float, delay: float, rules: Sending) -> float:
-    """Return the seconds that a node trains on that version before its next update may leave."""
-    by_delay = min(rules.settle_delays * delay, rules.settle_seconds_max)
-    return max(rules.settle_periods * period, by_delay)
+def settling(least: float, delay: float, rules: Sending) -> float:
+    """Return the seconds that a node trains on that version before its next update may leave:
+    ``least``, which is ``rules.settle_periods`` of its period, or more after a long ``delay``.
+    """
+    return max(least, min(rules.settle_delays * delay, rules.settle_seconds_max))
 
 
 # 3. How an update counts: weight = min(examples, cap) * clip * relative discount

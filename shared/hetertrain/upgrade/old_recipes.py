@@ -10,15 +10,12 @@ from dataclasses import replace
 import numpy as np
 
 from hetertrain import codec
-from hetertrain.core.aggregation.fleet_step import norm_of
+from hetertrain.core.aggregation.fleet_step import EARLY_NORM, VELOCITY, norm_of
 from hetertrain.core.aggregation.momentum import Together
 from hetertrain.core.events import UNNAMED_RECIPE, Attendance
 from hetertrain.core.layout import Vector
 from hetertrain.core.recipe import RECIPE
 from hetertrain.core.strategies import State
-
-VELOCITY, EARLY_NORM = "velocity", "early_norm"
-"""The keys of the server's state in 0.4.0."""
 
 
 def _push_of_0_4(weights: Vector, delta: Vector, state: State, cut: Together) -> State:

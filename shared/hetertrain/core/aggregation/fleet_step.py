@@ -14,13 +14,14 @@ import numpy as np
 
 from hetertrain import codec
 from hetertrain.core import algorithm
-from hetertrain.core.aggregation.momentum import AGE, MOMENTUM, TRUST, Block, Together, push
+from hetertrain.core.aggregation.momentum import AGE, Block, Together, push
 from hetertrain.core.layout import Vector
 from hetertrain.core.recipe import RECIPE, Recipe, ServerStep, former_constants
 from hetertrain.core.strategies import State
 
-TURNS = "turns"
-"""The state's key for the number of turns, their mean norm, and the model's early norm."""
+VELOCITY, EARLY_NORM, TURNS = "velocity", "early_norm", "turns"
+"""Keys of the state. Only the recipe of 0.4.0 writes the first two; the last has the number of
+turns, their mean norm, and the model's early norm."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,8 +62,7 @@ def fleet_step(
     weights += delta
     if recipe.old_push is not None:
         return {**state, **recipe.old_push(weights, delta, state, phase)}
-    # The state of an older recipe's push is dropped.
-    state = {key: array for key, array in state.items() if key in (TURNS, MOMENTUM, TRUST, AGE)}
+    state = {key: array for key, array in state.items() if key not in (VELOCITY, EARLY_NORM)}
     return state | push(weights, delta, state, phase, blocks, recipe.server_step)
 
 

@@ -64,8 +64,8 @@ class Cadence:
         """Return when the earlier updates allow the next. A pace in steps may be far shorter than
         the period, so only the delay then says how long to train on the new version.
         """
-        seconds = 0.0 if pace.policy.pace_steps else pace.period_seconds
-        return self.unmerged.ready_at(seconds, waits=not self.fills_link)
+        share = 0.0 if pace.policy.pace_steps else self.recipe.sending.settle_periods
+        return self.unmerged.ready_at(share * pace.period_seconds, waits=not self.fills_link)
 
     def _paced_at(self, pace: Pace) -> float:
         """Return when the policy's pace in seconds asks for the next update."""

@@ -77,11 +77,11 @@ class Unmerged:
         is_large = num_bytes >= BYTES_MIN and num_bytes >= 4 * self._sent[0].delta.size
         return is_large or len(self._sent) >= UPDATES_MAX
 
-    def ready_at(self, period_seconds: float, *, waits: bool = True) -> float:
+    def ready_at(self, settle_seconds: float, *, waits: bool = True) -> float:
         """Return when the next update may leave, as far as the earlier ones are concerned.
 
         Args:
-            period_seconds: the node trains for a share of it on the version with its last update.
+            settle_seconds: the least training on the version with the last update.
             waits: False: only the room for another unmerged update matters.
         """
         if self._is_full:  # The next update would push the oldest one out.
@@ -92,7 +92,7 @@ class Unmerged:
             return inf  # Until the rebase, at the next step boundary.
         if self._sent:
             return self._sent[-1].at + algorithm.patience(self.delay_seconds, self.rules)
-        return self._rebased_at + algorithm.settling(period_seconds, self.delay_seconds, self.rules)
+        return self._rebased_at + algorithm.settling(settle_seconds, self.delay_seconds, self.rules)
 
     def add(self, update: Update, delta: codec.Decoded, now: float, *, is_timed: bool) -> None:
         """Keep an update that was just made.

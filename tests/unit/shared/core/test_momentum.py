@@ -10,13 +10,14 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from hetertrain.core.aggregation.fleet_step import VELOCITY
 from hetertrain.core.aggregation.momentum import AGE, MOMENTUM, Together, blocks_of
 from hetertrain.core.aggregation.orthogonal import COLUMNS_MAX, ROWS_MAX, Spectrum
 from hetertrain.core.aggregation.server_step import ServerOptimizer, server_step
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.recipe import RECIPE
 from hetertrain.core.strategies import AUTO, StrategyConfig
-from hetertrain.upgrade.old_recipes import RECIPES, VELOCITY
+from hetertrain.upgrade.old_recipes import RECIPES
 from tests.support.paths import ROOT
 
 CUT = Together(1.0, 1.0, is_first_pass=False, steps=10, examples=1000)
