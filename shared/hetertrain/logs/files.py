@@ -105,13 +105,7 @@ def read_log(
     """
     path, names = Path(path), [signals] if isinstance(signals, str) else signals
     table = TableOptions.of(
-        time_column=time_column,
-        time_unit=time_unit,
-        time_format=time_format,
-        source_column=source_column,
-        decimal=decimal,
-        header_line=header_line,
-        trailing_separator=trailing_separator,
+        time_column, time_unit, time_format, source_column, decimal, header_line, trailing_separator
     )
     table.check_effect([path])
     selection = Selection(None if names is None else frozenset(names), dbc_paths(dbc), table)

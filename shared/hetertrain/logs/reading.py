@@ -92,13 +92,7 @@ def read_trips(
     """
     require_linux("hetertrain.read_trips", MACOS)
     table = TableOptions.of(
-        time_column=time_column,
-        time_unit=time_unit,
-        time_format=time_format,
-        source_column=source_column,
-        decimal=decimal,
-        header_line=header_line,
-        trailing_separator=trailing_separator,
+        time_column, time_unit, time_format, source_column, decimal, header_line, trailing_separator
     )
     request = _Request.of(signals, rate, dbc_paths(dbc), hold_seconds, offsets or {}, table)
     files = _files(source)

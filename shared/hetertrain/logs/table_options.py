@@ -43,14 +43,13 @@ class TableOptions:
     @classmethod
     def of(
         cls,
-        *,
         time_column: str | None,
         time_unit: str | None,
         time_format: str | None,
         source_column: str | Iterable[str] | None,
-        decimal: Mark | None,
-        header_line: int | None,
-        trailing_separator: bool | None,
+        decimal: Mark | None = None,
+        header_line: int | None = None,
+        trailing_separator: bool | None = None,
     ) -> TableOptions:
         """Check the arguments.
 
