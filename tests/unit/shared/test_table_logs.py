@@ -89,7 +89,7 @@ def test_every_form_gives_the_same_signals(read, form):
 
 @pytest.mark.parametrize("form", ["no final line end", "decimal commas", "ISO", "units row"])
 def test_a_regular_file_is_not_parsed_in_python(tmp_path, monkeypatch, form):
-    monkeypatch.delattr(csv, "_parse_any")
+    monkeypatch.delattr(csv._Table, "_parse_any")
     (tmp_path / "log.csv").write_text(FORMS[form][0])
     assert_is_the_drive(read_log(tmp_path / "log.csv"), FORMS[form][1])
 
@@ -177,18 +177,20 @@ def test_a_large_log_is_not_held_in_memory_and_its_cut_row_is_skipped(tmp_path):
     assert peak < path.stat().st_size / 3
 
 
-@pytest.mark.parametrize("step", ["_parse_regular", "_arrow_stream"])
+@pytest.mark.parametrize(
+    ("owner", "step"), [(csv._Table, "_parse_regular"), (csv, "_arrow_stream")]
+)
 def test_a_log_may_grow_while_it_is_read_and_one_that_is_rotated_is_read_again_later(
-    tmp_path, monkeypatch, step
+    tmp_path, monkeypatch, owner, step
 ):
     def change_before_the_step(change):
-        monkeypatch.setattr(csv, step, lambda *arguments: (change(), original(*arguments))[1])
+        monkeypatch.setattr(owner, step, lambda *arguments: (change(), original(*arguments))[1])
 
     def grow():
         with path.open("a") as file:
             file.write(".25,\n20001.5,2.25,\n")
 
-    path, original = large_log(tmp_path / "log.csv"), getattr(csv, step)
+    path, original = large_log(tmp_path / "log.csv"), getattr(owner, step)
     change_before_the_step(grow)
     assert len(read_log(path, ["x"])["x"].values) == 20_000
     change_before_the_step(lambda: path.write_text("time,x\n1,2\n2,3\n"))

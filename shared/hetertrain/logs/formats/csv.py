@@ -22,13 +22,7 @@ import numpy as np
 
 from hetertrain.csv_file import CsvFile
 from hetertrain.csv_file.body import SAMPLE_ROWS
-from hetertrain.csv_file.cells import (
-    AMBIGUOUS_NUMBER,
-    COMMA_NUMBER,
-    POINT_NUMBER,
-    Mark,
-    split_quantity,
-)
+from hetertrain.csv_file.cells import AMBIGUOUS_NUMBER, COMMA_NUMBER, POINT_NUMBER, split_quantity
 from hetertrain.csv_file.content import Content, PlainFile
 from hetertrain.csv_file.sections import join_sections
 from hetertrain.errors import TableError
@@ -87,16 +81,74 @@ class _Table:
     def read_regular(self) -> Log | None:
         """Parse with pyarrow. After None, ``read_any`` reads the file or names the cause."""
         with suppress(ImportError, TableError):
-            if columns := _parse_regular(
-                self._file, self._after, self._sample, self._layout, self._decimal
-            ):
+            if columns := self._parse_regular():
                 return self._layout.log(columns, self._numeric, self._file.rows_skipped)
         return None
 
     def read_any(self) -> Log:
         """Parse in Python."""
-        columns = _parse_any(self._file, self._after, self._layout)
-        return self._layout.log(columns, self._numeric, self._file.rows_skipped)
+        return self._layout.log(self._parse_any(), self._numeric, self._file.rows_skipped)
+
+    def _parse_any(self) -> dict[int, Column]:
+        needed = self._layout.needed()
+        num_signals = max(1, len(needed) - 1 - len(self._layout.labels()))
+        distinct: dict[int, dict[str, int]] = {index: {} for index in needed}
+        codes = {index: array("i") for index in needed}
+        rows = (cells for line, cells in self._file.rows() if line > self._after)
+        while batch := list(islice(rows, _BATCH_ROWS)):
+            for index, seen in distinct.items():
+                codes[index].extend([seen.setdefault(row[index], len(seen)) for row in batch])
+            check_size(num_samples=len(codes[needed[0]]) * num_signals)
+        return {index: Texts(list(distinct[index]), np.asarray(codes[index])) for index in needed}
+
+    def _parse_regular(self) -> dict[int, Column] | None:
+        """Return the needed columns; None if a row or a cell is unlike those of the sample."""
+        import pyarrow as pa
+        from pyarrow import csv
+
+        file, sample, layout = self._file, self._sample, self._layout
+        if not (lines := file.whole_lines(self._after)):
+            return None
+        has_commas = file.may_have_decimal_commas and any(
+            "," in cell and COMMA_NUMBER.fullmatch(cell) and not AMBIGUOUS_NUMBER.fullmatch(cell)
+            for cells in sample
+            for cell in cells
+        )
+        if self._decimal:
+            has_commas = self._decimal == ","
+        elif file.may_have_decimal_commas and not has_commas:
+            return None  # Only the whole file tells what 1.234 means.
+        kinds: dict[str, Any] = {}
+        needed, labels = layout.needed(), layout.labels()
+        for index in needed:
+            kind, cell = pa.dictionary(pa.int32(), pa.string()), next(iter(sample[index]), "0")
+            if index == layout.time and index not in labels and (iso := _ISO.fullmatch(cell)):
+                kind = pa.timestamp("ns", "UTC" if iso[1] else None)
+            elif POINT_NUMBER.fullmatch(cell.replace(",", ".")) and index not in labels:
+                kind = pa.float64()
+            elif has_commas and any(map(AMBIGUOUS_NUMBER.fullmatch, sample[index])):
+                return None
+            kinds[str(index)] = kind
+        try:
+            with _arrow_stream(file.content, lines) as stream:
+                table = csv.read_csv(
+                    stream,
+                    csv.ReadOptions(
+                        column_names=[str(index) for index in range(len(file.columns))]
+                    ),
+                    csv.ParseOptions(delimiter=file.separator),
+                    csv.ConvertOptions(
+                        column_types=kinds,
+                        include_columns=list(kinds),
+                        null_values=["", "-", "NA", "null"],
+                        decimal_point="," if has_commas else ".",
+                    ),
+                )
+        except pa.ArrowInvalid:
+            return None
+        check_size(num_samples=len(table) * max(1, len(kinds) - 1 - len(labels)))
+        columns = {index: from_arrow(table.column(str(index))) for index in needed}
+        return None if _is_suspect(columns[layout.time]) else columns
 
 
 def _is_number(cell: str) -> bool:
@@ -105,55 +157,6 @@ def _is_number(cell: str) -> bool:
         return number_in(number if is_unit(suffix) else cell) not in (None, math.inf)
     except AmbiguousNumberError:
         return True
-
-
-def _parse_regular(
-    file: CsvFile, after: int, sample: list[list[str]], layout: Layout, decimal: Mark | None
-) -> dict[int, Column] | None:
-    """Return the needed columns; None if a row or a cell is unlike those of the sample."""
-    import pyarrow as pa
-    from pyarrow import csv
-
-    if not (lines := file.whole_lines(after)):
-        return None
-    has_commas = file.may_have_decimal_commas and any(
-        "," in cell and COMMA_NUMBER.fullmatch(cell) and not AMBIGUOUS_NUMBER.fullmatch(cell)
-        for cells in sample
-        for cell in cells
-    )
-    if decimal:
-        has_commas = decimal == ","
-    elif file.may_have_decimal_commas and not has_commas:
-        return None  # Only the whole file tells what 1.234 means.
-    kinds: dict[str, Any] = {}
-    needed, labels = layout.needed(), layout.labels()
-    for index in needed:
-        kind, cell = pa.dictionary(pa.int32(), pa.string()), next(iter(sample[index]), "0")
-        if index == layout.time and index not in labels and (iso := _ISO.fullmatch(cell)):
-            kind = pa.timestamp("ns", "UTC" if iso[1] else None)
-        elif POINT_NUMBER.fullmatch(cell.replace(",", ".")) and index not in labels:
-            kind = pa.float64()
-        elif has_commas and any(map(AMBIGUOUS_NUMBER.fullmatch, sample[index])):
-            return None
-        kinds[str(index)] = kind
-    try:
-        with _arrow_stream(file.content, lines) as stream:
-            table = csv.read_csv(
-                stream,
-                csv.ReadOptions(column_names=[str(index) for index in range(len(file.columns))]),
-                csv.ParseOptions(delimiter=file.separator),
-                csv.ConvertOptions(
-                    column_types=kinds,
-                    include_columns=list(kinds),
-                    null_values=["", "-", "NA", "null"],
-                    decimal_point="," if has_commas else ".",
-                ),
-            )
-    except pa.ArrowInvalid:
-        return None
-    check_size(num_samples=len(table) * max(1, len(kinds) - 1 - len(labels)))
-    columns = {index: from_arrow(table.column(str(index))) for index in needed}
-    return None if _is_suspect(columns[layout.time]) else columns
 
 
 @contextmanager
@@ -177,16 +180,3 @@ def _is_suspect(time: Column) -> bool:
     falls = np.flatnonzero(times[2:] < times[1:-1]) + 1
     is_spike = (times[falls] > 2 * times[falls + 1]) & (times[falls - 1] <= times[falls + 1])
     return time.is_empty is not None or bool(is_spike.any())
-
-
-def _parse_any(file: CsvFile, after: int, layout: Layout) -> dict[int, Column]:
-    needed = layout.needed()
-    num_signals = max(1, len(needed) - 1 - len(layout.labels()))
-    distinct: dict[int, dict[str, int]] = {index: {} for index in needed}
-    codes = {index: array("i") for index in needed}
-    rows = (cells for line, cells in file.rows() if line > after)
-    while batch := list(islice(rows, _BATCH_ROWS)):
-        for index, seen in distinct.items():
-            codes[index].extend([seen.setdefault(row[index], len(seen)) for row in batch])
-        check_size(num_samples=len(codes[needed[0]]) * num_signals)
-    return {index: Texts(list(distinct[index]), np.asarray(codes[index])) for index in needed}
