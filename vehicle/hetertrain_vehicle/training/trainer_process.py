@@ -61,17 +61,11 @@ class TrainerProcess:
         self._process: BaseProcess | None = None
         self._seconds = self._seconds_before = 0.0
         """Processor time of the present trainer, and of those before it."""
-
-    @property
-    def patience_seconds(self) -> float:
+        share = settings.trainer_cpu_share or 1.0
+        self.patience_seconds = settings.trainer_patience_seconds / share
         """How long an order may take at least; rests between steps count too."""
-        settings = self._settings
-        return settings.trainer_patience_seconds / (settings.trainer_cpu_share or 1.0)
-
-    @property
-    def load_seconds(self) -> float:
+        self.load_seconds = settings.trainer_load_seconds
         """How long a trainer may take to load its task."""
-        return self._settings.trainer_load_seconds
 
     def count_cpu_seconds(self) -> float:
         """Return the processor time of all trainers so far, with what their tasks started."""
@@ -140,6 +134,11 @@ class TrainerProcess:
 class GivenTrainer:
     """A trainer that somebody else started: there is no other after it."""
 
+    patience_seconds = math.inf
+    """A loop of the user's own may take as long as it wants: there is no other."""
+    load_seconds = math.inf
+    """It may take as long as it wants before the first iteration, too."""
+
     def __init__(self, pipe: Connection) -> None:
         self._pipe: Connection | None = pipe
 
@@ -159,16 +158,6 @@ class GivenTrainer:
         os.set_inheritable(descriptor, False)
         end_with_process(os.getppid())
         return cls(Connection(descriptor))
-
-    @property
-    def patience_seconds(self) -> float:
-        """A loop of the user's own may take as long as it wants: there is no other."""
-        return math.inf
-
-    @property
-    def load_seconds(self) -> float:
-        """It may take as long as it wants before the first iteration, too."""
-        return math.inf
 
     def start(self) -> Connection:
         """Return its pipe.

@@ -38,17 +38,13 @@ class Watchdog:
         paused."""
         self._left: float | None = None
         """What it has left while it is paused."""
-        self._is_ready = False
+        self.is_ready = False
+        """Whether there is a trainer, and it has loaded."""
         self.is_ending = False
         """Whether the trainer was asked to end, and has not yet."""
         self._started_at = self._ready_at = 0.0
         self._delay = RetryDelay()
         self._step_seconds = 0.0
-
-    @property
-    def is_ready(self) -> bool:
-        """Whether there is a trainer, and it has loaded."""
-        return self._is_ready
 
     def started(self, now: float) -> None:
         """A trainer loads its task."""
@@ -57,7 +53,7 @@ class Watchdog:
 
     def ready(self, now: float) -> None:
         """It has loaded."""
-        self._is_ready, self._ready_at, self.late_at = True, now, math.inf
+        self.is_ready, self._ready_at, self.late_at = True, now, math.inf
 
     def ordered(self, steps: int, now: float) -> None:
         """It has an order."""
@@ -84,7 +80,7 @@ class Watchdog:
 
     def released(self, now: float) -> None:
         """It is to end its step, save its state and exit."""
-        self._is_ready, self._left, self.is_ending = False, None, True
+        self.is_ready, self._left, self.is_ending = False, None, True
         self.ordered(1, now)
 
     def ended(self, now: float) -> None:
@@ -93,13 +89,13 @@ class Watchdog:
 
     def failed(self, now: float) -> None:
         """It is no more: the next comes after a second, then two, at most a minute."""
-        self.start_at = now + self._delay.failed(now - self._ready_at if self._is_ready else 0.0)
-        self._is_ready, self._left, self.late_at = False, None, math.inf
+        self.start_at = now + self._delay.failed(now - self._ready_at if self.is_ready else 0.0)
+        self.is_ready, self._left, self.late_at = False, None, math.inf
         self.is_ending = False
 
     def lateness(self) -> str:
         """Say what the trainer has not done in time: a class and a message."""
-        if not (self._is_ready or self.is_ending):
+        if not (self.is_ready or self.is_ending):
             return (
                 f"load_timeout: the task was not loaded within {self._load_seconds:g} s; where it "
                 "needs longer, raise trainer_load_seconds"
