@@ -46,7 +46,8 @@ def configure(level: str = "info", *, json: bool = False) -> None:
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             _mask_secrets,
             structlog.processors.format_exc_info,
-            _Keeping(renderer),
+            renderer,
+            _keep_lines,
         ],
         wrapper_class=structlog.make_filtering_bound_logger(
             standard_logging.getLevelNamesMapping()[level.upper()]
@@ -90,18 +91,12 @@ def last_lines() -> tuple[str, ...]:
     return tuple(_lines)
 
 
-class _Keeping:
-    """Renders an event, and keeps its lines."""
-
-    def __init__(self, render: Any) -> None:
-        self._render = render
-
-    def __call__(self, logger: Any, method: str, event: MutableMapping[str, Any]) -> Any:
-        text = self._render(logger, method, event)
-        # Of a traceback longer than all that is kept, the end says what happened.
-        for line in _COLOUR.sub("", text).splitlines()[-LINES_KEPT:]:
-            _lines.append(line[:LINE_CHARACTERS_KEPT])
-        return text
+def _keep_lines(_logger: Any, _method: str, text: Any) -> Any:
+    """Keep the lines of a rendered event, and pass it on unchanged."""
+    # Of a traceback longer than all that is kept, the end says what happened.
+    for line in _COLOUR.sub("", text).splitlines()[-LINES_KEPT:]:
+        _lines.append(line[:LINE_CHARACTERS_KEPT])
+    return text
 
 
 class _Unfailing:

@@ -67,9 +67,9 @@ def test_of_lines_and_their_lengths_only_so_many_are_kept(
 
 
 def test_a_traceback_is_kept_line_by_line_and_colours_are_not() -> None:
-    render = logging._Keeping(lambda *_: "\x1b[31mfailed\x1b[0m\n  in a place")
+    text = "\x1b[31mfailed\x1b[0m\n  in a place"
     logging._lines.clear()
-    assert render(None, "error", {}) == "\x1b[31mfailed\x1b[0m\n  in a place"
+    assert logging._keep_lines(None, "error", text) == text
     assert logging.last_lines() == ("failed", "  in a place")
 
 
