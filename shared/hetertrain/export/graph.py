@@ -12,6 +12,7 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -152,22 +153,14 @@ def _trace(model: nn.Module, attempt: _Attempt) -> ir.Model:
     for index, tensor in enumerate(tensors):
         collection[tensor] = {each: torch.export.Dim.AUTO for i, each in attempt.axes if i == index}
     shapes = collection.dynamic_shapes(model, args, kwargs)
+    to_onnx = partial(
+        torch.onnx.export, dynamo=True, opset_version=OPSET, optimize=False, verbose=False
+    )
     if attempt.is_strict:
         traced = torch.export.export(model, args, kwargs, dynamic_shapes=shapes, strict=True)
-        program = torch.onnx.export(
-            traced, dynamo=True, opset_version=OPSET, optimize=False, verbose=False
-        )
+        program = to_onnx(traced)
     else:
-        program = torch.onnx.export(
-            model,
-            args,
-            kwargs=kwargs,
-            dynamo=True,
-            opset_version=OPSET,
-            dynamic_shapes=shapes,
-            optimize=False,
-            verbose=False,
-        )
+        program = to_onnx(model, args, kwargs=kwargs, dynamic_shapes=shapes)
     assert program is not None, "it was asked for"
     graph = simplified(program)
     if (opset := graph.opset_imports.get("", OPSET)) != OPSET:  # A failed conversion only warns.
