@@ -76,15 +76,8 @@ def called_from_processor(model: nn.Module) -> Iterator[None]:
     def give(_model: nn.Module, _inputs: Any, output: Any) -> Any:
         return None if _stays_on_device.get() else move(output, "cpu")
 
-    hooks = (
-        model.register_forward_pre_hook(take, with_kwargs=True),
-        model.register_forward_hook(give),
-    )
-    try:
+    with model.register_forward_pre_hook(take, with_kwargs=True), model.register_forward_hook(give):
         yield
-    finally:
-        for hook in hooks:
-            hook.remove()
 
 
 @contextmanager
