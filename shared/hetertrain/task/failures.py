@@ -5,9 +5,7 @@ from __future__ import annotations
 import inspect
 import sysconfig
 import traceback
-from collections.abc import Iterator
 from contextlib import suppress
-from itertools import islice
 from pathlib import Path
 from types import FrameType
 
@@ -57,13 +55,12 @@ def describe(
 
 def causes(error: BaseException) -> list[BaseException]:
     """Return an error and those that led to it, the root cause last."""
-
-    def chain(each: BaseException | None) -> Iterator[BaseException]:
-        while each is not None:
-            yield each
-            each = each.__cause__ or (None if each.__suppress_context__ else each.__context__)
-
-    return list(islice(chain(error), CAUSES_MAX))
+    found: list[BaseException] = []
+    each: BaseException | None = error
+    while each is not None and len(found) < CAUSES_MAX:
+        found.append(each)
+        each = each.__cause__ or (None if each.__suppress_context__ else each.__context__)
+    return found
 
 
 def place_of(error: BaseException, code: Path | None = None) -> str:
