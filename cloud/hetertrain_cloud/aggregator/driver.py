@@ -412,8 +412,7 @@ class JobDriver:
             )
             assert config is not None, "the name is another one"
             self._inbox.append([write_record(config)], self.machine.checkpoint.version)
-            model = self.machine.model()
-            self.store.then(lambda now: self.cell.announce(model, now), now)
+            self.store.then(partial(self.cell.announce, self.machine.model()), now)
 
     def _begin(self, now: float) -> None:
         """Start the clock of the job's history with the first node."""
@@ -475,9 +474,7 @@ class JobDriver:
             self._add_version(new_version, now)
             self.turns.worked((each.node for each in new_version.contributions), now)
         save = self._take_snapshot(model, now)
-
-        def announce(now: float) -> None:
-            self.cell.announce(model, now)
+        announce = partial(self.cell.announce, model)
 
         def note(now: float) -> None:
             self._durable_version = version

@@ -4,8 +4,6 @@ so no copy of a model includes it.
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Iterable
 from pathlib import Path
 
 from safetensors.numpy import load_file
@@ -13,6 +11,7 @@ from safetensors.numpy import load_file
 from hetertrain.core.strategies import State
 from hetertrain.errors import StoreError
 from hetertrain.storage.files import write_whole
+from hetertrain.wire.transfer import content_digest
 from hetertrain_cloud.store.tensor_file import tensor_file
 
 
@@ -24,7 +23,7 @@ def write_state(path: Path, state: State) -> str:
     """
     parts = tensor_file(state, {})
     write_whole(path, parts)
-    return _digest(parts)
+    return content_digest(*parts)
 
 
 def read_state(path: Path, digest: str) -> State:
@@ -34,13 +33,6 @@ def read_state(path: Path, digest: str) -> State:
         StoreError, SafetensorError, OSError: the file is altered, torn or missing.
     """
     state = load_file(path)
-    if _digest(tensor_file(state, {})) != digest:
+    if content_digest(*tensor_file(state, {})) != digest:
         raise StoreError(f"{path} was altered: its digest is not {digest}")
     return state
-
-
-def _digest(parts: Iterable[bytes | memoryview]) -> str:
-    hasher = hashlib.blake2b(digest_size=16)
-    for part in parts:
-        hasher.update(part)
-    return hasher.hexdigest()

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from hetertrain.errors import SettingsError
 from hetertrain.storage.database import store_errors
-from hetertrain.text import printable
+from hetertrain.text import first_of, printable
 
 NAMES_SHOWN = 5
 
@@ -109,6 +109,4 @@ def _refuse(error: OSError) -> None:
 
 
 def _some(names: Iterable[str]) -> str:
-    listed = list(map(printable, names))
-    more = len(listed) - NAMES_SHOWN
-    return ", ".join(listed[:NAMES_SHOWN]) + (f" and {more:,} more" if more > 0 else "")
+    return first_of(list(map(printable, names)), NAMES_SHOWN)

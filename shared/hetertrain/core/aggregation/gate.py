@@ -10,6 +10,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from operator import itemgetter
 
 from hetertrain import codec
 from hetertrain.core.layout import LAYOUT_OF_RUN, WHOLE
@@ -61,7 +62,7 @@ class Seen:
         if seq <= self.floors.get(node, -1):
             return True
         runs = self.above.get(node, ())
-        place = bisect_right(runs, seq, key=_first)
+        place = bisect_right(runs, seq, key=itemgetter(0))
         return place > 0 and seq <= runs[place - 1][1]
 
     def add(self, key: tuple[str, int]) -> None:
@@ -70,7 +71,7 @@ class Seen:
             return
         node, seq = key
         runs = self.above.setdefault(node, [])
-        place = bisect_right(runs, seq, key=_first)
+        place = bisect_right(runs, seq, key=itemgetter(0))
         continues = place > 0 and runs[place - 1][1] == seq - 1
         leads_on = place < len(runs) and runs[place][0] == seq + 1
         if continues and leads_on:
@@ -126,10 +127,6 @@ class Seen:
             seen.floors[node], seen.above[node] = floor, [[*run] for run in runs]
         seen.num_gaps = sum(max(len(runs) - 1, 0) for runs in seen.above.values())
         return seen
-
-
-def _first(run: list[int]) -> int:
-    return run[0]
 
 
 @dataclass(frozen=True, slots=True)

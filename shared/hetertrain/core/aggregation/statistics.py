@@ -13,9 +13,9 @@ manifest, so gateways need no samples.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
-from statistics import median_low
+from statistics import median, median_low
 from typing import Any
 
 from hetertrain.core import algorithm
@@ -87,9 +87,9 @@ class FleetStatistics:
         if discounts:
             usual = sum(discounts) / len(discounts)
             self.mean_discount = _smooth(self.mean_discount, usual, rules.smoothing)
-        cap = algorithm.examples_cap(_median(sample.examples for sample in samples), rules)
+        cap = algorithm.examples_cap(median(sample.examples for sample in samples), rules)
         norms = [sample.norm for sample in samples]
-        norm = _smooth(before.norm_median, _median(norms), rules.smoothing)
+        norm = _smooth(before.norm_median, median(norms), rules.smoothing)
         if rules.norm_rises_at_once and attendance is not None and not attendance.is_apart:
             norm = max(norm, median_low(norms))
         return Statistics(cap, norm)
@@ -175,14 +175,6 @@ class FleetStatistics:
 
 def _smooth(before: float, value: float, kept: float) -> float:
     return value if before == 0 else kept * before + (1 - kept) * value
-
-
-def _median(values: Iterable[float]) -> float:
-    ordered = sorted(values)
-    middle = len(ordered) // 2
-    if len(ordered) % 2:
-        return float(ordered[middle])
-    return (ordered[middle - 1] + ordered[middle]) / 2
 
 
 __getattr__ = former_constants(__name__, RECIPE.server_step, RECIPE.weighing)
