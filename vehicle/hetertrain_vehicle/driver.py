@@ -43,7 +43,7 @@ from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.version_floor import SavedVersionFloor
-from hetertrain.storage.writer import Done, Writer
+from hetertrain.storage.writer import Writer
 from hetertrain.transport import mqtt
 from hetertrain.transport.pipe import TrainerReady
 from hetertrain.wire import topics
@@ -232,16 +232,9 @@ class VehicleDriver(Driver):
         self.report()
         self.upstream.take(event, now)
 
-    def written(self, done: Done, now: float) -> None:
-        """Learn from the writer how a job for the disk ended."""
-        try:
-            self.store.take(done, now)
-        except StoreError as error:
-            self._not_written(error, now)
-
     def _not_written(self, error: StoreError, now: float) -> None:
         """Go on without the disk: an update that it did not take is progress again."""
-        self._log.error("store_failed", error=str(error))
+        super()._not_written(error, now)
         self._disk_failure = str(error)
         self._progress.not_saved()
         if self._is_storing and self.worker.in_flight is not None:
@@ -370,10 +363,7 @@ class VehicleDriver(Driver):
         if self._worker_wakes_at is not None and now >= self._worker_wakes_at:
             self._step(Tick(), now)
         self._newest.tick(now)
-        try:
-            self.store.commit(now)
-        except StoreError as error:
-            self._not_written(error, now)
+        self._commit(now)
 
     def beat(self, doing: str | None, now: float) -> None:
         """Tell the aggregator at once what the vehicle does."""
@@ -388,10 +378,7 @@ class VehicleDriver(Driver):
     def close(self, now: float) -> None:
         """Write what is left, and close the store."""
         self._newest.write()
-        try:
-            self.store.close(now)
-        except StoreError as error:
-            self._log.error("store_failed", error=str(error))
+        super().close(now)
 
     @property
     def _has_trainer(self) -> bool:

@@ -9,6 +9,7 @@ from typing import Protocol
 from hetertrain.core.messages import Assignment, TrainCommand, Trained
 from hetertrain.core.node.local_model import Memory
 from hetertrain.core.node.trainer_slot import TrainerSlot
+from hetertrain.errors import StoreError
 from hetertrain.link.upstream import Link, Upstream
 from hetertrain.logging import Logger
 from hetertrain.storage.store import Store
@@ -118,9 +119,22 @@ class Driver(ABC):
     def handle(self, event: mqtt.Event, now: float) -> None:
         """Handle an event of the link; raises ``TransportError`` if that has ended for good."""
 
-    @abstractmethod
     def written(self, done: Done, now: float) -> None:
         """Learn from the writer how a job for the disk ended."""
+        try:
+            self.store.take(done, now)
+        except StoreError as error:
+            self._not_written(error, now)
+
+    def _commit(self, now: float) -> None:
+        try:
+            self.store.commit(now)
+        except StoreError as error:
+            self._not_written(error, now)
+
+    def _not_written(self, error: StoreError, _now: float, /) -> None:
+        """Go on without the disk. A private job's store has only the note of the last turn."""
+        self._log.error("store_failed", error=str(error))
 
     @abstractmethod
     def tick(self, now: float) -> None:
@@ -155,9 +169,12 @@ class Driver(ABC):
     def trained(self, report: Trained, now: float) -> None:
         """Handle the trainer's answer to an order."""
 
-    @abstractmethod
     def close(self, now: float) -> None:
         """Write what is left, and close the store."""
+        try:
+            self.store.close(now)
+        except StoreError as error:
+            self._log.error("store_failed", error=str(error))
 
     @abstractmethod
     def _on_message(self, event: Heard, now: float) -> None:

@@ -30,7 +30,7 @@ from hetertrain.logging import Logger
 from hetertrain.privacy.plan import Plan
 from hetertrain.privacy.reports import Report
 from hetertrain.storage.store import Store
-from hetertrain.storage.writer import Done, Writer
+from hetertrain.storage.writer import Writer
 from hetertrain.transport import mqtt
 from hetertrain.transport.pipe import TrainerReady
 from hetertrain.wire import topics
@@ -207,13 +207,6 @@ class PrivateDriver(Driver):
 
     take = handle  # Its name up to 0.3.0.
 
-    def written(self, done: Done, now: float) -> None:
-        """Learn from the writer how a job for the disk ended."""
-        try:
-            self.store.take(done, now)
-        except StoreError as error:  # It has only the note of the last turn.
-            self._log.error("store_failed", error=str(error))
-
     def tick(self, now: float) -> None:
         """Do what is due."""
         if now >= self._retry_at:
@@ -229,10 +222,7 @@ class PrivateDriver(Driver):
             self.read_balance(now)
         if now >= self.upstream.wakes_at:
             self.notice(now)
-        try:
-            self.store.commit(now)
-        except StoreError as error:
-            self._log.error("store_failed", error=str(error))
+        self._commit(now)
 
     def introduce(self, trainer: TrainerReady) -> None:
         """Learn from the first trainer which model it trains, and nothing of its data."""
@@ -270,13 +260,6 @@ class PrivateDriver(Driver):
     def _after_trainer(self, now: float) -> None:
         if not self._turns.is_fixed or self.machine.layout is None:
             self._advance(now)
-
-    def close(self, now: float) -> None:
-        """Write what is left, and close the store."""
-        try:
-            self.store.close(now)
-        except StoreError as error:
-            self._log.error("store_failed", error=str(error))
 
     def _on_message(self, event: Heard, now: float) -> None:
         match event:
