@@ -35,7 +35,6 @@ from hetertrain.core.node.trainer_slot import Activity, Presence
 from hetertrain.core.node.worker import Event, NotStored, Ready, TrainerReplaced, Worker
 from hetertrain.core.private import PRIVATE, Call
 from hetertrain.core.reasons import Code, Coded, reasons_in
-from hetertrain.core.recipe import Recipe
 from hetertrain.core.rules.recording import AWAITED
 from hetertrain.core.tiers import Tier
 from hetertrain.errors import FrameError, LayoutError, StoreError
@@ -74,14 +73,9 @@ class VehicleDriver(Driver):
         trainer: TrainerPort,
         log: Logger,
         code: WantedJob | None = None,
-        *,
-        recipe: Recipe | None = None,
     ) -> None:
-        """``code`` is the assignment that names the trainer's task; None if the owner names it.
-        A ``recipe`` replaces the worker's, which all parts of the vehicle follow.
-        """
+        """``code`` is the assignment that names the trainer's task; None if the owner names it."""
         super().__init__(uplink, outbox.store, link, trainer, log)
-        worker.use_recipe(recipe or worker.recipe)
         self._code = code
         self._has_other_code = False
         """The newest version is of another package than the trainer's."""

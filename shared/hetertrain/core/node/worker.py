@@ -125,6 +125,7 @@ class Worker:
     tensors: tuple[codec.Tensor, ...] | None = None
     """As for ``codec.encode``: None until the aggregator is known to read scales."""
     recipe: Recipe = field(default=RECIPE, kw_only=True)
+    """All parts of the vehicle follow it."""
     duty: Duty = Duty.PACED
     slot: TrainerSlot = field(default_factory=TrainerSlot)
     work: UnsentWork = field(init=False)
@@ -150,14 +151,9 @@ class Worker:
     """The timer that was asked for last. Each ``Ready`` replaces the driver's timer."""
 
     def __post_init__(self) -> None:
-        self.work, self.cadence = UnsentWork(self.local), Cadence(self.unmerged)
-        self.use_recipe(self.recipe)
-
-    def use_recipe(self, recipe: Recipe) -> None:
-        """Have the worker and its parts follow ``recipe``. Call this before the first event."""
-        self.recipe = self.cadence.recipe = recipe
-        self.cadence.step_seconds = recipe.sending.slice_seconds
-        self.work.rules = self.unmerged.rules = self._large.rules = recipe.sending
+        rules = self.unmerged.rules = self._large.rules = self.recipe.sending
+        self.work = UnsentWork(self.local, rules)
+        self.cadence = Cadence(self.unmerged, self.recipe, step_seconds=rules.slice_seconds)
 
     def handle(self, event: Event, now: float) -> Ready:
         """Take one event at time ``now`` (seconds of any monotonic clock)."""

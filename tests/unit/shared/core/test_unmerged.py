@@ -23,9 +23,13 @@ SAP = SYNC_PRESETS["sap"]
 class Node:
     """A worker whose model is one number in every place; small updates are sent exactly."""
 
-    def __init__(self, policy: SyncPolicy = SAP, size: int = 8, tier: str = "t3") -> None:
+    def __init__(
+        self, policy: SyncPolicy = SAP, size: int = 8, tier: str = "t3", recipe: Recipe = RECIPE
+    ) -> None:
         self.policy, self.size, self.now = policy, size, 0.0
-        self.worker = Worker("n0", policy, TIERS[tier], examples=100, layout=LAYOUT, next_seq=1)
+        self.worker = Worker(
+            "n0", policy, TIERS[tier], examples=100, layout=LAYOUT, next_seq=1, recipe=recipe
+        )
         self.version(0, 0.0)
 
     @property
@@ -61,8 +65,8 @@ class Node:
         self.train(0.0, change, steps)
 
 
-def sent(policy: SyncPolicy = SAP) -> Node:
-    node = Node(policy)
+def sent(policy: SyncPolicy = SAP, recipe: Recipe = RECIPE) -> Node:
+    node = Node(policy, recipe=recipe)
     assert node.train(1.0, 9.0, steps=20).publish is not None
     return node
 
@@ -113,8 +117,7 @@ def test_the_next_update_waits_for_training_on_the_version_with_the_last() -> No
 
 @pytest.mark.parametrize("recipe", [RECIPE, RECIPE.vary(sending={"patience_seconds": 40.0})])
 def test_the_wait_for_a_version_has_a_deadline(recipe: Recipe) -> None:
-    node = sent()
-    node.worker.use_recipe(recipe)
+    node = sent(recipe=recipe)
     node.verdict()
     assert node.train(recipe.sending.patience_seconds - 1).publish is None
     assert node.train(1.0).publish is not None
