@@ -20,6 +20,7 @@ from hetertrain.wire import topics
 from hetertrain_lab.sim.ignition import Ignition
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.processes import GatewayProcess, Process, Usage, Vehicle, between
+from hetertrain_lab.sim.processes.cloud import Cloud
 from hetertrain_lab.sim.scenario import NodePlan, Scenario, plan_gateways, plan_vehicles
 from hetertrain_lab.sim.schedule import DAY_SECONDS, MONTH_DAYS, Trip, plan_trips
 from hetertrain_lab.sim.world import Evaluation, World
@@ -30,7 +31,7 @@ EVALUATIONS_MEAN = 3
 """A target is reached when the mean of this many evaluations has reached it."""
 
 
-C = TypeVar("C", bound=Process)
+C = TypeVar("C", bound=Cloud)
 V = TypeVar("V", bound=Vehicle)
 
 
@@ -199,11 +200,6 @@ class Fleet(World, Generic[C, V]):
     def _start_services(self) -> None:
         self.cloud.start()
 
-    @property
-    def _is_complete(self) -> bool:
-        """Whether the job has ended by itself."""
-        return False
-
     def _trouble_broker(self) -> None:
         troubles, rng = self.scenario.broker, self.rng
         if troubles.crash_seconds is None:
@@ -226,7 +222,7 @@ class Fleet(World, Generic[C, V]):
         reached_at: float | None = None
         num_seen = 0
         told = 0.0
-        while self.clock.now < scenario.seconds and not self._is_complete:
+        while self.clock.now < scenario.seconds and not self.cloud.outcome:
             if not self._step(scenario.seconds):
                 break
             if self._on_progress is not None and self.clock.now >= told:

@@ -38,10 +38,6 @@ class SimulatedFleet(Fleet[CloudProcess, VehicleProcess], PlainWorld):
             return VehicleProcess(self, plan, index)
         return ScheduledVehicle(self, plan, index, trips)
 
-    @property
-    def _is_complete(self) -> bool:
-        return bool(self.cloud.outcome)
-
     def _tally(self) -> Tally:
         driver = self.cloud.driver
         return Tally(driver.machine.checkpoint, driver.updates_by_lag, driver.cell.refused)

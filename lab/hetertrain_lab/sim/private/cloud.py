@@ -6,14 +6,13 @@ from collections.abc import Callable
 
 from hetertrain.errors import PrivacyError
 from hetertrain.storage.writer import Done, Job
-from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
 from hetertrain_cloud.key_holders import NamedKeyHolder
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.sim.private.world import PrivateWorld
-from hetertrain_lab.sim.processes import CLOUD_SHAPE, Process, between
-from hetertrain_lab.sim.processes.cloud import assemble
+from hetertrain_lab.sim.processes import CLOUD_SHAPE, between
+from hetertrain_lab.sim.processes.cloud import Cloud, assemble
 
 KEY_HOLDER = "trustee"
 
@@ -46,7 +45,7 @@ class KeyHolderCalls:
         return []
 
 
-class PrivateCloud(Process):
+class PrivateCloud(Cloud):
     """A private job's aggregator."""
 
     fleet: PrivateWorld
@@ -56,8 +55,6 @@ class PrivateCloud(Process):
         super().__init__(fleet, topics.CLOUD_CELL, CLOUD_SHAPE, fleet.scenario.cloud)
         self.instance = "first"
         """Tells the job from others of its name, as the control plane does."""
-        self.outcome = ""
-        """Why the job is complete, in any life so far; empty: it is not."""
         self._announced = -1
 
     def build(self) -> None:
@@ -72,10 +69,6 @@ class PrivateCloud(Process):
         self.driver.start(fleet.clock.now, self.writer)
         if fleet.is_checked and not fleet.cells:  # A gateway may still hold what it acknowledged.
             self.check_kept(fleet.clock.now)
-
-    def handle(self, _client_id: str, event: mqtt.Event) -> None:
-        """Hand on what happened on the only link."""
-        self.driver.take(event, self.fleet.clock.now)
 
     def act(self, action: Callable[[], None]) -> None:
         """Do something, and take the version that it has announced."""

@@ -35,10 +35,6 @@ class SimulatedPrivateFleet(Fleet[PrivateCloud, PrivateVehicle], PrivateWorld):
         self.key_holder.begin_troubles()
         super()._start_services()
 
-    @property
-    def _is_complete(self) -> bool:
-        return bool(self.cloud.outcome)
-
     def _tally(self) -> Tally:
         driver, privacy = self.cloud.driver, self.options.privacy
         assert privacy is not None, "the job is private"

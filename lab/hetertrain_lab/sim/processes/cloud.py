@@ -1,4 +1,4 @@
-"""The simulated aggregator of a plain job, and the assembly that a private job shares with it."""
+"""The simulated aggregator of a plain job, and what that of a private job shares with it."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from hetertrain.wire.server.downlink import Downlink
 from hetertrain.wire.signing import CLOUD_SIGNER
 from hetertrain_cloud.aggregator.assembly import Assembly
 from hetertrain_cloud.aggregator.driver import JobDriver
+from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
 from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_lab.sim.invariants import Ledger, check_aggregator
 from hetertrain_lab.sim.processes.base import JOB, Process
@@ -39,6 +40,20 @@ def assemble(cloud: Process, parked: Collection[str]) -> Assembly:
     )
 
 
+class Cloud(Process):
+    """The aggregator of a job of any kind."""
+
+    driver: JobDriver | PrivateJobDriver
+    outcome = ""
+    """Why the job is complete, in any life so far; empty: it is not."""
+
+    def handle(self, _client_id: str, event: mqtt.Event) -> None:
+        """Hand on what happened on the only link."""
+        self.driver.take(event, self.fleet.clock.now)
+
+    take = handle  # Its name up to 0.3.0.
+
+
 class WatchedJobDriver(JobDriver):
     """Tells the ledger each cut's terms, also of a version that a crash keeps from going out."""
 
@@ -51,13 +66,11 @@ class WatchedJobDriver(JobDriver):
         super()._release_version(new_version, now)
 
 
-class CloudProcess(Process):
-    """The job's aggregator."""
+class CloudProcess(Cloud):
+    """A plain job's aggregator."""
 
     fleet: PlainWorld
     driver: WatchedJobDriver
-    outcome = ""
-    """Why the job is complete, in any life so far; empty: it is not."""
 
     def build(self) -> None:
         """Recover the job from its directory."""
@@ -99,12 +112,6 @@ class CloudProcess(Process):
         self.driver.ledger = fleet.ledger
         fleet.cloud_recovered(self.driver.machine)
         self.driver.start(fleet.clock.now, self.writer)
-
-    def handle(self, _client_id: str, event: mqtt.Event) -> None:
-        """Hand on what happened on the only link."""
-        self.driver.take(event, self.fleet.clock.now)
-
-    take = handle  # Its name up to 0.3.0.
 
     def check(self) -> None:
         """Check the open version too."""
