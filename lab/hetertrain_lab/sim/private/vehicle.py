@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import numpy as np
 from numpy.typing import ArrayLike
 
 from hetertrain.core.layout import Integers, Vector
-from hetertrain.core.messages import NodeState, TrainCommand
+from hetertrain.core.messages import TrainCommand
 from hetertrain.core.private import PrivateCommand, restate
 from hetertrain.errors import TrainError
 from hetertrain.privacy.plan import Plan, Scope
@@ -17,7 +18,7 @@ from hetertrain.storage.ledger import MemoryLedger
 from hetertrain.storage.store import FILE, Store
 from hetertrain_lab.sim.ignition import Ignition
 from hetertrain_lab.sim.private.world import PrivateWorld
-from hetertrain_lab.sim.processes import JOB, Vehicle
+from hetertrain_lab.sim.processes import Vehicle, new_uplink
 from hetertrain_lab.sim.scenario import NodePlan, Vehicles
 from hetertrain_lab.sim.trainers import Learner, SimulatedTrainer
 from hetertrain_vehicle.agent import LOG_BYTES, PAGE_BYTES
@@ -146,26 +147,11 @@ class PrivateVehicle(Vehicle):
         )
 
     def _new_uplink(self) -> PrivateUplink:
-        fleet = self.fleet
-        state = NodeState(
-            node=self.name,
-            job=JOB,
-            cell=self.cell,
-            tier=self._tier.name,
-            role="vehicle",
-            is_online=True,
-            active=0,
-            follows=False,
-        )
-        uplink = QuietUplink(
-            restate(state, is_private=True),
-            self._tier,
-            heartbeat_seconds=fleet.scenario.heartbeat_seconds,
-            tiers=fleet.tiers,
-            follows_link=fleet.scenario.follow_link,
-            **fleet.credentials(self.name),
-        )
-        uplink.quiet_seconds = fleet.scenario.quiet_seconds or 0.0
+        uplink = new_uplink(self, self._tier, "vehicle", self.cell, kind=QuietUplink)
+        assert isinstance(uplink, QuietUplink), "it was made as one"
+        resting = replace(uplink.state, active=0, follows=False, need=None)
+        uplink.state = restate(resting, is_private=True)
+        uplink.quiet_seconds = self.fleet.scenario.quiet_seconds or 0.0
         return uplink
 
     def _stepped(self, steps: int) -> None:

@@ -304,7 +304,12 @@ def between(rng: random.Random, bounds: Range) -> float:
 
 
 def new_uplink(
-    process: Process, tier: Tier, role: str, cell: str, layout: str | None = None
+    process: Process,
+    tier: Tier,
+    role: str,
+    cell: str,
+    layout: str | None = None,
+    kind: type[Uplink] = Uplink,
 ) -> Uplink:
     """Return a node's end of the conversation with its aggregator."""
     fleet, is_training = process.fleet, int(role != GATEWAY_ROLE)
@@ -318,7 +323,7 @@ def new_uplink(
         active=is_training,
         need=Need.NOTHING if is_training else None,
     )
-    return Uplink(
+    return kind(
         state,
         tier,
         layout,
