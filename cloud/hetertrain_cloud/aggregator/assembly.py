@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import ParameterLayout
@@ -19,17 +19,12 @@ from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.tiers import TIERS, Tier
 from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
-from hetertrain.storage.writer import Writer
 from hetertrain.wire import topics
 from hetertrain.wire.node.uplink import HEARTBEAT_SECONDS
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain.wire.signing import Check, Sign
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.evaluation.job import EvaluationSetup
-
-if TYPE_CHECKING:
-    from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
-    from hetertrain_cloud.key_holders import NamedKeyHolder
 
 D = TypeVar("D", bound=JobDriver)
 
@@ -75,26 +70,11 @@ class Assembly:
             max_versions=options.max_versions,
             recipe=self.recipe,
         )
-        return build(**self._arguments(turns) | changes)
+        return build(**self.arguments(turns) | changes)
 
-    def private_driver(
-        self, key_holder: NamedKeyHolder, caller: Writer, *, instance: str, seed: int
-    ) -> PrivateJobDriver:
-        """Recover a private job. ``PrivateJobDriver`` describes the arguments and the errors."""
-        # A plain job's aggregator does not load the key holder's client.
-        from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
-
-        return PrivateJobDriver(
-            key_holder=key_holder,
-            caller=caller,
-            instance=instance,
-            seed=seed,
-            parked=self.parked,
-            **self._arguments(Turns()),
-        )
-
-    def _arguments(self, turns: Turns) -> dict[str, Any]:
-        """Return the arguments that the drivers of both kinds of job take."""
+    def arguments(self, turns: Turns | None = None) -> dict[str, Any]:
+        """Return the arguments that both kinds of driver take. A private job has no ``turns``."""
+        turns = turns or Turns()
         link_terms = self.job, topics.CLOUD_CELL, self.tiers, self.heartbeat_seconds
         downlink = Downlink(*link_terms, sign=self.sign, check=self.check, turns=turns)
         downlink.broadcaster.recipe = self.recipe

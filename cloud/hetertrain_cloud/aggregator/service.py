@@ -220,14 +220,17 @@ class AggregatorService:
         if privacy is None:
             return assembly.plain_driver(JobDriver, time.monotonic())
         # A plain job's aggregator does not load the key holder's client.
+        from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
         from hetertrain_cloud.key_holders import KeyHolders
 
         key_holders = KeyHolders(settings.key_holders_file, settings.own_key_holder_state)
-        return assembly.private_driver(
-            key_holders.reach(privacy.key_holder),
-            self._caller,
+        return PrivateJobDriver(
+            key_holder=key_holders.reach(privacy.key_holder),
+            caller=self._caller,
             instance=settings.plan_instance,
             seed=secrets.randbits(128),
+            parked=assembly.parked,
+            **assembly.arguments(),
         )
 
     @property

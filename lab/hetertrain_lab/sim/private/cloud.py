@@ -60,11 +60,14 @@ class PrivateCloud(Cloud):
     def build(self) -> None:
         """Recover the job from its directory."""
         fleet, self.links = self.fleet, []
-        self.driver = assemble(self, parked=fleet.enrolled).private_driver(
-            NamedKeyHolder(name=KEY_HOLDER, port=fleet.key_holder, is_independent=True),
-            KeyHolderCalls(self),
+        assembly = assemble(self, parked=fleet.enrolled)
+        self.driver = PrivateJobDriver(
+            key_holder=NamedKeyHolder(name=KEY_HOLDER, port=fleet.key_holder, is_independent=True),
+            caller=KeyHolderCalls(self),
             instance=self.instance,
             seed=fleet.rng.getrandbits(64),
+            parked=assembly.parked,
+            **assembly.arguments(),
         )
         self.driver.start(fleet.clock.now, self.writer)
         if fleet.is_checked and not fleet.cells:  # A gateway may still hold what it acknowledged.
