@@ -278,7 +278,7 @@ class JobVersions:
 
     def _add(self, new: NewVersion, parameters: str, now: float, copy_of: int | None) -> None:
         # An erasure leaves the journal alone, so the next version may have a forgotten vehicle.
-        forgotten = self._downlink.exclusions.forgotten
+        forgotten = self._downlink.turns.exclusions.forgotten
         if aliases := {c.node: new_alias() for c in new.contributions if c.node in forgotten}:
             items = (replace(c, node=aliases.get(c.node, c.node)) for c in new.contributions)
             new = replace(new, contributions=tuple(items))

@@ -61,7 +61,7 @@ class Cell:
     @property
     def exclusions(self) -> Exclusions:
         """The nodes that are left out, as last given to ``leave_out``."""
-        return self.downlink.exclusions
+        return self.downlink.turns.exclusions
 
     def take(self, event: mqtt.Event, now: float) -> None:
         """Take what happened on the connection.

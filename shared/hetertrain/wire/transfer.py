@@ -111,7 +111,8 @@ class Sender:
     """Chunk indices to send; None stands for Begin."""
     _unacknowledged: deque[tuple[int, float]] = field(default_factory=deque)
     """Bytes (0: a Begin) and time of each message that the broker has not taken yet."""
-    _ask_at: float = 0.0
+    ask_at: float = 0.0
+    """When ``due`` has something to say again, if nothing arrives before."""
     _round_trip_seconds: float = 0.0
     _span_began_at: float | None = None
     """When the first chunk went out that is not measured yet."""
@@ -135,7 +136,7 @@ class Sender:
 
     def due(self, now: float) -> list[Begin | Chunk]:
         """Return what the window allows now; each must be reported as ``delivered``."""
-        if not self._todo and now >= self._ask_at and not self._unacknowledged:
+        if not self._todo and now >= self.ask_at and not self._unacknowledged:
             self._todo.append(None)
         messages: list[Begin | Chunk] = []
         while self._todo and self.num_unacknowledged < self.window:
@@ -145,7 +146,7 @@ class Sender:
                 self._span_began_at, self._span_bytes, self._span_chunks = now, 0, 0
             messages.append(message)
             self._unacknowledged.append((num_bytes, now))
-            self._ask_at = now + transfer_timeout_seconds(self.airtime_seconds)
+            self.ask_at = now + transfer_timeout_seconds(self.airtime_seconds)
         return messages
 
     def delivered(self, now: float) -> Goodput | None:
@@ -186,7 +187,7 @@ class Sender:
         """Note that the broker refused a message: ask later whether it lets us now."""
         self.reconnected()
         self._todo.clear()
-        self._ask_at = now + transfer_timeout_seconds(self.airtime_seconds)
+        self.ask_at = now + transfer_timeout_seconds(self.airtime_seconds)
 
     def missing(self, asked: Missing) -> None:
         """Send the chunks again that are asked for."""
@@ -195,11 +196,6 @@ class Sender:
         waiting = set(self._todo)
         indices = missing_chunks(asked, self.num_chunks)
         self._todo.extend(index for index in indices if index not in waiting)
-
-    @property
-    def ask_at(self) -> float:
-        """When ``due`` has something to say again, if nothing arrives before."""
-        return self._ask_at
 
     def _message(self, index: int | None) -> Begin | Chunk:
         if index is None:

@@ -201,11 +201,6 @@ class Downlink:
             topics.state(topics.ANY, self.job, self.cell),
         )
 
-    @property
-    def exclusions(self) -> Exclusions:
-        """The nodes that are left out, as last given to ``leave_out``."""
-        return self.turns.exclusions
-
     def silence_of(self, node: str, now: float) -> float:
         """Return how many seconds ago a node was heard that is there."""
         return max(0.0, now - self._present[node].heard_at)
