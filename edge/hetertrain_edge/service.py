@@ -165,15 +165,10 @@ class EdgeSettings(BrokerSettings):
         client_id = f"{north.client_id}-south"
         if broker is not None:
             return mqtt.Endpoint(host=broker.host, port=broker.port, client_id=client_id)
+        south = replace(north, client_id=client_id, port=self.south_port or north.port)
         if self.south_host is None:
-            return replace(north, client_id=client_id, port=self.south_port or north.port)
-        return replace(
-            north,
-            client_id=client_id,
-            host=self.south_host,
-            port=self.south_port or north.port,
-            websocket_path=None,
-        )
+            return south
+        return replace(south, host=self.south_host, websocket_path=None)
 
     def own_work(self, south: mqtt.Endpoint) -> tuple[str, ...]:
         """Return the arguments of the agent that trains beside the gateway; empty: none does."""
