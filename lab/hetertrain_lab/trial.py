@@ -40,10 +40,7 @@ from hetertrain_lab.reports.report import (
 )
 from hetertrain_lab.sim.dealing import deal_rows
 from hetertrain_lab.sim.folders import Folders, find_folders
-from hetertrain_lab.sim.traffic import (
-    measured_traffic,
-    sampled_traffic,
-)
+from hetertrain_lab.sim.traffic import measured_traffic, sampled_traffic
 from hetertrain_lab.trial_comparison import check_values, compare_values
 from hetertrain_lab.trial_data import (
     VEHICLES,

@@ -9,21 +9,12 @@ from hetertrain.cli.progress import track
 from hetertrain.core.messages import NodeState
 from hetertrain.core.results.evaluation import Headline
 from hetertrain.errors import TaskError
-from hetertrain_lab.reports.report import (
-    Report,
-    Run,
-    by_reason,
-    evaluation_warnings,
-)
+from hetertrain_lab.reports.report import Report, Run, by_reason, evaluation_warnings
 from hetertrain_lab.sim.processes import VehicleProcess
 from hetertrain_lab.sim.refusals import ExplainedFleet
 from hetertrain_lab.sim.scenario import Scenario, Vehicles, plan_vehicles
 from hetertrain_lab.sim.simulator import Result, memory_directory
-from hetertrain_lab.sim.traffic import (
-    SAMPLE_DAYS,
-    Traffic,
-    over_days,
-)
+from hetertrain_lab.sim.traffic import SAMPLE_DAYS, Traffic, over_days
 from hetertrain_lab.sim.world import Evaluation
 from hetertrain_lab.trial_probe import Probe
 from hetertrain_lab.trial_timing import Timing

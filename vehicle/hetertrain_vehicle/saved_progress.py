@@ -33,11 +33,7 @@ from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.errors import StoreError
 from hetertrain.logging import Logger
 from hetertrain.storage.outbox import Outbox
-from hetertrain.storage.vector_file import (
-    SAVE_BYTES_PER_SECOND,
-    SAVE_SECONDS,
-    VectorFile,
-)
+from hetertrain.storage.vector_file import SAVE_BYTES_PER_SECOND, SAVE_SECONDS, VectorFile
 
 FILE = "progress.frame"
 

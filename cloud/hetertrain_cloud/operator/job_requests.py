@@ -13,10 +13,7 @@ from typing import Any
 
 from hetertrain.config import read_text, read_toml
 from hetertrain.core.rules.eligibility import RULES_MAX
-from hetertrain.errors import (
-    SettingsError,
-    TaskError,
-)
+from hetertrain.errors import SettingsError, TaskError
 from hetertrain.ota.package_outline import FORMAT_NEED
 from hetertrain.text import printable, suggestion
 from hetertrain.url_paths import url_path

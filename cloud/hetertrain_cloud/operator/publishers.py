@@ -14,17 +14,9 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from hetertrain.errors import (
-    CredentialError,
-    SettingsError,
-)
+from hetertrain.errors import CredentialError, SettingsError
 from hetertrain.identity.security import load_or_make_key, read_key
-from hetertrain.ota.packages import (
-    check_publishers,
-    digest_of,
-    name_publishers,
-    public_bytes,
-)
+from hetertrain.ota.packages import check_publishers, digest_of, name_publishers, public_bytes
 from hetertrain.storage.files import write_whole
 from hetertrain_cloud.operator.login import login_file
 

@@ -10,12 +10,7 @@ import time
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from hetertrain.errors import (
-    ControlError,
-    CredentialError,
-    SettingsError,
-    TaskError,
-)
+from hetertrain.errors import ControlError, CredentialError, SettingsError, TaskError
 from hetertrain.moved import forward_names
 from hetertrain.ota.packages import sign_release as signed_release
 from hetertrain.ota.release import Manifest, portable_watch

@@ -11,21 +11,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from hetertrain.errors import (
-    SettingsError,
-    TaskError,
-    install_advice,
-)
+from hetertrain.errors import SettingsError, TaskError, install_advice
 from hetertrain.logs.signal_task import dbc_files_in
 from hetertrain.ota.hub_files import check_no_token
 from hetertrain.ota.package_outline import OLDER_BYTES_MAX
-from hetertrain.ota.packages import (
-    files_of,
-    import_root,
-    locate,
-    unpack_archive,
-    write_package,
-)
+from hetertrain.ota.packages import files_of, import_root, locate, unpack_archive, write_package
 from hetertrain.ota.rehearsal import Rehearsal, fetch_hub_files, rehearse
 from hetertrain.ota.task_bases import is_signal_task
 from hetertrain.ota.task_imports import needed_libraries

@@ -15,16 +15,7 @@ import segno
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.console import forms, words
 from hetertrain_cloud.console.client import ProblemAnswer
-from hetertrain_cloud.console.elements import (
-    Copy,
-    Region,
-    button,
-    callout,
-    card,
-    link,
-    switch,
-    tag,
-)
+from hetertrain_cloud.console.elements import Copy, Region, button, callout, card, link, switch, tag
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.list_screen import Action, Column, List
 from hetertrain_cloud.console.screens.nodes import last_seen, node_cell

@@ -15,16 +15,7 @@ from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.console import forms, words
 from hetertrain_cloud.console.bulk import ChosenNodes
 from hetertrain_cloud.console.charts import NodeMap
-from hetertrain_cloud.console.elements import (
-    Region,
-    button,
-    card,
-    empty,
-    icon,
-    link,
-    shares,
-    tag,
-)
+from hetertrain_cloud.console.elements import Region, button, card, empty, icon, link, shares, tag
 from hetertrain_cloud.console.forms import Dialog, Field
 from hetertrain_cloud.console.list_screen import Column, Filter, List, Options
 from hetertrain_cloud.console.view import Screen, View, link_cell, to

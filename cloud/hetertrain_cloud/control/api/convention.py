@@ -14,12 +14,7 @@ from urllib.parse import urlsplit
 
 from fastapi import Depends, Header, Query, Request, Response, Security
 from fastapi.responses import JSONResponse
-from fastapi.security import (
-    APIKeyCookie,
-    HTTPAuthorizationCredentials,
-    HTTPBearer,
-    SecurityScopes,
-)
+from fastapi.security import APIKeyCookie, HTTPAuthorizationCredentials, HTTPBearer, SecurityScopes
 from pydantic import BaseModel, Field
 from sqlalchemy import Select, and_, or_, select
 from starlette.datastructures import Headers

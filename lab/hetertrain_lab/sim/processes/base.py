@@ -26,11 +26,7 @@ from hetertrain.wire.node.uplink import Uplink
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
 from hetertrain_edge.driver import GatewayDriver
-from hetertrain_lab.sim.invariants import (
-    ViolationError,
-    check_queue,
-    check_wait,
-)
+from hetertrain_lab.sim.invariants import ViolationError, check_queue, check_wait
 from hetertrain_lab.sim.network import KILL_SECONDS, LinkShape, SimulatedCrashError, VirtualLink
 from hetertrain_lab.sim.scenario import NodePlan, Range, Troubles
 from hetertrain_lab.sim.world import World

@@ -14,11 +14,7 @@ from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.store import FILE, Store
 from hetertrain.transport import mqtt
 from hetertrain_lab.sim.invariants import Ledger
-from hetertrain_lab.sim.processes.base import (
-    Process,
-    first_tier,
-    new_uplink,
-)
+from hetertrain_lab.sim.processes.base import Process, first_tier, new_uplink
 from hetertrain_lab.sim.scenario import NodePlan
 from hetertrain_lab.sim.trainers import Learner, SimulatedTrainer
 from hetertrain_lab.sim.world import PlainWorld, World
