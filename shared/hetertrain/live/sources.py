@@ -132,6 +132,7 @@ class FileSource:
         del names, rates
         self._seconds = seconds
         if self._thread is None:
+            self._caught_up_at = uptime()  # The first poll can stall too.
             self._thread = threading.Thread(target=self._watch, name="signals", daemon=True)
             self._thread.start()
 

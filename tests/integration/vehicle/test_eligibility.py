@@ -306,6 +306,8 @@ def test_a_source_with_a_backlog_is_late_until_it_has_the_newest_value(
         signals = open_source(url, None, hear, dbc_file=str(tmp_path / "car.dbc"))
         stack.callback(signals.stop)
         stack.callback(may_go_on.set)
+        if source is file_source:  # Its very first poll is then the one that stalls.
+            say({name: 0.0})
         signals.want(frozenset([name]), 0.01)
         wait_until(is_held.is_set, "a first value", meanwhile=partial(go_on_saying, 0.0))
         for speed in [0.0] * 50 + [52.0]:
