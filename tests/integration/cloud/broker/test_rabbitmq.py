@@ -8,6 +8,7 @@ import ssl
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import httpx2
@@ -149,7 +150,8 @@ def test_a_resting_node_is_noticed_without_retained_messages(site: Site) -> None
 def test_a_fleet_with_dots_enrols_trains_and_loses_a_revoked_vehicle(site: Site) -> None:
     authority = site.rabbit.directory / "authority.crt"
     trust = ssl.create_default_context(cafile=authority)
-    wait_until(lambda: httpx2.get(f"{site.url}/readyz", verify=trust).is_success, "readiness")
+    ask = partial(httpx2.get, f"{site.url}/readyz", verify=trust, timeout=WAIT_SECONDS)
+    wait_until(lambda: ask().is_success, "readiness")
     site.run("publisher", "create", "anna")
     for node, cell in (("car.2", "cloud"), ("van.1", "edge.1")):
         settings = site.enrol(node)

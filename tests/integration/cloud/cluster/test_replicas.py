@@ -29,7 +29,7 @@ from tests.support.processes.commands import Forked
 from tests.support.processes.replicas import Replicas
 from tests.support.servers.ports import reserve_port
 from tests.support.servers.postgres import Postgres, num_waiting
-from tests.support.waiting import WAIT_SECONDS, wait_until
+from tests.support.waiting import WAIT_SECONDS, WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
 
@@ -178,7 +178,8 @@ def test_role_aggregators_answers_probes_and_needs_the_databases_authority(cloud
         return False
 
     wait_until(is_ready, "readiness")
-    assert httpx2.get(f"{url}/healthz", trust_env=False).json() == {"status": "ok"}
+    health = httpx2.get(f"{url}/healthz", trust_env=False, timeout=WAIT_SECONDS)
+    assert health.json() == {"status": "ok"}
     assert "control-plane" not in cloud.logs("workers")
 
     other = ("--authority-directory", str(cloud.directory / "other"))

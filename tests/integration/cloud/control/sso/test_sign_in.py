@@ -79,7 +79,9 @@ def test_an_invalid_answer_is_named_and_creates_no_account(company, provider, be
 
 
 def metadata_of(provider):
-    return httpx2.get(provider.issuer + DISCOVERY_PATH, verify=provider.tls).json()
+    return httpx2.get(
+        provider.issuer + DISCOVERY_PATH, verify=provider.tls, timeout=WAIT_SECONDS
+    ).json()
 
 
 def test_a_provider_without_a_signing_key_is_told_to_choose_one(company, provider):
