@@ -49,7 +49,7 @@ class Upload:
         return tier
 
     def change_tier(self, tier: Tier) -> None:
-        """Measure anew. A transfer under way keeps its chunks, and takes the tier's window."""
+        """Measure again. A transfer under way keeps its chunks, and takes the tier's window."""
         self.estimator.settle(tier)
         if self.sender is not None:
             self.sender.window = tier.window_chunks

@@ -29,7 +29,7 @@ from tests.support.processes.commands import Forked
 from tests.support.processes.replicas import Replicas
 from tests.support.servers.ports import reserve_port
 from tests.support.servers.postgres import Postgres, num_waiting
-from tests.support.waiting import WAIT_SECONDS, WAIT_SECONDS, wait_until
+from tests.support.waiting import WAIT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
 
