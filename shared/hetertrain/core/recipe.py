@@ -24,6 +24,9 @@ class Schedule:
     turn_steps: int = 8
     """The length of a turn, in local steps. A short turn can count in full without pulling the
     model to one node's data."""
+    turn_steps_max: int = 120
+    """A long turn has at most this many steps. With 0, every turn is short, and a node follows the
+    versions during it, as up to 0.5.0."""
     turn_seconds_max: float = 120.0
     """A turn also ends after this much training, because the trip may be short."""
     offline_seconds: float = 60.0
