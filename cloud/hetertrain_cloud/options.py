@@ -374,11 +374,15 @@ class JobOptions(BaseModel):
         return json.dumps(self.parameters, sort_keys=True)
 
     def turn_steps(self, recipe: Recipe = RECIPE) -> int:
-        """Return the local steps of a vehicle's turn; 0: vehicles train all the time."""
+        """Return the local steps of a vehicle's short turn; 0: vehicles train all the time."""
         is_open = self.policy == "sap" and self.pace_seconds is None and self.max_versions is None
         if self.pacing == "adaptive" or (self.pacing == "auto" and is_open):
             return self.sync_policy().pace_steps or recipe.schedule.turn_steps
         return 0
+
+    def turn_steps_max(self, recipe: Recipe = RECIPE) -> int:
+        """Return the most local steps of a long turn. ``pace_steps`` fixes every turn's length."""
+        return self.sync_policy().pace_steps or recipe.schedule.turn_steps_max
 
     def strategy_config(self) -> StrategyConfig:
         """Return the strategy with all its options."""

@@ -263,7 +263,7 @@ class VehicleDriver(Driver):
             self._step_seconds = report.seconds / report.steps
         self.participation.take_report(report)
         if report.examples and report.examples != self.worker.examples:
-            self.participation.plateau.on_data(report.examples, str(report.examples))
+            self.participation.on_data(report.examples, str(report.examples))
         if is_news and self._step_seconds:
             self.beat(None, now)
         self._step(report, now)
@@ -272,7 +272,7 @@ class VehicleDriver(Driver):
     def data_changed(self, examples: int, stamp: str, now: float) -> None:
         """Learn how many examples the node holds; ``stamp`` changes whenever they do."""
         self.worker.examples = examples
-        self.participation.plateau.on_data(examples, stamp)
+        self.participation.on_data(examples, stamp)
         self.notice(now)
 
     def await_trainer(self) -> None:
@@ -423,7 +423,7 @@ class VehicleDriver(Driver):
         self.uplink.report(
             replace(
                 self.uplink.state,
-                active=int(self._has_trainer and self._follows),
+                active=int(self._has_trainer and self._works),
                 mode=self.participation.mode,
                 need=self._need(),
                 awaits=worker.unmerged.awaited,
@@ -472,6 +472,7 @@ class VehicleDriver(Driver):
             case Model():
                 self._take_model(event, now)
                 self.participation.take_model(event, now)
+                self._follow(now)
             case Invitation():
                 self.participation.take_invitation(event, now)
                 self._follow(now, must_beat=True)
@@ -549,14 +550,16 @@ class VehicleDriver(Driver):
         self._follow(now, must_beat=True)
 
     @property
-    def _follows(self) -> bool:
+    def _works(self) -> bool:
         return not self.rests and not self.participation.is_standby
 
     def _follow(self, now: float, *, must_beat: bool = False) -> None:
         """Take versions only while they are trained on, and tell the aggregator of a change."""
-        if must_beat or self._follows != self.uplink.state.follows:
+        said, follows = self.uplink.state, self._works and not self.participation.is_quiet
+        has_ended_turn = said.is_in_quiet_turn and not self._works
+        if must_beat or has_ended_turn or follows != said.follows:
             self.report()
-            self.upstream.apply(self.uplink.follow(self._follows, now), now)
+            self.upstream.apply(self.uplink.follow(follows, now), now)
 
     def _step(self, event: Event, now: float) -> None:
         self.worker.tensors, self.worker.tier = self.uplink.tensors, self.uplink.measured_tier

@@ -9,9 +9,11 @@ import json
 from collections.abc import Callable
 from dataclasses import asdict
 from math import inf
+from typing import Any
 
+from hetertrain.core import algorithm
 from hetertrain.core.aggregation.update import Model
-from hetertrain.core.messages import Invitation, Mode, Trained
+from hetertrain.core.messages import Invitation, Mode, Need, Trained
 from hetertrain.core.node.plateau import Plateau, Resumption
 from hetertrain.core.node.worker import Dismissed, Event, Invited, Worker
 from hetertrain.core.recipe import RECIPE, former_constants
@@ -41,11 +43,16 @@ class Participation:
         self.takes_turns = uplink.state.need is not None
         self._name = f"turns {uplink.state.job}"
         noted = json.loads(store.noted(self._name) or "{}")
-        resumption = Resumption(**noted.get("resumption", {}))
-        self.plateau = Plateau(**noted.get("plateau", {}), resumption=resumption)
-        self.plateau.rules = worker.recipe.stopping
+        recipe = worker.recipe
+        self.plateau, self._long_plateau = _read(noted), _read(noted.get("long", {}))
+        """The second has shorter windows, and tells when long turns have stopped paying."""
+        self.plateau.rules = recipe.stopping
+        self._long_plateau.rules = algorithm.long_turn_stopping(recipe.stopping, recipe.schedule)
+        self._plateaus = self.plateau, self._long_plateau
+        self._may_be_long = False
         self._offline_steps: int = noted.get("offline_steps", 0)
         """The steps of a turn on the kept model; 0 if it was taken, or the job has no turns."""
+        self._offline_steps_max: int = noted.get("offline_steps_max", 0)
         self._offline_codec: int = noted.get("codec", uplink.codec)
         """What the aggregator of the last trip accepted."""
         self._path = store.path.with_name(MODEL_FILE)
@@ -77,12 +84,26 @@ class Participation:
         """Whether the vehicle rests until it is invited."""
         return self.takes_turns and self.mode in (Mode.REST, Mode.DONE)
 
+    @property
+    def is_quiet(self) -> bool:
+        """Whether the vehicle is in a turn that needs no other model than the one that it holds."""
+        invitation, model = self._uplink.invitation, self._uplink.model
+        if invitation is None or model is None or self._awaits_model or not self.takes_turns:
+            return False
+        return self.mode == Mode.TURN and invitation.steps_max > 0 and _is_named(model, invitation)
+
+    def on_data(self, examples: int, stamp: str) -> None:
+        """Note how many examples the vehicle holds, and a text that changes with them."""
+        for plateau in self._plateaus:
+            plateau.on_data(examples, stamp)
+
     def take_invitation(self, invitation: Invitation, now: float) -> None:
         """Rest, or train as soon as the model is the one that the invitation names."""
         if not self.takes_turns:
             return
         self.offline_at, self._awaits_model = inf, False
-        self.plateau.on_decay(invitation.decayed_at)
+        for plateau in self._plateaus:
+            plateau.on_decay(invitation.decayed_at)
         model, worker = self._uplink.model, self._worker
         if invitation.mode == Mode.REST:
             self._step(Dismissed(), now)
@@ -97,7 +118,8 @@ class Participation:
         if not self.takes_turns:
             return
         invitation, terms = self._uplink.invitation, model.config.terms.encode()
-        self.plateau.on_terms(hashlib.blake2b(terms, digest_size=8).hexdigest())
+        for plateau in self._plateaus:
+            plateau.on_terms(hashlib.blake2b(terms, digest_size=8).hexdigest())
         self.offline_at, self._is_unkept = inf, True
         if invitation is None:
             if self._worker.is_dismissed:  # This aggregator invites nobody.
@@ -109,9 +131,15 @@ class Participation:
         invitation, self._awaits_model = self._uplink.invitation, False
         if invitation is None or invitation.mode == Mode.FIXED:
             self._step(Invited(), now)
+        elif invitation.mode == Mode.TURN:
+            self._begin_turn(invitation.steps, invitation.steps_max, now)
         else:
-            steps = invitation.steps if invitation.mode == Mode.TURN else None
-            self._step(Invited(steps, is_bounded=True), now)
+            self._step(Invited(is_bounded=True), now)
+
+    def _begin_turn(self, steps: int, steps_max: int, now: float) -> None:
+        is_learning = all(plateau.need is Need.LEARNING for plateau in self._plateaus)
+        self._may_be_long = is_learning and steps_max > steps
+        self._step(Invited(steps, is_bounded=True, steps_max=steps_max * is_learning), now)
 
     def begin_offline(self, now: float, *, is_able: bool) -> Model | None:
         """Begin a turn without a link, once for each kept model; return the model to train."""
@@ -123,7 +151,7 @@ class Participation:
         if model is None or model.config.layout != worker.layout or worker.in_flight is not None:
             return None
         self._uplink.codec = self._offline_codec
-        self._step(Invited(self._offline_steps, is_bounded=True), now)
+        self._begin_turn(self._offline_steps, self._offline_steps_max, now)
         return model
 
     def take_report(self, report: Trained) -> None:
@@ -137,9 +165,11 @@ class Participation:
         if not self.takes_turns:
             return
         if steps := self._loss_steps:
-            self.plateau.examples = self.plateau.examples or self._worker.examples
-            is_turn = self.mode == Mode.DONE
-            self.plateau.on_loss(self._loss_sum / steps, steps, is_turn=is_turn)
+            # A long turn has a lower loss than a short one, so the change would pass for a jump.
+            is_turn = self.mode == Mode.DONE and not self._may_be_long
+            for plateau in self._plateaus if self._worker.is_dismissed else (self.plateau,):
+                plateau.examples = plateau.examples or self._worker.examples
+                plateau.on_loss(self._loss_sum / steps, steps, is_turn=is_turn)
         self._loss_sum, self._loss_steps = 0.0, 0
         if self._uplink.kept is not None:
             self._offline_steps = 0
@@ -147,8 +177,8 @@ class Participation:
             self._note()
 
     def may_keep(self, now: float) -> bool:
-        """Tell whether to call ``keep_model``: at rest, or once a power cut would lose much."""
-        return self.is_standby or now >= self._settled_at
+        """Tell whether to call ``keep_model``: once no version follows, or a cut would lose much."""
+        return self.is_standby or self.is_quiet or now >= self._settled_at
 
     def keep_model(self, now: float, room_bytes: float, *, is_last: bool = False) -> None:
         """Write the model if it is new, fits the owner's budget, and that is due or ``is_last``."""
@@ -159,16 +189,28 @@ class Participation:
         if (is_last or now >= self._keep_at) and (num_bytes <= room_bytes or self._path.exists()):
             self._keep_at = now + max(KEEP_SECONDS, num_bytes / KEEP_BYTES_PER_SECOND)
             self._is_unkept, self._offline_steps = False, invitation.steps
-            self._offline_codec = self._uplink.codec
+            self._offline_steps_max, self._offline_codec = invitation.steps_max, self._uplink.codec
             self._cache.write(model, now)
             self._note()
 
     def _note(self) -> None:
-        plateau = asdict(self.plateau)
-        # An older agent, which a vehicle may return to, refuses further keys in "plateau".
-        noted = {"resumption": plateau.pop("resumption"), "plateau": plateau}
-        noted["offline_steps"] = self._offline_steps
-        self._store.note(self._name, json.dumps(noted | {"codec": self._offline_codec}))
+        noted = _plain(self.plateau) | {
+            "long": _plain(self._long_plateau),
+            "offline_steps": self._offline_steps,
+            "offline_steps_max": self._offline_steps_max,
+            "codec": self._offline_codec,
+        }
+        self._store.note(self._name, json.dumps(noted))
+
+
+def _plain(plateau: Plateau) -> dict[str, Any]:
+    plain = asdict(plateau)
+    # An older agent, which a vehicle may return to, refuses further keys in "plateau".
+    return {"resumption": plain.pop("resumption"), "plateau": plain}
+
+
+def _read(noted: dict[str, Any]) -> Plateau:
+    return Plateau(**noted.get("plateau", {}), resumption=Resumption(**noted.get("resumption", {})))
 
 
 def _is_named(model: Model, invitation: Invitation) -> bool:

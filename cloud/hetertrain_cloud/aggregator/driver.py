@@ -431,6 +431,8 @@ class JobDriver:
         if isinstance(event, Content):
             self.machine.left_out = self.turns.left_out
             self._adapt_weights()
+        # Agents of 0.2.0, which take no turns, may be behind a gateway, and need synchronisations.
+        self.machine.skips_syncs = self.turns.is_apart and not self.machine.members.older
         accepted_into = self.machine.checkpoint.version
         ready = self.machine.handle(event, now)
         self._machine_wakes_at = ready.wake_at if ready.wake_at is not None else now + IDLE_SECONDS

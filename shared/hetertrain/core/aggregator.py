@@ -124,6 +124,9 @@ class Aggregator(Collector):
     """Announce a slower pace to many nodes: those that take no turns obey nothing else."""
     is_apart: bool = False
     """All work comes in turns; the driver, which knows the schedule, sets it."""
+    skips_syncs: bool = False
+    """No synchronisation begins unless it is ordered. Nodes in turns would only sit it out, and its
+    whole model would end the chain of differences by which parked nodes catch up."""
     period: Period = field(default_factory=Period)
     recipes: Mapping[str, Recipe] = field(default_factory=dict)
     """By name, the other recipes that a replay may meet."""
@@ -415,7 +418,7 @@ class Aggregator(Collector):
 
     def _schedule_sync(self, since: float) -> None:
         seconds = self.paced_policy.sync_seconds
-        if seconds and self.members.num_active:
+        if seconds and self.members.num_active and not self.skips_syncs:
             self._synced_at, self._sync_due_at = since, since + seconds
 
     def _begin_sync(self, now: float) -> Sync:

@@ -2,7 +2,7 @@
 
 The numbers are in ``recipe``. The state machines keep the state, and call these functions::
 
-    1. who trains               pacing.turns, node.plateau
+    1. who trains               pacing.turns, node.turn, node.plateau
     2. when a node sends        pacing.period, node.worker, node.unmerged
     3. how an update counts     aggregation.update, aggregation.statistics
     4. how the server steps     aggregator, aggregation.fleet_step, aggregation.momentum
@@ -16,6 +16,7 @@ Journals are replayed with parts 3 and 4, so a change there needs a new name for
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import inf, sqrt
 
 from hetertrain.core.recipe import Schedule, Sending, ServerStep, Stopping, Weighing
@@ -34,11 +35,34 @@ def are_together(able: int, fleet: int, rules: Schedule) -> bool:
     return 2 * able > fleet or able >= rules.cohort_nodes
 
 
-def is_turn_over(steps: int, seconds: float, invited_steps: int, rules: Schedule) -> bool:
-    """Tell whether a node has finished its turn. The cloud invites it for ``rules.turn_steps``,
-    unless the job sets ``pace_steps``.
+def long_turn_steps(examples: int, least: int, most: int, rules: Schedule) -> int:
+    """Return the steps of a long turn on this many ``examples``, within the invitation's bounds.
+    These are ``rules.turn_steps`` and ``rules.turn_steps_max``, unless the job sets ``pace_steps``.
     """
+    return max(least, min(int(examples / rules.turn_step_examples), most))
+
+
+def is_turn_over(steps: int, seconds: float, invited_steps: int, rules: Schedule) -> bool:
+    """Tell whether a node has finished a turn that was to have ``invited_steps``."""
     return steps >= invited_steps or seconds >= rules.turn_seconds_max
+
+
+def sent_share(steps: int, version: int, rules: Schedule) -> float:
+    """Return the share of a long turn's progress that a node sends. All of it would pull the model
+    to the node's own data. The node scales it, so the server need not believe its ``steps``.
+    """
+    ratio = min(max(steps, rules.turn_steps), rules.turn_steps_max) / rules.turn_steps
+    share: float = round(ratio**-rules.turn_power * FACTOR_GRID) / FACTOR_GRID
+    if rules.turn_early:
+        share = max(share, rules.turn_early / (rules.turn_early + version + 1))
+    return share
+
+
+def long_turn_stopping(rules: Stopping, schedule: Schedule) -> Stopping:
+    """Return the rules by which a node notices that long turns have stopped paying. They are those
+    of a plateau, but a window has only as many steps as a plateau's window of short turns.
+    """
+    return replace(rules, window_updates=1, window_steps=rules.window_updates * schedule.turn_steps)
 
 
 def turn_interval(fleet: int, rules: Schedule) -> float:

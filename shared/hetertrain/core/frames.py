@@ -57,14 +57,16 @@ KINDS: dict[int, type[Message]] = {}
 """Each message by its number; a part knows those whose modules it has loaded."""
 _NUMBERS: dict[type[Message], int] = {}
 _HEADER_FIELDS: dict[type[Message], tuple[str, ...]] = {}
+_OMITTED: dict[type[Message], dict[str, object]] = {}
+"""The values that a message's header leaves out, by field."""
 _ADAPTERS: dict[type[Message], TypeAdapter[Message]] = {}
 """Made when a message is read for the first time."""
 
 
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(field,))
-def message(kind: int) -> Callable[[type[M]], type[M]]:
+def message(kind: int, *, omits_defaults: bool = False) -> Callable[[type[M]], type[M]]:
     """Make a class the message whose frames have this number: a frozen dataclass. The numbers are
-    the protocol: never use one again.
+    the protocol: never use one again. So are the defaults of a message that ``omits_defaults``.
     """
 
     def define(plain: type[M]) -> type[M]:
@@ -74,6 +76,11 @@ def message(kind: int) -> Callable[[type[M]], type[M]]:
         _HEADER_FIELDS[made] = tuple(
             each.name for each in fields(made) if each.init and each.name != PAYLOAD
         )
+        if omits_defaults:
+            _OMITTED[made] = {
+                each.name: each.default_factory() if callable(each.default_factory) else each.default
+                for each in fields(made)
+            }
         return made
 
     return define
@@ -103,7 +110,10 @@ def pack_stream_head(
 
 def header_bytes(message: Message) -> bytes:
     """Return the header of a message's frame."""
-    header: bytes = msgpack.packb(header_of(message), default=_plain)
+    plain = header_of(message)
+    if omitted := _OMITTED.get(type(message)):
+        plain = {name: value for name, value in plain.items() if value != omitted[name]}
+    header: bytes = msgpack.packb(plain, default=_plain)
     return header
 
 

@@ -130,7 +130,7 @@ class _KeepsPeer(Message):
     __slots__ = ("_peer",)
 
 
-@message(1)
+@message(1, omits_defaults=True)
 class NodeState(_KeepsPeer):
     """A node's heartbeat (retained, and as its last will): whether it is there and what it does."""
 
@@ -168,7 +168,8 @@ class NodeState(_KeepsPeer):
     measured: Annotated[int, Field(ge=-1)] = -1
     """The version that was measured; -1: none."""
     follows: bool = True
-    """Whether it takes versions now; one that rests has no use for them."""
+    """Whether it takes versions now. One that rests has no use for them, nor has one in a turn
+    that needs only its first (``Invitation.steps_max``)."""
     budgets: Text = ""
     """What it has used of what its owner lets it use; for people."""
     month_bytes: Count = 0
@@ -246,7 +247,12 @@ class NodeState(_KeepsPeer):
     @property
     def evaluates(self) -> bool:
         """Whether it evaluates models now, as it does between its turns too."""
-        return self.follows or self.doing == STANDBY
+        return self.follows or self.is_in_quiet_turn or self.doing == STANDBY
+
+    @property
+    def is_in_quiet_turn(self) -> bool:
+        """Whether it trains a turn during which it takes no versions."""
+        return bool(self.active) and not self.follows and self.mode == Mode.TURN
 
 
 @message(29)
@@ -258,7 +264,10 @@ class Invitation(Message):
     mode: ShortText
     """A ``Mode``."""
     steps: Count = 0
-    """Of a turn; 0: the job has none."""
+    """Of a short turn; 0: the job has no turns."""
+    steps_max: Count = 0
+    """Of a long turn, during which the node takes no versions. 0: the turn is short, and the node
+    follows versions, because others may make many meanwhile."""
     heartbeat_seconds: Annotated[float, Field(ge=0, le=3600)] = 0.0
     reason: Text = ""
     """What a node that rests waits for."""
@@ -602,6 +611,8 @@ class TrainCommand(Message):
     """The run that ``version`` belongs to, or empty if that is not known."""
     is_resumed: bool = False
     """Training resumes after a plateau, so a learning rate schedule that has run out restarts."""
+    is_extra: bool = False
+    """These are a long turn's steps beyond a short one's. Schedules are rewound after them."""
 
 
 @message(51)

@@ -22,11 +22,18 @@ class Schedule:
     """Who trains: all nodes continuously, or each in turns."""
 
     turn_steps: int = 8
-    """The length of a turn, in local steps. A short turn can count in full without pulling the
-    model to one node's data."""
+    """The length of a short turn, in local steps. It can count in full without pulling the model to
+    one node's data."""
     turn_steps_max: int = 120
     """A long turn has at most this many steps. With 0, every turn is short, and a node follows the
     versions during it, as up to 0.5.0."""
+    turn_step_examples: float = 16
+    """A long turn has one step for this many of the node's examples: two passes with batches of 32.
+    More steps would memorise a small set."""
+    turn_power: float = 0.5
+    """Of a turn that is n times as long as a short one, n to the minus this power counts."""
+    turn_early: float = 10
+    """Early."""
     turn_seconds_max: float = 120.0
     """A turn also ends after this much training, because the trip may be short."""
     offline_seconds: float = 60.0

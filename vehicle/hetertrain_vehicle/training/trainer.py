@@ -115,6 +115,8 @@ class Trainer:
     _schedules: Schedules = field(init=False, default_factory=Schedules)
     _is_loaded: bool = field(init=False, default=False)
     _total_steps: int = field(init=False, default=0)
+    _before_extra: Progress | None = field(init=False, default=None)
+    """Where the schedules stood before a long turn's extra steps; None outside these steps."""
     _run_id: str = field(init=False, default="")
     _rounding: Vector | None = None
     """What the model's own precision left out of what was last loaded; None: nothing."""
@@ -178,12 +180,14 @@ class Trainer:
     @property
     def progress(self) -> Progress:
         """How far the node has trained in this job, including its schedulers' positions."""
+        if self._before_extra is not None:
+            return self._before_extra
         return Progress(self._total_steps, self._run_id, self.version, self._schedules.state)
 
     @progress.setter
     def progress(self, progress: Progress) -> None:
         self._total_steps, self._schedules.state = progress.steps, progress.schedulers
-        self._run_id, self.version = progress.run_id, progress.version
+        self._run_id, self.version, self._before_extra = progress.run_id, progress.version, None
 
     @property
     def has_hidden_scheduler(self) -> bool:
@@ -193,14 +197,19 @@ class Trainer:
 
     def follow(self, command: TrainCommand) -> None:
         """Note the version that an order trains on. Schedules begin again if training does, and
-        those that have run out also when it resumes after a plateau.
+        those that have run out also when it resumes after a plateau. They are rewound after a long
+        turn's extra steps, of which only a share counts; else they would run out too early.
         """
+        if self._before_extra is not None and not command.is_extra:
+            self.progress = self._before_extra
         version, is_other_run = max(command.version, 0), command.run_id != self._run_id
         if is_other_run and not self.progress.applies_to(command.run_id, version):
             self.progress = Progress()
         if command.is_resumed:
             self._schedules.restart_spent()
         self._run_id, self.version = command.run_id, version
+        if command.is_extra:
+            self._before_extra = self.progress
 
     def personal(self) -> dict[str, Array]:
         """Return the ``local`` tensors that are trained, to read only. The others are as the task

@@ -134,11 +134,16 @@ class LocalModel:
             peak = max(peak, float(unsent.max()), -float(unsent.min()))
         return peak
 
-    def unsent(self) -> Vector:
-        """Return what is in no update; the caller owns it."""
+    def scale_progress(self, share: float) -> None:
+        """Keep this ``share`` of what was trained since the last update, and all the residual."""
+        for run, reference in self._references():
+            self.vector[run] = reference + np.float32(share) * (self.vector[run] - reference)
+
+    def unsent(self, share: float = 1.0) -> Vector:
+        """Return what is in no update, as after ``scale_progress``; the caller owns it."""
         delta = np.empty(self.size, np.float32)
         for run, reference in self._references():
-            delta[run] = self._residual[run] + (self.vector[run] - reference)
+            delta[run] = self._residual[run] + np.float32(share) * (self.vector[run] - reference)
         return delta
 
     def _make_room(self, size: int) -> None:

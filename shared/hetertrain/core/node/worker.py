@@ -5,6 +5,7 @@ It never trains or sends itself. Its parts are:
 - ``unsent_work``: what it has learnt and has not sent. That survives a rebase onto a new version.
 - ``unmerged``: its sent updates that the version lacks. They stay on top of the version, too.
 - ``cadence``: when the next update is due.
+- ``turn``: how long its turn is, and how much of that is sent.
 - ``trainer_slot``: what its trainer is doing.
 
 Each event is first noted. If the trainer has an order, the worker can only interrupt it. Everything
@@ -17,7 +18,6 @@ from dataclasses import dataclass, field, replace
 from math import ceil
 
 from hetertrain import codec
-from hetertrain.core import algorithm
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.events import Tick, Waiting
@@ -38,6 +38,8 @@ from hetertrain.core.node.local_model import LocalModel
 from hetertrain.core.node.states import Cause, Duty, after
 from hetertrain.core.node.states import State as State  # released here
 from hetertrain.core.node.trainer_slot import TrainerSlot
+from hetertrain.core.node.turn import Invited as Invited  # released here
+from hetertrain.core.node.turn import Turn
 from hetertrain.core.node.unmerged import Unmerged
 from hetertrain.core.node.unsent_work import Progress as Progress  # released here
 from hetertrain.core.node.unsent_work import UnsentWork
@@ -47,6 +49,8 @@ from hetertrain.core.tiers import Tier
 
 DRAFT_VALUES_PER_SECOND = 200_000
 """A draft costs as much CPU time and flash as an update, so a large model has few."""
+TURN_DRAFT_SECONDS = 5.0
+"""A long turn is saved after this much training, and whenever its length has doubled."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,15 +61,6 @@ class TrainerReplaced:
 @dataclass(frozen=True, slots=True)
 class NotStored:
     """The disk did not take the update that was just made, so it was dropped and never sent."""
-
-
-@dataclass(frozen=True, slots=True)
-class Invited:
-    """Train: one update of so many ``steps``, or without them at the policy's pace."""
-
-    steps: int | None = None
-    is_bounded: bool = False
-    """Pause when much work waits for the link."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,12 +125,10 @@ class Worker:
     slot: TrainerSlot = field(default_factory=TrainerSlot)
     work: UnsentWork = field(init=False)
     cadence: Cadence = field(init=False)
+    turn: Turn = field(init=False)
     _large: LargeValues = field(default_factory=LargeValues)
     _pending: Model | None = None
     """The newest version, until the rebase onto it at the next step boundary."""
-    _invited: Invited = field(default_factory=Invited)
-    _turn_steps: int = 0
-    """Steps trained since the last invitation."""
     _sync: int | None = None
     """The synchronisation that the node flushes or holds for."""
     _hold_until: float | None = None
@@ -153,6 +146,7 @@ class Worker:
     def __post_init__(self) -> None:
         rules = self.unmerged.rules = self._large.rules = self.recipe.sending
         self.work = UnsentWork(self.local, rules)
+        self.turn = Turn(self.work, self.recipe.schedule)
         self.cadence = Cadence(self.unmerged, self.recipe, step_seconds=rules.slice_seconds)
 
     def handle(self, event: Event, now: float) -> Ready:
@@ -224,7 +218,7 @@ class Worker:
                 if self.is_dismissed and not self.work.steps:
                     self.cadence.begin_period(now)
                 self._change_duty(Cause.INVITED if notice.steps is None else Cause.INVITED_TO_TURN)
-                self._invited, self._turn_steps = notice, 0
+                self.turn.begin(notice)
 
     def _note_model(self, model: Model) -> None:
         """Keep a new version until the next step boundary."""
@@ -246,13 +240,15 @@ class Worker:
         """
         if self.version == -1:
             return None
-        delta = self.local.unsent()
+        delta = self.local.unsent(self.turn.share(self.version))
         if not self.work.steps and not delta.any():
             return None
         return Progress(delta, self.work.integers, self.work.steps, self.examples, self.version)
 
     def draft(self, now: float) -> Draft | None:
-        """Return how to save the unsent progress; None unless a long period holds it back."""
+        """Return how to save the unsent progress; None unless a long period or turn holds it."""
+        if self.turn.is_long and self.work.seconds >= TURN_DRAFT_SECONDS:
+            return Draft(self.work.seconds, self.recipe.compression.tolerance_min)
         is_paced = self.in_flight is None and self.duty is Duty.PACED
         if self.policy.stretch == 1 or not is_paced or not self.work.steps:
             return None
@@ -294,10 +290,8 @@ class Worker:
         self._large.on_loss(report.loss)
         self._is_untried = False
         self.cadence.step_seconds = report.seconds / report.steps
-        self._turn_steps += report.steps
-        if self.duty is Duty.TURN and algorithm.is_turn_over(
-            self._turn_steps, self.work.seconds, self._invited.steps or 0, self.recipe.schedule
-        ):
+        self.turn.steps += report.steps
+        if self.duty is Duty.TURN and self.turn.is_over(self.examples):
             self._change_duty(Cause.TURN_OVER)
 
     def keep_nothing_refused(self) -> None:
@@ -342,6 +336,8 @@ class Worker:
         """Decide what to do between two steps: first publish, then rebase, then train or wait."""
         if self.state is State.JOINING and self._pending is None:
             return Ready()
+        if self.turn.is_long and self.duty is not Duty.TURN:
+            self._end_long_turn()
         publish: Update | None = None
         flushed: int | None = None
         if self.state is State.FLUSHING and self.in_flight is None:
@@ -363,11 +359,18 @@ class Worker:
             return Ready(publish, flushed, wake_at=wake_at)
         return Ready(publish, flushed, self._train(now))
 
+    def _end_long_turn(self) -> None:
+        """Reduce the turn's progress to the share that is sent, however the turn has ended."""
+        if (share := self.turn.share(self.version)) < 1:
+            self.local.scale_progress(share)
+            self._must_restart = True
+        self.turn.is_long = False
+
     @property
     def _pauses(self) -> bool:
         if self.in_flight is not None and self.policy.clock_bound is not None:
             return True  # The verdict is withheld while this node is too far ahead.
-        if self.is_dismissed or self.in_flight is None or not self._invited.is_bounded:
+        if self.is_dismissed or self.in_flight is None or not self.turn.invited.is_bounded:
             return self.is_dismissed
         sendable_seconds = self.recipe.compression.periods_max * self._pace.period_seconds
         return self.work.seconds >= max(self.recipe.sending.unsent_seconds_max, sendable_seconds)
@@ -468,10 +471,11 @@ class Worker:
     def _slice(self, now: float) -> tuple[int, int]:
         """Return the steps of the next order, and the most that it may train (0: no limit)."""
         pace = self._pace
-        # A large model's slices grow only after the first update, when the step time is known.
-        steps = self.cadence.slice_steps(pace, self.local.size if self.num_updates else 0, now)
-        if self._invited.steps is not None:
-            left, least = self._invited.steps - self._turn_steps, 1
+        # A large model's slices grow only once the step time is known.
+        is_timed = self.num_updates or self.turn.is_extra
+        steps = self.cadence.slice_steps(pace, self.local.size if is_timed else 0, now)
+        if self.turn.invited.steps is not None:
+            left, least = self.turn.steps_left(self.examples), 1
         elif self.policy.pace_steps is not None:
             left = self.policy.pace_steps - self.work.steps
             # While no update can leave, single steps would only keep the agent busy.
@@ -481,6 +485,8 @@ class Worker:
         return max(least, min(steps, left)), max(least, left)
 
     def _train(self, now: float) -> TrainCommand:
+        if self.duty is Duty.TURN and self.in_flight is None:  # Else that update may come back.
+            self.turn.lengthen()
         steps, steps_max = self._slice(now)
         command = TrainCommand(
             steps=steps,
@@ -491,6 +497,7 @@ class Worker:
             has_start=self._must_restart,
             version=self.version,
             run_id=self.run_id,
+            is_extra=self.turn.is_extra,
         )
         self._must_restart = self._is_fresh = False
         self.slot.open_order()

@@ -4,12 +4,13 @@
 
                       still learning                     plateau
     together    continuous, a cohort at a time     turns, ever further apart
-    apart       one turn, until others have        the same, and ever further apart
+    apart       one long turn, until others have   short ones, ever further apart
                 had theirs
 
 A fleet is *together* while most of it, or a whole cohort, can train. Otherwise the few that are
-online would overwrite what the others have learnt. A *turn* is one update of a fixed number of
-steps. The cloud tells gateways how the fleet stands, and each schedules its own cell.
+online would overwrite what the others have learnt. A *turn* is one update, whose length the node
+chooses within its invitation (``node.turn``). The cloud tells gateways how the fleet stands, and
+each schedules its own cell.
 
 No replay depends on this state: what it changes of the weights goes through the journal.
 """
@@ -89,7 +90,9 @@ class Turns:
     """One aggregator's schedule. Times are seconds of any monotonic clock."""
 
     steps: int = 0
-    """The local steps of a turn. 0 disables turns, and all nodes train all the time."""
+    """The local steps of a short turn. 0 disables turns, and all nodes train all the time."""
+    steps_max: int = field(default=0, kw_only=True)
+    """The most steps of a long turn; 0: there are none."""
     above: Invitation | None = None
     """In a gateway: how the fleet stands, by the cloud's last word."""
     present: Votes = field(default_factory=Votes)
@@ -141,7 +144,7 @@ class Turns:
 
     def follow(self, above: Invitation, now: float) -> None:
         """Schedule a gateway's cell by what the cloud says."""
-        self.above, self.steps = above, above.steps
+        self.above, self.steps, self.steps_max = above, above.steps, above.steps_max
         self.on_decay(above.decayed_at, now)
         self._changed(now)
 
@@ -434,6 +437,7 @@ class Turns:
                 number=number,
                 mode=mode,
                 steps=self.steps,
+                steps_max=self._allowed_steps,
                 fleet=self.fleet_size,
                 is_together=self._is_together,
                 is_learning=self._plateau_at is None,
@@ -451,10 +455,18 @@ class Turns:
             number=number,
             mode=mode,
             steps=self.steps,
+            steps_max=self._allowed_steps if mode == Mode.TURN else 0,
             reason=reason,
             heartbeat_seconds=QUIET_SECONDS if is_quiet else 0.0,
             decayed_at=self.decayed_at,
         )
+
+    @property
+    def _allowed_steps(self) -> int:
+        """The ``Invitation.steps_max`` of a turn that begins now."""
+        if not self.is_apart:
+            return 0
+        return self.steps_max if self._plateau_at is None else min(self.steps, self.steps_max)
 
 
 __getattr__ = former_constants(__name__, RECIPE.schedule, TURN_SECONDS="turn_interval_seconds")

@@ -426,6 +426,7 @@ class Uplink:
             self.model.config.heartbeat_seconds if self.model else 0.0,
             paced_seconds(self.state, self.model.config.policy) if self.model else 0.0,
             self.invitation.heartbeat_seconds if self.invitation else 0.0,
+            QUIET_SECONDS if self.state.is_in_quiet_turn else 0.0,  # The last will tells of a loss.
             self._heartbeat.patience(now, is_answered=self._is_answered),
         )
         seconds = self._heartbeat.send(self.state, asked, now)
