@@ -426,6 +426,7 @@ class VehicleDriver(Driver):
                 active=int(self._has_trainer and self._works),
                 mode=self.participation.mode,
                 need=self._need(),
+                wants_short_turns=self.participation.wants_short_turns,
                 awaits=worker.unmerged.awaited,
                 doing=doing or doing_now,
                 waiting_for=waiting_for[:500],

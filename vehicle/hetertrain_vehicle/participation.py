@@ -92,6 +92,11 @@ class Participation:
             return False
         return self.mode == Mode.TURN and invitation.steps_max > 0 and _is_named(model, invitation)
 
+    @property
+    def wants_short_turns(self) -> bool:
+        """Whether long turns have stopped lowering the vehicle's loss."""
+        return self._long_plateau.need is not Need.LEARNING
+
     def on_data(self, examples: int, stamp: str) -> None:
         """Note how many examples the vehicle holds, and a text that changes with them."""
         for plateau in self._plateaus:
@@ -137,9 +142,8 @@ class Participation:
             self._step(Invited(is_bounded=True), now)
 
     def _begin_turn(self, steps: int, steps_max: int, now: float) -> None:
-        is_learning = all(plateau.need is Need.LEARNING for plateau in self._plateaus)
-        self._may_be_long = is_learning and steps_max > steps
-        self._step(Invited(steps, is_bounded=True, steps_max=steps_max * is_learning), now)
+        self._may_be_long = steps_max > steps
+        self._step(Invited(steps, is_bounded=True, steps_max=steps_max), now)
 
     def begin_offline(self, now: float, *, is_able: bool) -> Model | None:
         """Begin a turn without a link, once for each kept model; return the model to train."""

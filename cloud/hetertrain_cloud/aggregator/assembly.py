@@ -56,7 +56,9 @@ class Assembly:
     def plain_driver(self, kind: type[D], now: float, **changes: Any) -> D:
         """Recover a plain job. ``changes`` replace arguments of ``kind``, which may raise."""
         options = self.setup.options
-        turns = Turns(options.turn_steps(self.recipe), steps_max=options.turn_steps_max(self.recipe))
+        turns = Turns(
+            options.turn_steps(self.recipe), steps_max=options.turn_steps_max(self.recipe)
+        )
         turns.expect(self.parked, now)
         build = partial(
             kind,

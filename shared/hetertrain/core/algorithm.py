@@ -47,20 +47,17 @@ def is_turn_over(steps: int, seconds: float, invited_steps: int, rules: Schedule
     return steps >= invited_steps or seconds >= rules.turn_seconds_max
 
 
-def sent_share(steps: int, version: int, rules: Schedule) -> float:
-    """Return the share of a long turn's progress that a node sends. All of it would pull the model
-    to the node's own data. The node scales it, so the server need not believe its ``steps``.
+def sent_share(steps: int, rules: Schedule) -> float:
+    """Return the share of a long turn's progress that a node sends: all of it would pull the model
+    to the node's own data. The noise of a turn grows with the root of its ``steps``, so this share
+    has a short turn's noise. The node scales its update, so the server need not believe the steps.
     """
-    ratio = min(max(steps, rules.turn_steps), rules.turn_steps_max) / rules.turn_steps
-    share: float = round(ratio**-rules.turn_power * FACTOR_GRID) / FACTOR_GRID
-    if rules.turn_early:
-        share = max(share, rules.turn_early / (rules.turn_early + version + 1))
-    return share
+    return sqrt(rules.turn_steps / max(min(steps, rules.turn_steps_max), rules.turn_steps))
 
 
 def long_turn_stopping(rules: Stopping, schedule: Schedule) -> Stopping:
-    """Return the rules by which a node notices that long turns have stopped paying. They are those
-    of a plateau, but a window has only as many steps as a plateau's window of short turns.
+    """Return the rules by which a node votes that long turns have stopped paying. They are those of
+    a plateau, but a window has only as many steps as a plateau's window of short turns.
     """
     return replace(rules, window_updates=1, window_steps=rules.window_updates * schedule.turn_steps)
 

@@ -78,7 +78,9 @@ def message(kind: int, *, omits_defaults: bool = False) -> Callable[[type[M]], t
         )
         if omits_defaults:
             _OMITTED[made] = {
-                each.name: each.default_factory() if callable(each.default_factory) else each.default
+                each.name: each.default_factory()
+                if callable(each.default_factory)
+                else each.default
                 for each in fields(made)
             }
         return made

@@ -220,6 +220,8 @@ class NodeState(_KeepsPeer):
     """Parts of ``bytes_down``, in the order of ``wire.node.received.Cause``; empty: not told."""
     spans: RecordedSpans | None = None
     """By job, the days that its recordings span, and the days that the owner's bounds can keep."""
+    wants_short_turns: bool = False
+    """Its vote that long turns no longer lower its loss."""
 
     @property
     def peer(self) -> Peer:

@@ -30,10 +30,6 @@ class Schedule:
     turn_step_examples: float = 16
     """A long turn has one step for this many of the node's examples: two passes with batches of 32.
     More steps would memorise a small set."""
-    turn_power: float = 0.5
-    """Of a turn that is n times as long as a short one, n to the minus this power counts."""
-    turn_early: float = 10
-    """Early."""
     turn_seconds_max: float = 120.0
     """A turn also ends after this much training, because the trip may be short."""
     offline_seconds: float = 60.0

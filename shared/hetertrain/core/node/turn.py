@@ -67,6 +67,7 @@ class Turn:
         wanted = self.steps_wanted(examples)
         return algorithm.is_turn_over(self.steps, self.work.seconds, wanted, self.rules)
 
-    def share(self, version: int) -> float:
-        """Return the share of the unsent progress that is to be sent, on this ``version``."""
-        return algorithm.sent_share(self.work.steps, version, self.rules) if self.is_long else 1.0
+    @property
+    def share(self) -> float:
+        """The share of the unsent progress that is to be sent."""
+        return algorithm.sent_share(self.work.steps, self.rules) if self.is_long else 1.0

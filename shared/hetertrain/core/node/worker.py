@@ -240,7 +240,7 @@ class Worker:
         """
         if self.version == -1:
             return None
-        delta = self.local.unsent(self.turn.share(self.version))
+        delta = self.local.unsent(self.turn.share)
         if not self.work.steps and not delta.any():
             return None
         return Progress(delta, self.work.integers, self.work.steps, self.examples, self.version)
@@ -361,8 +361,8 @@ class Worker:
 
     def _end_long_turn(self) -> None:
         """Reduce the turn's progress to the share that is sent, however the turn has ended."""
-        if (share := self.turn.share(self.version)) < 1:
-            self.local.scale_progress(share)
+        if self.turn.share < 1:
+            self.local.scale_progress(self.turn.share)
             self._must_restart = True
         self.turn.is_long = False
 

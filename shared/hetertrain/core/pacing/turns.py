@@ -4,8 +4,8 @@
 
                       still learning                     plateau
     together    continuous, a cohort at a time     turns, ever further apart
-    apart       one long turn, until others have   short ones, ever further apart
-                had theirs
+    apart       one turn, long while that pays,    short turns, ever further apart
+                until others have had theirs
 
 A fleet is *together* while most of it, or a whole cohort, can train. Otherwise the few that are
 online would overwrite what the others have learnt. A *turn* is one update, whose length the node
@@ -41,10 +41,11 @@ AWAITS_ROOM = "its next turn: enough others are training"
 
 @dataclass(frozen=True, slots=True)
 class Votes:
-    """How many nodes can train, and how many of them still improve."""
+    """How many nodes can train, how many of them still improve, and how many want short turns."""
 
     able: int = 0
     learning: int = 0
+    short: int = 0
 
     @classmethod
     def of(cls, state: NodeState) -> Votes:
@@ -54,11 +55,16 @@ class Votes:
         if not state.peer.takes_turns:
             return cls(state.active, state.active)
         is_able = state.need not in (Need.NOTHING, Need.REPAIR)
-        return cls(int(is_able), int(state.need == Need.LEARNING))
+        wants_short = is_able and state.wants_short_turns
+        return cls(int(is_able), int(state.need == Need.LEARNING), int(wants_short))
 
     def replaced(self, old: Votes, new: Votes) -> Votes:
         """Return the sum with one of its terms exchanged."""
-        return Votes(self.able - old.able + new.able, self.learning - old.learning + new.learning)
+        return Votes(
+            self.able - old.able + new.able,
+            self.learning - old.learning + new.learning,
+            self.short - old.short + new.short,
+        )
 
 
 @dataclass(slots=True)
@@ -177,7 +183,8 @@ class Turns:
         """Give every node a turn: those that rest have not seen a rollback, or new parameters."""
         self._plateau_at = None
         for member in self._members.values():
-            member.worked_at = -inf
+            member.worked_at, member.votes = -inf, replace(member.votes, short=0)
+        self._remembered = replace(self._remembered, short=0)
         self._changed(now)
 
     def on_decay(self, decayed_at: int, now: float) -> None:
@@ -437,7 +444,7 @@ class Turns:
                 number=number,
                 mode=mode,
                 steps=self.steps,
-                steps_max=self._allowed_steps,
+                steps_max=self.steps_max if self.is_apart else 0,
                 fleet=self.fleet_size,
                 is_together=self._is_together,
                 is_learning=self._plateau_at is None,
@@ -463,10 +470,15 @@ class Turns:
 
     @property
     def _allowed_steps(self) -> int:
-        """The ``Invitation.steps_max`` of a turn that begins now."""
+        """The ``Invitation.steps_max`` of a turn that begins now. It is the same for all nodes:
+        if each chose for itself, the model would lean towards those with the hardest data.
+        """
         if not self.is_apart:
             return 0
-        return self.steps_max if self._plateau_at is None else min(self.steps, self.steps_max)
+        votes = self._remembered
+        do_not_pay = algorithm.is_plateau(votes.able - votes.short, votes.able, self._rules)
+        is_short = do_not_pay or self._plateau_at is not None
+        return min(self.steps, self.steps_max) if is_short else self.steps_max
 
 
 __getattr__ = former_constants(__name__, RECIPE.schedule, TURN_SECONDS="turn_interval_seconds")
