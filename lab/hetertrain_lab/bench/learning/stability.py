@@ -35,7 +35,7 @@ TARGETS = {
     "lead": Target(at_least=-BEHIND_MAX),
     "worst_over_version_0": Target(at_least=0.0),
 }
-DELAYS_SHARE = 0.75
+DELAYS_SHARE = 0.4
 """The cases of delay take about this share of the time, and the varied tasks the rest."""
 SAP = "sap"
 FEDAVGS: dict[str, dict[str, Any]] = {

@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from hetertrain_lab.bench.learning.stability_data import SKEW_LABEL
 from hetertrain_lab.bench.learning.stability_run import NEAR_SECONDS, Case
 from hetertrain_lab.bench.learning.stability_tasks import RECIPES, RecipeTask
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
+from hetertrain_lab.sim.schedule import DAY_SECONDS, Schedule
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Limits:
+    """These limit the defaults' results over the baseline's. None leaves a figure unjudged."""
+
+    task_error: float = 1.10
+    mean_error: float | None = 0.92
+    mean_bytes: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +33,9 @@ class Fleet:
     gateways: int = 0
     round_trip_seconds: float = NEAR_SECONDS
     tasks: tuple[str, ...] = tuple(RECIPES)
+    schedule: Schedule | None = None
+    """With an ignition schedule, the vehicles take turns. Without one, they are always on."""
+    limits: Limits = Limits()
 
     @property
     def is_mixed(self) -> bool:
@@ -43,6 +56,7 @@ class Fleet:
             "count": self.nodes,
             "step_seconds": self.step_seconds,
             "rate_bits_per_second": (1e6, 100e6) if self.is_mixed else (5e6, 5e6),
+            "schedule": self.schedule,
         }
         plain = {
             "name": "stability",
@@ -61,11 +75,26 @@ class Fleet:
         return parse_scenario(plain | dict(changes))
 
 
+_TURNS = Fleet(
+    10,
+    (0.5, 2.0),
+    8 * DAY_SECONDS,
+    round_trip_seconds=1.0,
+    schedule=Schedule(unevenness=3),
+    limits=Limits(task_error=1.03, mean_error=0.88, mean_bytes=1.0),
+)
 FLEETS = {
     "fast": Fleet(3, (0.005, 0.005), 6, tasks=("offset", "zero", "wide", "deep", "tied", "lora")),
     "short": Fleet(4, (0.25, 0.25), 30),
     "long": Fleet(3, (0.04, 0.2), 90, tasks=("wide", "attention", "embeddings", "frozen")),
     "gateways": Fleet(6, (0.05, 0.5), 30, gateways=2, round_trip_seconds=1.0),
-    "slow": Fleet(3, (1.5, 1.5), 180),
-    "slow_mixed": Fleet(5, (1.0, 10.0), 200),
+    "slow": Fleet(3, (1.5, 1.5), 180, limits=Limits(mean_bytes=0.25)),
+    "slow_mixed": Fleet(5, (1.0, 10.0), 200, limits=Limits(mean_bytes=0.25)),
+    "turns_10": _TURNS,
+    # A car's examples bound its turn: it has 40 of the digits here, but 355 of the driving data.
+    "turns_100": replace(_TURNS, nodes=100, tasks=("deep", "batch_norm", "lora")),
+    # Only --quick runs this fleet, with one task, so the limits of a mean over tasks do not apply.
+    "turns_quick": replace(
+        _TURNS, seconds=DAY_SECONDS, tasks=(), limits=Limits(task_error=1.03, mean_error=None)
+    ),
 }

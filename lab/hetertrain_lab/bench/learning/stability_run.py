@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from hetertrain.core.aggregator import NewVersion
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.errors import TrainError
 from hetertrain.task import Node
 from hetertrain_lab.bench.harness import worst
@@ -106,6 +107,8 @@ class Outcome:
     """Of the worst averaged model after the tenth version; ``final`` if there are no more."""
     versions: int = 0
     megabytes: float = math.nan
+    steps: float = math.nan
+    """The local steps of all vehicles, which stand for the energy that training takes."""
 
 
 class _WatchedFleet(SimulatedFleet):
@@ -134,17 +137,20 @@ class _WatchedFleet(SimulatedFleet):
             worst([*later, final], result.headline.score(1.0)),
             result.versions,
             (result.bytes_up + result.bytes_down) / 1e6,
+            result.steps,
         )
 
 
-def run_one(scenario: Scenario, seed: int, *, early_versions: int = EARLY_VERSIONS) -> Outcome:
+def run_one(
+    scenario: Scenario, seed: int, *, early_versions: int = EARLY_VERSIONS, recipe: Recipe = RECIPE
+) -> Outcome:
     """Simulate a scenario whose task has a headline; if its training diverges, all is NaN.
 
     Each version up to ``early_versions`` is evaluated, and later ones as the scenario says.
     """
     with memory_directory() as directory:
         try:
-            fleet = _WatchedFleet(scenario, seed, directory, is_checked=False)
+            fleet = _WatchedFleet(scenario, seed, directory, is_checked=False, recipe=recipe)
             fleet.early_versions = early_versions
             return fleet.outcome()
         except TrainError:

@@ -1,7 +1,8 @@
 """Do the defaults of a job beat the plain server step, whatever the task and the time of a step?
 
 This part of ``bench stability`` runs each task on each fleet from two sides: with the defaults, and
-with a baseline that adds the updates as they are, once a second.
+with a baseline that adds the updates as they are, once a second. Where vehicles take turns, the
+baseline has the defaults too, but every turn is short.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from math import inf, isfinite, nan
 from statistics import geometric_mean
 from typing import Any
 
+from hetertrain.core.recipe import RECIPE
 from hetertrain_lab.bench.harness import Bench, Results, Target, by_case, median, missed, worst
 from hetertrain_lab.bench.learning.stability_fleets import FLEETS
 from hetertrain_lab.bench.learning.stability_run import Outcome, run_one
@@ -26,10 +28,8 @@ SIDES: dict[str, dict[str, Any]] = {
         "sync": {"cut_fraction": 0.25},
     },
 }
-MEAN_RATIO_MAX, TASK_RATIO_MAX = 0.92, 1.10
-"""These limit the error over the baseline's: a fleet's geometric mean, and each single task."""
-BYTES_RATIO_MAX, SLOW_STEP_SECONDS = 0.25, 1.0
-"""The bytes over the baseline's have this limit in fleets whose steps all take at least so long."""
+SHORT_TURNS = RECIPE.vary(schedule={"turn_steps_max": 0})
+"""In a fleet with a schedule, the baseline has this recipe instead of its entry in ``SIDES``."""
 ALL_TASKS = "all"
 """A failure names this task where a fleet's mean misses its target."""
 
@@ -40,7 +40,7 @@ Job = tuple[str, str, str, int]
 def pairs(*, is_quick: bool) -> list[tuple[str, str]]:
     """List the tasks that are run, each with the name of its fleet."""
     if is_quick:
-        return [("offset", "short"), ("wide", "short"), ("lora", "slow")]
+        return [("offset", "short"), ("wide", "short"), ("lora", "slow"), ("lora", "turns_quick")]
     return [(task, name) for name, fleet in FLEETS.items() for task in fleet.tasks]
 
 
@@ -49,13 +49,18 @@ def run_varied(
 ) -> Results:
     """Run both sides of these fleets' tasks, and return what ``summary`` makes of them."""
     chosen = [pair for pair in pairs(is_quick=bench.is_quick) if pair[1] in fleets]
-    jobs: list[Job] = [(*pair, side, seed) for pair in chosen for side in SIDES for seed in seeds]
+    # Going seed by seed spreads the costly fleets over the run, which keeps the progress even.
+    jobs: list[Job] = [(*pair, side, seed) for seed in seeds for pair in chosen for side in SIDES]
     return summary(bench.run_jobs(run_task, jobs))
 
 
 def run_task(task: str, fleet: str, side: str, seed: int) -> Outcome:
     """Simulate one of ``RECIPES`` on one of ``FLEETS`` with one of ``SIDES``, in this process."""
-    return run_one(FLEETS[fleet].scenario(task, seed, SIDES[side]), seed, early_versions=0)
+    changes, recipe = SIDES[side], RECIPE
+    if side == BASELINE and FLEETS[fleet].schedule is not None:
+        changes, recipe = SIDES[DEFAULT], SHORT_TURNS
+    scenario = FLEETS[fleet].scenario(task, seed, changes)
+    return run_one(scenario, seed, early_versions=0, recipe=recipe)
 
 
 def summary(found: Mapping[Job, Outcome]) -> Results:
@@ -76,6 +81,7 @@ def summary(found: Mapping[Job, Outcome]) -> Results:
 def _task_row(task: str, fleet: str, runs: Mapping[str, Sequence[Outcome]]) -> Results:
     error = {side: _median([run.final for run in each]) for side, each in runs.items()}
     megabytes = {side: _median([run.megabytes for run in each]) for side, each in runs.items()}
+    steps = {side: _median([run.steps for run in each]) for side, each in runs.items()}
     return {
         "fleet": fleet,
         "task": task,
@@ -84,6 +90,7 @@ def _task_row(task: str, fleet: str, runs: Mapping[str, Sequence[Outcome]]) -> R
         "error_over_baseline": error[DEFAULT] / error[BASELINE],
         "megabytes": megabytes[DEFAULT],
         "bytes_over_baseline": megabytes[DEFAULT] / megabytes[BASELINE],
+        "steps_over_baseline": steps[DEFAULT] / steps[BASELINE],
     }
 
 
@@ -95,6 +102,7 @@ def _fleet_row(fleet: str, tasks: Sequence[Results]) -> Results:
         "error_over_baseline": _mean(errors),
         "worst_over_baseline": worst(errors, -1.0),
         "bytes_over_baseline": _mean([row["bytes_over_baseline"] for row in tasks]),
+        "steps_over_baseline": _mean([row["steps_over_baseline"] for row in tasks]),
     }
 
 
@@ -108,12 +116,13 @@ def _mean(ratios: Sequence[float]) -> float:
 
 
 def _failures(tasks: Sequence[Results], fleets: Sequence[Results]) -> Iterator[Results]:
-    slow = [row for row in fleets if min(FLEETS[row["fleet"]].step_seconds) >= SLOW_STEP_SECONDS]
-    for rows, figure, limit in (
-        (tasks, "error_over_baseline", TASK_RATIO_MAX),
-        (fleets, "error_over_baseline", MEAN_RATIO_MAX),
-        (slow, "bytes_over_baseline", BYTES_RATIO_MAX),
+    for rows, figure, limit_name in (
+        (tasks, "error_over_baseline", "task_error"),
+        (fleets, "error_over_baseline", "mean_error"),
+        (fleets, "bytes_over_baseline", "mean_bytes"),
     ):
         for row in rows:
-            case = asdict(FLEETS[row["fleet"]].case(row.get("task", ALL_TASKS)))
-            yield from missed(row, {figure: Target(at_most=limit)}, case | {"fleet": row["fleet"]})
+            fleet = FLEETS[row["fleet"]]
+            if (limit := getattr(fleet.limits, limit_name)) is not None:
+                case = asdict(fleet.case(row.get("task", ALL_TASKS))) | {"fleet": row["fleet"]}
+                yield from missed(row, {figure: Target(at_most=limit)}, case)

@@ -7,12 +7,21 @@ from math import inf, nan
 
 import pytest
 
+from hetertrain.core.recipe import RECIPE
 from hetertrain_lab.bench.harness import table
 from hetertrain_lab.bench.learning.stability import compared_row, failures
 from hetertrain_lab.bench.learning.stability_fleets import FLEETS
 from hetertrain_lab.bench.learning.stability_run import Case, Outcome, run_one
 from hetertrain_lab.bench.learning.stability_tasks import RECIPES
-from hetertrain_lab.bench.learning.stability_varied import BASELINE, DEFAULT, SIDES, pairs, summary
+from hetertrain_lab.bench.learning.stability_varied import (
+    BASELINE,
+    DEFAULT,
+    SIDES,
+    pairs,
+    run_task,
+    summary,
+)
+from hetertrain_lab.sim.schedule import DAY_SECONDS
 
 ERROR, BYTES = "error_over_baseline", "bytes_over_baseline"
 
@@ -66,6 +75,40 @@ def test_only_fleets_with_slow_steps_must_save_bytes(
     assert named(judged(fleet, megabytes=megabytes, wide=[0.5])) == [("all", BYTES)] * is_missed
 
 
+@pytest.mark.parametrize("fleet", ["turns_10", "turns_100"])
+@pytest.mark.parametrize(
+    ("lora", "deep", "megabytes", "missed"),
+    [
+        (1.03, 0.75, 1.0, []),
+        (1.04, 0.5, 1.0, [("lora", ERROR)]),
+        (0.89, 0.88, 1.0, [("all", ERROR)]),
+        (0.5, 0.5, 1.01, [("all", BYTES)]),
+    ],
+)
+def test_fleets_in_turns_have_limits_of_their_own(
+    fleet: str, lora: float, deep: float, megabytes: float, missed: list[tuple[str, str]]
+) -> None:
+    assert named(judged(fleet, megabytes=megabytes, lora=[lora], deep=[deep])) == missed
+
+
+def test_the_quick_fleet_in_turns_is_judged_by_its_task_alone() -> None:
+    assert named(judged("turns_quick", megabytes=2.0, lora=[1.04])) == [("lora", ERROR)]
+
+
+def test_tasks_and_fleets_give_the_ratio_of_local_steps() -> None:
+    steps = {("deep", DEFAULT): 80, ("lora", DEFAULT): 20}
+    found = {
+        (task, "turns_10", side, 1): Outcome(steps=steps.get((task, side), 10))
+        for task in ("deep", "lora")
+        for side in SIDES
+    }
+
+    tables = summary(found)
+
+    ratios = [row["steps_over_baseline"] for row in (*tables["tasks"], *tables["fleets"])]
+    assert ratios == pytest.approx([8, 2, 4])
+
+
 def test_failures_of_both_parts_fit_one_table() -> None:
     delay = compared_row(Case("digits", 3, False, 0, 1.0), [Outcome()], [Outcome()], "3 steps")
     rows = [*failures(delay), *judged("slow", wide=[2.0])]
@@ -76,11 +119,11 @@ def test_failures_of_both_parts_fit_one_table() -> None:
     assert shown[-1] == ("all", "3", "no", "0", "0.04", "slow", BYTES, "1", "0.25")
 
 
-def test_every_task_is_run_and_quick_runs_a_subset() -> None:
+def test_every_task_is_run_and_quick_adds_only_its_small_fleet() -> None:
     whole = set(pairs(is_quick=False))
 
     assert {task for task, _ in whole} == RECIPES.keys()
-    assert set(pairs(is_quick=True)) < whole
+    assert set(pairs(is_quick=True)) - whole == {("lora", "turns_quick")}
 
 
 @pytest.mark.parametrize("side", SIDES)
@@ -90,3 +133,13 @@ def test_each_side_learns_in_the_simulator(side: str) -> None:
     outcome = run_one(fleet.scenario("zero", 1, SIDES[side]), 1, early_versions=0)
 
     assert outcome.final < outcome.first
+
+
+def test_the_baseline_in_turns_learns_from_short_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    fleet = replace(FLEETS["turns_10"], seconds=DAY_SECONDS / 2)
+    monkeypatch.setitem(FLEETS, "turns_10", fleet)
+
+    outcome = run_task("zero", "turns_10", BASELINE, 1)
+
+    assert outcome.final < outcome.first
+    assert 0 < outcome.steps <= outcome.versions * RECIPE.schedule.turn_steps
