@@ -181,7 +181,7 @@ class Participation:
             self._note()
 
     def may_keep(self, now: float) -> bool:
-        """Tell whether to call ``keep_model``: once no version follows, or a cut would lose much."""
+        """Tell whether to call ``keep_model``: no version follows, or a power cut costs much."""
         return self.is_standby or self.is_quiet or now >= self._settled_at
 
     def keep_model(self, now: float, room_bytes: float, *, is_last: bool = False) -> None:
