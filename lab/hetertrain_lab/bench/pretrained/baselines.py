@@ -54,8 +54,11 @@ def pooled(
     learning_rate: float,
     *,
     on_point: Callable[[Point], None] = lambda _point: None,
+    evaluations: int = POOLED_EVALUATIONS,
 ) -> Run:
-    """Train the workload's steps on all data at the fastest vehicle's speed, with our averaging."""
+    """Train the workload's steps on all data at the fastest vehicle's speed, with our averaging.
+    The curve has about ``evaluations`` points.
+    """
     task, average, curve = workload.fleet_task(seed), Average(), []
     node = Node(id="pooled", labels={"index": "0", "of": "1"}, seed=seed)
     trainer, model = task.trainer(node, learning_rate), task.initial
@@ -65,7 +68,7 @@ def pooled(
         left = workload.steps - step
         if left % AVERAGED_EVERY_STEPS == 0:
             model = average.add(Checkpoint(step, *trainer.vector()))
-        if left % math.ceil(workload.steps / POOLED_EVALUATIONS) == 0:
+        if left % math.ceil(workload.steps / evaluations) == 0:
             seconds, accuracy = step * step_seconds, accuracy_of(model, task)
             curve.append(
                 Point(seconds=seconds, steps=step, megabytes=0.0, bytes_up=0, accuracy=accuracy)

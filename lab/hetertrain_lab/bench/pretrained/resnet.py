@@ -107,9 +107,7 @@ class FashionResNet(Task):
         del node
         network = ResNet18(self.parameters.width, self.convolution)
         if self.parameters.width == WIDTH:
-            from huggingface_hub import hf_hub_download
-
-            weights = load_file(hf_hub_download(REPOSITORY, "model.safetensors"))
+            weights = load_file(_weights_file())
             network.load_state_dict(weights | network.fc.state_dict(prefix="fc."))
         return network
 
@@ -154,6 +152,14 @@ def prepared(pixels: torch.Tensor) -> torch.Tensor:
     """Pad grey images to 32 by 32 pixels, normalise them, and repeat them as three channels."""
     padded = functional.pad(pixels, (2, 2, 2, 2))
     return ((padded - PIXEL_MEAN) / PIXEL_DEVIATION).expand(-1, 3, -1, -1)
+
+
+@cache
+def _weights_file() -> str:
+    """Ask the hub only once, because a simulated car builds its network on every trip."""
+    from huggingface_hub import hf_hub_download
+
+    return hf_hub_download(REPOSITORY, "model.safetensors")
 
 
 @cache
