@@ -1,8 +1,9 @@
 """Does a pretrained deep network train well over real links?
 
 Four unequal vehicles fine-tune ResNet-18, and LoRA adapters of DistilGPT2. Accuracy and time come
-from virtual time, and a vehicle's costs from real processes. The parts are in ``bench.pretrained``,
-and the method is in ``docs/experiments/models.md``.
+from virtual time, and a vehicle's costs from real processes. Ten cars that are rarely online
+together then fine-tune ResNet-18 in turns. The parts are in ``bench.pretrained``, and the method is
+in ``docs/experiments/models.md``.
 """
 
 from __future__ import annotations
@@ -20,11 +21,14 @@ import torch
 from hetertrain.errors import HetertrainError, SettingsError, TrainError
 from hetertrain.moved import forward_names
 from hetertrain_lab.bench.harness import Bench, Results, Target, median
+from hetertrain_lab.bench.pretrained import race
 from hetertrain_lab.bench.pretrained.baselines import in_rounds, pooled
+from hetertrain_lab.bench.pretrained.cars import QUICK_RACE, RACE
 from hetertrain_lab.bench.pretrained.contests import CONTESTS, QUICK_CONTESTS, Contest
 from hetertrain_lab.bench.pretrained.costs import measure_costs
 from hetertrain_lab.bench.pretrained.lora import EXAMPLE
 from hetertrain_lab.bench.pretrained.ours import UNCOMPRESSED, ours
+from hetertrain_lab.bench.pretrained.standings import charts, standings
 from hetertrain_lab.bench.pretrained.workload import RESNET, Run, first_at
 from hetertrain_lab.fashion import DEBIAN_DIRECTORY, read_images
 from hetertrain_lab.page import draw
@@ -51,7 +55,7 @@ AT_MOST = {
     "agent_peak_mib": 400.0,
 }
 """ResNet-18's targets. Every other figure only has to be finite."""
-COSTS_SHARE = 0.2
+COSTS_SHARE, RACE_SHARE = 0.1, 0.6
 
 
 def run(bench: Bench) -> Results:
@@ -68,11 +72,31 @@ def run(bench: Bench) -> Results:
         costs = {"figures": {}, "downloads": [], "problems": [str(error)]}
     jobs = [(contest, side, seed) for contest in contests for side in SIDES for seed in seeds]
     runs = []
-    for each in bench.part(COSTS_SHARE, 1).run_all(run_side, jobs):
+    for each in bench.part(COSTS_SHARE, 1 - RACE_SHARE).run_all(run_side, jobs):
         runs.append(each)
         raw = json.dumps({"runs": runs, "costs": costs})
         (bench.directory / "runs.json").write_text(raw, encoding="utf-8")
-    return report(contests, runs, costs, bench.directory)
+    turns = run_race(bench.part(1 - RACE_SHARE, 1))
+    return report(contests, runs, costs, bench.directory, turns=turns)
+
+
+def run_race(bench: Bench) -> Results:
+    """Race ten cars in turns; return their ``standings`` and ``plots``.
+
+    Raises:
+        TaskError: the images or the pretrained weights are not available.
+    """
+    chosen, seeds = bench.choose(RACE, QUICK_RACE), bench.choose_seeds(race.SEEDS)
+    runs: list[Results] = []
+
+    def run_all(part: Bench, entries: Sequence[race.Entry]) -> None:
+        for each in part.run_all(race.run_entry, [(entry,) for entry in entries]):
+            runs.append(each)
+            (bench.directory / "turns.json").write_text(json.dumps(runs), encoding="utf-8")
+
+    run_all(bench.part(0, 0.5), race.first_entries(chosen, seeds))
+    run_all(bench.part(0.5, 1), race.second_entries(chosen, seeds, runs))
+    return standings(chosen, seeds, runs) | {"plots": charts(chosen, runs, bench.directory)}
 
 
 def _check_inputs(contests: Sequence[Contest]) -> None:
@@ -114,9 +138,16 @@ def run_side(contest: Contest, side: str, seed: int) -> Results:
 
 
 def report(
-    contests: Sequence[Contest], runs: Sequence[Results], costs: Results, directory: Path
+    contests: Sequence[Contest],
+    runs: Sequence[Results],
+    costs: Results,
+    directory: Path,
+    *,
+    turns: Results | None = None,
 ) -> Results:
-    """Judge what ``run_side`` and ``measure_costs`` returned, and plot it into the directory."""
+    """Judge what ``run_side`` and ``measure_costs`` returned, and plot it into the directory.
+    ``turns`` is the result of ``run_race``, whose figures and plots join the others.
+    """
     measures: list[Results] = []
     figures, plots = [], []
     for contest in contests:
@@ -129,10 +160,13 @@ def report(
             values = dict.fromkeys(AT_LEAST | AT_MOST, math.nan) | values | costs["figures"]
         figures += [_judged(model, name, value) for name, value in values.items()]
         plots.append({"model": model, "file": str(_plot(contest, rows.values(), directory))})
+    race_tables = dict(turns or {})
+    figures += race_tables.pop("figures", [])
+    plots += race_tables.pop("plots", [])
     problems = [*costs["problems"], *(each["problem"] for each in runs if "problem" in each)]
     failures = [row for row in figures if not row["is_met"]]
     failures += [_judged("", problem, math.nan) for problem in problems]
-    results = {"failed": len(failures), "measures": measures, "figures": figures}
+    results = {"failed": len(failures), "measures": measures, "figures": figures} | race_tables
     results |= {"downloads": costs["downloads"], "plots": plots, "failures": failures}
     # JSON has neither NaN nor infinity.
     finite: Results = json.loads(json.dumps(results), parse_constant=lambda _name: None)
