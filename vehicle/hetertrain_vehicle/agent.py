@@ -451,6 +451,7 @@ class Agent:
         self._driver.circumstances = Circumstances(
             budgets=ledger.shown(),
             month_bytes=ledger.month_bytes,
+            processor_seconds_left=ledger.processor_seconds_left,
             rss_mib=resident_mib(),
             position=coarse_position(self._table.known(now, POSITION)) if is_shared else None,
             room_bytes=ledger.room_bytes(now),

@@ -101,6 +101,13 @@ class ScheduledVehicle(Ignition, VehicleProcess):
         examples = self.fleet.lesson.examples(self._index)
         self.driver.data_changed(examples, self.data_stamp(), self.fleet.clock.now)
 
+    def install(self) -> None:
+        """Give version 0 to a vehicle that has kept no later one. It waits for its invitation, as
+        an agent does: an update made before that would cost it its first turn.
+        """
+        if self.driver.uplink.kept is None:
+            self.driver.uplink.keep(self.fleet.installed)
+
     def data_stamp(self) -> str:
         """Return a text that changes with the vehicle's data. Here that only grows."""
         return str(self.fleet.lesson.examples(self._index))

@@ -162,6 +162,12 @@ class Ledger:
             return None
         return day if day >= CLOCK_SET.date() else None
 
+    @property
+    def processor_seconds_left(self) -> float:
+        """The CPU time that today's budget still allows; infinite without a budget."""
+        limit = self._limits.processor_seconds_per_day
+        return math.inf if limit is None else limit - self._day_seconds
+
     def train_refusal(self, now: float, wall: datetime) -> str:
         """Say why there may be no training; empty: there may."""
         self._turn(wall)

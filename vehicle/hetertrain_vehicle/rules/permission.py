@@ -66,6 +66,8 @@ class Circumstances:
     """Its link's running counts; None: causes are not counted."""
     spans: dict[str, tuple[int, int]] = field(default_factory=dict)
     """As in ``NodeState``."""
+    processor_seconds_left: float = math.inf
+    """The CPU time that its owner's budget still allows today."""
 
 
 class Permissions:

@@ -10,6 +10,7 @@ from typing import TypedDict
 
 import numpy as np
 
+from hetertrain.core.algorithm import long_turn_steps
 from hetertrain.core.recipe import RECIPE
 from hetertrain.task import Node
 from hetertrain_lab.bench.pretrained.resnet import OWN_SHARE, FashionResNet
@@ -23,8 +24,6 @@ from hetertrain_lab.sim.schedule import DAY_SECONDS, Schedule, Trip, plan_trips
 NUM_CARS = NUM_LABELS
 SCHEDULE = Schedule(unevenness=3)
 EVALUATION_SECONDS = 7200.0
-EXAMPLES_A_STEP = 16
-"""A long turn has at most one step for this many of a car's examples."""
 
 
 class Mark(TypedDict):
@@ -77,7 +76,7 @@ class Race:
         """Return the most steps that a car of this speed makes in one of our long turns."""
         rules, images = RECIPE.schedule, int(self.workload.parameters["images"])
         in_time = math.ceil(rules.turn_seconds_max / step_seconds)
-        return min(rules.turn_steps_max, in_time, max(images // EXAMPLES_A_STEP, rules.turn_steps))
+        return min(in_time, long_turn_steps(images, rules.turn_steps, rules.turn_steps_max, rules))
 
 
 _WHOLE = Workload(

@@ -217,6 +217,11 @@ class VehicleProcess(Vehicle):
         driver = WatchedVehicleDriver(worker, uplink, outbox, link, self.trainer, fleet.log)
         driver.ledger, self.driver = fleet.ledger, driver
         self.driver.recover(fleet.clock.now, self.writer)
-        if self.num_starts == 1 and fleet.scenario.installed:
-            uplink.codec = SCALED_VERSION  # A vehicle learns that before its first model.
-            self.driver.hold(fleet.installed, fleet.clock.now)
+        if fleet.scenario.installed:
+            self.install()
+
+    def install(self) -> None:
+        """Give a vehicle that starts for the first time version 0, on which it trains at once."""
+        if self.num_starts == 1:
+            self.driver.uplink.codec = SCALED_VERSION  # It learns that before its first model.
+            self.driver.hold(self.fleet.installed, self.fleet.clock.now)

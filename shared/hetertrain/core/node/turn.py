@@ -8,8 +8,10 @@ last trip ended within a turn or its update came back, takes a short turn to del
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import inf
 
 from hetertrain.core import algorithm
+from hetertrain.core.messages import Trained
 from hetertrain.core.node.unsent_work import UnsentWork
 from hetertrain.core.recipe import Schedule
 
@@ -33,6 +35,9 @@ class Turn:
     rules: Schedule
     invited: Invited = Invited()
     steps: int = 0
+    cpu_seconds: float = 0.0
+    cpu_seconds_left: float = inf
+    """What the owner's daily budget still allows; the driver keeps it current."""
     is_long: bool = False
     """All unsent progress is that of a long turn, and has not been scaled down yet."""
 
@@ -40,12 +45,23 @@ class Turn:
         """Take an invitation. A long turn goes on, because each reconnection brings another."""
         self.invited = invited
         if not self.is_long:
-            self.steps = 0
+            self.steps, self.cpu_seconds = 0, 0.0
+
+    def add(self, report: Trained) -> None:
+        """Count a slice of training."""
+        self.steps += report.steps
+        self.cpu_seconds += report.cpu_seconds
 
     def lengthen(self) -> None:
-        """Make the turn long, if it is invited so and the node brings little earlier work."""
-        short = self.invited.steps or 0
-        self.is_long |= self.invited.steps_max > short >= self.work.steps - self.steps
+        """Make the turn long, if it is invited so and the node brings no earlier work."""
+        is_allowed = self.invited.steps_max > (self.invited.steps or 0)
+        self.is_long |= is_allowed and not self.work.has_earlier
+
+    def end_long(self) -> None:
+        """Reduce the progress to the share that is sent. The trainer must be between two orders."""
+        if self.share < 1:
+            self.work.local.scale_progress(self.share)
+        self.is_long, self.work.has_earlier = False, self.work.steps > 0
 
     @property
     def is_extra(self) -> bool:
@@ -63,7 +79,11 @@ class Turn:
         return goal - self.steps
 
     def is_over(self, examples: int) -> bool:
-        """Tell whether the turn has had its steps, or its time."""
+        """Tell whether the turn has had its steps, or its time. A long one also ends at half of the
+        owner's remaining CPU time, because an exhausted budget would hold its update for a day.
+        """
+        if self.is_extra and self.cpu_seconds >= self.cpu_seconds_left:
+            return True
         wanted = self.steps_wanted(examples)
         return algorithm.is_turn_over(self.steps, self.work.seconds, wanted, self.rules)
 

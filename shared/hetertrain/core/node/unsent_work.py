@@ -44,6 +44,8 @@ class UnsentWork:
     """The model's integer tensors, such as batch counters."""
     covers: Range | None = None
     """The values that the trainer trains; None until its first report."""
+    has_earlier: bool = False
+    """Some of it is from an earlier life, update or turn, and must not be scaled down again."""
     _learnt_on: int = -1
     """The version of the newest unsent step."""
     _weights: WeightPolicy = field(default_factory=WeightPolicy)
@@ -58,17 +60,18 @@ class UnsentWork:
 
     def clear(self) -> None:
         """Count from zero, because the work was sent or discarded."""
-        self.steps, self.seconds = 0, 0.0
+        self.steps, self.seconds, self.has_earlier = 0, 0.0, False
 
     def restore(self, progress: Progress) -> None:
         """Add the work that was saved before the last stop."""
         self.local.learn(codec.Decoded(progress.delta.size, progress.delta))
         self.integers, self._learnt_on = progress.integers, progress.version
         self.steps += progress.steps
+        self.has_earlier = progress.steps > 0
 
     def take_back(self, update: Update) -> None:
         """Add all of an update that was never sent."""
-        self.steps += update.steps
+        self.steps, self.has_earlier = self.steps + update.steps, True
         self.local.learn(codec.parse(update.payload, self.local.size))
 
     def take_refused(self, update: Update, version: int, max_lag: int, *, is_stale: bool) -> None:
@@ -78,7 +81,7 @@ class UnsentWork:
         self.local.learn(refused.scaled(discount if is_stale else self.rules.late_damping))
         if not self.steps:
             self._learnt_on = update.base_version if is_stale else version
-        self.steps = max(self.steps + update.steps * is_stale, 1)
+        self.steps, self.has_earlier = max(self.steps + update.steps * is_stale, 1), True
 
     def move_to(self, model: Model, version: int) -> float:
         """Adopt a new version's integers and weighing, and return the share of the unsent work that

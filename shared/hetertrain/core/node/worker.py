@@ -290,7 +290,7 @@ class Worker:
         self._large.on_loss(report.loss)
         self._is_untried = False
         self.cadence.step_seconds = report.seconds / report.steps
-        self.turn.steps += report.steps
+        self.turn.add(report)
         if self.duty is Duty.TURN and self.turn.is_over(self.examples):
             self._change_duty(Cause.TURN_OVER)
 
@@ -337,7 +337,8 @@ class Worker:
         if self.state is State.JOINING and self._pending is None:
             return Ready()
         if self.turn.is_long and self.duty is not Duty.TURN:
-            self._end_long_turn()
+            self.turn.end_long()
+            self._must_restart = True
         publish: Update | None = None
         flushed: int | None = None
         if self.state is State.FLUSHING and self.in_flight is None:
@@ -358,13 +359,6 @@ class Worker:
             wake_at = self._hold_until or (retry_at if now < retry_at else None)
             return Ready(publish, flushed, wake_at=wake_at)
         return Ready(publish, flushed, self._train(now))
-
-    def _end_long_turn(self) -> None:
-        """Reduce the turn's progress to the share that is sent, however the turn has ended."""
-        if self.turn.share < 1:
-            self.local.scale_progress(self.turn.share)
-            self._must_restart = True
-        self.turn.is_long = False
 
     @property
     def _pauses(self) -> bool:

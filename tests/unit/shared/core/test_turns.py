@@ -69,6 +69,32 @@ def test_a_lone_car_has_one_turn_until_most_others_were_heard():
         assert cell.mode("a") == mode
 
 
+def test_turns_are_long_until_most_cars_vote_for_short_ones_and_again_after_a_rollback():
+    cell = Cell(parked=4)
+    cell.turns.steps_max = 120
+
+    def allowed(node, *, wants_short_turns):
+        cell.wait(DAY)
+        assert cell.say(node, wants_short_turns=wants_short_turns) == Mode.TURN
+        cell.leave(node)
+        return cell.told[node].steps_max
+
+    votes = {"a": False, "b": True, "c": True}
+    assert [allowed(node, wants_short_turns=votes[node]) for node in "abca"] == [120, 120, 8, 8]
+    cell.turns.renew(cell.now)
+    assert allowed("b", wants_short_turns=True) == 120
+
+
+def test_no_turn_is_long_on_a_plateau_or_beside_a_node_that_takes_none():
+    cell = Cell(parked=4)
+    cell.turns.steps_max = 120
+    cell.say("a", need=Need.SETTLED)
+    assert cell.told["a"].steps_max == cell.told["a"].steps == 8
+    cell.say("loop", need=None)
+    assert cell.say("b") == Mode.TURN
+    assert cell.told["b"].steps_max == 0
+
+
 def test_cars_that_stay_away_slow_the_last_one_for_a_week_only():
     cell = Cell(parked=4)
     cell.say("a")

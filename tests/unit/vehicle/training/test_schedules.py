@@ -138,6 +138,20 @@ def test_a_schedule_that_has_run_out_restarts_when_training_resumes(
     assert [trainer.step(), trainer.step()] == pytest.approx([rate, rate / 2])
 
 
+@pytest.mark.parametrize("event", [synchronise, reload, evaluate, restart])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_long_turn_advances_a_schedule_as_far_as_a_short_one(kind, event, tmp_path):
+    trainer = start(task := task_with(KINDS[kind]), steps=3)
+    for _ in range(2):
+        trainer.follow(TrainCommand(steps=10, is_fresh=False, is_extra=True))
+        for _ in range(10):
+            trainer.step()
+    trainer = event(trainer, tmp_path)
+    trainer.follow(TrainCommand(steps=1, is_fresh=False))
+    trainer.step()
+    assert (trainer.task.seen, trainer.task.step.total) == (plain_loop(task, 4), 3)
+
+
 @pytest.mark.parametrize("replayed", [0, 100])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_changed_rate_applies_at_the_same_position(kind, replayed, monkeypatch):

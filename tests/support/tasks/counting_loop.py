@@ -1,0 +1,29 @@
+"""A loop in turns that counts its steps in one weight: ``counting_loop.py NODE INDEX SECONDS``.
+
+It prints the first model that it is given. Any release since 0.3.0 can run it.
+"""
+
+import json
+import sys
+import time
+
+import numpy as np
+
+import hetertrain
+
+INITIAL = {"w": np.zeros(3)}
+
+if sys.argv[1] == "--save-initial":
+    hetertrain.save_initial(INITIAL, sys.argv[2])
+    sys.exit()
+
+node, index, step_seconds = sys.argv[1], int(sys.argv[2]), float(sys.argv[3])
+with hetertrain.join("fleet", INITIAL, node=node, takes_turns=True) as session:
+    for number, checkpoint in enumerate(session):
+        w = checkpoint.arrays["w"]
+        if not number:
+            sys.stdout.write(f"model {json.dumps(w.tolist())}\n")
+            sys.stdout.flush()
+        time.sleep(step_seconds * checkpoint.steps)
+        w[index] += checkpoint.steps
+        session.publish({"w": w}, examples=10_000, steps=checkpoint.steps)
