@@ -6,6 +6,7 @@ import re
 import signal
 from math import sqrt
 
+import numpy as np
 import pytest
 
 from hetertrain.core.frames import unpack_as
@@ -33,15 +34,14 @@ def test_a_killed_long_turn_is_merged_and_so_are_a_whole_one_and_an_older_agents
         os.killpg(processes.started[node].pid, signal.SIGKILL)
         processes.started[node].wait(WAIT_SECONDS)
 
-    def turn(node, release, index, version):
-        """Return the model that a turn began with, and the steps of its update."""
+    def turn(node, release, index):
+        """Return the steps of a turn's update, and its discount for the version it began with."""
         processes.start(node, release, LOOP, node, str(index), "0")
-        wait_until(lambda: processes.log("aggregator") and history.newest() == version, node)
-        model = re.findall(r"model (\[.*\])", processes.log(node))[-1]
+        wait_until(lambda: history.newest() == index + 1, node)
         cut_power(node)
-        (made,) = history.row(version)["contributions"]
-        assert made[0] == node
-        return json.loads(model), made[4]
+        ((name, _, _, examples, steps, weight),) = history.row(index + 1)["contributions"]
+        assert name == node
+        return steps, weight / examples
 
     processes.start("killed", TODAY, LOOP, "killed", "0", "0.5")
     wait_until(lambda: saved_steps() > 8, "a draft of more steps than a short turn has")
@@ -49,8 +49,14 @@ def test_a_killed_long_turn_is_merged_and_so_are_a_whole_one_and_an_older_agents
     kept = saved_steps()
     assert not history.newest()
 
-    assert turn("killed", TODAY, 0, 1)[1] == kept + 8
-    model, steps = turn("older", extract("4dcaa275"), 1, 2)
-    assert (model, steps) == (pytest.approx([sqrt(8 * kept) + 8, 0, 0], rel=0.05), 8)
-    assert turn("whole", TODAY, 2, 3)[1] == 120
-    assert turn("reader", TODAY, 0, 4)[0] == pytest.approx([model[0], 8, sqrt(8 * 120)], rel=0.1)
+    nodes = {"killed": TODAY, "older": extract("4dcaa275"), "whole": TODAY}
+    turns = [turn(node, nodes[node], index) for index, node in enumerate(nodes)]
+    steps, weights = np.transpose(turns)
+    assert steps.tolist() == [kept + 8, 8, 120]
+    assert min(weights) > 0.7
+
+    processes.start("reader", TODAY, LOOP, "reader", "3", "0.5")
+    wait_until(lambda: "model 3 " in processes.log("reader"), "the model with all three turns")
+    model = json.loads(re.findall(r"model 3 (\[.*\])", processes.log("reader"))[0])
+    sent = [sqrt(8 * kept) + 8, 8, sqrt(8 * 120)]
+    assert model[:3] == pytest.approx(weights * sent, rel=0.05)

@@ -1,6 +1,6 @@
 """A loop in turns that counts its steps in one weight: ``counting_loop.py NODE INDEX SECONDS``.
 
-It prints the first model that it is given. Any release since 0.3.0 can run it.
+It prints each new version that it is given. Any release since 0.3.0 can run it.
 """
 
 import json
@@ -11,7 +11,7 @@ import numpy as np
 
 import hetertrain
 
-INITIAL = {"w": np.zeros(3)}
+INITIAL = {"w": np.zeros(4)}
 
 if sys.argv[1] == "--save-initial":
     hetertrain.save_initial(INITIAL, sys.argv[2])
@@ -19,10 +19,10 @@ if sys.argv[1] == "--save-initial":
 
 node, index, step_seconds = sys.argv[1], int(sys.argv[2]), float(sys.argv[3])
 with hetertrain.join("fleet", INITIAL, node=node, takes_turns=True) as session:
-    for number, checkpoint in enumerate(session):
+    for checkpoint in session:
         w = checkpoint.arrays["w"]
-        if not number:
-            sys.stdout.write(f"model {json.dumps(w.tolist())}\n")
+        if checkpoint.is_new_version:
+            sys.stdout.write(f"model {checkpoint.version} {json.dumps(w.tolist())}\n")
             sys.stdout.flush()
         time.sleep(step_seconds * checkpoint.steps)
         w[index] += checkpoint.steps
