@@ -124,7 +124,11 @@ class JobOptions(BaseModel):
         description="share of the active nodes whose updates trigger an aggregation step",
     )
     pace_steps: int | None = option(
-        None, Section.MORE, ge=1, le=1 << 31, description="local steps per update, and per turn"
+        None,
+        Section.MORE,
+        ge=1,
+        le=1 << 31,
+        description="local steps per update, and per turn (unset: 8 to 120)",
     )
     pace_seconds: Seconds = option(
         None,
