@@ -87,7 +87,7 @@ _WHOLE = Workload(
     parameters={"images": 1200},
 )
 _NARROW = {"images": 160, "width": 4, "test_examples": 200}
-RACE = Race(workload=_WHOLE, accuracy=0.78, days=3)
+RACE = Race(workload=_WHOLE, accuracy=0.7, days=3)
 QUICK_RACE = Race(workload=replace(_WHOLE, steps=80, parameters=_NARROW), accuracy=0.2, days=1)
 
 

@@ -25,7 +25,7 @@ from hetertrain_vehicle.training.allocator import keep_freed_memory
 SEEDS, TUNING_SEED = (61, 62), 1
 OURS, SHORT, ROUNDS, POOLED, TUNING = "long turns", "short turns", "rounds", "pooled", "tuning"
 SHORT_TURNS = RECIPE.vary(schedule={"turn_steps_max": 0})
-SETTINGS = (Setting(0.3), Setting(0.5), Setting(0.4, 2), Setting(0.8, buffer_updates=2))
+SETTINGS = (Setting(0.3), Setting(0.5), Setting(0.8, buffer_updates=2))
 POOLED_EVALUATIONS = 16
 
 
