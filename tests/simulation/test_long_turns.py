@@ -72,6 +72,16 @@ def test_a_turn_is_one_update_of_which_a_share_counts(make, options, steps, move
     assert merged(fleet) == (1, moved)
 
 
+def test_a_turn_whose_first_steps_do_all_the_work_counts_in_full(make, monkeypatch):
+    def jump(learner):
+        learner._local[:] = 5
+        return 0.0
+
+    fleet = make()
+    monkeypatch.setattr(SyntheticLearner, "step", jump)
+    assert (trip(fleet, fleet.vehicles[0], 300)[0], merged(fleet)) == (LONG, (1, 5))
+
+
 def test_only_the_steps_beyond_a_short_turn_are_extra(make, monkeypatch):
     fleet, orders, order = make(step_seconds=0.01), [], SimulatedTrainer.order
     monkeypatch.setattr(

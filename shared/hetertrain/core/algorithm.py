@@ -47,12 +47,16 @@ def is_turn_over(steps: int, seconds: float, invited_steps: int, rules: Schedule
     return steps >= invited_steps or seconds >= rules.turn_seconds_max
 
 
-def sent_share(steps: int, rules: Schedule) -> float:
-    """Return the share of a long turn's progress that a node sends: all of it would pull the model
-    to the node's own data. The noise of a turn grows with the root of its ``steps``, so this share
-    has a short turn's noise. The node scales its update, so the server need not believe the steps.
+def sent_share(steps: int, norm: float, short_norm: float, rules: Schedule) -> float:
+    """Return the share of a long turn's progress, of this ``norm``, that a node sends. All of it
+    would pull the model to the node's own data, so it gets the norm that it had after a short
+    turn's steps. Progress that keeps its direction is no noise, and may exceed that norm by the
+    root of the lengths' ratio. The node scales its update, so no weight rests on claimed ``steps``.
     """
-    return sqrt(rules.turn_steps / max(min(steps, rules.turn_steps_max), rules.turn_steps))
+    if not 0 <= short_norm < norm < inf:
+        return 1.0
+    least = sqrt(rules.turn_steps / max(min(steps, rules.turn_steps_max), rules.turn_steps))
+    return max(round(short_norm / norm * FACTOR_GRID) / FACTOR_GRID, least)
 
 
 def long_turn_stopping(rules: Stopping, schedule: Schedule) -> Stopping:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
-from math import inf
+from math import inf, sqrt
 
 import numpy as np
 
@@ -133,6 +133,11 @@ class LocalModel:
             self._residual[run] = unsent
             peak = max(peak, float(unsent.max()), -float(unsent.min()))
         return peak
+
+    def progress_norm(self) -> float:
+        """Return the L2 norm of what was trained since the last update."""
+        parts = (self.vector[run] - reference for run, reference in self._references())
+        return sqrt(sum(float(np.square(part, dtype=np.float64).sum()) for part in parts))
 
     def scale_progress(self, share: float) -> None:
         """Keep this ``share`` of what was trained since the last update, and all the residual."""

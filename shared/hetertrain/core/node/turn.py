@@ -40,6 +40,8 @@ class Turn:
     """What the owner's daily budget still allows; the driver keeps it current."""
     is_long: bool = False
     """All unsent progress is that of a long turn, and has not been scaled down yet."""
+    _short_norm: float | None = None
+    """The norm of that progress before the extra steps; None until they begin."""
 
     def begin(self, invited: Invited) -> None:
         """Take an invitation. A long turn goes on, because each reconnection brings another."""
@@ -52,16 +54,20 @@ class Turn:
         self.steps += report.steps
         self.cpu_seconds += report.cpu_seconds
 
-    def lengthen(self) -> None:
-        """Make the turn long, if it is invited so and the node brings no earlier work."""
+    def go_on(self, *, awaits_verdict: bool) -> None:
+        """Prepare the next order. The turn becomes long if it is invited so, and the node has no
+        earlier work, not even an update that may come back.
+        """
         is_allowed = self.invited.steps_max > (self.invited.steps or 0)
-        self.is_long |= is_allowed and not self.work.has_earlier
+        self.is_long |= is_allowed and not (self.work.has_earlier or awaits_verdict)
+        if self.is_extra and self._short_norm is None:
+            self._short_norm = self.work.local.progress_norm()
 
     def end_long(self) -> None:
         """Reduce the progress to the share that is sent. The trainer must be between two orders."""
-        if self.share < 1:
-            self.work.local.scale_progress(self.share)
-        self.is_long, self.work.has_earlier = False, self.work.steps > 0
+        if (share := self.share()) < 1:
+            self.work.local.scale_progress(share)
+        self.is_long, self._short_norm, self.work.has_earlier = False, None, self.work.steps > 0
 
     @property
     def is_extra(self) -> bool:
@@ -87,7 +93,9 @@ class Turn:
         wanted = self.steps_wanted(examples)
         return algorithm.is_turn_over(self.steps, self.work.seconds, wanted, self.rules)
 
-    @property
     def share(self) -> float:
-        """The share of the unsent progress that is to be sent."""
-        return algorithm.sent_share(self.work.steps, self.rules) if self.is_long else 1.0
+        """Return the share of the unsent progress that is to be sent. This reads the model."""
+        if self._short_norm is None:
+            return 1.0
+        norm = self.work.local.progress_norm()
+        return algorithm.sent_share(self.work.steps, norm, self._short_norm, self.rules)

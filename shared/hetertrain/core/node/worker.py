@@ -240,7 +240,7 @@ class Worker:
         """
         if self.version == -1:
             return None
-        delta = self.local.unsent(self.turn.share)
+        delta = self.local.unsent(self.turn.share())
         if not self.work.steps and not delta.any():
             return None
         return Progress(delta, self.work.integers, self.work.steps, self.examples, self.version)
@@ -479,8 +479,8 @@ class Worker:
         return max(least, min(steps, left)), max(least, left)
 
     def _train(self, now: float) -> TrainCommand:
-        if self.duty is Duty.TURN and self.in_flight is None:  # Else that update may come back.
-            self.turn.lengthen()
+        if self.duty is Duty.TURN:
+            self.turn.go_on(awaits_verdict=self.in_flight is not None)
         steps, steps_max = self._slice(now)
         command = TrainCommand(
             steps=steps,

@@ -50,7 +50,7 @@ SHORT_RUN = made_up(SHORT, (3, 0.69, 30))
         ([SHORT_RUN, made_up(OURS, (1, 0.69, 10), (2, 0.78, 20))], set()),
         ([SHORT_RUN, made_up(OURS, (1.1, 0.8, 10))], {DAYS}),
         ([SHORT_RUN, made_up(OURS, (1, 0.8, 11))], {BYTES}),
-        ([SHORT_RUN, made_up(OURS, (1, 0.7, 10))], {REACHED}),
+        ([SHORT_RUN, made_up(OURS, (1, 0.695, 10))], {REACHED}),
         ([SHORT_RUN, made_up(OURS, (1, 0.6, 1))], {DAYS, BYTES, REACHED}),
         ([SHORT_RUN], {DAYS, BYTES, REACHED}),
         ([made_up(SHORT, (3, 0.1, 30)), made_up(OURS, (1, 0.8, 1))], {DAYS, BYTES}),
@@ -82,8 +82,8 @@ def test_a_side_that_misses_the_accuracy_has_only_a_projected_month(tmp_path):
 @pytest.mark.parametrize(
     ("ends", "best"),
     [
-        ([(1, 0.5), (1, 0.7), (1, float("nan")), (1, 0.6)], 1),
-        ([(1, 0.9), (1, 0.7), (1, 0.5), (0.5, 0.78)], 3),
+        ([(1, 0.5), (1, 0.6), (1, float("nan"))], 1),
+        ([(1, 0.9), (1, 0.5), (0.5, 0.7)], 2),
     ],
 )
 def test_the_first_or_else_the_most_accurate_setting_enters_the_race(ends, best):
