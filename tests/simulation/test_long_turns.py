@@ -9,8 +9,9 @@ import pytest
 from hetertrain.core.frames import unpack
 from hetertrain.core.messages import Begin, NodeState, Sync, Update
 from hetertrain.core.node import worker
-from hetertrain.core.recipe import DAY, RECIPE
+from hetertrain.core.recipe import RECIPE
 from hetertrain.transport import mqtt
+from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.sim.network import WILL_SECONDS
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simulate
@@ -246,13 +247,13 @@ def test_the_first_trip_of_a_car_with_an_installed_model_is_one_long_turn():
 
 @pytest.mark.slow
 def test_turns_become_short_when_long_ones_no_longer_lower_the_loss():
-    schedule = {"minutes_a_day": 20, "trips_a_day": 8, "never_together": True}
+    schedule = {"minutes_a_day": 8, "trips_a_day": 8, "never_together": True}
     cars = {"count": 3, "step_seconds": (0.01, 0.01), "schedule": schedule}
     learning = {"task": "tests.support.tasks.exact:ExactTask"}
     plan = {"name": "flat", "vehicles": [cars], "learning": learning}
-    early, late = (
-        simulate(parse_scenario(plan | {"seconds": days * DAY}), 1, recipe=A_STEP_AN_EXAMPLE)
-        for days in (3, 4)
-    )
-    assert early.steps > 3 * 8 * early.updates
-    assert late.steps - early.steps == 8 * (late.updates - early.updates) > 0
+    with memory_directory() as directory:
+        scenario = parse_scenario(plan | {"days": 3})
+        SimulatedFleet(scenario, 1, directory, is_checked=False, recipe=A_STEP_AN_EXAMPLE).run()
+        history = JobHistory(directory / "cloud")
+        rows = [history.row(version) for version in (1, history.newest())]
+    assert [row["contributions"][0][4] > 8 for row in rows] == [True, False]

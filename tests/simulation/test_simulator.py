@@ -76,7 +76,7 @@ def test_random_fleets_break_no_promise(seeds: range) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", sorted(SYNC_PRESETS))
 def test_every_policy_makes_versions_and_keeps_every_promise(policy: str) -> None:
-    result = simulate(parse_scenario(FLEET | {"policy": policy}), 3)
+    result = simulate(parse_scenario(FLEET | {"policy": policy}), 4)
     assert result.versions > 0
 
 
