@@ -16,7 +16,7 @@ from hetertrain_lab.sim.network import WILL_SECONDS
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simulate
 from hetertrain_lab.sim.trainers import SYNTHETIC_EXAMPLES, SimulatedTrainer, SyntheticLearner
-from tests.simulation.test_turns import run, trip
+from tests.support.simulation.trips import run, trip
 
 LONG = SYNTHETIC_EXAMPLES
 A_STEP_AN_EXAMPLE = RECIPE.vary(schedule={"turn_step_examples": 1})

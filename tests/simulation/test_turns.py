@@ -7,6 +7,7 @@ from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simulate
 from hetertrain_lab.sim.trainers import SimulatedTrainer
+from tests.support.simulation.trips import run, trip
 
 SIZE = 50_000
 
@@ -27,25 +28,6 @@ def make():
 
     with memory_directory() as directory:
         yield fleet
-
-
-def run(fleet, seconds):
-    until = fleet.clock.now + seconds
-    fleet.clock.at(until, lambda: None)
-    while fleet.clock.step(until):
-        pass
-
-
-def trip(fleet, car, seconds):
-    """Return the steps and the downloaded bytes of a trip."""
-    before = car.usage()
-    car.start()
-    run(fleet, seconds)
-    car.driver.keep_progress = lambda _now: None
-    car.crash()
-    fleet.broker.end_session(car.name)
-    run(fleet, 70)
-    return car.usage().steps - before.steps, car.usage().bytes_down - before.bytes_down
 
 
 @pytest.mark.slow
