@@ -59,7 +59,7 @@ def test_every_field_of_every_message_that_nodes_know_gets_a_hostile_value(tmp_p
 
     cases = draw_cases(documents, tmp_path, random.Random(0), 0.01)
 
-    assert kinds.keys() == set(re.findall(r"@message\(\d+\)\nclass (\w+)", text))
+    assert kinds.keys() == set(re.findall(r"@message\(\d+.*\)\nclass (\w+)", text))
     assert {(case.subject, case.place[0]) for case in cases} == {
         (name, field.name)
         for name, kind in kinds.items()

@@ -50,6 +50,8 @@ class Participation:
         self._long_plateau.rules = algorithm.long_turn_stopping(recipe.stopping, recipe.schedule)
         self._plateaus = self.plateau, self._long_plateau
         self._may_be_long = False
+        self._num_fitted: int = noted.get("fitted", 0)
+        """The latest long turns in a row whose first steps left little to learn."""
         self._offline_steps: int = noted.get("offline_steps", 0)
         """The steps of a turn on the kept model; 0 if it was taken, or the job has no turns."""
         self._offline_steps_max: int = noted.get("offline_steps_max", 0)
@@ -60,6 +62,8 @@ class Participation:
         self._keep_at, self._is_unkept = -inf, False
         self._awaits_model = False
         self._loss_sum, self._loss_steps = 0.0, 0
+        self._extra_sum, self._extra_steps = 0.0, 0
+        """The part of these that is from a long turn's extra steps."""
         self.offline_at = self._settled_at = inf
 
     def recover(self, now: float) -> None:
@@ -94,8 +98,9 @@ class Participation:
 
     @property
     def wants_short_turns(self) -> bool:
-        """Whether long turns have stopped lowering the vehicle's loss."""
-        return self._long_plateau.need is not Need.LEARNING
+        """Whether short turns suffice for the vehicle, or long ones no longer lower its loss."""
+        do_suffice = self._num_fitted >= self.plateau.rules.patience_windows
+        return do_suffice or self._long_plateau.need is not Need.LEARNING
 
     def on_data(self, examples: int, stamp: str) -> None:
         """Note how many examples the vehicle holds, and a text that changes with them."""
@@ -123,8 +128,10 @@ class Participation:
         if not self.takes_turns:
             return
         invitation, terms = self._uplink.invitation, model.config.terms.encode()
+        if (digest := hashlib.blake2b(terms, digest_size=8).hexdigest()) != self.plateau.terms:
+            self._num_fitted = 0
         for plateau in self._plateaus:
-            plateau.on_terms(hashlib.blake2b(terms, digest_size=8).hexdigest())
+            plateau.on_terms(digest)
         self.offline_at, self._is_unkept = inf, True
         if invitation is None:
             if self._worker.is_dismissed:  # This aggregator invites nobody.
@@ -163,11 +170,15 @@ class Participation:
         if report.loss is not None:
             self._loss_sum += report.loss * report.steps
             self._loss_steps += report.steps
+            if self._worker.turn.is_extra:
+                self._extra_sum += report.loss * report.steps
+                self._extra_steps += report.steps
 
     def published(self) -> None:
         """Judge the update that is being stored; the note goes into its transaction."""
         if not self.takes_turns:
             return
+        self._judge_extra_steps()
         if steps := self._loss_steps:
             # A long turn has a lower loss than a short one, so the change would pass for a jump.
             is_turn = self.mode == Mode.DONE and not self._may_be_long
@@ -179,6 +190,17 @@ class Participation:
             self._offline_steps = 0
         if self._worker.is_dismissed or (steps and not self.plateau.window_updates):
             self._note()
+
+    def _judge_extra_steps(self) -> None:
+        """Count a long turn that has fitted the data at once; forget them when training resumes."""
+        rules, extra = self._worker.recipe.schedule, self._extra_steps
+        if self.plateau.resumption.is_resumed:
+            self._num_fitted = 0
+        if min(extra, short := self._loss_steps - extra) >= rules.turn_steps:
+            losses = (self._loss_sum - self._extra_sum) / short, self._extra_sum / extra
+            has_fitted = algorithm.has_fitted_at_once(*losses, rules)
+            self._num_fitted = self._num_fitted + 1 if has_fitted else 0
+        self._extra_sum, self._extra_steps = 0.0, 0
 
     def may_keep(self, now: float) -> bool:
         """Tell whether to call ``keep_model``: no version follows, or a power cut costs much."""
@@ -200,6 +222,7 @@ class Participation:
     def _note(self) -> None:
         noted = _plain(self.plateau) | {
             "long": _plain(self._long_plateau),
+            "fitted": self._num_fitted,
             "offline_steps": self._offline_steps,
             "offline_steps_max": self._offline_steps_max,
             "codec": self._offline_codec,

@@ -59,6 +59,13 @@ def sent_share(steps: int, norm: float, short_norm: float, rules: Schedule) -> f
     return max(round(short_norm / norm * FACTOR_GRID) / FACTOR_GRID, least)
 
 
+def has_fitted_at_once(short_loss: float, extra_loss: float, rules: Schedule) -> bool:
+    """Tell whether a long turn's first steps left little to learn, by their mean loss and that of
+    the extra steps. A node votes for short turns after ``Stopping.patience_windows`` such turns.
+    """
+    return 0 <= extra_loss < rules.turn_fitted_share * short_loss
+
+
 def long_turn_stopping(rules: Stopping, schedule: Schedule) -> Stopping:
     """Return the rules by which a node votes that long turns have stopped paying. They are those of
     a plateau, but a window has only as many steps as a plateau's window of short turns.

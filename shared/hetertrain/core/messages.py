@@ -221,7 +221,7 @@ class NodeState(_KeepsPeer):
     spans: RecordedSpans | None = None
     """By job, the days that its recordings span, and the days that the owner's bounds can keep."""
     wants_short_turns: bool = False
-    """Its vote that long turns no longer lower its loss."""
+    """Its vote that long turns do not pay."""
 
     @property
     def peer(self) -> Peer:
