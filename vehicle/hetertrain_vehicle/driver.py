@@ -263,7 +263,7 @@ class VehicleDriver(Driver):
             self._step_seconds = report.seconds / report.steps
         self.participation.take_report(report)
         if report.examples and report.examples != self.worker.examples:
-            self.participation.on_data(report.examples, str(report.examples))
+            self.participation.ballot.on_data(report.examples, str(report.examples))
         if is_news and self._step_seconds:
             self.beat(None, now)
         self._step(report, now)
@@ -272,7 +272,7 @@ class VehicleDriver(Driver):
     def data_changed(self, examples: int, stamp: str, now: float) -> None:
         """Learn how many examples the node holds; ``stamp`` changes whenever they do."""
         self.worker.examples = examples
-        self.participation.on_data(examples, stamp)
+        self.participation.ballot.on_data(examples, stamp)
         self.notice(now)
 
     def await_trainer(self) -> None:
@@ -426,7 +426,7 @@ class VehicleDriver(Driver):
                 active=int(self._has_trainer and self._works),
                 mode=self.participation.mode,
                 need=self._need(),
-                wants_short_turns=self.participation.wants_short_turns,
+                wants_short_turns=self.participation.ballot.wants_short_turns,
                 awaits=worker.unmerged.awaited,
                 doing=doing or doing_now,
                 waiting_for=waiting_for[:500],

@@ -7,14 +7,11 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable
-from dataclasses import asdict
 from math import inf
-from typing import Any
 
-from hetertrain.core import algorithm
 from hetertrain.core.aggregation.update import Model
-from hetertrain.core.messages import Invitation, Mode, Need, Trained
-from hetertrain.core.node.plateau import Plateau, Resumption
+from hetertrain.core.messages import Invitation, Mode, Trained
+from hetertrain.core.node.ballot import Ballot
 from hetertrain.core.node.worker import Dismissed, Event, Invited, Worker
 from hetertrain.core.recipe import RECIPE, former_constants
 from hetertrain.logging import Logger
@@ -43,15 +40,9 @@ class Participation:
         self.takes_turns = uplink.state.need is not None
         self._name = f"turns {uplink.state.job}"
         noted = json.loads(store.noted(self._name) or "{}")
-        recipe = worker.recipe
-        self.plateau, self._long_plateau = _read(noted), _read(noted.get("long", {}))
-        """The second has shorter windows, and tells when long turns have stopped paying."""
-        self.plateau.rules = recipe.stopping
-        self._long_plateau.rules = algorithm.long_turn_stopping(recipe.stopping, recipe.schedule)
-        self._plateaus = self.plateau, self._long_plateau
+        self.ballot = Ballot(noted, worker.recipe)
+        self.plateau = self.ballot.plateau
         self._may_be_long = False
-        self._num_fitted: int = noted.get("fitted", 0)
-        """The latest long turns in a row whose first steps left little to learn."""
         self._offline_steps: int = noted.get("offline_steps", 0)
         """The steps of a turn on the kept model; 0 if it was taken, or the job has no turns."""
         self._offline_steps_max: int = noted.get("offline_steps_max", 0)
@@ -61,9 +52,6 @@ class Participation:
         self._cache = ModelCache(self._path, store.write_file, log)
         self._keep_at, self._is_unkept = -inf, False
         self._awaits_model = False
-        self._loss_sum, self._loss_steps = 0.0, 0
-        self._extra_sum, self._extra_steps = 0.0, 0
-        """The part of these that is from a long turn's extra steps."""
         self.offline_at = self._settled_at = inf
 
     def recover(self, now: float) -> None:
@@ -96,24 +84,12 @@ class Participation:
             return False
         return self.mode == Mode.TURN and invitation.steps_max > 0 and _is_named(model, invitation)
 
-    @property
-    def wants_short_turns(self) -> bool:
-        """Whether short turns suffice for the vehicle, or long ones no longer lower its loss."""
-        do_suffice = self._num_fitted >= self.plateau.rules.patience_windows
-        return do_suffice or self._long_plateau.need is not Need.LEARNING
-
-    def on_data(self, examples: int, stamp: str) -> None:
-        """Note how many examples the vehicle holds, and a text that changes with them."""
-        for plateau in self._plateaus:
-            plateau.on_data(examples, stamp)
-
     def take_invitation(self, invitation: Invitation, now: float) -> None:
         """Rest, or train as soon as the model is the one that the invitation names."""
         if not self.takes_turns:
             return
         self.offline_at, self._awaits_model = inf, False
-        for plateau in self._plateaus:
-            plateau.on_decay(invitation.decayed_at)
+        self.ballot.on_decay(invitation.decayed_at)
         model, worker = self._uplink.model, self._worker
         if invitation.mode == Mode.REST:
             self._step(Dismissed(), now)
@@ -128,10 +104,7 @@ class Participation:
         if not self.takes_turns:
             return
         invitation, terms = self._uplink.invitation, model.config.terms.encode()
-        if (digest := hashlib.blake2b(terms, digest_size=8).hexdigest()) != self.plateau.terms:
-            self._num_fitted = 0
-        for plateau in self._plateaus:
-            plateau.on_terms(digest)
+        self.ballot.on_terms(hashlib.blake2b(terms, digest_size=8).hexdigest())
         self.offline_at, self._is_unkept = inf, True
         if invitation is None:
             if self._worker.is_dismissed:  # This aggregator invites nobody.
@@ -167,40 +140,19 @@ class Participation:
 
     def take_report(self, report: Trained) -> None:
         """Add a slice's loss to that of the next update."""
-        if report.loss is not None:
-            self._loss_sum += report.loss * report.steps
-            self._loss_steps += report.steps
-            if self._worker.turn.is_extra:
-                self._extra_sum += report.loss * report.steps
-                self._extra_steps += report.steps
+        self.ballot.on_report(report, is_extra=self._worker.turn.is_extra)
 
     def published(self) -> None:
         """Judge the update that is being stored; the note goes into its transaction."""
         if not self.takes_turns:
             return
-        self._judge_extra_steps()
-        if steps := self._loss_steps:
-            # A long turn has a lower loss than a short one, so the change would pass for a jump.
-            is_turn = self.mode == Mode.DONE and not self._may_be_long
-            for plateau in self._plateaus if self._worker.is_dismissed else (self.plateau,):
-                plateau.examples = plateau.examples or self._worker.examples
-                plateau.on_loss(self._loss_sum / steps, steps, is_turn=is_turn)
-        self._loss_sum, self._loss_steps = 0.0, 0
+        examples, rests = self._worker.examples, self._worker.is_dismissed
+        is_short_turn = self.mode == Mode.DONE and not self._may_be_long
+        has_loss = self.ballot.on_update(examples, rests=rests, is_short_turn=is_short_turn)
         if self._uplink.kept is not None:
             self._offline_steps = 0
-        if self._worker.is_dismissed or (steps and not self.plateau.window_updates):
+        if rests or (has_loss and not self.plateau.window_updates):
             self._note()
-
-    def _judge_extra_steps(self) -> None:
-        """Count a long turn that has fitted the data at once; forget them when training resumes."""
-        rules, extra = self._worker.recipe.schedule, self._extra_steps
-        if self.plateau.resumption.is_resumed:
-            self._num_fitted = 0
-        if min(extra, short := self._loss_steps - extra) >= rules.turn_steps:
-            losses = (self._loss_sum - self._extra_sum) / short, self._extra_sum / extra
-            has_fitted = algorithm.has_fitted_at_once(*losses, rules)
-            self._num_fitted = self._num_fitted + 1 if has_fitted else 0
-        self._extra_sum, self._extra_steps = 0.0, 0
 
     def may_keep(self, now: float) -> bool:
         """Tell whether to call ``keep_model``: no version follows, or a power cut costs much."""
@@ -220,24 +172,12 @@ class Participation:
             self._note()
 
     def _note(self) -> None:
-        noted = _plain(self.plateau) | {
-            "long": _plain(self._long_plateau),
-            "fitted": self._num_fitted,
+        noted = self.ballot.to_plain() | {
             "offline_steps": self._offline_steps,
             "offline_steps_max": self._offline_steps_max,
             "codec": self._offline_codec,
         }
         self._store.note(self._name, json.dumps(noted))
-
-
-def _plain(plateau: Plateau) -> dict[str, Any]:
-    plain = asdict(plateau)
-    # An older agent, which a vehicle may return to, refuses further keys in "plateau".
-    return {"resumption": plain.pop("resumption"), "plateau": plain}
-
-
-def _read(noted: dict[str, Any]) -> Plateau:
-    return Plateau(**noted.get("plateau", {}), resumption=Resumption(**noted.get("resumption", {})))
 
 
 def _is_named(model: Model, invitation: Invitation) -> bool:

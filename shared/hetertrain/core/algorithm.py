@@ -2,7 +2,7 @@
 
 The numbers are in ``recipe``. The state machines keep the state, and call these functions::
 
-    1. who trains               pacing.turns, node.turn, node.plateau
+    1. who trains               pacing.turns, node.turn, node.ballot, node.plateau
     2. when a node sends        pacing.period, node.worker, node.unmerged
     3. how an update counts     aggregation.update, aggregation.statistics
     4. how the server steps     aggregator, aggregation.fleet_step, aggregation.momentum

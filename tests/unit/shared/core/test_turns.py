@@ -1,5 +1,6 @@
 """Who trains when, what counts as a plateau, and how often a resting node speaks."""
 
+import json
 from collections import Counter
 from dataclasses import replace
 from datetime import timedelta
@@ -9,7 +10,8 @@ import pytest
 from pydantic import ValidationError
 
 from hetertrain.core.frames import pack
-from hetertrain.core.messages import GATEWAY_ROLE, Mode, Need
+from hetertrain.core.messages import GATEWAY_ROLE, Mode, Need, Trained
+from hetertrain.core.node.ballot import Ballot
 from hetertrain.core.node.plateau import Plateau
 from hetertrain.core.pacing.turns import STUCK_SECONDS, Turns
 from hetertrain.core.recipe import DAY, HOUR, RECIPE
@@ -83,6 +85,30 @@ def test_turns_are_long_until_most_cars_vote_for_short_ones_and_again_after_a_ro
     assert [allowed(node, wants_short_turns=votes[node]) for node in "abca"] == [120, 120, 8, 8]
     cell.turns.renew(cell.now)
     assert allowed("b", wants_short_turns=True) == 120
+
+
+@pytest.mark.parametrize(
+    ("losses", "is_short"),
+    [
+        ([(1.0, 0.1), (0.9, 0.1)], True),
+        ([(1.0, 0.1), (0.9, 0.3), (0.8, 0.1)], False),
+        ([(-1.0, -2.0), (-2.0, -3.0)], False),
+        ([(1.0, 0.9)] * 6, True),
+        ([(1 / n, 0.9 / n) for n in range(1, 30)], False),
+    ],
+    ids=["fitted at once", "not in a row", "negative", "flat", "falling"],
+)
+def test_a_car_votes_for_short_turns_if_they_suffice_or_its_loss_is_flat(losses, is_short):
+    noted = {}
+    for short, extra in losses:
+        ballot = Ballot(json.loads(json.dumps(noted)), RECIPE)  # Each turn has its own trip.
+        ballot.on_report(Trained(steps=8, seconds=8, loss=short), is_extra=False)
+        ballot.on_report(Trained(steps=67, seconds=67, loss=extra), is_extra=True)
+        ballot.on_update(1200, rests=True, is_short_turn=False)
+        noted = ballot.to_plain()
+    assert (ballot.wants_short_turns, ballot.plateau.need) == (is_short, Need.LEARNING)
+    ballot.on_terms("another run")
+    assert not ballot.wants_short_turns
 
 
 def test_no_turn_is_long_on_a_plateau_or_beside_a_node_that_takes_none():
