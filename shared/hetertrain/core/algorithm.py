@@ -59,11 +59,13 @@ def sent_share(steps: int, norm: float, short_norm: float, rules: Schedule) -> f
     return max(round(short_norm / norm * FACTOR_GRID) / FACTOR_GRID, least)
 
 
-def has_fitted_at_once(short_loss: float, extra_loss: float, rules: Schedule) -> bool:
-    """Tell whether a long turn's first steps left little to learn, by their mean loss and that of
-    the extra steps. A node votes for short turns after ``Stopping.patience_windows`` such turns.
+def has_fitted_at_once(first: float, short_loss: float, extra_loss: float, rules: Schedule) -> bool:
+    """Tell whether a long turn's first steps left little to learn, by their mean loss, that of the
+    extra steps, and the node's ``first`` loss. A low loss in the extra steps alone may come from
+    memorising. A node votes for short turns after ``Stopping.patience_windows`` such turns.
     """
-    return 0 <= extra_loss < rules.turn_fitted_share * short_loss
+    share = rules.turn_fitted_share
+    return short_loss < share * first and 0 <= extra_loss < share * short_loss
 
 
 def long_turn_stopping(rules: Stopping, schedule: Schedule) -> Stopping:

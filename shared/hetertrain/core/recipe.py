@@ -31,8 +31,8 @@ class Schedule:
     """A long turn has one step for this many of the node's examples: two passes with batches of 32.
     More steps would memorise a small set."""
     turn_fitted_share: float = 0.2
-    """Short turns suffice if the later steps of long ones have less than this share of the first
-    steps' loss. The node has then fitted its own data at once, and only forgets the others'."""
+    """Short turns suffice if a node begins its long ones with less than this share of its first
+    loss, and their extra steps have less than this share of that loss again."""
     turn_seconds_max: float = 120.0
     """A turn also ends after this much training, because the trip may be short."""
     offline_seconds: float = 60.0

@@ -26,6 +26,8 @@ class Ballot:
         self._long.rules = algorithm.long_turn_stopping(recipe.stopping, recipe.schedule)
         self._num_fitted: int = noted.get("fitted", 0)
         """The latest long turns in a row whose first steps left little to learn."""
+        self._first: float | None = noted.get("first")
+        """The mean loss of the node's first update, without any extra steps."""
         self._loss_sum, self._loss_steps = 0.0, 0
         self._extra_sum, self._extra_steps = 0.0, 0
         """The part of these that is from a long turn's extra steps."""
@@ -49,7 +51,7 @@ class Ballot:
     def on_terms(self, terms: str) -> None:
         """Start over after a rollback, or with other parameters."""
         if terms != self.plateau.terms:
-            self._num_fitted = 0
+            self._num_fitted, self._first = 0, None
         for plateau in (self.plateau, self._long):
             plateau.on_terms(terms)
 
@@ -75,10 +77,13 @@ class Ballot:
         steps, extra = self._loss_steps, self._extra_steps
         if self.plateau.resumption.is_resumed:
             self._num_fitted = 0
-        if min(extra, steps - extra) >= self._rules.turn_steps:
-            losses = (self._loss_sum - self._extra_sum) / (steps - extra), self._extra_sum / extra
-            has_fitted = algorithm.has_fitted_at_once(*losses, self._rules)
-            self._num_fitted = self._num_fitted + 1 if has_fitted else 0
+        if steps > extra:
+            short_loss = (self._loss_sum - self._extra_sum) / (steps - extra)
+            self._first = short_loss if self._first is None else self._first
+            if extra >= self._rules.turn_steps:
+                losses = self._first, short_loss, self._extra_sum / extra
+                has_fitted = algorithm.has_fitted_at_once(*losses, self._rules)
+                self._num_fitted = self._num_fitted + 1 if has_fitted else 0
         if steps:
             for plateau in (self.plateau, self._long) if rests else (self.plateau,):
                 plateau.examples = plateau.examples or examples
@@ -88,7 +93,8 @@ class Ballot:
 
     def to_plain(self) -> dict[str, Any]:
         """Return what is kept over a restart, as plain data."""
-        return _plain(self.plateau) | {"long": _plain(self._long), "fitted": self._num_fitted}
+        own = {"long": _plain(self._long), "fitted": self._num_fitted, "first": self._first}
+        return _plain(self.plateau) | own
 
 
 def _plain(plateau: Plateau) -> dict[str, Any]:

@@ -90,13 +90,14 @@ def test_turns_are_long_until_most_cars_vote_for_short_ones_and_again_after_a_ro
 @pytest.mark.parametrize(
     ("losses", "is_short"),
     [
-        ([(1.0, 0.1), (0.9, 0.1)], True),
-        ([(1.0, 0.1), (0.9, 0.3), (0.8, 0.1)], False),
+        ([(9.0, 1.0), (1.0, 0.1), (0.9, 0.1)], True),
+        ([(9.0, 1.0), (1.0, 0.1), (0.9, 0.3), (0.8, 0.1)], False),
+        ([(1.0, 0.1), (0.9, 0.05), (0.8, 0.02)], False),
         ([(-1.0, -2.0), (-2.0, -3.0)], False),
         ([(1.0, 0.9)] * 6, True),
         ([(1 / n, 0.9 / n) for n in range(1, 30)], False),
     ],
-    ids=["fitted at once", "not in a row", "negative", "flat", "falling"],
+    ids=["fitted at once", "not in a row", "memorised", "negative", "flat", "falling"],
 )
 def test_a_car_votes_for_short_turns_if_they_suffice_or_its_loss_is_flat(losses, is_short):
     noted = {}
