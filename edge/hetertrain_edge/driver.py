@@ -499,9 +499,8 @@ class GatewayDriver:
         if passage.is_empty:  # All of it was damaged on the disk.
             self._end_unsent(Outcome.QUARANTINED, now)
             return
-        waited, is_flush = now - self._written_at, passage.batch.sync is not None
         tier, size, policy = self.uplink.measured_tier, machine.gate.size, machine.policy
-        budget = policy.budget_bytes(tier, size, waited, is_flush=is_flush, recipe=self._recipe)
+        budget = policy.budget_bytes(tier, size, now - self._written_at, recipe=self._recipe)
         self._written_at = now
         self.num_partials += 1
         store, outbox = self._stores.store, self._stores.backlog.outbox

@@ -9,7 +9,7 @@ from hetertrain.errors import TaskError
 
 PAST, FUTURE, INTERVAL_MINUTES, DAY_MINUTES = 12, 12, 5, 1440
 TYPICAL_MPH, SCALE_MPH = 60.0, 12.0  # Round figures for a highway, not fleet statistics.
-WIDTH, EMBEDDING = 32, 4
+WIDTH, EMBEDDING, EMBEDDING_DROPOUT = 32, 4, 0.25
 TRAINING_SHARE = 5 / 7
 
 
@@ -30,7 +30,10 @@ class Forecaster(nn.Module):
         weight of the way from a row's sensor to a column's.
         """
         angle = minute[:, None, None] % DAY_MINUTES * (2 * torch.pi / DAY_MINUTES)
-        extra = (angle.sin(), angle.cos(), self.sensors)
+        sensors = self.sensors
+        if self.training:  # A release has only zeros here, so the network must learn those too.
+            sensors = sensors * (torch.rand(*speeds.shape[:2], 1) >= EMBEDDING_DROPOUT)
+        extra = (angle.sin(), angle.cos(), sensors)
         extra = [each.expand(*speeds.shape[:2], -1) for each in extra]
         state = self.encode(torch.cat(((speeds - TYPICAL_MPH) / SCALE_MPH, *extra), 2)).relu()
         ahead, behind = (r / r.sum(1, keepdim=True).clamp(min=1e-6) for r in (roads, roads.T))

@@ -19,7 +19,7 @@ from __future__ import annotations
 from dataclasses import replace
 from math import inf, sqrt
 
-from hetertrain.core.recipe import Schedule, Sending, ServerStep, Stopping, Weighing
+from hetertrain.core.recipe import Compression, Schedule, Sending, ServerStep, Stopping, Weighing
 
 FACTOR_GRID = 1 << 20
 """Results of ``pow`` are rounded to this grid, because their last bit differs between machines."""
@@ -80,11 +80,16 @@ def turn_interval(fleet: int, rules: Schedule) -> float:
     return rules.turn_interval_seconds * max(1.0, fleet / rules.turn_nodes)
 
 
+def loss_scale(loss: float, first: float, rules: Stopping) -> float:
+    """Return what a change of ``loss`` is a share of, given the node's ``first`` loss."""
+    return max(abs(loss), rules.least_loss * first)
+
+
 def has_improved(loss: float, best: float, first: float, is_worn: bool, rules: Stopping) -> bool:
     """Tell whether a window's mean ``loss`` passes the plateau's threshold. A node votes that it
     has stopped learning after ``rules.patience_windows`` windows that do not.
     """
-    threshold = max(rules.gain * abs(best), rules.gain_of_first * first)
+    threshold = rules.gain * loss_scale(best, first, rules)
     return best - loss > (rules.worn_factor if is_worn else 1) * threshold
 
 
@@ -123,11 +128,12 @@ def patience(delay: float, rules: Sending) -> float:
     return min(seconds, rules.patience_seconds_max)
 
 
-def settling(least: float, delay: float, rules: Sending) -> float:
-    """Return the seconds that a node trains on that version before its next update may leave:
-    ``least``, which is ``rules.settle_periods`` of its period, or more after a long ``delay``.
+def fills_link(airtime: float, period: float, rules: Compression) -> bool:
+    """Tell whether a node sends at its ``period`` without waiting for the version with its last
+    update. Sending an update and receiving a version take its link ``airtime`` seconds together.
+    If it waited that long, it would miss the other nodes' next server step.
     """
-    return max(least, min(rules.settle_delays * delay, rules.settle_seconds_max))
+    return airtime > rules.budget_share * period
 
 
 # 3. How an update counts: weight = min(examples, cap) * clip * relative discount

@@ -115,14 +115,14 @@ class SyncPolicy:
     def period_seconds(self, bits_per_second: float, size: int, recipe: Recipe = RECIPE) -> float:
         """Return the least time between two messages of a model of ``size`` on such a link.
 
-        A slow link gets longer periods, so that ``Compression.pace_density`` of the parameters fits
+        A slow link gets longer periods, so that ``Compression.least_bytes`` for each parameter fit
         into its share of one; a fast one is not flooded.
         """
         pace = self.pace_seconds if self.pace_seconds is not None else self.budget_seconds
         if self.is_dense:
             return pace
         rules = recipe.compression
-        least_bits = 8 * rules.value_bytes * rules.pace_density * size
+        least_bits = 8 * rules.least_bytes * size
         return max(pace, least_bits / (bits_per_second * rules.budget_share))
 
     def budget_bytes(
@@ -135,14 +135,14 @@ class SyncPolicy:
         recipe: Recipe = RECIPE,
     ) -> int | None:
         """Return how long an update, a partial or a version may be, ``seconds`` after the last one;
-        None: all of it goes, exactly.
+        None: all of it goes, exactly. A flush has the same budget, whatever ``is_flush`` says.
         """
+        del is_flush
         if self.is_dense:
             return None
         rules = recipe.compression
         period = self.period_seconds(tier.rate_bits_per_second, size, recipe)
         seconds = min(max(seconds, period), rules.periods_max * period)
-        seconds *= rules.flush_factor if is_flush else 1.0
         budget = tier.budget_bytes(seconds, rules.budget_share)
         enough = max(ceil(rules.enough_bytes * size), rules.enough_bytes_min)
         return codec.MINIMUM_BUDGET_BYTES + min(budget, enough)
@@ -306,4 +306,12 @@ WEIGHT_PRESETS: dict[str, WeightPolicy] = {
 """The weights that go with each scheme."""
 
 FACTOR_GRID = algorithm.FACTOR_GRID
-__getattr__ = former_constants(__name__, RECIPE.sending, RECIPE.compression, RECIPE.weighing)
+__getattr__ = former_constants(
+    __name__,
+    RECIPE.sending,
+    RECIPE.compression,
+    RECIPE.weighing,
+    PACE_DENSITY=0.001,
+    VALUE_BYTES=2.0,
+    FLUSH_FACTOR=2.0,
+)

@@ -73,9 +73,9 @@ class Stopping:
 
     gain: float = 0.01
     """The plateau's threshold: a window improves if it beats the best loss by this share."""
-    gain_of_first: float = 0.001
-    """An improvement must also exceed this share of the first loss, because a node that memorises
-    its data lowers its loss by a constant factor for ever."""
+    least_loss: float = 0.1
+    """As the base of a threshold, a loss counts as at least this share of the node's first loss. A
+    node that memorises its data lowers its loss by a constant factor for ever."""
     patience_windows: int = 2
     """A node is on a plateau after this many windows without an improvement."""
     window_updates: int = 16
@@ -94,14 +94,10 @@ class Stopping:
     """The running mean of how many examples arrive at a time keeps this share of its value."""
     jump: float = 1.0
     """A plateau ends when new data raises a turn's loss by this share of the turn before."""
-    jump_of_first: float = 0.1
-    """A jump must also add this share of the node's first loss."""
     block_updates: int = 8
     """On a plateau, drift is measured on blocks of this many updates."""
     rise: float = 0.25
     """A plateau ends when a block's loss exceeds that of its first block by this share."""
-    rise_of_first: float = 0.01
-    """A rise must also add this share of the node's first loss."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,21 +131,14 @@ class Sending:
     settle_periods: float = 0.6
     """Before its next update, a node trains for this share of a period on the version that holds
     its last one."""
-    settle_delays: float = 0.1
-    """That training also lasts this share of the delay from an update to its version."""
-    settle_seconds_max: float = 5.0
-    """The delay lengthens that training to at most this time."""
     patience_seconds: float = 15.0
     """If that version does not come, the next update leaves after this time: a gateway that has
     lost its cloud still collects the work of cars that are about to park."""
     patience_delays: float = 3.0
-    """A node waits for that version for at least this many of its usual delays."""
+    """A node waits for that version for at least this many of its usual delays, which run from an
+    update to its version."""
     patience_seconds_max: float = 300.0
     """A node waits for that version for at most this time."""
-    delays_kept: int = 3
-    """The usual delay is the least of the last this many, so that one outage does not count."""
-    lags_max: int = 2
-    """A node stops reapplying a sent update once its lag exceeds this many times ``max_lag``."""
     carried_periods: float = 1.5
     """Of what a node learns while it waits for that version, it keeps this many periods' worth.
     The rest is mostly drift towards its own data."""
@@ -176,12 +165,9 @@ class Compression:
 
     budget_share: float = 0.5
     """Updates may take this share of a link's time, and so may versions."""
-    pace_density: float = 0.001
-    """A slow link lengthens its period until an update can hold this share of the parameters."""
-    value_bytes: float = 2.0
-    """A sparse update pays about this many bytes for each value that it keeps."""
-    flush_factor: float = 2.0
-    """A synchronisation's flush may use this many times an ordinary update's bytes."""
+    least_bytes: float = 0.002
+    """A slow link lengthens its period until an update can have this many bytes per parameter,
+    which holds about a thousandth of the values."""
     periods_max: int = 4
     """A delayed update may use this many periods' budgets."""
     enough_bytes: float = 0.55
@@ -256,8 +242,6 @@ class ServerStep:
     what a local optimiser's momentum has filtered already, and the model oscillates."""
     opposed: float = 0.25
     """A block's trust falls while the cosine of its delta and velocity is below minus this."""
-    trust_fall: float = 0.1
-    """One step leaves a block at least this share of its trust."""
     trust_min: float = 0.01
     """Trust never falls below this, and a weaker orthogonal push is skipped."""
     orthogonal_gain: float = 2.0
@@ -270,19 +254,14 @@ class ServerStep:
     young_passes: int = 20
     """The orthogonal push keeps its full strength for at least this many passes over the fleet."""
     young_steps_per_example: float = 0.125
-    """After those passes and this many steps for each example it fades, because it overfits."""
-    deep_values_min: int = 1 << 20
-    """A model with BatchNorm and this many values counts as deep."""
-    deep_steps: int = 50
-    """In a deep model, the orthogonal push fades out between this many steps and twice as many. It
-    speeds up the start of such a network, but later costs it accuracy."""
+    """After those passes and this many steps for each example it fades, or it would diverge."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
     """One setting of the learning method."""
 
-    name: str = "0.5"
+    name: str = "0.6"
     """What journals call it: the release that introduced its weights and its server step."""
     schedule: Schedule = Schedule()
     stopping: Stopping = Stopping()
@@ -291,7 +270,8 @@ class Recipe:
     weighing: Weighing = Weighing()
     server_step: ServerStep = ServerStep()
     old_push: Callable[..., Any] | None = None
-    """Replaces ``momentum.push`` in a recipe that only replays old journals."""
+    """Replaces ``momentum.push`` in a recipe that only replays old journals. It returns the whole
+    next state."""
 
     def vary(self, **parts: dict[str, float]) -> Recipe:
         """Return a recipe with other numbers, as in ``vary(schedule={"turn_steps": 32})``.
@@ -309,18 +289,20 @@ class Recipe:
 RECIPE = Recipe()
 
 
-def former_constants(module: str, *parts: Any, **renamed: str) -> Callable[[str], object]:
+def former_constants(module: str, *parts: Any, **others: str | float) -> Callable[[str], object]:
     """Return a ``__getattr__`` that keeps a module's constants of up to 0.5.0 importable.
 
     Args:
         module: its name.
         parts: the parts of ``RECIPE`` that have these numbers now, by their names in lower case.
-        renamed: the exceptions, as OLD_NAME="new_name".
+        others: the exceptions, as OLD_NAME="new_name", or with its last value if nothing reads it.
     """
     values = {each.name: getattr(part, each.name) for part in parts for each in fields(part)}
 
     def find(name: str) -> object:
-        if name.isupper() and (key := renamed.get(name, name.lower())) in values:
+        if not isinstance(key := others.get(name, name.lower()), str):
+            return key
+        if name.isupper() and key in values:
             return values[key]
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
 

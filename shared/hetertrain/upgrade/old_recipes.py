@@ -5,23 +5,36 @@ Each is today's recipe with what has changed since put back.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
 
 from hetertrain import codec
 from hetertrain.core.aggregation.fleet_step import EARLY_NORM, VELOCITY, norm_of
-from hetertrain.core.aggregation.momentum import Together
+from hetertrain.core.aggregation.momentum import (
+    AGE,
+    MOMENTUM,
+    TRUST,
+    Block,
+    Together,
+    accumulate,
+    push_orthogonally,
+    unit,
+)
+from hetertrain.core.aggregation.orthogonal import one_thread
 from hetertrain.core.events import UNNAMED_RECIPE, Attendance
 from hetertrain.core.layout import Vector
 from hetertrain.core.recipe import RECIPE
 from hetertrain.core.strategies import State
 
 
-def _push_of_0_4(weights: Vector, delta: Vector, state: State, cut: Together) -> State:
+def _push_of_0_4(
+    weights: Vector, delta: Vector, state: State, cut: Together, _blocks: Sequence[Block]
+) -> State:
     """Add Nesterov's momentum, damped by the model's early norm; arguments as ``momentum.push``."""
     if cut.is_first_pass or EARLY_NORM not in state:
-        return {EARLY_NORM: np.array([norm_of(weights)])}
+        return {**state, EARLY_NORM: np.array([norm_of(weights)])}
     velocity, before = np.empty_like(delta), state.get(VELOCITY)
     for run in codec.runs(delta.size):
         velocity[run] = np.float32(cut.scale) * delta[run]
@@ -32,13 +45,52 @@ def _push_of_0_4(weights: Vector, delta: Vector, state: State, cut: Together) ->
     factor = np.float32(0.8 * cut.share * slowing * slowing)
     for run in codec.runs(delta.size):
         weights[run] += factor * velocity[run]
-    return {VELOCITY: velocity}
+    return {**state, VELOCITY: velocity}
 
 
+def _push_of_0_5(
+    weights: Vector, delta: Vector, state: State, cut: Together, blocks: Sequence[Block]
+) -> State:
+    """Push as ``momentum.push`` does, but also by *support*, which noise has too, and orthogonally
+    in all models but large ones with BatchNorm after their start. Trust falls at most tenfold.
+    """
+    assert cut.steps is not None, "only the recipe of 0.4.0 has cuts without steps"
+    rules = RECIPE.server_step
+    state = {key: array for key, array in state.items() if key not in (VELOCITY, EARLY_NORM)}
+    if cut.is_first_pass:
+        return state
+    velocity = np.float32(cut.scale) * delta
+    if MOMENTUM not in state or len(state[TRUST]) != len(blocks):
+        return state | {MOMENTUM: velocity, TRUST: np.ones(len(blocks))}
+    fade = cut.share * unit((cut.steps - 1) / (rules.fade_steps - 1))
+    age = state.get(AGE, 0.0) + np.array([cut.share, cut.share * cut.steps])
+    young_steps = rules.young_steps_per_example * cut.examples
+    youth = unit(max(rules.young_passes / age[0], young_steps / age[1]))
+    trust, decay = state[TRUST].copy(), rules.decay * cut.share
+    for index, block in enumerate(blocks):
+        own, moved = block.of(velocity), block.of(weights)
+        if (found := accumulate(own, block.of(state[MOMENTUM]), decay)) is None:
+            continue
+        growth = 1 + min(cut.share * (1 + found.cosine / rules.opposed), decay)
+        trust[index] = max(unit(trust[index] * max(growth, 0.1)), rules.trust_min)
+        rate = fade * trust[index]
+        support = unit((found.new + (1 - decay) * found.both) / (decay * found.energy))
+        if len(own) == 1:
+            moved += np.float32(rate * (1 - rules.decay) * support) * own
+            continue
+        early = unit(2 - age[1] / 50) if block.normalised_values >= 1 << 20 else 1.0
+        strength = rate * youth * youth * support * early
+        with one_thread():
+            gain = push_orthogonally(moved, own, strength, cut.share, rules)
+        moved += np.float32(rate * (1 - rules.decay) * found.drift - gain) * own
+    return state | {MOMENTUM: velocity, TRUST: trust, AGE: age}
+
+
+_OF_0_5 = replace(RECIPE, name="0.5", old_push=_push_of_0_5)
 _OF_0_4 = replace(
     RECIPE.vary(weighing={"norm_rises_at_once": False}), name="0.4", old_push=_push_of_0_4
 )
-RECIPES = {recipe.name: recipe for recipe in (_OF_0_4, RECIPE)}
+RECIPES = {recipe.name: recipe for recipe in (_OF_0_4, _OF_0_5, RECIPE)}
 """All recipes that a release's journal can name."""
 
 

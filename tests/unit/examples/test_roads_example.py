@@ -100,7 +100,7 @@ def test_a_release_runs_on_any_graph_with_the_error_that_the_job_reports_for_it(
     torch.manual_seed(0)
     task, node = ROADS["Roads"](), convert(download)
     task.export(task.model(None).eval(), tmp_path)
-    model = task.model(node)
+    model = task.model(node).eval()
     model.load_state_dict(load_file(tmp_path / "model.safetensors") | {"sensors": torch.ones(3, 4)})
     *inputs, future = task.area(node).batch(task.area(node).held_out)
 
@@ -111,6 +111,19 @@ def test_a_release_runs_on_any_graph_with_the_error_that_the_job_reports_for_it(
     found, error = task.evaluate(model, node), abs(forecast - future.numpy()).mean()
     assert found["released_mae"] == pytest.approx(error, rel=1e-4)
     assert found["mae"] != pytest.approx(error, rel=1e-2)
+
+
+def test_training_sees_sensors_with_and_without_their_embeddings(download):
+    """A release has none, and would otherwise meet inputs that its network has never had."""
+    torch.manual_seed(0)
+    task, node = ROADS["Roads"](), convert(download)
+    model, seen = task.model(node), []
+    torch.nn.init.ones_(model.sensors)
+    model.encode.register_forward_pre_hook(lambda _, given: seen.append(given[0][..., -1]))
+    for is_training in (True, False):
+        task.loss(model.train(is_training), task.area(node).batch(task.area(node).training))
+
+    assert [each.mean().item() for each in seen] == [pytest.approx(0.75, abs=0.1), 1]
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from importlib.util import find_spec
@@ -18,6 +19,7 @@ from typing import Any
 
 import torch
 
+from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.errors import HetertrainError, SettingsError, TrainError
 from hetertrain.moved import forward_names
 from hetertrain_lab.bench.harness import Bench, Results, Target, median
@@ -39,7 +41,7 @@ __getattr__ = forward_names(
     "LEARNING_RATES RESNET18 STEPS QUICK_STEPS EVALUATION_SECONDS",
 )
 
-SEEDS = (61,)
+SEEDS = (61, 62, 63)
 SIDES = OURS, DENSE, POOLED, ROUNDS = "sap", "uncompressed", "pooled", "rounds"
 AT_LEAST = {"times_sooner": 6.74, "times_fewer_bytes": 20.0}
 AT_MOST = {
@@ -54,12 +56,18 @@ AT_MOST = {
     "written_mb_per_minute": 5.0,
     "agent_peak_mib": 400.0,
 }
-"""ResNet-18's targets. Every other figure only has to be finite."""
+"""ResNet-18's targets."""
+BEHIND_ROUNDS = "points_below_rounds"
+"""A contest without a target accuracy has this figure, which must not be positive. Every other
+figure only has to be finite."""
+AT_A_TARGET = ("times_", "share_of_", "days_to_")
+"""Figures that begin so have no value if a run does not reach an accuracy, as a quick one may."""
 COSTS_SHARE, RACE_SHARE = 0.1, 0.6
 
 
 def run(bench: Bench) -> Results:
-    """Run every side and the real processes; ``failures`` has each missed or missing figure.
+    """Run every side and the real processes; ``failures`` has each missed or missing figure. A
+    quick run is too short for the targets, and lists only what has failed to run.
 
     Raises:
         SettingsError, TaskError: a library, a model or the data is not available.
@@ -77,7 +85,7 @@ def run(bench: Bench) -> Results:
         raw = json.dumps({"runs": runs, "costs": costs})
         (bench.directory / "runs.json").write_text(raw, encoding="utf-8")
     turns = run_race(bench.part(1 - RACE_SHARE, 1))
-    return report(contests, runs, costs, bench.directory, turns=turns)
+    return report(contests, runs, costs, bench.directory, turns=turns, is_quick=bench.is_quick)
 
 
 def run_race(bench: Bench) -> Results:
@@ -117,24 +125,34 @@ def run_side(contest: Contest, side: str, seed: int) -> Results:
     names = {"model": workload.name, "side": side, "seed": seed}
     try:
         if side == OURS:
-            found = ours(workload, seed, target=target)
+            found = ours(workload, seed, target=target if math.isfinite(target) else 0.0)
         elif side == DENSE:
             found = ours(workload, seed, target=0.0, changes=UNCOMPRESSED)
         elif side == POOLED:
             found = pooled(workload, seed, contest.pooled_rate)
         elif side == ROUNDS:
-            found["curve"] = in_rounds(
-                workload,
-                seed,
-                contest.rounds,
-                target=target,
-                seconds_max=contest.rounds_seconds_max,
-            )
+            found = _rounds(contest, seed)
         else:
             raise SettingsError(f"the side {side!r} is unknown: use one of {', '.join(SIDES)}")
     except TrainError as error:
         return {**names, **found, "problem": f"{workload.name}, {side}, seed {seed}: {error}"}
     return {**names, **found}
+
+
+def _rounds(contest: Contest, seed: int) -> Run:
+    """Run the rounds. Only those that have no target to stop at get a final accuracy."""
+    last: deque[tuple[Checkpoint, Checkpoint]] = deque(maxlen=1)
+    curve = in_rounds(
+        contest.workload,
+        seed,
+        contest.rounds,
+        target=contest.target,
+        seconds_max=contest.rounds_seconds_max,
+        on_models=last.append,
+    )
+    scored = last[0] if last and math.isinf(contest.target) else ()
+    finals = (contest.workload.final_accuracy(model, seed) for model in scored)
+    return Run(curve=curve, final_accuracy=max(finals, default=math.nan))
 
 
 def report(
@@ -144,9 +162,11 @@ def report(
     directory: Path,
     *,
     turns: Results | None = None,
+    is_quick: bool = False,
 ) -> Results:
     """Judge what ``run_side`` and ``measure_costs`` returned, and plot it into the directory.
-    ``turns`` is the result of ``run_race``, whose figures and plots join the others.
+    ``turns`` is the result of ``run_race``, whose figures and plots join the others. If the runs
+    were quick, only a cost or a final accuracy without a value is a failure.
     """
     measures: list[Results] = []
     figures, plots = [], []
@@ -155,7 +175,7 @@ def report(
         own = sorted((each for each in runs if each["model"] == model), key=lambda r: r["seed"])
         rows = {s: _measures(contest, s, [r for r in own if r["side"] == s]) for s in SIDES}
         measures += rows.values()
-        values = _compared(rows)
+        values = _compared(rows, is_timed=math.isfinite(contest.target))
         if model == RESNET.name:
             values = dict.fromkeys(AT_LEAST | AT_MOST, math.nan) | values | costs["figures"]
         figures += [_judged(model, name, value) for name, value in values.items()]
@@ -165,6 +185,9 @@ def report(
     plots += race_tables.pop("plots", [])
     problems = [*costs["problems"], *(each["problem"] for each in runs if "problem" in each)]
     failures = [row for row in figures if not row["is_met"]]
+    if is_quick:
+        missing = (row for row in failures if not math.isfinite(row["value"]))
+        failures = [row for row in missing if not row["figure"].startswith(AT_A_TARGET)]
     failures += [_judged("", problem, math.nan) for problem in problems]
     results = {"failed": len(failures), "measures": measures, "figures": figures} | race_tables
     results |= {"downloads": costs["downloads"], "plots": plots, "failures": failures}
@@ -197,7 +220,7 @@ def _measures(contest: Contest, side: str, runs: Sequence[Results]) -> Results:
     }
 
 
-def _compared(rows: Mapping[str, Results]) -> dict[str, float]:
+def _compared(rows: Mapping[str, Results], *, is_timed: bool) -> dict[str, float]:
     def ratio(*keys: str) -> float:
         own, other = (float(sum(rows[side][key] for key in keys)) for side in (OURS, ROUNDS))
         return other / own if 0 < own < math.inf else math.nan
@@ -205,9 +228,11 @@ def _compared(rows: Mapping[str, Results]) -> dict[str, float]:
     def points_below(side: str) -> float:
         return round(100 * float(rows[side]["final_accuracy"] - rows[OURS]["final_accuracy"]), 6)
 
-    return {
+    times = {
         "times_sooner": ratio("seconds_to_target"),
         "times_fewer_bytes": ratio("bytes_up", "bytes_down"),
+    }
+    return (times if is_timed else {BEHIND_ROUNDS: points_below(ROUNDS)}) | {
         "points_below_pooled": points_below(POOLED),
         "points_below_uncompressed": points_below(DENSE),
     }
@@ -216,6 +241,8 @@ def _compared(rows: Mapping[str, Results]) -> dict[str, float]:
 def _judged(model: str, figure: str, value: float) -> Results:
     key = figure if model == RESNET.name else ""
     target = Target(at_least=AT_LEAST.get(key, -math.inf), at_most=AT_MOST.get(key, math.inf))
+    if figure == BEHIND_ROUNDS:
+        target = Target(at_most=0.0)
     row = {"model": model, "figure": figure, "value": value}
     return row | asdict(target) | {"is_met": target.is_met(value)}
 
@@ -226,7 +253,8 @@ def _plot(contest: Contest, rows: Iterable[Results], directory: Path) -> Path:
             for number, curve in enumerate(filter(None, row["curves"])):
                 label = None if number else row["policy"]
                 axes.plot(*zip(*curve, strict=True), ".-", color=f"C{colour}", label=label)
-        axes.axhline(contest.target, color="grey", linestyle=":", label="target")
+        if math.isfinite(contest.target):
+            axes.axhline(contest.target, color="grey", linestyle=":", label="target")
         axes.set(title=contest.workload.name, xlabel="virtual seconds", ylabel="test accuracy")
         axes.legend(loc="lower right")
 

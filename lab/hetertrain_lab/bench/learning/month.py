@@ -66,7 +66,8 @@ def run(bench: Bench) -> Results:
         **summarise(runs, tasks),
     }
     # Each part has its own keys, and under "failures" a dict for each target that it misses.
-    parts = [year.summarise(year_runs), decay.summarise(decays), calibration.measure(bench)]
+    seasons = year.summarise(year_runs, is_quick=bench.is_quick)
+    parts = [seasons, decay.summarise(decays), calibration.measure(bench)]
     failures = [each for part in parts for each in part.pop("failures")]
     results |= {key: value for part in parts for key, value in part.items()}
     results["failures"] = failures

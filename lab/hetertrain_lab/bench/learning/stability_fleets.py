@@ -18,7 +18,7 @@ class Limits:
     """These limit the defaults' results over the baseline's. None leaves a figure unjudged."""
 
     task_error: float = 1.10
-    mean_error: float | None = 0.92
+    mean_error: float = 0.92
     mean_bytes: float | None = None
 
 
@@ -93,8 +93,5 @@ FLEETS = {
     "turns_10": _TURNS,
     # A car's examples bound its turn: it has 40 of the digits here, but 355 of the driving data.
     "turns_100": replace(_TURNS, nodes=100, tasks=("deep", "batch_norm", "lora")),
-    # Only --quick runs this fleet, with one task, so the limits of a mean over tasks do not apply.
-    "turns_quick": replace(
-        _TURNS, seconds=DAY_SECONDS, tasks=(), limits=Limits(task_error=1.03, mean_error=None)
-    ),
+    "turns_quick": replace(_TURNS, seconds=DAY_SECONDS, tasks=()),
 }

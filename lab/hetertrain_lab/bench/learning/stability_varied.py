@@ -51,7 +51,7 @@ def run_varied(
     chosen = [pair for pair in pairs(is_quick=bench.is_quick) if pair[1] in fleets]
     # Going seed by seed spreads the costly fleets over the run, which keeps the progress even.
     jobs: list[Job] = [(*pair, side, seed) for seed in seeds for pair in chosen for side in SIDES]
-    return summary(bench.run_jobs(run_task, jobs))
+    return summary(bench.run_jobs(run_task, jobs), is_quick=bench.is_quick)
 
 
 def run_task(task: str, fleet: str, side: str, seed: int) -> Outcome:
@@ -63,8 +63,10 @@ def run_task(task: str, fleet: str, side: str, seed: int) -> Outcome:
     return run_one(scenario, seed, early_versions=0, recipe=recipe)
 
 
-def summary(found: Mapping[Job, Outcome]) -> Results:
-    """Sum up runs of both sides as the tables ``tasks``, ``fleets`` and ``failures``."""
+def summary(found: Mapping[Job, Outcome], *, is_quick: bool = False) -> Results:
+    """Sum up runs of both sides as the tables ``tasks``, ``fleets`` and ``failures``. A fleet's
+    targets are for the mean of all its tasks, so a quick run judges only the tasks.
+    """
     runs = by_case(found)
     tasks = [
         _task_row(task, fleet, {side: runs[task, fleet, side] for side in SIDES})
@@ -75,7 +77,8 @@ def summary(found: Mapping[Job, Outcome]) -> Results:
         for name in FLEETS
         if (rows := [row for row in tasks if row["fleet"] == name])
     ]
-    return {"tasks": tasks, "fleets": fleets, "failures": list(_failures(tasks, fleets))}
+    failures = list(_failures(tasks, () if is_quick else fleets))
+    return {"tasks": tasks, "fleets": fleets, "failures": failures}
 
 
 def _task_row(task: str, fleet: str, runs: Mapping[str, Sequence[Outcome]]) -> Results:

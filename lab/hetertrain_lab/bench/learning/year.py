@@ -68,13 +68,18 @@ def measure(case: str, year: Year, pooled_steps: int) -> Results:
     return {"case": case, "data": data} | run_year(year, pooled_steps)
 
 
-def summarise(runs: list[Results]) -> Results:
-    """Return a row for each run under ``year``, and the missed targets under ``failures``."""
+def summarise(runs: list[Results], *, is_quick: bool = False) -> Results:
+    """Return a row for each run under ``year``, and the missed targets under ``failures``. In a
+    quick year, winter comes within two weeks, so its figures only have to be finite.
+    """
     rows = sorted(
         map(_row, runs),
         key=lambda row: (row["case"] != PLAIN, row["data"], -row["record_days"], row["seed"]),
     )
-    return {"year": rows, "failures": [each for row in rows for each in _failures(row)]}
+    failures = [each for row in rows for each in _failures(row)]
+    if is_quick:
+        failures = [each for each in failures if not math.isfinite(each["measured"])]
+    return {"year": rows, "failures": failures}
 
 
 def _row(run: Results) -> Results:

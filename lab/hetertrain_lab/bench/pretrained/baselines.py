@@ -85,13 +85,15 @@ def in_rounds(
     target: float,
     seconds_max: float,
     on_point: Callable[[Point], None] = lambda _point: None,
+    on_models: Callable[[tuple[Checkpoint, Checkpoint]], None] = lambda _models: None,
 ) -> list[Point]:
     """Train until the target or the time is reached. Each round counts with the better of its own
-    model and the average that our side uses.
+    model and the average that our side uses; ``on_models`` gets both.
     """
     task, average, curve = workload.fleet_task(seed), Average(), []
     for model, point in _models(workload, task, rounds, seed=seed, seconds_max=seconds_max):
-        point["accuracy"] = max(accuracy_of(each, task) for each in (model, average.add(model)))
+        on_models(both := (model, average.add(model)))
+        point["accuracy"] = max(accuracy_of(each, task) for each in both)
         curve.append(point)
         on_point(point)
         if point["accuracy"] >= target:

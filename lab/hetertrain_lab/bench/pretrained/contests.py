@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from math import inf
 
 from hetertrain_lab.bench.pretrained.baselines import Rounds
 from hetertrain_lab.bench.pretrained.workload import LORA, RESNET, Workload
@@ -17,7 +18,8 @@ class Contest:
 
     workload: Workload
     target: float
-    """95 % of the last accuracy on the curve of the best pooled tuning run."""
+    """An accuracy on the steep part of both sides' curves, where its time is well defined. If it is
+    infinite, no time is taken: the rounds run to their end, and the final accuracies compete."""
     pooled_rate: float
     rounds: Rounds
     """The setting of FedAvg or FedAdam that reached the target first."""
@@ -27,21 +29,21 @@ class Contest:
 CONTESTS = (
     Contest(
         workload=RESNET,
-        target=0.86,
+        target=0.8,
         pooled_rate=1e-3,
-        rounds=Rounds(80, 100, 1e-3),
+        rounds=Rounds(80, 100, 2e-3),
         rounds_seconds_max=2500,
     ),
     Contest(
         workload=LORA,
-        target=0.77,
+        target=inf,
         pooled_rate=5e-3,
         rounds=Rounds(14, 8, 4e-3),
-        rounds_seconds_max=400,
+        rounds_seconds_max=180,
     ),
 )
 QUICK_CONTESTS = (
     replace(CONTESTS[0], workload=replace(RESNET, steps=250, final_examples=1000), target=0.7),
-    replace(CONTESTS[1], workload=replace(LORA, steps=100), target=0.4),
+    replace(CONTESTS[1], workload=replace(LORA, steps=100), rounds_seconds_max=40),
 )
 """Short runs to low targets, which the baselines were not tuned for."""

@@ -18,10 +18,11 @@ from hetertrain_lab.driving import read_share, shuffled_batches
 
 REPOSITORY = "distilbert/distilgpt2"
 EXAMPLE = Path(__file__).parents[4] / "examples" / "commands"
-NUM_INTENTS, BATCH_COMMANDS = 8, 8
+TEST_COMMANDS = Path(__file__).parents[2] / "data" / "commands.csv"
+NUM_INTENTS, BATCH_COMMANDS, EVALUATION_BATCH_COMMANDS = 8, 8, 50
 HELD_OUT_EVERY, FOREIGN_EVERY = 3, 5
-"""Every third command is for testing. Of the rest, every fifth goes to another vehicle than the
-one that has its intent."""
+"""No vehicle has every third command of the example. Of the rest, every fifth goes to another
+vehicle than the one that has its intent."""
 PADDING = 0
 """The token of an exclamation mark, which no command contains."""
 STAND_IN = {"vocab_size": 256, "n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 128}
@@ -37,7 +38,7 @@ class CommandAdapters(Task):
         """The network, and how it is trained."""
 
         is_pretrained: bool = Field(True, description="otherwise a tiny random GPT-2 reads bytes")
-        test_examples: int = Field(64, description="held-out commands in an evaluation")
+        test_examples: int = Field(64, description="test commands in an evaluation, of 1,000")
         learning_rate: float = Field(4e-3, description="of AdamW")
 
     parameters: Parameters
@@ -73,13 +74,17 @@ class CommandAdapters(Task):
 
     @torch.no_grad()
     def evaluate(self, model: nn.Module, node: Node | None) -> dict[str, float]:
-        """Measure the accuracy on the held-out commands."""
+        """Measure the accuracy on the first test commands, which take the intents in turn."""
         del node
         tokens, intents = (
-            each[::HELD_OUT_EVERY][: self.parameters.test_examples]
-            for each in _commands(self.parameters.is_pretrained)
+            each[: self.parameters.test_examples]
+            for each in _commands(TEST_COMMANDS, self.parameters.is_pretrained)
         )
-        correct = int((_logits(model, tokens).argmax(1) == intents).sum())
+        # Commands of similar length share a batch, so that little of it is padding.
+        batches = (tokens != PADDING).sum(1).argsort(stable=True).split(EVALUATION_BATCH_COMMANDS)
+        correct = sum(
+            int((_logits(model, tokens[rows]).argmax(1) == intents[rows]).sum()) for rows in batches
+        )
         return {"accuracy": correct / len(intents), "examples": len(intents)}
 
     def optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
@@ -88,9 +93,8 @@ class CommandAdapters(Task):
 
     def _share(self, node: Node) -> tuple[torch.Tensor, torch.Tensor]:
         index, of = read_share(node, NUM_VEHICLES)
-        tokens, intents = _commands(self.parameters.is_pretrained)
-        rows = torch.arange(len(intents))
-        rows = rows[rows % HELD_OUT_EVERY > 0]
+        tokens, intents = _commands(EXAMPLE / "commands.csv", self.parameters.is_pretrained)
+        rows = intents.argsort(stable=True)[torch.arange(len(intents)) % HELD_OUT_EVERY > 0]
         vehicles = intents[rows]
         foreign = vehicles[::FOREIGN_EVERY]
         foreign += 1 + torch.arange(len(foreign)) % (NUM_VEHICLES - 1)
@@ -104,11 +108,11 @@ def _logits(model: nn.Module, tokens: torch.Tensor) -> torch.Tensor:
 
 
 @cache
-def _commands(is_pretrained: bool) -> tuple[torch.Tensor, torch.Tensor]:
+def _commands(path: Path, is_pretrained: bool) -> tuple[torch.Tensor, torch.Tensor]:
     from transformers import AutoTokenizer
 
-    with (EXAMPLE / "commands.csv").open(encoding="utf-8") as file:
-        rows = sorted(csv.DictReader(file), key=lambda row: row["intent"])
+    with path.open(encoding="utf-8") as file:
+        rows = list(csv.DictReader(file))
     names = sorted({row["intent"] for row in rows})
     encode = AutoTokenizer.from_pretrained(REPOSITORY).encode if is_pretrained else str.encode
     # The network classifies at the last token, so every command ends with the same one.

@@ -79,10 +79,17 @@ class Workload:
 
 
 RESNET = Workload(
-    name="resnet18", task=f"{__package__}.resnet:FashionResNet", steps=2400, final_examples=5000
+    name="resnet18",
+    task=f"{__package__}.resnet:FashionResNet",
+    steps=2400,
+    final_examples=5000,
+    parameters={"learning_rate": 2e-3},
 )
 LORA = Workload(
-    name="distilgpt2-lora", task=f"{__package__}.lora:CommandAdapters", steps=500, final_examples=64
+    name="distilgpt2-lora",
+    task=f"{__package__}.lora:CommandAdapters",
+    steps=500,
+    final_examples=1000,
 )
 
 

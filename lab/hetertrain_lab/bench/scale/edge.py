@@ -29,7 +29,10 @@ SECONDS, SECONDS_QUICK = 90.0, 15.0
 SEED = 1
 NUM_PARAMETERS = 1_000_000
 """Of the model that messages count as, and that the real gateway merges."""
-FINAL_EVALUATIONS = 10
+FINAL_EVALUATIONS = 3
+STEP_SECONDS = 0.3
+"""All vehicles have this speed. Only a cohort of 64 trains at a time, and the cloud and a gateway
+begin with different ones. Unequal speeds would therefore give each way another period."""
 WAYS: dict[str, dict[str, Any]] = {
     "direct": {"count": 0},
     "exact": {"count": 1, "rate_bits_per_second": (5e8, 5e8)},
@@ -98,7 +101,7 @@ def simulate_way(way: str, num_vehicles: int, seconds: float) -> dict[str, Any]:
             "vehicles": [
                 {
                     "count": num_vehicles,
-                    "step_seconds": (0.1, 1.0),
+                    "step_seconds": (STEP_SECONDS, STEP_SECONDS),
                     "rate_bits_per_second": (1e6, 5e7),
                 }
             ],

@@ -69,7 +69,7 @@ def run(bench: Bench) -> Results:
         bench.on_progress((2 * index + 3) / total)
     job = _job(bench.new_directory())
     bench.on_progress(1.0)
-    return summary(steps, pinned, job, *forecasts)
+    return summary(steps, pinned, job, *forecasts, is_quick=bench.is_quick)
 
 
 def _steps(model: str, calibration: str, ranks: int, *megabits: str) -> list[Row]:
@@ -88,10 +88,14 @@ def _job(directory: Path) -> Row:
         return found | {"error": str(error).splitlines()[-1]}
 
 
-def summary(steps: list[Row], pinned: list[Row], job: Row, forecast: Row, *more: Row) -> Results:
-    """Hold the measured rows against the targets. Of several seeds' forecasts, the worst counts."""
+def summary(
+    steps: list[Row], pinned: list[Row], job: Row, forecast: Row, *more: Row, is_quick: bool = False
+) -> Results:
+    """Hold the measured rows against the targets. Of several seeds' forecasts, the worst counts. A
+    quick forecast trains too little to be judged.
+    """
     forecasts = [forecast, *more]
-    targets = list(_targets(steps, pinned, job, forecasts))
+    targets = [*_targets(steps, pinned, job), *(() if is_quick else _road_targets(forecasts))]
     losses = [
         {"case": case, "to": way, "times_as_slow": ways[PLANNED]["seconds"] / ways[way]["seconds"]}
         for case, ways in _cases(steps)
@@ -114,7 +118,7 @@ def _cases(rows: list[Row]) -> Iterator[tuple[str, dict[str, Row]]]:
         yield f"{model}, {rate:g} Mbit/s", {row["way"]: row for row in group}
 
 
-def _targets(steps: list[Row], pinned: list[Row], job: Row, forecasts: list[Row]) -> Iterator[Row]:
+def _targets(steps: list[Row], pinned: list[Row], job: Row) -> Iterator[Row]:
     errors = [row["gradient_error"] for row in steps + pinned if "gradient_error" in row]
     yield _target("gradients' relative error", worst(errors, -1), at_most=1e-5)
     for case, ways in _cases(steps):
@@ -133,6 +137,9 @@ def _targets(steps: list[Row], pinned: list[Row], job: Row, forecasts: list[Row]
     yield _target("fall of the loss, in a job that exceeds a rank's memory", fall, at_least=0.01)
     back = job.get("back_seconds", math.nan)
     yield _target("seconds until a killed rank is back", back, at_most=60)
+
+
+def _road_targets(forecasts: list[Row]) -> Iterator[Row]:
     above, below = ([row[key] for row in forecasts] for key in ("over_pooled", "below_last_value"))
     yield _target("roads: error above pooled", worst(above, -1), at_most=0.03)
     yield _target("roads: error below the last value", worst(below, 1), at_least=0.1)

@@ -61,7 +61,8 @@ def fleet_step(
         return without_momentum(state) | _anneal(weights, delta, state, phase, recipe.server_step)
     weights += delta
     if recipe.old_push is not None:
-        return {**state, **recipe.old_push(weights, delta, state, phase)}
+        old: State = recipe.old_push(weights, delta, state, phase, blocks)
+        return old
     state = {key: array for key, array in state.items() if key not in (VELOCITY, EARLY_NORM)}
     return state | push(weights, delta, state, phase, blocks, recipe.server_step)
 

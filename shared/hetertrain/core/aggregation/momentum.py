@@ -3,7 +3,9 @@
 After the plain step, each *block* of parameters is pushed along its velocity. In a weight matrix, a
 few directions hold most of that velocity, and local steps are slow in all the others. So it gets a
 second, *orthogonal* push, which moves all weak directions equally far and leaves the strongest
-alone. That one sets the size of the push, so the push cannot feed on itself.
+alone. That one sets the size of the push, so the push cannot feed on itself. It does
+magnify the noise in the weak directions. A model with BatchNorm soon has little else there, so it
+gets no orthogonal push.
 
 Momentum overshoots wherever the nodes need no help. Each block therefore compares the new delta
 with its velocity, and is pushed only as far as the two agree.
@@ -118,60 +120,64 @@ def push(
     # New code can make a parameter of a buffer, and keep the model and its state.
     if MOMENTUM not in state or len(state[TRUST]) != len(blocks):
         return {MOMENTUM: velocity, TRUST: np.ones(len(blocks))}
-    fade = cut.share * _unit((cut.steps - 1) / (rules.fade_steps - 1))
+    fade = cut.share * unit((cut.steps - 1) / (rules.fade_steps - 1))
     age = state.get(AGE, 0.0) + np.array([cut.share, cut.share * cut.steps])
     young_steps = rules.young_steps_per_example * cut.examples
-    youth = _unit(max(rules.young_passes / age[0], young_steps / age[1]))
+    youth = unit(max(rules.young_passes / age[0], young_steps / age[1]))
     trust, decay = state[TRUST].copy(), rules.decay * cut.share
     for index, block in enumerate(blocks):
         own, moved = block.of(velocity), block.of(weights)
-        if (found := _accumulate(own, block.of(state[MOMENTUM]), decay)) is None:
+        if (found := accumulate(own, block.of(state[MOMENTUM]), decay)) is None:
             continue
         growth = 1 + min(cut.share * (1 + found.cosine / rules.opposed), decay)
-        trust[index] = max(_unit(trust[index] * max(growth, rules.trust_fall)), rules.trust_min)
-        rate = fade * trust[index]
-        if len(own) == 1:
-            # A vector has no orthogonal push, so it needs momentum under noise too.
-            moved += np.float32(rate * (1 - rules.decay) * found.support) * own
-            continue
-        is_deep = block.normalised_values >= rules.deep_values_min
-        early = _unit(2 - age[1] / rules.deep_steps) if is_deep else 1.0
-        strength = rate * youth * youth * found.support * early
-        with one_thread():
-            gain = _push_orthogonally(moved, own, strength, cut.share, rules)
+        trust[index] = max(unit(trust[index] * growth), rules.trust_min)
+        rate, gain = fade * trust[index], 0.0
+        if len(own) > 1 and not block.normalised_values:
+            with one_thread():
+                gain = push_orthogonally(moved, own, rate * youth * youth, cut.share, rules)
         moved += np.float32(rate * (1 - rules.decay) * found.drift - gain) * own
     return {MOMENTUM: velocity, TRUST: trust, AGE: age}
 
 
 @dataclass(frozen=True, slots=True)
-class _Agreement:
-    """How a block's delta relates to its velocity."""
+class Agreement:
+    """The inner products of a block's delta and its previous velocity."""
 
-    cosine: float
-    """Between the delta and the previous velocity."""
-    drift: float
-    """1 if the delta continues the previous velocity at full speed; 0 for noise or a reversal."""
-    support: float
-    """1 if the delta sustains the new velocity, as noise does too; 0 if nodes stop or reverse."""
+    new: float
+    both: float
+    old: float
+    decay: float
+    """The share of that velocity that the step forgets."""
+
+    @property
+    def cosine(self) -> float:
+        """The cosine between the delta and the previous velocity."""
+        return self.both / sqrt(self.new * self.old)
+
+    @property
+    def drift(self) -> float:
+        """1 if the delta continues that velocity at full speed; 0 for noise or a reversal."""
+        return unit(self.both / (self.decay * self.old))
+
+    @property
+    def energy(self) -> float:
+        """The squared norm of the new velocity."""
+        kept = 1 - self.decay
+        return self.new + 2 * kept * self.both + kept * kept * self.old
 
 
-def _accumulate(delta: Floats, before: Floats, decay: float) -> _Agreement | None:
+def accumulate(delta: Floats, before: Floats, decay: float) -> Agreement | None:
     """Turn a block's ``delta`` into its new velocity in place, given the one ``before``.
 
     Returns:
         None if one of the three is zero, as in a frozen block: such a block is not pushed.
     """
-    new, both, old = _dot(delta, delta), _dot(delta, before), _dot(before, before)
-    kept = 1 - decay
-    delta += np.float32(kept) * before
-    energy = new + 2 * kept * both + kept * kept * old
-    if min(new, old, energy) <= 0 or not delta.any():
-        return None
-    drift, support = both / (decay * old), (new + kept * both) / (decay * energy)
-    return _Agreement(both / sqrt(new * old), _unit(drift), _unit(support))
+    found = Agreement(_dot(delta, delta), _dot(delta, before), _dot(before, before), decay)
+    delta += np.float32(1 - decay) * before
+    return found if min(found.new, found.old, found.energy) > 0 and delta.any() else None
 
 
-def _push_orthogonally(
+def push_orthogonally(
     weights: Floats, velocity: Floats, rate: float, share: float, rules: ServerStep
 ) -> float:
     """Add a multiple of the orthogonalised velocity to ``weights``, and return that factor.
@@ -181,7 +187,7 @@ def _push_orthogonally(
     if rate < rules.trust_min:  # So an old job does not pay for a push that has faded out.
         return 0.0
     spectrum = Spectrum(velocity)
-    gain = rules.orthogonal_gain * rate * _unit(2 - spectrum.stable_rank / rules.stable_rank)
+    gain = rules.orthogonal_gain * rate * unit(2 - spectrum.stable_rank / rules.stable_rank)
     if not gain:
         return 0.0
     step = spectrum.orthogonalised()
@@ -199,8 +205,11 @@ def _dot(left: Floats, right: Floats) -> float:
     return fsum(products[i : i + SUM_TERMS].sum() for i in range(0, products.size, SUM_TERMS))
 
 
-def _unit(value: float) -> float:
+def unit(value: float) -> float:
+    """Clamp a value to the range from 0 to 1."""
     return min(max(value, 0.0), 1.0)
 
 
-__getattr__ = former_constants(__name__, RECIPE.server_step)
+__getattr__ = former_constants(
+    __name__, RECIPE.server_step, TRUST_FALL=0.1, DEEP_VALUES_MIN=1 << 20, DEEP_STEPS=50
+)

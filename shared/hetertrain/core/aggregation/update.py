@@ -264,6 +264,8 @@ class Model:
     """Counts the models that a gateway without its cloud makes on a version; 0: the cloud's own."""
     difference: codec.Decoded | None = None
     """What was added to the model before, where that is how it came."""
+    difference_bytes: int = 0
+    """The size of that difference on the link."""
 
     @property
     def version(self) -> int:

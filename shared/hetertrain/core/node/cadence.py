@@ -37,8 +37,7 @@ class Cadence:
     is_pulled: bool = False
     """The aggregator has asked for an update ahead of the pace."""
     fills_link: bool = False
-    """The last update was cut to the link's budget. What follows is mostly the rest of the same
-    work, so it does not wait for a version."""
+    """The next update does not wait for a version (``algorithm.fills_link``)."""
     step_seconds: float = RECIPE.sending.slice_seconds
     """The time of one step in the trainer's last report; a guess before the first."""
     _store_delay: RetryDelay = field(default_factory=RetryDelay)
@@ -62,7 +61,7 @@ class Cadence:
 
     def ready_at(self, pace: Pace) -> float:
         """Return when the earlier updates allow the next. A pace in steps may be far shorter than
-        the period, so only the delay then says how long to train on the new version.
+        the period, so it alone then says how long to train on the new version.
         """
         share = 0.0 if pace.policy.pace_steps else self.recipe.sending.settle_periods
         return self.unmerged.ready_at(share * pace.period_seconds, waits=not self.fills_link)

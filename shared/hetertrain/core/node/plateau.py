@@ -58,7 +58,7 @@ class Resumption:
             return False
         mean, self.block_updates, self.block_sum = self.block_sum / self.block_updates, 0, 0.0
         level = self.level = mean if self.level is None else self.level
-        threshold = rules.rise * abs(level) + rules.rise_of_first * first
+        threshold = rules.rise * algorithm.loss_scale(level, first, rules)
         return self.has_other_data and mean - level > threshold
 
 
@@ -127,7 +127,7 @@ class Plateau:
             self.need is Need.NEW_DATA
             and is_turn
             and before is not None
-            and loss - before > self.rules.jump * abs(before) + self.rules.jump_of_first * first
+            and loss - before > self.rules.jump * algorithm.loss_scale(before, first, self.rules)
         )
         if self.need is Need.LEARNING:
             self.resumption.clear()
@@ -168,4 +168,6 @@ class Plateau:
         self.window_updates, self.window_steps, self.window_sum = 0, 0, 0.0
 
 
-__getattr__ = former_constants(__name__, RECIPE.stopping)
+__getattr__ = former_constants(
+    __name__, RECIPE.stopping, GAIN_OF_FIRST=0.001, JUMP_OF_FIRST=0.1, RISE_OF_FIRST=0.01
+)

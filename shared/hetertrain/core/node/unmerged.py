@@ -3,7 +3,7 @@
 ::
 
     sent --receipt: "it is in version v"--> placed --v arrives--> merged --rebase--> forgotten
-      '--refused, of an ended run, far behind, or its aggregator gives no receipts--> forgotten
+      '--refused, of an ended run, or its aggregator gives no receipts--> forgotten
 
 Until an update is merged, the node keeps it on top of each version. Otherwise it would learn the
 same again, and the work would count twice. The time from sent to merged is the node's *delay*,
@@ -31,7 +31,6 @@ UPDATES_MAX, BYTES_MIN = 64, 1 << 20
 class _Sent:
     seq: int
     run_id: str
-    base_version: int
     delta: codec.Decoded
     at: float
     is_timed: bool
@@ -62,7 +61,7 @@ class Unmerged:
 
     @property
     def delay_seconds(self) -> float:
-        """The least of the last delays, so that one outage does not count; 0: not known yet."""
+        """The lesser of the last two delays, so that one outage does not count; 0: unknown."""
         return min(self._delays) if len(self._delays) > 1 else 0.0
 
     @property
@@ -92,7 +91,7 @@ class Unmerged:
             return inf  # Until the rebase, at the next step boundary.
         if self._sent:
             return self._sent[-1].at + algorithm.patience(self.delay_seconds, self.rules)
-        return self._rebased_at + algorithm.settling(settle_seconds, self.delay_seconds, self.rules)
+        return self._rebased_at + settle_seconds
 
     def add(self, update: Update, delta: codec.Decoded, now: float, *, is_timed: bool) -> None:
         """Keep an update that was just made.
@@ -106,8 +105,7 @@ class Unmerged:
         if self._is_full:
             del self._sent[0]
         if self._gets_receipts and update.run_id == self._run_id:
-            sent = _Sent(update.seq, update.run_id, update.base_version, delta, now, is_timed)
-            self._sent.append(sent)
+            self._sent.append(_Sent(update.seq, update.run_id, delta, now, is_timed))
 
     def drop(self, seq: int) -> None:
         """Forget an update that no version will hold."""
@@ -139,12 +137,7 @@ class Unmerged:
 
     def on_model(self, model: Model, now: float) -> None:
         """Note that a model has arrived; the node moves onto it at its next step boundary."""
-        oldest = model.version - self.rules.lags_max * model.config.policy.max_lag
-        self._sent = [
-            each
-            for each in self._sent
-            if each.run_id == model.config.run_id and each.base_version >= oldest
-        ]
+        self._sent = [each for each in self._sent if each.run_id == model.config.run_id]
         self._held, self._run_id = (model.version, model.local), model.config.run_id
         if not model.config.policy.awaits_merge:
             self._clear()
@@ -156,7 +149,7 @@ class Unmerged:
         for each in reversed(self._sent):
             is_merged |= each.place is not None and each.place <= self._held
             if is_merged and not each.is_merged and each.is_timed and each is self._sent[-1]:
-                self._delays = [*self._delays, now - each.at][-self.rules.delays_kept :]
+                self._delays = [*self._delays[-1:], now - each.at]
             each.is_merged |= is_merged
 
     def forget_merged(self, now: float) -> bool:
@@ -168,4 +161,6 @@ class Unmerged:
         return True
 
 
-__getattr__ = former_constants(__name__, RECIPE.sending)
+__getattr__ = former_constants(
+    __name__, RECIPE.sending, SETTLE_DELAYS=0.1, SETTLE_SECONDS_MAX=5.0, DELAYS_KEPT=3, LAGS_MAX=2
+)

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field, replace
 from math import ceil
 
 from hetertrain import codec
+from hetertrain.core import algorithm
 from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.events import Tick, Waiting
@@ -129,6 +130,8 @@ class Worker:
     _large: LargeValues = field(default_factory=LargeValues)
     _pending: Model | None = None
     """The newest version, until the rebase onto it at the next step boundary."""
+    _version_bytes: int = 0
+    """The size of the newest version on the link; 0 unless it came as a difference."""
     _sync: int | None = None
     """The synchronisation that the node flushes or holds for."""
     _hold_until: float | None = None
@@ -228,6 +231,7 @@ class Worker:
         if difference is not None and not difference.has_grids and leads_on and self.version != -1:
             self.local.follow(model.checkpoint.vector, difference)
         self._pending, self.policy = model, model.config.policy
+        self._version_bytes = model.difference_bytes
 
     @property
     def rests_on_work(self) -> bool:
@@ -424,9 +428,7 @@ class Worker:
         restarts = not self.policy.is_dense
         # What the last update before a rest leaves out waits long, or is lost with the power.
         waited = HOLD_SECONDS if self.is_dismissed else now - self.cadence.period_began_at
-        budget = self.policy.budget_bytes(
-            self.tier, self.local.size, waited, is_flush=sync is not None, recipe=self.recipe
-        )
+        budget = self.policy.budget_bytes(self.tier, self.local.size, waited, recipe=self.recipe)
         encoded = self.local.make_update(
             budget,
             returns=restarts,
@@ -451,9 +453,10 @@ class Worker:
         )
         if self.policy.awaits_merge:
             self.unmerged.add(update, encoded.decoded, now, is_timed=not self.is_dismissed)
-            airtime = self.tier.seconds_for(len(update.payload))
-            budget_seconds = self.recipe.compression.budget_share * self._pace.period_seconds
-            self.cadence.fills_link = restarts and 2 * airtime > budget_seconds
+            sent = len(update.payload)
+            airtime = self.tier.seconds_for(sent + max(sent, self._version_bytes))
+            period, rules = self._pace.period_seconds, self.recipe.compression
+            self.cadence.fills_link = restarts and algorithm.fills_link(airtime, period, rules)
         self.next_seq += 1
         self.num_updates += 1
         self.num_clamped += self.local.was_clamped

@@ -22,6 +22,8 @@ FIRST_SECONDS = 1.0
 """The period until the step time is known. The preset's deadlines are meant for it."""
 UPDATES_PER_SECOND = 100
 """What one aggregator asks for at most, where the pace is its own to choose."""
+SYNC_PERIODS_MIN = 2
+"""An interval between synchronisations that the job has fixed holds at least this many periods."""
 TIMINGS = frozenset({"pace_seconds", "cut_seconds", "sync_seconds", "sync_deadline_seconds"})
 """The fields of a policy that can follow the step time."""
 
@@ -66,7 +68,7 @@ class Period:
         present = max(self.seconds, min(step_seconds, interval_seconds))
         most = min(rules.growth_max * present, rules.period_seconds_max)
         if policy.sync_seconds and "sync_seconds" not in self.timings:
-            most = min(most, max(policy.sync_seconds / 2, FIRST_SECONDS))
+            most = min(most, max(policy.sync_seconds / SYNC_PERIODS_MIN, FIRST_SECONDS))
         self.seconds = round(max(least, min(wanted, most)), 2)
 
     def applied_to(self, policy: SyncPolicy) -> SyncPolicy:

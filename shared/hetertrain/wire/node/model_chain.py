@@ -80,7 +80,8 @@ class ModelChain:
             self.digest = ""
             raise FrameError("model", f"version {head.version} is not what its aggregator holds")
         model = self.adopt(head, Checkpoint(head.version, vector, integers))
-        return replace(model, difference=difference)
+        num_bytes = 0 if difference is None else len(content)
+        return replace(model, difference=difference, difference_bytes=num_bytes)
 
     def _check_size(self, head: ModelContent) -> None:
         """Refuse a model that has changed its size within a run, or under the same layout."""

@@ -512,9 +512,7 @@ class Broadcaster:
         # The window stays, because nodes expect their tier's.
         feed.tier = replace(feed.tier, rate_bits_per_second=link.rate_bits_per_second)
         size, waited = checkpoint.vector.size, now - feed.sent_at
-        budget = policy.budget_bytes(
-            feed.tier, size, waited, is_flush=sync is not None, recipe=self.recipe
-        )
+        budget = policy.budget_bytes(feed.tier, size, waited, recipe=self.recipe)
         is_exact = budget is None or (
             sync is not None and _syncs_whole(self.model, feed.tier, nodes)
         )

@@ -27,14 +27,19 @@ ERROR, BYTES = "error_over_baseline", "bytes_over_baseline"
 
 
 def judged(
-    fleet: str, *, megabytes: float = 1.0, baseline: float = 1.0, **errors: list[float]
+    fleet: str,
+    *,
+    megabytes: float = 1.0,
+    baseline: float = 1.0,
+    is_quick: bool = False,
+    **errors: list[float],
 ) -> list[dict]:
     found = {}
     for task, by_seed in errors.items():
         for seed, error in enumerate(by_seed):
             found[task, fleet, DEFAULT, seed] = Outcome(final=error, megabytes=megabytes)
             found[task, fleet, BASELINE, seed] = Outcome(final=baseline, megabytes=1.0)
-    return summary(found)["failures"]
+    return summary(found, is_quick=is_quick)["failures"]
 
 
 def named(rows: list[dict]) -> list[tuple[str, str]]:
@@ -91,8 +96,9 @@ def test_fleets_in_turns_have_limits_of_their_own(
     assert named(judged(fleet, megabytes=megabytes, lora=[lora], deep=[deep])) == missed
 
 
-def test_the_quick_fleet_in_turns_is_judged_by_its_task_alone() -> None:
-    assert named(judged("turns_quick", megabytes=2.0, lora=[1.04])) == [("lora", ERROR)]
+@pytest.mark.parametrize(("fleet", "error"), [("turns_quick", 1.04), ("slow", 1.11)])
+def test_a_quick_run_is_judged_by_its_tasks_alone(fleet: str, error: float) -> None:
+    assert named(judged(fleet, megabytes=2.0, is_quick=True, lora=[error])) == [("lora", ERROR)]
 
 
 def test_tasks_and_fleets_give_the_ratio_of_local_steps() -> None:

@@ -65,3 +65,5 @@ def test_a_missed_or_missing_figure_is_a_failure(record_days, winter, later, mis
         "release_days": [1],
     }
     assert [each["target"] for each in year.summarise([run])["failures"]] == missed
+    quick = year.summarise([run], is_quick=True)["failures"]
+    assert [each["target"] for each in quick] == (missed if math.isnan(winter + sum(later)) else [])

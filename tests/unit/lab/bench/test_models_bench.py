@@ -1,7 +1,9 @@
 """``bench models``: its verdicts on made-up runs, and its sides on small stand-ins."""
 
+import csv
 import json
 import math
+from collections import Counter
 from dataclasses import replace
 
 import pytest
@@ -13,6 +15,7 @@ from hetertrain_lab.bench.learning import models
 from hetertrain_lab.bench.pretrained.baselines import Rounds, in_rounds, turn
 from hetertrain_lab.bench.pretrained.contests import CONTESTS
 from hetertrain_lab.bench.pretrained.costs import measure_costs
+from hetertrain_lab.bench.pretrained.lora import EXAMPLE, TEST_COMMANDS
 from hetertrain_lab.bench.pretrained.resnet import ResNet18, ThriftyConvolution
 from hetertrain_lab.bench.pretrained.workload import LORA, RESNET
 from hetertrain_lab.sim.scenario import plan_vehicles
@@ -59,6 +62,43 @@ def test_each_missed_or_missing_figure_is_a_failure(run, figures, failed, tmp_pa
     assert (tmp_path / "resnet18.png").exists()
 
 
+@pytest.mark.parametrize(
+    ("run", "figures", "failed"),
+    [
+        (made_up("sap", accuracy=0.1, final=0.1), COSTS | {"restart_models": 9.0}, set()),
+        (made_up("pooled", final=math.nan), COSTS, {"points_below_pooled"}),
+        (made_up("sap") | {"problem": "diverged"}, {}, {"diverged", *COSTS}),
+    ],
+)
+def test_a_quick_run_fails_only_where_something_has_not_run(run, figures, failed, tmp_path):
+    runs = {side: made_up(side) for side in models.SIDES} | {run["side"]: run}
+    costs = {"figures": figures, "downloads": [], "problems": []}
+    results = models.report(CONTESTS[:1], [*runs.values()], costs, tmp_path, is_quick=True)
+
+    assert {row["figure"] for row in results["failures"]} == failed
+
+
+@pytest.mark.parametrize(("rounds", "fails"), [(0.9, False), (0.901, True), (math.nan, True)])
+def test_the_adapters_must_not_end_behind_the_rounds(rounds, fails, tmp_path):
+    runs = [
+        made_up(side, final=rounds if side == "rounds" else 0.9) | {"model": LORA.name}
+        for side in models.SIDES
+    ]
+    costs = {"figures": {}, "downloads": [], "problems": []}
+    results = models.report(CONTESTS[1:], runs, costs, tmp_path)
+
+    assert [row["figure"] for row in results["failures"]] == [models.BEHIND_ROUNDS] * fails
+
+
+def test_the_test_commands_are_balanced_and_in_no_vehicle():
+    tests, example = (
+        list(csv.DictReader(path.read_text().splitlines()))
+        for path in (TEST_COMMANDS, EXAMPLE / "commands.csv")
+    )
+    assert len({row["command"] for row in tests} - {row["command"] for row in example}) == 1000
+    assert Counter(row["intent"] for row in tests) == {row["intent"]: 125 for row in example}
+
+
 @pytest.mark.parametrize("side", ["sap", "uncompressed", "pooled"])
 def test_each_side_trains_the_workloads_steps(narrow, side):
     found = models.run_side(replace(CONTESTS[0], workload=narrow), side, 1)
@@ -101,6 +141,8 @@ def test_a_fleet_trains_the_adapters_of_a_tiny_language_model():
     found = models.run_side(replace(CONTESTS[1], workload=tiny), "sap", 1)
     assert found["curve"][-1]["bytes_up"] > 0
     assert 0 <= found["final_accuracy"] <= 1
+    rounds = replace(CONTESTS[1], workload=tiny, rounds_seconds_max=15)
+    assert 0 <= models.run_side(rounds, "rounds", 1)["final_accuracy"] <= 1
 
 
 def test_the_earlier_benchmarks_names_still_work(tmp_path):

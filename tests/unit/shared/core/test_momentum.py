@@ -56,7 +56,8 @@ def digest(recipe=RECIPE):
 
 
 @pytest.mark.parametrize(
-    ("name", "expected"), [("0.4", "e8b83c8976a14b6c"), ("0.5", "e4e442a7e5c6a146")]
+    ("name", "expected"),
+    [("0.4", "e8b83c8976a14b6c"), ("0.5", "e4e442a7e5c6a146"), ("0.6", "a359f78ac9771f45")],
 )
 def test_stored_journals_keep_their_bits(name, expected):
     """0.4.0 computed the first digest. Another rule needs another recipe, and a row here."""
@@ -141,20 +142,31 @@ def test_the_state_of_other_code_with_fewer_blocks_is_dropped():
     assert np.array_equal(stepped(after, vector, [np.ones(4)]), vector + 1)
 
 
-@pytest.mark.parametrize(
-    ("buffer", "steps", "is_pushed"),
-    [("running_var", 0, True), ("running_var", 100, False), ("mask", 100, True)],
-)
-def test_a_large_network_with_batch_norm_is_pushed_orthogonally_only_at_its_start(
-    buffer, steps, is_pushed
-):
-    tensors = {"weight": np.ones((64, 1 << 14), np.float32), buffer: np.ones(64, np.float32)}
+def pushed_with(buffer, columns, steps, recipe):
+    tensors = {"weight": np.ones((64, columns), np.float32), buffer: np.ones(64, np.float32)}
     layout = ParameterLayout.of(tensors, {"weight"})
+    optimizer = optimizer_of(layout)
+    optimizer.state = {AGE: np.array([1.0, steps])}
+    return stepped(optimizer, layout.flatten(tensors)[0], deltas(layout.size, 2), CUT, recipe)
 
-    def result(recipe):
-        optimizer = optimizer_of(layout)
-        optimizer.state = {AGE: np.array([1.0, steps])}
-        return stepped(optimizer, layout.flatten(tensors)[0], deltas(layout.size, 2), CUT, recipe)
 
+@pytest.mark.parametrize(("buffer", "is_pushed"), [("running_var", False), ("mask", True)])
+def test_a_network_with_batch_norm_is_not_pushed_orthogonally(buffer, is_pushed):
     without = RECIPE.vary(server_step={"orthogonal_gain": 0})
-    assert np.array_equal(result(RECIPE), result(without)) is not is_pushed
+    found = (pushed_with(buffer, 300, 0, recipe) for recipe in (RECIPE, without))
+    assert np.array_equal(*found) is not is_pushed
+
+
+@pytest.mark.parametrize(
+    ("columns", "steps", "expected"),
+    [
+        (300, 100, "60e74867dec400f4"),
+        (1 << 14, 0, "a63a6fde9f58453a"),
+        (1 << 14, 60, "e1cd577fc6dc3f75"),
+        (1 << 14, 100, "3089c03a4f8f5cbf"),
+    ],
+)
+def test_journals_of_0_5_with_batch_norm_keep_their_bits(columns, steps, expected):
+    """0.5.0's rule computed these digests. It faded the push only in large networks."""
+    vector = pushed_with("running_var", columns, steps, RECIPES["0.5"])
+    assert hashlib.sha256(vector.tobytes()).hexdigest()[:16] == expected

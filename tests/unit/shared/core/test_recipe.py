@@ -9,6 +9,7 @@ from importlib import import_module
 import numpy as np
 import pytest
 
+from hetertrain.core import algorithm
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.events import Attendance, ConfigRecord, CutRecord
 from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
@@ -34,6 +35,17 @@ def test_each_number_has_a_sentence(part):
     assert all(text[0].isupper() and text.endswith(".") for text in sentences)
 
 
+def test_the_formulas_hide_no_number():
+    """Only the 2 of a majority may stand in one."""
+    nodes = ast.walk(ast.parse(inspect.getsource(algorithm)))
+    bodies = (
+        each for node in nodes if isinstance(node, ast.FunctionDef) for each in ast.walk(node)
+    )
+    literals = {each.value for each in bodies if isinstance(each, ast.Constant)}
+
+    assert {each for each in literals if isinstance(each, int | float)} == {0, 1, 2}
+
+
 def test_a_recipe_that_journals_name_keeps_its_numbers():
     """Give a changed recipe a new name, keep the old one in old_recipes.py, and add a row here."""
     stored = json.loads((ROOT / "tests/golden/recipes.json").read_text())
@@ -47,7 +59,7 @@ def test_a_recipe_that_journals_name_keeps_its_numbers():
 
 
 def test_a_variation_has_its_own_name_and_refuses_unknown_numbers():
-    assert UNCLIPPED.name == "0.5 weighing.norm_limit_medians=1000000000.0"
+    assert UNCLIPPED.name == "0.6 weighing.norm_limit_medians=1000000000.0"
     assert replace(UNCLIPPED, name=RECIPE.name, weighing=RECIPE.weighing) == RECIPE
     with pytest.raises(TypeError, match="turn_length"):
         RECIPE.vary(schedule={"turn_length": 1})
@@ -95,7 +107,7 @@ def test_a_journal_is_replayed_by_its_recipe_and_continued_by_todays(monkeypatch
 def test_a_journal_of_an_unknown_recipe_is_refused():
     journal = train(machine_of(UNCLIPPED), [1.0])
 
-    with pytest.raises(FormatError, match=r"the learning recipe '0\.5 weighing"):
+    with pytest.raises(FormatError, match=r"the learning recipe '0\.6 weighing"):
         replayed(machine_of(RECIPE), journal)
 
 
@@ -122,6 +134,8 @@ def test_the_cuts_of_earlier_releases_get_their_recipes(text, expected):
         ("statistics", "SMOOTHING", RECIPE.weighing.smoothing),
         ("aggregation.fleet_step", "SMOOTHING", RECIPE.server_step.smoothing),
         ("pacing.period", "SECONDS_MAX", RECIPE.sending.period_seconds_max),
+        ("policy", "FLUSH_FACTOR", 2.0),
+        ("aggregation.momentum", "DEEP_STEPS", 50),
     ],
 )
 def test_a_constant_of_an_earlier_release_can_still_be_imported(module, name, value):

@@ -170,7 +170,7 @@ def test_changes_of_strategy_are_journalled(tmp_path: Path) -> None:
 def test_a_journal_without_strategies_means_fedavg() -> None:
     plain = {"policy": asdict(SyncPolicy()), "weights": asdict(WeightPolicy()), "run_id": "run"}
     record = read_record(b"config " + seal(json.dumps(plain)).encode(), 0)
-    assert record == ConfigRecord(SyncPolicy(), WeightPolicy(), "run", FEDAVG)
+    assert record == ConfigRecord(SyncPolicy(), WeightPolicy(), "run", FEDAVG, "0.5")
 
 
 @pytest.mark.parametrize("fault", range(len(FAULTS)))

@@ -36,10 +36,10 @@ class Node:
     def value(self) -> float:
         return float(self.worker.local.vector[:][0])
 
-    def version(self, number: int, value: float, run_id: str = "") -> None:
+    def version(self, number: int, value: float, run_id: str = "", num_bytes: int = 0) -> None:
         checkpoint = Checkpoint(number, np.full(self.size, value, np.float32), np.empty(0, int))
         config = replace(make_config(self.policy), run_id=run_id)
-        self.worker.handle(Model(checkpoint, config), self.now)
+        self.worker.handle(Model(checkpoint, config, difference_bytes=num_bytes), self.now)
 
     def train(self, seconds: float, change=0.0, steps: int = 1) -> Ready:
         self.now += seconds
@@ -209,6 +209,17 @@ def test_an_update_that_fills_the_link_does_not_wait_for_its_version() -> None:
     node.verdict()
 
     assert node.train(1.0).publish is not None
+
+
+@pytest.mark.parametrize(("version_bytes", "waits"), [(100, True), (32_000, False)])
+def test_a_node_whose_versions_fill_its_link_keeps_its_period(version_bytes, waits) -> None:
+    """Such a version takes half a period. A node that waited for it would miss every other step."""
+    node = Node(tier="t1")
+    node.version(1, 0.0, num_bytes=version_bytes)
+    assert node.train(1.0, 1.0).publish is not None
+    node.verdict()
+
+    assert (node.train(1.0).publish is None) is waits
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,67 @@
+"""Seeded fleets whose final error and traffic are stored in ``tests/golden/learning.json``.
+
+Unlike those of ``pinned``, they train real networks, which each processor rounds in its own way. So
+a figure is a mean over seeds, and is compared within a tolerance.
+
+After a deliberate change, ``python -m tests.support.simulation.figures`` stores the new figures.
+"""
+
+import json
+from dataclasses import replace
+from statistics import geometric_mean
+
+from hetertrain.core.recipe import RECIPE
+from hetertrain_lab.bench.learning.month_run import TASKS
+from hetertrain_lab.bench.learning.stability_fleets import FLEETS, Fleet
+from hetertrain_lab.bench.learning.stability_run import run_one
+from hetertrain_lab.sim.schedule import DAY_SECONDS
+from tests.support.paths import ROOT
+
+FILE = ROOT / "tests" / "golden" / "learning.json"
+SEEDS, TOLERANCE = (1, 2, 3), 0.05
+TURNS = replace(FLEETS["turns_10"], seconds=DAY_SECONDS)
+WIDE = {"learning": {"task": TASKS["404kb"], "averages": True}}
+"""The varied tasks are so small that the codec leaves out little of them. This one has 404 kB."""
+CASES = {
+    "deep": (FLEETS["short"], "deep", {}),
+    "attention": (FLEETS["short"], "attention", {}),
+    "batch_norm": (FLEETS["short"], "batch_norm", {}),
+    "lora, slow steps": (FLEETS["slow"], "lora", {}),
+    "embeddings, unlike data": (FLEETS["slow_mixed"], "embeddings", {}),
+    "gru, gateways": (FLEETS["gateways"], "gru", {}),
+    "prices, gateways": (FLEETS["gateways"], "prices", {}),
+    "wide, long round trip": (Fleet(3, (0.2, 0.4), 100, round_trip_seconds=10), "wide", {}),
+    "deep, slow links": (Fleet(4, (0.15, 0.6), 40), "deep", {"message_bytes": 10e6}),
+    "deep, turns": (TURNS, "deep", {}),
+    "404 kB": (Fleet(5, (0.1, 0.1), 12), "", WIDE),
+    "404 kB, turns": (TURNS, "", WIDE),
+}
+"""Each is a fleet, one of the varied tasks, and changes to the scenario."""
+
+
+def measure(name, recipe=RECIPE):
+    """Return a case's figures, in both of which less is better."""
+    fleet, task, changes = CASES[name]
+    runs = [
+        run_one(fleet.scenario(task, seed, changes), seed, early_versions=0, recipe=recipe)
+        for seed in SEEDS
+    ]
+    errors = [run.final if task else 1 - run.final for run in runs]  # The wide task has an R².
+    figures = {"error": errors, "megabytes": [run.megabytes for run in runs]}
+    return {key: float(f"{geometric_mean(each):.4g}") for key, each in figures.items()}
+
+
+def deviations(found, stored):
+    """Describe each figure that is beyond the tolerance, or has no value. A better one counts too:
+    unless it is stored, a later change could lose the gain unnoticed.
+    """
+    return [
+        f"{key} is {found[key]:g} instead of {value:g}"
+        for key, value in stored.items()
+        if not abs(found[key] / value - 1) <= TOLERANCE
+    ]
+
+
+if __name__ == "__main__":
+    measured = {name: measure(name) for name in CASES}
+    FILE.write_text(json.dumps(measured, indent=2, allow_nan=False) + "\n")
