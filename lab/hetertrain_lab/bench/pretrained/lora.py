@@ -81,7 +81,8 @@ class CommandAdapters(Task):
             for each in _commands(TEST_COMMANDS, self.parameters.is_pretrained)
         )
         # Commands of similar length share a batch, so that little of it is padding.
-        batches = (tokens != PADDING).sum(1).argsort(stable=True).split(EVALUATION_BATCH_COMMANDS)
+        by_length = (tokens != PADDING).sum(1).argsort(stable=True)
+        batches = torch.split(by_length, EVALUATION_BATCH_COMMANDS)
         correct = sum(
             int((_logits(model, tokens[rows]).argmax(1) == intents[rows]).sum()) for rows in batches
         )
