@@ -3,9 +3,9 @@
 After the plain step, each *block* of parameters is pushed along its velocity. In a weight matrix, a
 few directions hold most of that velocity, and local steps are slow in all the others. So it gets a
 second, *orthogonal* push, which moves all weak directions equally far and leaves the strongest
-alone. That one sets the size of the push, so the push cannot feed on itself. It does
-magnify the noise in the weak directions. A model with BatchNorm soon has little else there, so it
-gets no orthogonal push.
+alone. That one sets the size of the push, so the push cannot feed on itself. But the push
+magnifies the noise in the weak directions. In a model with BatchNorm, those directions soon hold
+little else, so such a model gets no orthogonal push.
 
 Momentum overshoots wherever the nodes need no help. Each block therefore compares the new delta
 with its velocity, and is pushed only as far as the two agree.

@@ -61,7 +61,7 @@ class Cadence:
 
     def ready_at(self, pace: Pace) -> float:
         """Return when the earlier updates allow the next. A pace in steps may be far shorter than
-        the period, so it alone then says how long to train on the new version.
+        the period, so a node with such a pace only waits for the version with its last update.
         """
         share = 0.0 if pace.policy.pace_steps else self.recipe.sending.settle_periods
         return self.unmerged.ready_at(share * pace.period_seconds, waits=not self.fills_link)
