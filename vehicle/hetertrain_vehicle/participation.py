@@ -59,7 +59,7 @@ class Participation:
         self._settled_at = now + KEEP_SECONDS
         if self.takes_turns and (model := self._cache.load()) is not None:
             self._uplink.keep(model)
-            seconds = self._worker.recipe.schedule.offline_seconds
+            seconds = self._worker.recipe.schedule.outage_seconds
             self.offline_at = now + seconds if self._offline_steps else inf
 
     @property
@@ -128,7 +128,7 @@ class Participation:
     def begin_offline(self, now: float, *, is_able: bool) -> Model | None:
         """Begin a turn without a link, once for each kept model; return the model to train."""
         worker, model = self._worker, self._uplink.kept
-        self.offline_at = now + worker.recipe.schedule.offline_seconds
+        self.offline_at = now + worker.recipe.schedule.outage_seconds
         if not is_able or self._uplink.is_connected:
             return None
         self.offline_at = inf
@@ -184,4 +184,4 @@ def _is_named(model: Model, invitation: Invitation) -> bool:
     return (model.config.run_id, model.version) >= (invitation.run_id, invitation.version)
 
 
-__getattr__ = former_constants(__name__, RECIPE.schedule)
+__getattr__ = former_constants(__name__, RECIPE.schedule, OFFLINE_SECONDS="outage_seconds")

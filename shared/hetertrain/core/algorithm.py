@@ -120,14 +120,6 @@ def wanted_period(step_seconds: float, size: int, pace_steps: int | None, rules:
     return max(steps * step_seconds, size / rules.values_per_second)
 
 
-def patience(delay: float, rules: Sending) -> float:
-    """Return the seconds that a node's next update waits for the version with its last one, which
-    usually takes ``delay`` seconds. So corrections leave no faster than their effect is seen.
-    """
-    seconds = max(rules.patience_seconds, rules.patience_delays * delay)
-    return min(seconds, rules.patience_seconds_max)
-
-
 def fills_link(airtime: float, period: float, rules: Compression) -> bool:
     """Tell whether a node sends at its ``period`` without waiting for the version with its last
     update. Sending an update and receiving a version take its link ``airtime`` seconds together.

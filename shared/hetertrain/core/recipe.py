@@ -35,8 +35,9 @@ class Schedule:
     loss, and their extra steps have less than this share of that loss again."""
     turn_seconds_max: float = 120.0
     """A turn also ends after this much training, because the trip may be short."""
-    offline_seconds: float = 60.0
-    """A vehicle that has no link this long after its start takes one turn on its kept model."""
+    outage_seconds: float = 60.0
+    """A link that is down for up to this time is in a tunnel or restarts, and its fleet still
+    counts as together. A vehicle without a link this long after its start takes a turn offline."""
     turn_interval_seconds: float = 4 * HOUR
     """A node's next turn is due after this time, even if no other node has had one."""
     turn_nodes: int = 32
@@ -47,8 +48,6 @@ class Schedule:
     """This many nodes of a cell train at a time, which bounds the load on their aggregator."""
     shift_updates: int = 32
     """After this many updates, a node makes room in the cohort for one that waits."""
-    together_seconds: float = 60.0
-    """A fleet still counts as together during a tunnel or a restart of this length."""
     apart_days: int = 7
     """A fleet that has only taken turns on this many days is usually apart."""
     meeting_seconds: float = HOUR
@@ -134,18 +133,12 @@ class Sending:
     patience_seconds: float = 15.0
     """If that version does not come, the next update leaves after this time: a gateway that has
     lost its cloud still collects the work of cars that are about to park."""
-    patience_delays: float = 3.0
-    """A node waits for that version for at least this many of its usual delays, which run from an
-    update to its version."""
-    patience_seconds_max: float = 300.0
-    """A node waits for that version for at most this time."""
     carried_periods: float = 1.5
     """Of what a node learns while it waits for that version, it keeps this many periods' worth.
     The rest is mostly drift towards its own data."""
     unsent_seconds_max: float = 300.0
-    """Training pauses when this much of it waits for the link."""
-    fresh_lag: int = 16
-    """Unsent progress that is more versions behind than this is discounted for its staleness."""
+    """Training pauses when this much of it waits for the link. A node that has no room for another
+    unmerged update sends one after this time all the same."""
     late_damping: float = 0.5
     """A node keeps this share of a delta that was rejected for another reason than staleness."""
     loss_growth_max: float = 10.0

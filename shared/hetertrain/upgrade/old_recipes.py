@@ -51,8 +51,8 @@ def _push_of_0_4(
 def _push_of_0_5(
     weights: Vector, delta: Vector, state: State, cut: Together, blocks: Sequence[Block]
 ) -> State:
-    """Push as ``momentum.push`` does, but also by *support*, which noise has too, and orthogonally
-    in all models but large ones with BatchNorm after their start. Trust falls at most tenfold.
+    """Push as ``momentum.push`` does, except that trust falls at most tenfold in a step. The
+    orthogonal push follows the support, and skips only large BatchNorm models after their start.
     """
     assert cut.steps is not None, "only the recipe of 0.4.0 has cuts without steps"
     rules = RECIPE.server_step
@@ -74,12 +74,11 @@ def _push_of_0_5(
         growth = 1 + min(cut.share * (1 + found.cosine / rules.opposed), decay)
         trust[index] = max(unit(trust[index] * max(growth, 0.1)), rules.trust_min)
         rate = fade * trust[index]
-        support = unit((found.new + (1 - decay) * found.both) / (decay * found.energy))
         if len(own) == 1:
-            moved += np.float32(rate * (1 - rules.decay) * support) * own
+            moved += np.float32(rate * (1 - rules.decay) * found.support) * own
             continue
         early = unit(2 - age[1] / 50) if block.normalised_values >= 1 << 20 else 1.0
-        strength = rate * youth * youth * support * early
+        strength = rate * youth * youth * found.support * early
         with one_thread():
             gain = push_orthogonally(moved, own, strength, cut.share, rules)
         moved += np.float32(rate * (1 - rules.decay) * found.drift - gain) * own

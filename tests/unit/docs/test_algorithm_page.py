@@ -55,10 +55,12 @@ class Momentum:
         self.p += rho
         cosine = np.vdot(g, before) / norm(g) / norm(before)
         self.t = np.clip(self.t * (1 + rho * min(1 + 4 * cosine, 0.4)), 0.01, 1)
-        drift = np.clip(np.vdot(g, before) / (0.4 * rho * norm(before) ** 2), 0, 1)
+        drift, support = (
+            np.clip(np.vdot(g, e) / (0.4 * rho * norm(e) ** 2), 0, 1) for e in (before, u)
+        )
         rate = rho * self.t * min(1, (self.k - 1) / 4)
         if len(u) == 1:
-            return x + 0.6 * rate * drift * u
+            return x + 0.6 * rate * support * u
         left, values, right = np.linalg.svd(u, full_matrices=False)
         flat = values[0] * left @ right
         youth = min(1, max(20 / self.p, n / (8 * self.k * self.p))) ** 2

@@ -353,12 +353,12 @@ def test_a_restarted_vehicle_takes_no_older_run_or_version_that_is_sent_again(
 
 
 def test_a_workers_recipe_reaches_its_parts_and_its_plateau(tmp_path: Path) -> None:
-    recipe = RECIPE.vary(stopping={"gain": 0.1}, sending={"fresh_lag": 2})
+    recipe = RECIPE.vary(stopping={"gain": 0.1}, sending={"late_damping": 0.2})
     state = NodeState(node="n0", job="job", cell="cloud", tier="t3", role="vehicle", is_online=True)
     worker = Worker(
         "n0", CONFIG.policy, TIERS["t3"], examples=1, layout=LAYOUT, next_seq=1, recipe=recipe
     )
     uplink, outbox = Uplink(state, TIERS["t3"]), Outbox(Store(tmp_path / FILE), first_seq=1)
     driver = VehicleDriver(worker, uplink, outbox, Wire(), Wire(), silent_logger())
-    assert (worker.work.rules.fresh_lag, driver.participation.plateau.rules.gain) == (2, 0.1)
+    assert (worker.work.rules.late_damping, driver.participation.plateau.rules.gain) == (0.2, 0.1)
     driver.close(0.0)

@@ -42,7 +42,11 @@ WAYS: dict[str, dict[str, Any]] = {
 
 
 class PairedDigitsTask(SmallDigitsTask):
-    """Two vehicles have the same images: there are not enough for 500 shares."""
+    """Two vehicles have the same images, because there are not enough for 500 shares.
+
+    The two are half a fleet apart. A first cohort has runs of neighbours if they connect directly,
+    and would otherwise hold far fewer distinct images than one behind a gateway.
+    """
 
     def train_batches(self, node: Node) -> Iterator[Batch]:
         """Yield the pair's images."""
@@ -54,10 +58,8 @@ class PairedDigitsTask(SmallDigitsTask):
 
 
 def _paired(node: Node) -> Node:
-    index, of = int(node.labels["index"]), int(node.labels["of"])
-    return replace(
-        node, labels=dict(node.labels) | {"index": str(index // 2), "of": str(-(-of // 2))}
-    )
+    index, pairs = int(node.labels["index"]), -(-int(node.labels["of"]) // 2)
+    return replace(node, labels=dict(node.labels) | {"index": str(index % pairs), "of": str(pairs)})
 
 
 def run(bench: Bench) -> Results:

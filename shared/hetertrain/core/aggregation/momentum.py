@@ -132,7 +132,10 @@ def push(
         growth = 1 + min(cut.share * (1 + found.cosine / rules.opposed), decay)
         trust[index] = max(unit(trust[index] * growth), rules.trust_min)
         rate, gain = fade * trust[index], 0.0
-        if len(own) > 1 and not block.normalised_values:
+        if len(own) == 1:
+            moved += np.float32(rate * (1 - rules.decay) * found.support) * own
+            continue
+        if not block.normalised_values:
             with one_thread():
                 gain = push_orthogonally(moved, own, rate * youth * youth, cut.share, rules)
         moved += np.float32(rate * (1 - rules.decay) * found.drift - gain) * own
@@ -158,6 +161,11 @@ class Agreement:
     def drift(self) -> float:
         """1 if the delta continues that velocity at full speed; 0 for noise or a reversal."""
         return unit(self.both / (self.decay * self.old))
+
+    @property
+    def support(self) -> float:
+        """Like ``drift``, but of the new velocity. Noise therefore has support too."""
+        return unit((self.new + (1 - self.decay) * self.both) / (self.decay * self.energy))
 
     @property
     def energy(self) -> float:

@@ -18,7 +18,6 @@ from dataclasses import dataclass, field
 from math import inf
 
 from hetertrain import codec
-from hetertrain.core import algorithm
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.messages import NO_UPDATE, Receipt, Update, Verdict
 from hetertrain.core.recipe import RECIPE, Sending, former_constants
@@ -84,13 +83,13 @@ class Unmerged:
             waits: False: only the room for another unmerged update matters.
         """
         if self._is_full:  # The next update would push the oldest one out.
-            return self._sent[-1].at + self.rules.patience_seconds_max
+            return self._sent[-1].at + self.rules.unsent_seconds_max
         if not waits:
             return -inf
         if self._sent and self._sent[-1].is_merged:
             return inf  # Until the rebase, at the next step boundary.
         if self._sent:
-            return self._sent[-1].at + algorithm.patience(self.delay_seconds, self.rules)
+            return self._sent[-1].at + self.rules.patience_seconds
         return self._rebased_at + settle_seconds
 
     def add(self, update: Update, delta: codec.Decoded, now: float, *, is_timed: bool) -> None:
@@ -162,5 +161,12 @@ class Unmerged:
 
 
 __getattr__ = former_constants(
-    __name__, RECIPE.sending, SETTLE_DELAYS=0.1, SETTLE_SECONDS_MAX=5.0, DELAYS_KEPT=3, LAGS_MAX=2
+    __name__,
+    RECIPE.sending,
+    PATIENCE_SECONDS_MAX="unsent_seconds_max",
+    PATIENCE_DELAYS=3.0,
+    SETTLE_DELAYS=0.1,
+    SETTLE_SECONDS_MAX=5.0,
+    DELAYS_KEPT=3,
+    LAGS_MAX=2,
 )

@@ -97,7 +97,9 @@ class UnsentWork:
         return min(1.0, self._discount(self._learnt_on, model.version, max_lag) / before)
 
     def _discount(self, base: int, version: int, max_lag: int) -> float:
-        """Return what work that began on version ``base`` counts for on ``version``."""
+        """Return what work that began on version ``base`` counts for on ``version``. Only work that
+        an aggregator would refuse as too stale is discounted here.
+        """
         lag = version - base
-        is_stale = base >= 0 and lag > min(self.rules.fresh_lag, max_lag)
+        is_stale = base >= 0 and lag > max_lag
         return self._weights.discount(lag) if is_stale else 1.0

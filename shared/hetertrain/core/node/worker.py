@@ -525,4 +525,4 @@ class Worker:
                 return Waiting("version", f"the version after {self.version}")
 
 
-__getattr__ = former_constants(__name__, RECIPE.sending, RECIPE.schedule)
+__getattr__ = former_constants(__name__, RECIPE.sending, RECIPE.schedule, FRESH_LAG=16)

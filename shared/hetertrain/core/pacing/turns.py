@@ -318,7 +318,7 @@ class Turns:
         if are_enough and able > 1:
             self._together_until = inf
         else:
-            self._together_until = min(self._together_until, now + self._rules.together_seconds)
+            self._together_until = min(self._together_until, now + self._rules.outage_seconds)
         is_told_so = above is not None and above.is_together
         self._is_together = are_enough or is_told_so or now < self._together_until
         if self._is_together:
@@ -354,7 +354,7 @@ class Turns:
         for guest in sorted(self._guests.values(), key=self._worked_at):
             self._decide(guest, now, has_room=True)
         if self._num_queued:
-            self.wake_at = min(self.wake_at, now + self._rules.together_seconds)
+            self.wake_at = min(self.wake_at, now + self._rules.outage_seconds)
         self.wake_at = max(self.wake_at, self._review_after)
 
     def _prune(self, now: float) -> None:
@@ -481,4 +481,9 @@ class Turns:
         return min(self.steps, self.steps_max) if is_short else self.steps_max
 
 
-__getattr__ = former_constants(__name__, RECIPE.schedule, TURN_SECONDS="turn_interval_seconds")
+__getattr__ = former_constants(
+    __name__,
+    RECIPE.schedule,
+    TURN_SECONDS="turn_interval_seconds",
+    TOGETHER_SECONDS="outage_seconds",
+)

@@ -83,7 +83,7 @@ def test_a_site_forecasts_the_roads_with_each_seed(tmp_path, monkeypatch):
     monkeypatch.setattr(site, "isolation_problem", str)
     monkeypatch.setattr(site, "MODELS", ())
     monkeypatch.setattr(site, "_job", lambda _directory: {})
-    monkeypatch.setattr(site, "summary", lambda _steps, _pinned, _job, *forecasts: forecasts)
+    monkeypatch.setattr(site, "summary", lambda _steps, _pinned, _job, *rows, **_: rows)
     assert site.run(Bench(directory=tmp_path)) == ({"fleet": roads.SEED},)
     found = site.run(Bench(directory=tmp_path, seeds=(12, 13)))
     assert found == ({"seed": 12, "fleet": 12}, {"seed": 13, "fleet": 13})

@@ -104,15 +104,15 @@ def test_buffers_move_by_the_mean_and_count_in_no_norm(phase: Together | Apart) 
     def stepped(buffer: float) -> np.ndarray:
         optimizer = ServerOptimizer(AUTO, np.array([0, 1, VARIANCE], np.uint8))
         vector, mean = np.array([1, buffer, buffer], np.float32), np.array([0.5, buffer, buffer])
-        for step in range(RECIPE.server_step.early_turns + 9):
-            mean[0] *= -1 if step % 3 == 0 else 1
+        for _ in range(RECIPE.server_step.early_turns + 9):
+            mean[0] *= -1
             pieces = [(slice(0, 3), mean)]
             vector = server_step(vector, pieces, 1.0, optimizer=optimizer, phase=phase)
         return vector
 
     small, large = stepped(1.0), stepped(512.0)
 
-    assert small[0] == large[0] != 0.5, "the plain steps add up to that"
+    assert small[0] == large[0] != 0.5
     assert large[1:].tolist() == [512 * (RECIPE.server_step.early_turns + 10)] * 2
 
 

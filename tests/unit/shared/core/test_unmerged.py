@@ -123,13 +123,13 @@ def test_the_wait_for_a_version_has_a_deadline(recipe: Recipe) -> None:
     assert node.train(1.0).publish is not None
 
 
-def test_long_outages_do_not_stretch_that_deadline_without_end() -> None:
+def test_long_outages_do_not_stretch_that_deadline() -> None:
     node = Node()
     for _ in range(2):
         node.cycle(3600.0)
     assert node.train(5.0).publish is not None
     node.verdict()
-    assert node.train(RECIPE.sending.patience_seconds_max).publish is not None
+    assert node.train(RECIPE.sending.patience_seconds).publish is not None
 
 
 @pytest.mark.parametrize(("size", "most"), [(8, UPDATES_MAX), (1 << 19, 8)])
@@ -137,8 +137,7 @@ def test_an_outage_takes_bounded_memory_and_work_still_leaves(size: int, most: i
     node, rng = Node(size=size, tier="t4"), np.random.default_rng(0)
     for _ in range(most + 2):
         assert (
-            node.train(RECIPE.sending.patience_seconds_max, rng.normal(size=size)).publish
-            is not None
+            node.train(RECIPE.sending.unsent_seconds_max, rng.normal(size=size)).publish is not None
         )
         node.verdict()
 
