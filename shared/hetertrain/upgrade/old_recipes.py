@@ -51,8 +51,9 @@ def _push_of_0_4(
 def _push_of_0_5(
     weights: Vector, delta: Vector, state: State, cut: Together, blocks: Sequence[Block]
 ) -> State:
-    """Push as ``momentum.push`` does, except that trust falls at most tenfold in a step. The
-    orthogonal push follows the support, and skips only large BatchNorm models after their start.
+    """Push as ``momentum.push`` does, except that trust falls at most tenfold in a step, and
+    that the orthogonal push and all vectors follow the support. The orthogonal push skips only
+    large models with BatchNorm, after their start.
     """
     assert cut.steps is not None, "only the recipe of 0.4.0 has cuts without steps"
     rules = RECIPE.server_step

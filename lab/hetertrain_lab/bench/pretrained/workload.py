@@ -88,7 +88,7 @@ RESNET = Workload(
 LORA = Workload(
     name="distilgpt2-lora",
     task=f"{__package__}.lora:CommandAdapters",
-    steps=500,
+    steps=800,  # The fleet makes them in about as much time as the rounds have.
     final_examples=1000,
 )
 

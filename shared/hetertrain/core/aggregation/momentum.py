@@ -5,7 +5,7 @@ few directions hold most of that velocity, and local steps are slow in all the o
 second, *orthogonal* push, which moves all weak directions equally far and leaves the strongest
 alone. That one sets the size of the push, so the push cannot feed on itself. But the push
 magnifies the noise in the weak directions. In a model with BatchNorm, those directions soon hold
-little else, so such a model gets no orthogonal push.
+little else. Such a model gets no orthogonal push, and its vectors follow no noise either.
 
 Momentum overshoots wherever the nodes need no help. Each block therefore compares the new delta
 with its velocity, and is pushed only as far as the two agree.
@@ -131,14 +131,14 @@ def push(
             continue
         growth = 1 + min(cut.share * (1 + found.cosine / rules.opposed), decay)
         trust[index] = max(unit(trust[index] * growth), rules.trust_min)
-        rate, gain = fade * trust[index], 0.0
-        if len(own) == 1:
-            moved += np.float32(rate * (1 - rules.decay) * found.support) * own
-            continue
-        if not block.normalised_values:
+        rate, agreement, gain = fade * trust[index], found.drift, 0.0
+        bears_noise = not block.normalised_values
+        if bears_noise and len(own) == 1:
+            agreement = found.support
+        elif bears_noise:
             with one_thread():
                 gain = push_orthogonally(moved, own, rate * youth * youth, cut.share, rules)
-        moved += np.float32(rate * (1 - rules.decay) * found.drift - gain) * own
+        moved += np.float32(rate * (1 - rules.decay) * agreement - gain) * own
     return {MOMENTUM: velocity, TRUST: trust, AGE: age}
 
 

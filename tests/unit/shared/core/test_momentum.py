@@ -157,6 +157,21 @@ def test_a_network_with_batch_norm_is_not_pushed_orthogonally(buffer, is_pushed)
     assert np.array_equal(*found) is not is_pushed
 
 
+@pytest.mark.parametrize(("buffer", "is_pushed"), [("running_var", False), ("mask", True)])
+def test_a_vector_follows_noise_only_without_batch_norm(buffer, is_pushed):
+    tensors = {"bias": np.zeros(2, np.float32), buffer: np.ones(2, np.float32)}
+    layout = ParameterLayout.of(tensors, {"bias"})
+    vector = layout.flatten(tensors)[0]
+    unrelated = [
+        layout.flatten({"bias": each, buffer: np.zeros(2, np.float32)})[0]
+        for each in np.eye(2, dtype=np.float32)
+    ]
+
+    found = stepped(optimizer_of(layout), vector, unrelated)
+
+    assert np.array_equal(found, vector + sum(unrelated)) is not is_pushed
+
+
 @pytest.mark.parametrize(
     ("columns", "steps", "expected"),
     [
