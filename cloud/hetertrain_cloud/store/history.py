@@ -10,6 +10,7 @@ else reads through ``JobHistory``.
 from __future__ import annotations
 
 import json
+import os
 import sqlite3
 from base64 import b64decode, b64encode
 from bisect import bisect_right
@@ -455,7 +456,10 @@ def note_newest(directory: Path, run_id: str, version: int) -> None:
     """Note the newest version beside the database, once it is durable there. It is not synced: what
     a power cut leaves of it is right or nothing.
     """
-    (directory / NEWEST_FILE).write_text(seal(f"{run_id} {version}"), encoding="utf-8")
+    # Opening it with "w" would empty it first, and a kill at that moment would lose the last note.
+    with open(os.open(directory / NEWEST_FILE, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+        file.write(seal(f"{run_id} {version}").encode())
+        file.truncate()
 
 
 def noted_newest(directory: Path) -> tuple[str, int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import resource
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -13,7 +14,7 @@ from hetertrain.core.policy import SYNC_PRESETS, WeightPolicy
 from hetertrain.storage.store import FILE
 from hetertrain.storage.store import LADDER as COMMON_LADDER
 from hetertrain.wire.traffic import Traffic
-from hetertrain_cloud.store.history import JobHistory, open_store
+from hetertrain_cloud.store.history import JobHistory, note_newest, noted_newest, open_store
 from tests.support.builders import make_aggregator, make_update, note_metrics, note_version, seen
 
 
@@ -107,3 +108,18 @@ def test_a_job_of_before_there_was_a_history_in_its_store_begins_one(tmp_path: P
     assert list(store.read("SELECT content FROM records")) == [("update",)]
     note_version(tmp_path, 1)
     assert history.newest() == 1
+
+
+def test_an_interrupted_note_of_the_newest_version_leaves_the_last_one(tmp_path):
+    note_newest(tmp_path, "a-long-name", 7)
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, before[1]))
+    try:
+        with pytest.raises(OSError, match="too large"):
+            note_newest(tmp_path, "run", 8)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+    assert noted_newest(tmp_path) == ("a-long-name", 7)
+
+    note_newest(tmp_path, "run", 8)
+    assert noted_newest(tmp_path) == ("run", 8)
