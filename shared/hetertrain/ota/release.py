@@ -254,6 +254,7 @@ class Manifest(BaseModel):
     input: Annotated[SignalInput | None, BeforeValidator(unpack_input)] = Field(
         None, description="the signals that the task declares"
     )
+    runtime: str = Field("", description="what verified its graph, as 'onnxruntime 1.20.1'")
 
     @property
     def rank(self) -> tuple[int, int]:
