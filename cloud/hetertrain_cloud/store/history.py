@@ -457,7 +457,7 @@ def note_newest(directory: Path, run_id: str, version: int) -> None:
     a power cut leaves of it is right or nothing.
     """
     # Opening it with "w" would empty it first, and a kill at that moment would lose the last note.
-    with open(os.open(directory / NEWEST_FILE, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+    with os.fdopen(os.open(directory / NEWEST_FILE, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
         file.write(seal(f"{run_id} {version}").encode())
         file.truncate()
 
