@@ -359,6 +359,12 @@ def add_bench_arguments(parser: argparse.ArgumentParser) -> None:
         help="month: a table as in examples/energy; site: a folder as in examples/roads",
     )
     parser.add_argument(
+        "--logs",
+        type=Path,
+        metavar="DIR",
+        help="month: logs of speed and motion, with their DBC file",
+    )
+    parser.add_argument(
         "--seeds", type=_seeds, metavar="K,L,M", help="run these seeds instead of the benchmark's"
     )
     parser.add_argument(
@@ -377,6 +383,8 @@ def run_bench(arguments: argparse.Namespace) -> int:
     table_file = getattr(arguments, "table", None)
     if table_file is not None and name not in ("month", "site"):
         raise SettingsError("only 'bench month' and 'bench site' take --table")
+    if (logs := getattr(arguments, "logs", None)) is not None and name != "month":
+        raise SettingsError("only 'bench month' takes --logs")
     try:
         module = importlib.import_module(f"hetertrain_lab.bench.{BENCHES[name]}")
     except ModuleNotFoundError as error:
@@ -386,7 +394,7 @@ def run_bench(arguments: argparse.Namespace) -> int:
         raise SettingsError(f"'bench {name}' has no seeds to choose: leave out --seeds")
     bench = Bench(directory=directory, is_quick=arguments.quick, table=table_file, seeds=seeds)
     with track(name, 1.0) as on_progress:
-        results = module.run(replace(bench, on_progress=on_progress))
+        results = module.run(replace(bench, logs=logs, on_progress=on_progress))
     if arguments.json:
         _print_json(name, {"quick": arguments.quick} | ({"seeds": seeds} if seeds else {}), results)
         return 0

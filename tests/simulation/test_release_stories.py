@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from hetertrain.ota import rollout
+from hetertrain.ota import release_order, rollout
 from hetertrain.ota.downloads import Downloads
 from hetertrain.ota.installation import Installation
 from hetertrain.ota.probation import Trial
@@ -41,6 +41,7 @@ BUGS = [
     (Installation, "_due", "if self._is_fresh", "if True", "only a whole model", 8),
     (Installation, "_due", "yield Delete(needless)", "pass", "bounded room", 0),
     (Installation, "_to_install", "in self.disk.whole", "in self.disk.folders", "is repaired", 8),
+    (Installation, "_due", "yield SwitchShadow", "yield Switch", "never activated", 0),
     (Trial, "add", "elif name == watched", "elif False", "only good models", 0),
     (Trial, "judge", " and is_recent", "", "only good models", 3),
     (Trial, "judge", "OVERDUE_FACTOR", "1e9", "unnoticed", 4),
@@ -50,19 +51,19 @@ BUGS = [
     (
         ModelSlot,
         "choose",
-        "link.symlink_to",
-        "(self.folder / CURRENT).unlink(True); link.symlink_to",
+        "draft.symlink_to",
+        "(self.folder / link).unlink(True); draft.symlink_to",
         "order removes",
         42,
     ),
     (Downloads, "_resume", "st_size - 1", "st_size", "next release reaches", 19),
     (rollout, "hear", "dict(records)", "dict(records) if is_online else {}", "durable", 0),
     (rollout, "step", "not in OFFERED", "!= 'rolling_out'", "after completion", 11),
-    (rollout, "step", "bool(each.is_good)", "True", "silence completes", 0),
+    (rollout, "_step_offered", "bool(each.is_good)", "True", "silence completes", 0),
     (rollout, "_good_needed", "quorum - against", "rollout.vehicles_min", "release completes", 0),
     (rollout, "_wait", "is_stalled=", "is_stalled=False if True else ", "raises an alert", 4),
     (
-        rollout,
+        release_order,
         "order_for",
         "_recall(order, rollout, node, labels, record)",
         "pass",
@@ -86,6 +87,7 @@ def test_releases_hold_their_invariants_under_all_faults():
     assert counts.keys() >= {
         *("power cuts between disk effects", "writes to a full disk", "flipped bits"),
         *("releases during a trial", "late enrolments", "restores", "automatic take-backs"),
+        "shadows in cars",
     }
 
 

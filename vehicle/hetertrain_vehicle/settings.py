@@ -60,7 +60,10 @@ class VehicleSettings(SignalSettings, BrokerSettings):
         ("*",), description="jobs that the control plane may assign, as patterns with * and ?"
     )
     accept_models: tuple[str, ...] = Field(
-        ("*",), description="jobs whose released models are accepted, as patterns with * and ?"
+        ("*",), description="names of the released models to accept, as patterns with * and ?"
+    )
+    accept_shadows: bool = Field(
+        True, description="download candidate models, which then run beside the active ones"
     )
     model_formats: tuple[Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$")], ...] = Field(
         (),

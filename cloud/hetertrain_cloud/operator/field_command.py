@@ -10,7 +10,7 @@ from hetertrain.text import printable
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator.calls import Row, argument, command, print_json, print_table
 from hetertrain_cloud.operator.summaries import node_row
-from hetertrain_cloud.text import field_text
+from hetertrain_cloud.text import field_text, release_text
 
 ROWS_MAX, BAR_CHARACTERS = 20, 30
 
@@ -56,16 +56,20 @@ def _row(group: Row, **more: str) -> Row:
 
 
 def release_row(release: Row) -> Row:
-    """Add a release's field error to its row of a table. An older cloud sends none."""
+    """Add a release's passes and its field error, which an older cloud lacks, to its row."""
     field = release.get("field")
     text = field and field["vehicles"] and f"{field_text.brief(field)}, {field['state']}"
-    return release | {"in_field": text or None}
+    return release | {"in_field": text or None, "passed": release_text.num_passed(release)}
 
 
 def vehicle_row(vehicle: Row) -> Row:
-    """Write a vehicle's metrics and its recent value as text."""
+    """Write a vehicle's verdict, its metrics and its recent value as text."""
     recent = vehicle.get("recent")
-    return node_row(vehicle) | {"recent": recent and field_text.value_text(recent["value"])}
+    return node_row(vehicle) | {
+        "recent": recent and field_text.value_text(recent["value"]),
+        "verdict": release_text.verdict(vehicle) or None,
+        "as_shadow": release_text.signed_percent(vehicle.get("change")) or None,
+    }
 
 
 FIELD_COMMAND = command(

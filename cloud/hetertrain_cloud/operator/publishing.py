@@ -19,6 +19,7 @@ from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator.publishers import Keys as Keys
 from hetertrain_cloud.operator.publishers import Signer
 from hetertrain_cloud.operator.summaries import latest_figures
+from hetertrain_cloud.text.release_text import comparison
 
 POLL_SECONDS = 1.0
 EXPORT_SECONDS_MAX = 1800.0
@@ -38,9 +39,9 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
         "worst": a.worst,
     }
     # An older cloud refuses fields that it does not know.
-    body |= {flag: True for flag in ("without_metrics", "eligible_only") if getattr(a, flag, False)}
-    if (margin := getattr(a, "if_better", None)) is not None:
-        body["if_better"] = margin
+    flags = ("without_metrics", "eligible_only", "shadow", "other_interface")
+    body |= {flag: True for flag in flags if getattr(a, flag, False)}
+    body |= {n: value for n in ("if_better", "model") if (value := getattr(a, n, None)) is not None}
     keys = Keys.here().signer(a.publisher)  # Before anything is made that nobody here can sign.
     give_up_at = time.monotonic() + (a.wait_seconds or 0.0)
     if a.wait_seconds is not None:
@@ -60,9 +61,15 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
     if release["state"] == "failed":
         raise TaskError(f"{release['name']} cannot be exported: {release['reason']}")
     _warn_of(release, said)  # Only the export shows the task's input.
-    asked = {name: body[name] for name in ("job", "version", "watch", "reports")}
+    asked = {name: body[name] for name in ("version", "watch", "reports")}
+    asked |= _names(a.job, body.get("model") or release.get("model"))
     asked["watch"] = a.watch and portable_watch(a.watch)  # As the cloud writes it for vehicles.
-    return _sign(client, release, keys, asked)
+    return _sign(client, release, keys, asked, is_shadow="shadow" in body)
+
+
+def _names(job: str, model: str | None) -> dict[str, str]:
+    """Return the names that a manifest must have. An older cloud names no ``model``."""
+    return {"job": model or job, "trained_by": job if model not in (None, job) else ""}
 
 
 def _create_when_evaluated(client: Any, body: Mapping[str, Any], give_up_at: float) -> Any:
@@ -113,9 +120,30 @@ def _wait_for_end(client: Any, name: str, seconds: float) -> None:
 def sign_release(client: Any, a: argparse.Namespace) -> Any:
     """Sign a release that somebody else has created."""
     release = client.get(url_path("releases", a.name))
-    asked = {name: release[name] for name in ("job", "version", "watch")}
     _warn_of(release)
-    return _sign(client, release, Keys.here().signer(a.publisher), asked)
+    keys, is_shadow = Keys.here().signer(a.publisher), release["origin"].get("is_shadow", False)
+    return _sign(client, release, keys, _as_shown(release), is_shadow=is_shadow)
+
+
+def promote_release(client: Any, a: argparse.Namespace) -> Any:
+    """Sign a shadow for use, which begins its rollout."""
+    release = client.get(url_path("releases", a.name))
+    if release["state"] != "shadow":
+        state = release["state"].replace("_", " ")
+        raise ControlError("release_not_shadow", f"{a.name} is {state}, and no shadow")
+    _warn_of(release)
+    shadow = release["shadow"]
+    for label, found in {"": shadow, **shadow["groups"]}.items():
+        if found["verdict"] in ("worse", "failing") or (not label and found["verdict"] != "better"):
+            where = f"where {label}, " * bool(label)
+            sys.stderr.write(f"warning: {printable(where + comparison(shadow, found))}\n")
+    body = _signature(release, Keys.here().signer(a.publisher), _as_shown(release))
+    return client.post(url_path("releases", a.name, "promote"), body | {"share": a.share})
+
+
+def _as_shown(release: Any) -> dict[str, Any]:
+    names = _names(release["job"], release.get("model"))
+    return names | {name: release[name] for name in ("version", "watch")}
 
 
 def _warn_of(release: Any, said: Collection[str] = ()) -> list[str]:
@@ -126,19 +154,27 @@ def _warn_of(release: Any, said: Collection[str] = ()) -> list[str]:
     return new
 
 
-def _sign(client: Any, release: Any, keys: Signer, asked: Mapping[str, Any]) -> Any:
+def _sign(
+    client: Any, release: Any, keys: Signer, asked: Mapping[str, Any], *, is_shadow: bool
+) -> Any:
+    body = _signature(release, keys, asked, is_shadow=is_shadow)
+    return client.ask("PUT", url_path("releases", release["name"], "signature"), body=body).json()
+
+
+def _signature(
+    release: Any, keys: Signer, asked: Mapping[str, Any], *, is_shadow: bool = False
+) -> dict[str, str]:
     """Sign the manifest that the cloud has made, if it is what was ``asked`` for."""
     manifest = Manifest.model_validate_json(release["manifest"])
     for name, value in asked.items():
         if value is not None and getattr(manifest, name) != value:
             raise CredentialError(f"not signed: the manifest's {name} differs from the request")
-    signed = signed_release(release["manifest"].encode(), *keys)
-    body = {
+    signed = signed_release(release["manifest"].encode(), *keys, is_shadow=is_shadow)
+    return {
         "publisher": signed.publisher,
         "publishers": base64.b64encode(signed.publishers).decode(),
         "signature": base64.b64encode(signed.signature).decode(),
     }
-    return client.ask("PUT", url_path("releases", release["name"], "signature"), body=body).json()
 
 
 __getattr__ = forward_names(

@@ -12,8 +12,9 @@ from hetertrain.errors import ControlError
 from hetertrain.text import printable
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator.calls import argument, call, command, listing, print_json
+from hetertrain_cloud.operator.card_command import CARD_COMMAND
 from hetertrain_cloud.operator.field_command import FIELD_COMMAND, release_row, vehicle_row
-from hetertrain_cloud.operator.publishing import create_release, sign_release
+from hetertrain_cloud.operator.publishing import create_release, promote_release, sign_release
 from hetertrain_cloud.operator.summaries import show_release
 
 NAME = argument("name", help="the release's name, as driving-3")
@@ -70,6 +71,10 @@ def _sign_release(client: Any, a: argparse.Namespace) -> None:
     show_release(a, sign_release(client, a))
 
 
+def _promote_release(client: Any, a: argparse.Namespace) -> None:
+    show_release(a, promote_release(client, a))
+
+
 def _release(client: Any, a: argparse.Namespace) -> None:
     show_release(a, client.get(url_path("releases", a.name)))
 
@@ -94,6 +99,24 @@ RELEASE_COMMANDS = (
         _create_release,
         argument("job", help="the job's name"),
         argument("--version", default="best", help="the version's number, or best (best)"),
+        argument(
+            "--as",
+            dest="model",
+            metavar="NAME",
+            help="the model's name in vehicles, whose releases this one succeeds (that of the "
+            "job's last release, or the job's own)",
+        ),
+        argument(
+            "--other-interface",
+            action="store_true",
+            help="succeed another job's release although the inputs or outputs differ",
+        ),
+        argument(
+            "--shadow",
+            action="store_true",
+            help="only run it beside the active model in the first stage's vehicles, and compare "
+            "the two until release promote",
+        ),
         argument(
             "--if-better",
             type=_margin,
@@ -140,7 +163,7 @@ RELEASE_COMMANDS = (
             "--worst",
             metavar="RULE",
             help="a rule that the version must meet in its worst group of nodes, such as 'r2 >= "
-            "0.8 by region'",
+            "0.8 by region' or 'mae <= 1.02 * current by region'",
         ),
         argument(
             "--without-metrics",
@@ -161,7 +184,7 @@ RELEASE_COMMANDS = (
         "release list",
         "list releases, newest first",
         "/releases",
-        "name version state shares stage vehicles good worse in_field? reason",
+        "name version state shares stage vehicles passed unchecked? worse in_field? reason",
         argument("--job", help="filter by job"),
         readable=release_row,
     ),
@@ -170,11 +193,24 @@ RELEASE_COMMANDS = (
         "release vehicles",
         "show a release's state on each vehicle",
         "/releases/{name}/vehicles",
-        "name state is_good recent? reports metrics why",
+        "name state verdict as_shadow? recent? reports metrics why",
         NAME,
         readable=vehicle_row,
     ),
     FIELD_COMMAND,
+    command(
+        "release promote",
+        "begin a shadow's rollout, without another download",
+        _promote_release,
+        NAME,
+        argument(
+            "--share",
+            type=_share,
+            help="share of the vehicles in the first stage, such as 5%% (that of the shadow)",
+        ),
+        PUBLISHER,
+    ),
+    CARD_COMMAND,
     command("release sign", "sign an unsigned release", _sign_release, NAME, PUBLISHER),
     call(
         "release approve",

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from hetertrain.text import printable
 from hetertrain_cloud.operator.calls import Row, print_json, show
 from hetertrain_cloud.record_options import recording_rows, span_facts
-from hetertrain_cloud.text import field_text, figure_text
+from hetertrain_cloud.text import field_text, figure_text, release_text
 from hetertrain_cloud.text.comparison_text import released_models
 from hetertrain_cloud.text.input_text import input_facts
 from hetertrain_cloud.text.job_text import state_word
@@ -207,7 +207,11 @@ def show_release(a: argparse.Namespace, release: Row) -> None:
         "waiting_for_approval": f"release approve {name}",
         "failed": f"job status {release['job']}",
     }
+    if state == "shadow" and release["shadow"]["verdict"] == "better":
+        steps[state] = f"release promote {name}"
     title = f"Release {name}: {state.replace('_', ' ')}"
+    if release.get("unchecked") and not release_text.num_passed(release):
+        title += ", unchecked" * (state in ("rolling_out", "complete"))
     if release.get("field", {}).get("state") == "decayed":
         title, steps[state] = f"{title}, decayed", f"release field {name}"
     _print(a, title, _release_lines(release), steps.get(state, f"release vehicles {name}"))
@@ -223,10 +227,13 @@ def _release_lines(release: Row) -> Iterator[Line]:
             yield "In the field", field_text.summary(field)
         yield "Outliers", field_text.outliers(field)
         yield "Kept", field["kept"]
+    yield from _shadow_lines(release)
     yield "Stalled" if release.get("is_stalled") else "Waiting", release.get("waiting_for", "")
     for warning in release.get("warnings", ()):
         yield "Warning", warning
     yield "Model", f"{release['job']}, version {release['version']}"
+    yield "Named", (model := release.get("model", "")) * (model != release["job"])
+    yield "Began from", origin.get("parent") or ""
     yield from input_facts(release.get("input")).items()
     if headline:
         yield "Headline", f"{headline['name']}, {figure_text.direction(headline)}"
@@ -236,7 +243,7 @@ def _release_lines(release: Row) -> Iterator[Line]:
     yield "Caveat", origin.get("caveat", "")
     yield "Problems", figure_text.problems(evaluation)
     yield "Parameters", _pairs(origin["parameters"])
-    yield "Code", origin["package"] or ""
+    yield "Code", origin.get("code") or origin["package"] or ""
     for download in origin.get("downloads", ()):
         yield "Download", figure_text.download(download)
     yield "For", _pairs(release["labels"]) or "all vehicles"
@@ -248,15 +255,22 @@ def _release_lines(release: Row) -> Iterator[Line]:
     shares = [f"{100 * share:g}%" for share in release["shares"]]
     yield "Stage", f"{release['stage'] + 1} of {len(shares)} ({', '.join(shares)})"
     for stage in release["stages"]:
-        yield "Stage ended", f"{100 * stage['share']:g}% at {stage['ended_at']}: {_verdicts(stage)}"
-    yield "Vehicles", f"{_counts(release['vehicles']) or 'none yet'}; {_verdicts(release)}"
+        ended = f"{100 * stage['share']:g}% at {stage['ended_at']}"
+        yield "Stage ended", f"{ended}: {release_text.verdicts(stage)}"
+    states = _counts(release["vehicles"]) or "none yet"
+    yield "Vehicles", f"{states}; {release_text.verdicts(release)}"
     yield "Created", f"{release['created_at']} by {release['created_by']}"
     yield "Signed by", release["publisher"] or ""
     yield "Approved by", release["approved_by"] or ""
 
 
-def _verdicts(stage: Row) -> str:
-    return f"{stage['good']:,} passed, {stage['worse']:,} failed"
+def _shadow_lines(release: Row) -> Iterator[Line]:
+    if shadow := release.get("shadow"):
+        yield "As a shadow", release_text.comparison(shadow)
+        for label, group in shadow["groups"].items():
+            yield "", f"{label}: {release_text.comparison(shadow, group)}"
+    if promotion := release["origin"].get("promotion"):
+        yield "Promoted", f"{promotion['at']} by {promotion['by']}"
 
 
 def _counts(by_state: Row) -> str:

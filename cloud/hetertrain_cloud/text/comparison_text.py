@@ -14,17 +14,18 @@ def percent(share: float) -> str:
     return f"{100 * share:.3g}%"
 
 
-def verdict_text(metric: str, gain: Gain, other: str) -> str:
+def verdict_text(metric: str, gain: Gain, other: str, basis: str = "") -> str:
     """Return what follows a model's name, such as "is 4% better than version 7 in mae, …".
 
     Args:
         metric: the name of the headline metric.
         gain: the model's gain over the other one.
         other: the other model's name.
+        basis: what the gain rests on, if the two were not evaluated together.
     """
     word = "better" if gain.share > 0 else "worse"
     verdict = f"{percent(abs(gain.share))} {word} than" if gain.share else "as good as"
-    return f"is {verdict} {other} in {metric}, {gain_basis(gain)}"
+    return f"is {verdict} {other} in {metric}, {basis or gain_basis(gain)}"
 
 
 def gain_basis(gain: Gain) -> str:

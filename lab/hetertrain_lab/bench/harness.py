@@ -43,6 +43,8 @@ class Bench:
     is_quick: bool = False
     table: Path | None = None
     """Real data, for a benchmark that takes some."""
+    logs: Path | None = None
+    """A folder of real signal logs, for a benchmark that takes some."""
     on_progress: Callable[[float], None] = lambda _share: None
     """Hears which share is done."""
     seeds: tuple[int, ...] = ()

@@ -82,7 +82,7 @@ class ReleaseState(Message):
     """SHA-256 of its manifest."""
     state: Name
     """``downloading``, ``ready``, ``waiting`` (for the owner's rule), ``in_use``, ``damaged``,
-    ``replaced``, ``taken_back``, ``refused`` or ``undisclosed``.
+    ``replaced``, ``taken_back``, ``refused``, ``undisclosed``, ``shadow`` or ``no_shadow``.
     """
     why: ShortText = ""
     is_good: bool | None = None
@@ -92,7 +92,8 @@ class ReleaseState(Message):
     metrics: Metrics = field(default_factory=dict)
     """Their means."""
     recent: Annotated[bytes, Field(max_length=64)] = field(default=b"", metadata=SPARSE)
-    """An ``ota.field_error.Window``, from the release in use once it has passed."""
+    """An ``ota.field_error.Window``, from the release in use once it has passed. In the state
+    ``shadow``, it is an ``ota.shadow.Paired``."""
 
 
 class Need(StrEnum):

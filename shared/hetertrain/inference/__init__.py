@@ -37,10 +37,11 @@ def predictions(
     The iterator follows new releases and rollbacks. It gives a slow consumer the newest window.
     While it cannot predict, it yields the reason once a second, with empty ``outputs``. It ends
     only with a replayed log. If the task declares a target, it reports ``mae`` and ``mse`` to the
-    agent, unless ``signals``, ``replay`` or ``dbc`` is given.
+    agent, unless ``signals``, ``replay`` or ``dbc`` is given. It then also runs the release's
+    shadow, in a process of its own, and never yields that model's outputs.
 
     Args:
-        job: the name of a job whose task is a ``SignalTask``.
+        job: the model's name, as in ``release``. Its task must be a ``SignalTask``.
         config: the vehicle's settings file. By default it is found as the agent finds it, for
             example through ``HETERTRAIN_CONFIG``.
         folder: the vehicle's folder ``STATE/NODE/releases``, for programs that cannot read the

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 from hetertrain.inference.prediction import Prediction, Status
 from hetertrain.logging import get_logger
@@ -15,6 +16,12 @@ IDLE_SECONDS = QUIET_SECONDS_MIN / 3
 """How often an empty report says that there is nothing to measure. Silence would fail a trial."""
 
 
+def metrics_of(errors: Sequence[float]) -> dict[str, float]:
+    """Return ``mae`` and ``mse`` of some signed errors."""
+    mae, mse = sum(map(abs, errors)), sum(each * each for each in errors)
+    return {"mae": mae / len(errors), "mse": mse / len(errors)}
+
+
 class ErrorReports:
     """Collects the errors of one release."""
 
@@ -25,7 +32,7 @@ class ErrorReports:
         self._has_warned = False
 
     def add(self, prediction: Prediction, now: float) -> None:
-        """Count a prediction's outcomes. A model's failure counts as NaN, which fails a trial."""
+        """Count a prediction's outcomes. A model's failure makes that second's report NaN."""
         self._errors += [each.predicted - each.actual for each in prediction.outcomes]
         if prediction.status is Status.MODEL_FAILED and self._has_target:
             self._errors.append(math.nan)
@@ -44,8 +51,7 @@ class ErrorReports:
         """Report the errors that were collected."""
         errors, self._errors = self._errors, []
         if errors:
-            mae, mse = sum(map(abs, errors)), sum(each * each for each in errors)
-            self._report(mae=mae / len(errors), mse=mse / len(errors))
+            self._report(**metrics_of(errors))
 
     def _report(self, **metrics: float) -> None:
         """A full disk loses the report, and ends no application."""

@@ -21,10 +21,13 @@ from hetertrain.inference.error_reports import ErrorReports
 from hetertrain.inference.model import Model
 from hetertrain.inference.owner import OwnerSettings
 from hetertrain.inference.prediction import Prediction, Status
+from hetertrain.inference.shadow_run import ShadowRun
 from hetertrain.inference.windows import LiveWindows
 from hetertrain.live.sources import SignalSource, source_of
 from hetertrain.live.table import POLL_SECONDS, SignalsHeard, poll_seconds, uptime
+from hetertrain.ota.release import SHADOW, unpack_input
 from hetertrain.ota.released import CURRENT, find_release
+from hetertrain.signals.declaration import SignalInput
 
 STATUS_SECONDS = 1.0
 """How often an unchanged status is repeated, and the owner's settings are read."""
@@ -48,6 +51,8 @@ class LiveStream:
         self._link: str | None = None
         self._model: Model | None = None
         self._reports: ErrorReports | None = None
+        self._shadow: ShadowRun | None = None
+        self._shadow_link: str | None = None
         self._obstacle = Status.NO_MODEL, ""
         """Why there are no windows."""
         self._source: SignalSource | None = None
@@ -69,6 +74,8 @@ class LiveStream:
                 if (prediction := self._poll()) is not None:
                     if self._reports is not None:
                         self._reports.add(prediction, uptime())
+                    if self._shadow is not None:
+                        self._shadow.add(prediction)
                     yield prediction
                 if last is not None and last.failure:
                     raise LogError(last.failure)
@@ -76,20 +83,19 @@ class LiveStream:
                     return
                 self._wait()
         finally:
+            self._close_shadow()
             self._close_source()
             if self._reports is not None:
                 self._reports.flush()
 
     def _follow(self, now: float) -> None:
         """Switch to the active release and to the owner's settings, between two windows."""
-        link = None
-        with suppress(OSError):
-            link = os.readlink(self._current)  # noqa: PTH115  # a Path for each window is slow
-        if link != self._link or now >= self._reload_at:
+        if (link := _target_of(self._current)) != self._link or now >= self._reload_at:
             self._link, self._check_at = link, now
             self._load(now)
         if now >= self._check_at:
             self._check_at = now + STATUS_SECONDS
+            self._follow_shadow()
             if (settings := self._owner.current()) != self._settings:
                 self._settings = settings
                 self._close_source()
@@ -101,7 +107,26 @@ class LiveStream:
                 self._close_source()
                 self._obstacle = Status.NO_SIGNAL, str(error)
 
+    def _follow_shadow(self) -> None:
+        """Run the active release's shadow, if its error can be measured on the same windows."""
+        if (link := _target_of(str(self._folder / SHADOW))) == self._shadow_link:
+            return
+        self._close_shadow()
+        self._shadow_link, model = link, self._model
+        if model is None or model.declared.target is None or self._owner.is_rehearsal:
+            return
+        with suppress(HetertrainError, OSError, ValueError):  # The agent reports a damaged one.
+            if (shadow := model.release.shadow()) is not None:
+                declared = SignalInput.model_validate(unpack_input(shadow.manifest.get("input")))
+                self._shadow = ShadowRun(shadow, declared) if declared == model.declared else None
+
+    def _close_shadow(self) -> None:
+        if self._shadow is not None:
+            self._shadow.close()
+        self._shadow = self._shadow_link = None
+
     def _load(self, now: float) -> None:
+        self._close_shadow()
         if self._reports is not None:
             self._reports.flush()
         self._model = self._reports = None  # First, so that two models never share the memory.
@@ -208,3 +233,10 @@ class LiveStream:
             return None
         self._tell_at = uptime() + STATUS_SECONDS
         return Prediction(at, *status, self._model.release if self._model else None)
+
+
+def _target_of(link: str) -> str | None:
+    try:
+        return os.readlink(link)  # noqa: PTH115  # a Path for each window is slow
+    except OSError:
+        return None

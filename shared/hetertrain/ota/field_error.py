@@ -42,6 +42,8 @@ CLIP_ERRORS = 3.0
 """In that test, a vehicle counts as at most this many of its standard errors from the median."""
 OUTLIER_ERRORS, OUTLIER_SHARE, OUTLIER_FACTOR = 6.0, 0.5, 10.0
 OUTLIER_FACTOR_APART = 3.0
+UNDEFINED_SHARE_MAX = 0.1
+"""Up to this share of reports may be NaN or infinite. They are counted, and left out of means."""
 FRESH_SECONDS = 7 * 86_400.0
 """A window that has not moved for longer no longer counts."""
 _SIGMA_PER_STEP, _SIGMA_PER_DEVIATION = 0.886, 1.483
@@ -58,7 +60,7 @@ class Window:
     number: int
     """Counts the vehicle's blocks, modulo 65,536; the cloud tells a new window by it."""
     value: float
-    """NaN if a report in the window was not finite."""
+    """NaN if too many reports in the window were not finite."""
     noise: float
     """The standard error of the difference between ``value`` and ``limit``."""
     limit: float | None
@@ -67,8 +69,7 @@ class Window:
     def to_bytes(self) -> bytes:
         """Return the 14 bytes of ``ReleaseState.recent``."""
         floats = (self.value, self.noise, nan if self.limit is None else self.limit)
-        bounded = (copysign(inf, each) if abs(each) > _FLOAT32_MAX else each for each in floats)
-        return _WIRE.pack(self.number % (1 << 16), *bounded)
+        return _WIRE.pack(self.number % (1 << 16), *map(to_float32, floats))
 
     @classmethod
     def from_bytes(cls, packed: bytes | None) -> Window | None:
@@ -99,6 +100,8 @@ class Block:
     num: int = 0
     total: float = 0.0
     is_finite: bool = True
+    num_undefined: int = 0
+    """The reports that were not finite. Agents before 0.6 have stored only ``is_finite``."""
 
 
 class RecentError(BaseModel):
@@ -118,6 +121,7 @@ class RecentError(BaseModel):
         if is_finite:
             block.num, block.total = block.num + 1, block.total + value
         block.is_finite &= is_finite
+        block.num_undefined += not is_finite
 
     def pass_time(self, seconds: float, age_seconds: float) -> None:
         """Count powered time. ``age_seconds`` is how long the release has been in use."""
@@ -140,6 +144,16 @@ class RecentError(BaseModel):
         num = sum(each.num for each in self.blocks) if len(self.blocks) == BLOCKS else 0
         return Mean(num, sum(each.total for each in self.blocks) / num) if num else Mean()
 
+    def noise(self, seconds: float) -> float | None:
+        """Return the standard error of a mean over ``seconds``, or None until there are six blocks.
+
+        It follows from the scatter between blocks, so correlated reports do not shrink it.
+        """
+        if len(self.blocks) < BLOCKS:
+            return None
+        block_seconds = fmean(each.seconds for each in self.blocks)
+        return _SIGMA_PER_STEP * self.scatter * sqrt(block_seconds / seconds)
+
     def window(self, limit: float | None, limit_seconds: float = inf) -> Window | None:
         """Return what the vehicle reports, or None until it has six blocks.
 
@@ -148,15 +162,26 @@ class RecentError(BaseModel):
             limit_seconds: the time over which a ``current`` rule's baseline was measured. The
                 baseline is noisy too.
         """
-        if len(self.blocks) < BLOCKS:
-            return None
         seconds = sum(each.seconds for each in self.blocks)
-        noise = _SIGMA_PER_STEP * self.scatter / sqrt(BLOCKS)
+        if (noise := self.noise(seconds)) is None:
+            return None
         noise *= sqrt(1 + seconds / max(limit_seconds, seconds / BLOCKS))
         shortness = max(0.0, 1 - min(seconds, limit_seconds) / WINDOW_SECONDS)
         noise = max(noise, YOUNG_NOISE * shortness * abs(limit or 0.0))
-        is_finite = all(each.is_finite for each in self.blocks)
-        return Window(self.number, self.mean.value if is_finite else nan, noise, limit)
+        undefined = sum(max(each.num_undefined, not each.is_finite) for each in self.blocks)
+        mean = self.mean
+        value = nan if is_too_undefined(undefined, mean.num) else mean.value
+        return Window(self.number, value, noise, limit)
+
+
+def is_too_undefined(num_undefined: int, num_finite: int) -> bool:
+    """Tell whether so many reports are not finite that the mean of the others is no evidence."""
+    return num_undefined > UNDEFINED_SHARE_MAX * (num_undefined + num_finite)
+
+
+def to_float32(value: float) -> float:
+    """Return a value that ``struct`` can pack into four bytes: too large a one is infinite."""
+    return copysign(inf, value) if abs(value) > _FLOAT32_MAX else value
 
 
 @dataclass(frozen=True, slots=True)

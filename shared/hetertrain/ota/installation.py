@@ -14,8 +14,11 @@ special case. It keeps this order:
 2. A release is verified right before the switch to it.
 3. The way back is deleted only once there is a newer one that was found good.
 
-An order that leaves a job out changes nothing, and neither does the offer of an older release:
-a cloud that was restored from a backup sends both.
+An order that leaves a job out keeps its model, and so does the offer of an older release: a cloud
+that was restored from a backup sends both.
+
+A *shadow* is installed like an offer, but behind a link of its own, which lasts as long as orders
+name it. It becomes the release in use only if an order offers it, and then needs no download.
 
 Which releases are on the disk follows from verdicts, and so would the downloads. A vehicle that
 hides its verdicts therefore fetches each new offer against the one before, and keeps that. The
@@ -33,7 +36,17 @@ from pydantic import BaseModel
 from hetertrain.core.messages import ReleaseState
 from hetertrain.core.retry import retry_seconds
 from hetertrain.ota.probation import Trial
-from hetertrain.ota.release import FAILED, LACKS_SIGNAL, RECALLED, Manifest, WatchRule
+from hetertrain.ota.release import (
+    FAILED,
+    LACKS_SIGNAL,
+    NO_SHADOW,
+    RECALLED,
+    SHADOW,
+    UNCHECKED,
+    Manifest,
+    WatchRule,
+)
+from hetertrain.ota.shadow import Paired, PairReport, Pairs
 from hetertrain.ota.ways import choose_ways, span_name
 
 SAVE_SECONDS = 30.0
@@ -67,6 +80,8 @@ class Progress(BaseModel):
     """The last offer that a vehicle which hides its verdicts has installed."""
     reports_read: tuple[int, int] = (0, 0)
     """Length and CRC-32 of the reports that are counted here and still in their file."""
+    pairs: Pairs | None = None
+    """The last shadow's comparison."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +105,7 @@ class Order:
     recalled: Sequence[str] = ()
     unfit: Sequence[str] | None = None
     """The releases that an older offer replaces; None: any."""
+    shadow: Offer | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +119,8 @@ class Inventory:
     """The relative path of each intact file, by its SHA-256."""
     folders: frozenset[str] = frozenset()
     """Of all releases, damaged and half-made ones included."""
+    shadow: str = ""
+    """The release that the link ``shadow`` leads to."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,22 +154,35 @@ class Switch:
 
 
 @dataclass(frozen=True, slots=True)
+class SwitchShadow:
+    """Let ``shadow`` lead to a release; empty: to none."""
+
+    release: str
+
+
+@dataclass(frozen=True, slots=True)
 class Delete:
     """Delete folders of releases."""
 
     folders: frozenset[str]
 
 
-Effect = Verify | Save | Install | Switch | Delete
+Effect = Verify | Save | Install | Switch | SwitchShadow | Delete
 
 
 class Installation:
     """One job's model in one vehicle. ``now`` is in seconds of a clock that stops with it."""
 
     def __init__(
-        self, progress: Progress, *, is_saved: bool = True, hides_verdicts: bool = False
+        self,
+        progress: Progress,
+        *,
+        is_saved: bool = True,
+        hides_verdicts: bool = False,
+        allows_shadows: bool = True,
     ) -> None:
         self.progress, self._hides_verdicts = progress, hides_verdicts
+        self._allows_shadows = allows_shadows
         self.disk = Inventory()
         self.is_verified = False
         """Whether the disk was looked at since the start."""
@@ -179,7 +210,8 @@ class Installation:
 
     def take(self, order: Order, now: float) -> None:
         """Take the newest order."""
-        if self._order is None or self._order.offer != order.offer:
+        last = self._order
+        if last is None or (last.offer, last.shadow) != (order.offer, order.shadow):
             self._failures.pop(Install, None)
             self._avoids_differences = False
         self._order, self._retell_until = order, now + RETELL_SECONDS
@@ -188,14 +220,20 @@ class Installation:
             self.progress.recalled, self._must_save = [*known, *news][-RECALLS_MAX:], True
 
     def pass_time(self, seconds: float) -> None:
-        """Count powered time for the release in use."""
+        """Count powered time for the release in use, and for its shadow."""
         if (trial := self._running()) is not None:
             trial.pass_time(seconds)
+        if (pairs := self._pairs(self.disk.shadow, self.disk.current)) is not None:
+            pairs.pass_time(seconds)
 
-    def report(self, reports: Iterable[Report]) -> None:
+    def report(self, reports: Iterable[Report | PairReport]) -> None:
         """Take what the vehicle's program has measured."""
         current, trials, trial = self.disk.current, self.progress.trials, self._running()
-        for name, metrics in reports:
+        for report in reports:
+            if isinstance(report, PairReport):
+                self._add_pair(report)
+                continue
+            name, metrics = report
             if trial is not None and (not metrics or self._watched(current) in metrics):
                 trial.dead_seconds = 0.0
             # What damaged files answer says nothing about their release.
@@ -206,13 +244,35 @@ class Installation:
                 self._must_save |= trials[name].is_good != verdict
                 self._may_save = True
 
+    def _add_pair(self, report: PairReport) -> None:
+        """Count a pair of the present two releases. Other releases begin a new comparison."""
+        shadow, current = names = self.disk.shadow, self.disk.current
+        if report[:2] == names and all(name in self.disk.whole for name in names):
+            new = Pairs(shadow=shadow, active=current, metric=self._watched(shadow))
+            self.progress.pairs, self._may_save = self._pairs(*names) or new, True
+            self.progress.pairs.add(report.metrics)
+
+    def _pairs(self, shadow: str, active: str) -> Pairs | None:
+        pairs = self.progress.pairs
+        return pairs if pairs and (pairs.shadow, pairs.active) == (shadow, active) else None
+
+    def _paired(self, shadow: str, active: str) -> Paired | None:
+        pairs = self._pairs(shadow, active)
+        return pairs.paired(self.disk.whole[shadow].reports) if pairs else None
+
+    def _is_proven(self, name: str) -> bool:
+        """Tell whether a release has met its rule as the shadow of the one before it."""
+        paired, rule = self._paired(name, "".join(self._earlier()[:1])), self._rule(name)
+        return paired is not None and rule is not None and paired.meets(rule)
+
     def judge(self) -> None:
         """Judge the release in use, once all reports so far are taken."""
         current, trial = self.disk.current, self._running()
         if trial is None:
             return
         if trial.is_good is None:
-            found = trial.judge(self.disk.whole[current], self._trial_before())
+            manifest, before = self.disk.whole[current], self._trial_before()
+            found = trial.judge(manifest, before, is_proven=self._is_proven(current))
             trial.is_good, trial.why = found.is_good, found.why
             self._must_save |= found.is_good is not None
             self._may_save = True
@@ -285,6 +345,10 @@ class Installation:
             self._failures.pop(Switch, None)
         elif not refusal and self._may_switch(now):
             yield Switch(target) if self._is_fresh else Verify()
+        if (shadow := self._shadow_target()) != self.disk.shadow:
+            yield SwitchShadow(shadow)
+        else:
+            self._failures.pop(SwitchShadow, None)
         if needless := self.disk.folders - self._kept():
             yield Delete(needless)
         if offer is not None and all(map(has_file, lacks)):
@@ -297,7 +361,8 @@ class Installation:
     def _note_current(self) -> None:
         progress, current, whole = self.progress, self.disk.current, self.disk.whole
         if not progress.used and current in whole:  # The memory is lost, the way back is not.
-            older = (name for name in whole if whole[name].rank < whole[current].rank)
+            others = whole.keys() - {self.disk.shadow}
+            older = (name for name in others if whole[name].rank < whole[current].rank)
             progress.used = sorted(older, key=lambda name: whole[name].rank)
         if self._hides_verdicts and not progress.fetched and whole:
             progress.fetched = max(whole, key=lambda name: whole[name].rank)
@@ -354,6 +419,18 @@ class Installation:
         offer = None if self._order is None else self._order.offer
         return None if not offer or self._is_barred(offer.name) or self._refusal(offer) else offer
 
+    def _wanted_shadow(self) -> Offer | None:
+        shadow = self._order.shadow if self._order and self._allows_shadows else None
+        if shadow is None or shadow.refusal or shadow.name == self.disk.current:
+            return None
+        return None if self._is_barred(shadow.name) else shadow
+
+    def _shadow_target(self) -> str:
+        """Return the release that should be the shadow; without an order, the last one stays."""
+        name = self.disk.shadow if self._order is None and self._allows_shadows else ""
+        name = shadow.name if (shadow := self._wanted_shadow()) else name
+        return name if self._is_usable(name) and name != self.disk.current else ""
+
     def _target(self) -> str:
         """Return the release that should be in use, of those that are here; empty: none."""
         current, offer, order = self.disk.current, self._wanted(), self._order
@@ -374,22 +451,22 @@ class Installation:
         return current if is_unheard and current not in self.progress.recalled else ""
 
     def _kept(self) -> set[str]:
-        """Return the release in use, the one before, the last good one, and the next."""
-        ways_back, offer = self._ways_back(), self._wanted()
-        kept = {self.disk.current, *ways_back[:1]}
+        """Return the release in use, the one before, the last good one, the next and the shadow."""
+        ways_back, coming = self._ways_back(), (self._wanted(), self._wanted_shadow())
+        kept = {self.disk.current, self.disk.shadow, *ways_back[:1]}
         if not (self._is_usable(self.disk.current) and self._verdict(self.disk.current)):
             kept.update([name for name in ways_back if self._verdict(name)][:1] or ways_back[-1:])
         if self._order is None:
             kept.update(name for name in self.disk.whole if not self._is_barred(name))
         if self._hides_verdicts:
             kept.add(self.progress.fetched)
-        return kept if offer is None else {*kept, offer.name}
+        return kept | {each.name for each in coming if each is not None}
 
     def _to_install(self) -> Offer | None:
         if not self._hides_verdicts:
             is_useless = self.awaits_signals and self.signal_note.startswith(LACKS_SIGNAL)
-            offer = None if is_useless else self._wanted()
-            return None if offer is None or offer.name in self.disk.whole else offer
+            wanted = None if is_useless else self._wanted(), self._wanted_shadow()
+            return next((o for o in wanted if o and o.name not in self.disk.whole), None)
         offer = None if self._order is None else self._order.offer
         if offer is None or offer.refusal or offer.name in self.progress.recalled:
             return None
@@ -428,7 +505,8 @@ class Installation:
             state, why = self._state(name, trial, download)
             window = trial.window(self._rule(name)) if state == "in_use" else None
             if window is not None:
-                why = ""  # The window replaces the verdict's figures, so heartbeats do not grow.
+                # The window replaces the verdict's figures, so heartbeats do not grow.
+                why = UNCHECKED if UNCHECKED in why else ""
             if offer is not None and name == offer.name and state in _NOTED:
                 # The cloud reads the beginning, and a missing signal also explains a silence.
                 note = self.signal_note
@@ -446,11 +524,46 @@ class Installation:
                     recent=b"" if window is None else window.to_bytes(),
                 )
             )
+        shadow = self._shadow_state(download) if self.is_verified else None
+        if shadow is not None and shadow.release not in names:
+            states.insert(2, shadow)
         return states
+
+    def _shadow_state(self, download: str) -> ReleaseState | None:
+        offer, current = self._order.shadow if self._order else None, self.disk.current
+        name = offer.name if offer else self.disk.shadow
+        if not name or self._is_barred(name):
+            return None
+        if offer is not None and offer.refusal:
+            why = offer.refusal[:WHY_CHARACTERS_MAX]
+            return ReleaseState(release=name, state=NO_SHADOW, why=why)
+        if name != self.disk.shadow or name not in self.disk.whole:
+            why = (self._failure() or download)[:WHY_CHARACTERS_MAX]
+            return ReleaseState(release=name, state="downloading", why=why)
+        pairs, paired = self._pairs(name, current), self._paired(name, current)
+        active, why = self.disk.whole.get(current), ""
+        if active is None:
+            why = "no release is active beside it"
+        elif active.input != self.disk.whole[name].input and pairs is None:
+            why = "the active release declares another input"
+        elif paired is None:
+            why = f"too few pairs: {pairs.differences.num + pairs.num_failed if pairs else 0}"
+        return ReleaseState(
+            release=name,
+            state=SHADOW,
+            why=why,
+            metrics={pairs.metric: paired.value}
+            if pairs and paired and not paired.has_failed
+            else {},
+            recent=paired.to_bytes() if paired else b"",
+        )
+
+    def _failure(self) -> str:
+        return next((FAILED + text for text, _, _ in self._failures.values()), "")
 
     def _state(self, name: str, trial: Trial, download: str) -> tuple[str, str]:
         offer = self._order.offer if self._order else None
-        failure = next((FAILED + text for text, _, _ in self._failures.values()), "")
+        failure = self._failure()
         if self._is_barred(name):
             why = trial.why if trial.is_good is False else RECALLED
             if name != self.disk.current:
@@ -466,7 +579,7 @@ class Installation:
             return "replaced", trial.why
         if refusal := self._refusal(offer):
             return "refused", refusal
-        if self.progress.fetching:
+        if self.progress.fetching and self._to_install() is offer:
             return "downloading", failure or download
         if self._waits_for or (self.awaits_signals and self.signal_note):
             return "waiting", "" if self.awaits_signals else self._waits_for

@@ -8,7 +8,7 @@ from typing import Annotated
 from pydantic import Field
 
 from hetertrain.core.frames import Message, Payload, message
-from hetertrain.core.messages import Certificate, Count, Name, Signature
+from hetertrain.core.messages import RELEASES_MAX, Certificate, Count, Name, Signature
 from hetertrain.ota.release import FILES_MAX, MANIFEST_BYTES_MAX
 from hetertrain.wire.files import FileName
 
@@ -69,3 +69,13 @@ class Recall(Message):
     """Taken back for good: the job, and the SHA-256 of the manifest."""
     unfit: Annotated[tuple[FileName, ...], Field(max_length=RECALLED_MAX)] = ()
     """Meant for other labels: the release on offer replaces them even if it is older."""
+
+
+@message(65)
+class Shadows(Message):
+    """The releases that a vehicle is to run beside the active ones, and never to activate. It
+    travels inside a signed ``Assignment``, and agents before 0.6 skip it.
+    """
+
+    releases: Annotated[tuple[bytes, ...], Field(max_length=RELEASES_MAX)] = ()
+    """Frames of ``Release``, whose signatures allow a shadow only."""

@@ -40,7 +40,7 @@ BYTES_MAX, FILES_MAX = 1 << 30, 4096
 """Of what a package unpacks to."""
 _BLOCK_BYTES = 1 << 20
 _EPOCH = (1980, 1, 1, 0, 0, 0)
-_RELEASE = b"hetertrain release\n"
+_RELEASE, _SHADOW = b"hetertrain release\n", b"hetertrain shadow\n"
 _CLASS = re.compile(r"[A-Za-z_]\w*")
 
 
@@ -241,10 +241,15 @@ def name_publishers(
 
 
 def sign_release(
-    manifest: bytes, publisher: str, key: ec.EllipticCurvePrivateKey, publishers: bytes
+    manifest: bytes,
+    publisher: str,
+    key: ec.EllipticCurvePrivateKey,
+    publishers: bytes,
+    *,
+    is_shadow: bool = False,
 ) -> Release:
-    """Sign the manifest of a release."""
-    signature = _sign(key, _RELEASE + manifest)
+    """Sign the manifest of a release. No agent activates it on a signature that ``is_shadow``."""
+    signature = _sign(key, (_SHADOW if is_shadow else _RELEASE) + manifest)
     return Release(
         manifest=manifest, publisher=publisher, publishers=publishers, signature=signature
     )
@@ -316,13 +321,15 @@ def check_package(package: TaskPackage | PackageFile, fleet_key: str) -> Publish
     return _check(package.head, _marked(package.archive_digest), "the package", fleet_key)
 
 
-def check_release(release: Release, fleet_key: str) -> Publishers:
-    """Insist that a publisher of the fleet has signed a release; return the list that names it.
+def check_release(release: Release, fleet_key: str, *, is_shadow: bool = False) -> Publishers:
+    """Insist that a publisher of the fleet has signed a release, for use or else as a shadow;
+    return the list that names the publisher.
 
     Raises:
         CredentialError: none has.
     """
-    return _check(release, _RELEASE + release.manifest, "the release", fleet_key)
+    signed = (_SHADOW if is_shadow else _RELEASE) + release.manifest
+    return _check(release, signed, "the release", fleet_key)
 
 
 def _check(signed: TaskPackage | Release, data: bytes, what: str, fleet_key: str) -> Publishers:

@@ -33,7 +33,9 @@ _UNPACKED_BYTES_MAX = 1 << 20
 FILES_MAX = 32
 WATCH_CHARACTERS_MAX = 128
 SURE_ERRORS = 4.0
-"""A mean that is worse by so many of its standard errors is worse before the time is over."""
+"""The default margin of an early verdict, in standard errors. It suits independent reports only."""
+ZERO_ERRORS = 2.0
+"""A baseline of zero allows a mean within this many standard errors, which is three misses."""
 SILENT, FAILED, RECALLED = "no reports lately: ", "failed: ", "the control plane took it back"
 """Protocol: how ``ReleaseState.why`` begins, or for the last one ends. Older gateways would drop a
 field of its own."""
@@ -41,6 +43,10 @@ DECLINED = "its owner accepts "
 """Protocol: how ``why`` begins where the owner's settings, and no fault, refuse a release."""
 LACKS_SIGNAL = "it lacks a signal: "
 """Protocol: how ``why`` begins where a vehicle has found that it cannot feed a release."""
+UNCHECKED, CHECKED = "there is nothing to compare it with", "asked for is"
+"""Protocol: what ``why`` contains where a rule's ``current`` has no value, and where it has one."""
+SHADOW, NO_SHADOW = "shadow", "no_shadow"
+"""Protocol: the states of a vehicle that has a release as its shadow, or refuses to."""
 _OLDER_RULE = re.compile(
     r"[A-Za-z]\w{0,63}\s*(<=|>=|<|>)\s*(\d+(\.\d+)?\s*\*\s*)?(current|-?\d+(\.\d+)?(e-?\d+)?)"
     r"\s+for\s+\d+(\.\d+)?\s*[smhd]"
@@ -112,25 +118,55 @@ class WatchRule:
             f"rule {text!r}: write it as 'error <= 1.05 * current for 2h', with <, <=, > or >="
         )
 
-    def judge(self, here: Mean, before: Mean, seconds: float, reports_min: int) -> Judgement:
-        """Judge a release by what was reported in its first ``seconds``, and under the one before.
-        One that is clearly worse is so before the time is over.
-        """
-        if here.num < max(reports_min, 1):
-            return Judgement(None, f"{here.num} of {reports_min} reports of {self.metric}")
-        if self.limit is None and not before.num:
-            text = f"{self.metric} is {here.value:.4g}; there is nothing to compare it with"
-            return Judgement(True if seconds >= self.seconds else None, text)
-        limit = self.factor * (before.value if self.limit is None else self.limit)
-        text = f"{self.metric} is {here.value:.4g}, asked for is {self.sign} {limit:.4g}"
-        if seconds >= self.seconds:
-            return Judgement(self._holds(here.value, limit), text)
-        best = -1 if self.sign.startswith("<") else 1
-        is_sure = not self._holds(here.value + best * SURE_ERRORS * here.error, limit)
-        return Judgement(False if is_sure else None, text)
+    @property
+    def worse(self) -> int:
+        """1 if a higher value is worse, and -1 if a lower one is."""
+        return 1 if self.sign.startswith("<") else -1
 
-    def _holds(self, value: float, limit: float) -> bool:
-        return holds(value, self.sign, (limit,))
+    def limit_for(self, current: float) -> float:
+        """Return the rule's limit, given the value of ``current``.
+
+        The factor moves a negative value in the same direction as a positive one, so that
+        ``1.05 * current`` is always 5 % higher.
+        """
+        if self.limit is not None:
+            return self.factor * self.limit
+        return current * (self.factor if current >= 0 else 2 - self.factor)
+
+    def judge(
+        self,
+        here: Mean,
+        before: Mean,
+        seconds: float,
+        reports_min: int,
+        margin: float | None = None,
+    ) -> Judgement:
+        """Judge a release by its reports.
+
+        Args:
+            here: the reports under this release.
+            before: those under the previous release.
+            seconds: how long this release has been in use.
+            reports_min: the fewest reports that allow a verdict.
+            margin: before the rule's time is over, the release fails if its mean misses the limit
+                by more than this. The default assumes that reports are independent.
+        """
+        is_unchecked = self.limit is None and not before.num
+        if here.num < max(reports_min, 1):
+            text = f"{here.num} of {reports_min} reports of {self.metric}"
+            return Judgement(None, f"{text}; {UNCHECKED}" if is_unchecked else text)
+        if is_unchecked:
+            text = f"{self.metric} is {here.value:.4g}; {UNCHECKED}"
+            return Judgement(True if seconds >= self.seconds else None, text)
+        limit = self.limit_for(before.value)
+        if self.limit is None and not before.value and here.num > 1:
+            limit += self.worse * ZERO_ERRORS * here.error
+        text = f"{self.metric} is {here.value:.4g}, {CHECKED} {self.sign} {limit:.4g}"
+        if seconds >= self.seconds:
+            return Judgement(holds(here.value, self.sign, (limit,)), text)
+        margin = SURE_ERRORS * here.error if margin is None else margin
+        is_sure = not holds(here.value - self.worse * margin, self.sign, (limit,))
+        return Judgement(False if is_sure else None, text)
 
 
 def _number(text: str) -> float:
@@ -229,8 +265,8 @@ class Manifest(BaseModel):
 
     model_config = ConfigDict(frozen=True)
 
-    job: Name
-    number: int = Field(ge=1, description="counts the job's releases")
+    job: Name = Field(description="the model's name in vehicles; by default that of its job")
+    number: int = Field(ge=1, description="counts the releases under this name")
     serial: int = Field(
         default=0, ge=0, description="grows with time, even where a restore repeats a number"
     )
@@ -255,10 +291,12 @@ class Manifest(BaseModel):
         None, description="the signals that the task declares"
     )
     runtime: str = Field("", description="what verified its graph, as 'onnxruntime 1.20.1'")
+    trained_by: str = Field("", description="the job, if its name is not the model's")
+    facts: str = Field("", description="the digest of the facts on its card")
 
     @property
     def rank(self) -> tuple[int, int]:
-        """A later release of a job has a greater one."""
+        """A later release under the same name has a greater one."""
         return self.serial, self.number
 
     def only(self, formats: Collection[str]) -> Manifest:
@@ -292,3 +330,4 @@ class Manifest(BaseModel):
                 fields = json.loads(text) | {"input": pack_input(self.input)}
                 text = json.dumps(fields, separators=(",", ":"), ensure_ascii=False)
             yield text
+        yield json.dumps(json.loads(text), separators=(",", ":"), ensure_ascii=False)

@@ -1,23 +1,83 @@
-"""A vehicle's order as the frames in ``Assignment.releases``, for agents of all versions.
+"""What a vehicle is told of the releases, as frames in ``Assignment.releases`` for all agents.
 
-Older agents skip a ``Recall``, and delete the model of any job that the order leaves out. They keep
-it when they refuse the job's release. So a job without an offer gets a *placeholder*, an unsigned
-release, unless its model is to go.
+Older agents skip ``Recall`` and ``Shadows``, and delete the model of any job that the order leaves
+out. They keep it when they refuse the job's release. So a job without an offer gets a
+*placeholder*, an unsigned release, unless its model is to go.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache
 
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import RELEASES_MAX
-from hetertrain.ota.messages import RECALLED_MAX, Recall, Release
-from hetertrain.ota.release import Manifest, ReleaseFile
-from hetertrain.ota.rollout import VehicleOrder
+from hetertrain.ota.messages import RECALLED_MAX, Recall, Release, Shadows
+from hetertrain.ota.release import NO_SHADOW, SHADOW, Manifest, ReleaseFile
+from hetertrain.ota.rollout import GONE, PRESENT, Labels, Record, Rollout
 
 PLACEHOLDER_NUMBER = 1 << 31
 """Older agents take a lower number than their own for a take-back."""
+
+
+@dataclass(slots=True)
+class VehicleOrder:
+    """What one vehicle is told; the keys are jobs."""
+
+    offers: dict[str, Rollout] = field(default_factory=dict)
+    recalled: list[Rollout] = field(default_factory=list)
+    """Those that it may be using first."""
+    unfit: list[Rollout] = field(default_factory=list)
+    """In use, but for other labels."""
+    cleared: set[str] = field(default_factory=set)
+    """Jobs of which it may still have a release that was taken back."""
+    shadows: dict[str, Rollout] = field(default_factory=dict)
+
+
+def order_for(
+    node: str, labels: Labels, rollouts: Sequence[Rollout], records: Mapping[str, Record]
+) -> VehicleOrder:
+    """Return a vehicle's order. ``rollouts`` are newest first, its ``records`` by digest."""
+    order, held = VehicleOrder(), dict[str, Rollout]()
+    for rollout in rollouts:
+        record = records.get(rollout.digest)
+        if rollout.state == "taken_back":
+            _recall(order, rollout, node, labels, record)
+            continue
+        fits = rollout.fits(labels)
+        if not fits and record is not None and record.state in PRESENT:
+            order.unfit.append(rollout)
+        if rollout.is_retired or (record is not None and record.is_against):
+            continue
+        has_used = record is not None and (record.is_good or record.state in ("in_use", "damaged"))
+        is_reached = fits and (has_used or rollout.reaches(node))
+        if is_reached:
+            told = order.shadows if rollout.state == SHADOW else order.offers
+            told.setdefault(rollout.job, rollout)
+        elif fits and rollout.shadow_frame and record and record.state not in (*GONE, NO_SHADOW):
+            order.shadows.setdefault(rollout.job, rollout)  # It keeps the files for its stage.
+        elif has_used and rollout.state != SHADOW:
+            held.setdefault(rollout.job, rollout)
+    for job, rollout in held.items():  # Its labels have changed, and nothing else fits.
+        order.offers.setdefault(job, rollout)
+    return order
+
+
+def _recall(
+    order: VehicleOrder, rollout: Rollout, node: str, labels: Labels, record: Record | None
+) -> None:
+    is_shadow = bool(rollout.shadow_frame) and not rollout.frame
+    # A shadow ends when orders leave it out, unless a restore has undone its promotion.
+    if is_shadow and (record is None or record.state not in PRESENT):
+        return
+    if record is not None and record.state not in GONE:
+        order.recalled.insert(0, rollout)
+        order.cleared.add(rollout.job)
+    elif not rollout.is_retired and (record is not None or rollout.fits(labels)):
+        order.recalled.append(rollout)
+    if record is None and rollout.reaches(node):
+        order.cleared.add(rollout.job)
 
 
 def frames_of(
@@ -33,6 +93,8 @@ def frames_of(
             unfit=tuple(each.digest for each in order.unfit[:RECALLED_MAX]),
         )
         frames.append(pack(recall))
+    if shadows := tuple(each.shadow_frame for each in order.shadows.values()):
+        more = (*more, pack(Shadows(releases=shadows[:RELEASES_MAX])))
     kept = [job for job in dict.fromkeys(jobs) if not (job in order.offers or job in order.cleared)]
     return (*frames, *more, *map(_placeholder, kept[:RELEASES_MAX]))[:RELEASES_MAX]
 

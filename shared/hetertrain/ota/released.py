@@ -12,13 +12,17 @@ adds a line to ``STATE/NODE/releases/JOB/reports``::
 
     {"release": "DIGEST", "metrics": {"error": 0.12}}
 
-The digest is the SHA-256 of the manifest, and the name of the folder that ``current`` leads to.
+The digest is the SHA-256 of the manifest, and the name of the folder that ``current`` leads to. The
+link ``shadow`` beside it leads to a candidate, for which the program reports pairs::
+
+    {"release": "DIGEST", "shadow": "DIGEST", "candidate": {"error": 0.1}, "active": {"error": 0.2}}
 """
 
 from __future__ import annotations
 
 import json
 import logging
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -27,8 +31,8 @@ from pydantic import Field
 
 from hetertrain.config import DEFAULT_FILE, Settings, given, load
 from hetertrain.core.results.metrics import check_metrics
-from hetertrain.errors import SettingsError, StoreError
-from hetertrain.ota.release import files_of
+from hetertrain.errors import SettingsError, StoreError, TrainError
+from hetertrain.ota.release import SHADOW, files_of
 from hetertrain.systems import MACOS, require_linux
 
 if TYPE_CHECKING:
@@ -105,8 +109,8 @@ class Released:
         """Report metrics that the application has measured with this model to the vehicle's agent.
 
         Call this method at any time. The agent sends the means to the cloud, and uses them to
-        decide whether the vehicle keeps the release. NaN or infinity in the watched metric fails a
-        release that is on trial.
+        decide whether the vehicle keeps the release. NaN and infinity are left out of the means,
+        but fail a release on trial if they are more than a tenth of the watched metric's reports.
 
         Args:
             metrics: numbers by name, such as ``mae=0.4``. A call without metrics says that the
@@ -116,16 +120,70 @@ class Released:
             TrainError: a value is not a number.
             OSError: the application cannot write to the job's ``reports`` file.
         """
-        import fcntl  # Windows lacks it, and must be able to import this module.
+        _append(self.path.parent, {"release": self.digest, "metrics": check_metrics(metrics)})
 
-        found = check_metrics(metrics)
-        line = json.dumps({"release": self.digest, "metrics": found}) + "\n"
-        with (self.path.parent / REPORTS).open("a", encoding="utf-8") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
-            if file.tell() < REPORTS_BYTES_MAX:
-                file.write(line)
-            else:
-                logging.getLogger("hetertrain").warning("report dropped: does the agent run?")
+    def shadow(self) -> Shadow | None:
+        """Return the candidate that is to run beside this release, or None if there is none.
+
+        A candidate comes from ``release create --shadow``. Run it on the same inputs as this
+        model, report both errors with ``Shadow.report``, and use its outputs for nothing else.
+        Its files may be deleted as soon as it is taken back. ``hetertrain.predictions`` does all
+        of this by itself.
+
+        Raises:
+            StoreError: the candidate's manifest is damaged.
+        """
+        found = find_release(self.path.parent, SHADOW)
+        if found is None or found.digest == self.digest:
+            return None
+        return Shadow(found.path, found.version, found.digest, found.manifest, self.digest)
+
+
+@dataclass(frozen=True, slots=True)
+class Shadow:
+    """A candidate model that runs beside the active release, which ``Released.shadow`` returns."""
+
+    path: Path
+    """The folder with the candidate's files."""
+    version: int
+    """The version of the job's model that is the candidate."""
+    digest: str
+    """The SHA-256 of the candidate's manifest."""
+    manifest: dict[str, Any]
+    """The parsed content of the candidate's ``manifest.json``."""
+    active_digest: str
+    """The digest of the release that the candidate is compared with."""
+
+    def report(self, *, candidate: Mapping[str, float], active: Mapping[str, float]) -> None:
+        """Report what the application has measured with both models on the same inputs.
+
+        This does not replace ``Released.report`` for the active release.
+
+        Args:
+            candidate: the candidate's metrics, such as ``{"mae": 0.3}``. Give NaN if it has failed.
+            active: the active release's values of the same metrics.
+
+        Raises:
+            TrainError: a value is not a number, or the two have different names.
+            OSError: the application cannot write to the ``reports`` file.
+        """
+        ours, theirs = check_metrics(candidate), check_metrics(active)
+        if lone := ours.keys() ^ theirs.keys():
+            raise TrainError(f"report {min(lone)!r} for both the candidate and the active release")
+        names = {"release": self.active_digest, "shadow": self.digest}
+        _append(self.path.parent, names | {"candidate": ours, "active": theirs})
+
+
+def _append(folder: Path, report: Mapping[str, object]) -> None:
+    import fcntl  # Windows lacks it, and must be able to import this module.
+
+    line = json.dumps(report) + "\n"
+    with (folder / REPORTS).open("a", encoding="utf-8") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        if file.tell() < REPORTS_BYTES_MAX:
+            file.write(line)
+        else:
+            logging.getLogger("hetertrain").warning("report dropped: does the agent run?")
 
 
 def release(
@@ -138,7 +196,7 @@ def release(
     """Find the released model of a job that is active in this vehicle.
 
     Args:
-        job: the job's name.
+        job: the model's name, which is that of its job unless ``release create --as`` gave another.
         config: the vehicle's settings file. By default it is found as the agent finds it, for
             example through ``HETERTRAIN_CONFIG``.
         folder: the vehicle's folder ``STATE/NODE/releases``, for programs that cannot read the
@@ -201,9 +259,9 @@ def releases_folder(job: str, config: Path | str | None, function: str = "releas
     return place.state_directory / place.node / FOLDER
 
 
-def find_release(folder: Path) -> Released | None:
-    """Return what is at work of the releases in a folder."""
-    path = (folder / CURRENT).resolve()
+def find_release(folder: Path, link: str = CURRENT) -> Released | None:
+    """Return the release that a link in a model's folder leads to; by default the active one."""
+    path = (folder / link).resolve()
     try:
         content = (path / MANIFEST).read_bytes()
     except FileNotFoundError:

@@ -2,17 +2,20 @@
 
 ::
 
-    rolling_out (stage 0, 1, ...) -> complete
-         '------------------------------'-> taken_back
+    [shadow] -> rolling_out (stage 0, 1, ...) -> complete
+        '------------'------------------------------'-> taken_back
 
 Its state is a ``Rollout`` for each release and a ``Record`` for each release and vehicle. The
-driver stores what ``hear`` and ``step`` return before it sends what ``order_for`` makes of it.
+driver stores what ``hear`` and ``step`` return before it sends the orders (``release_order``).
 
 A stage is a share of the vehicles, always the same ones of a release and more with each stage. It
 ends when enough of them have found the release good. When too many have not, the release goes back
 everywhere, unless ``why_keep`` has a reason against that. Vehicles that disclose no verdict are not
 waited for, and never count as good. One whose owner declines the release leaves its place in a
-stage to another.
+stage to another. An *unchecked* vehicle, which has nothing to compare the release with, counts only
+while no vehicle can compare.
+
+A shadow reaches the first stage's vehicles, and stays until a user promotes it or takes it back.
 """
 
 from __future__ import annotations
@@ -21,11 +24,23 @@ import hashlib
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from hetertrain.core.messages import ReleaseState
+from hetertrain.moved import forward_names
 from hetertrain.ota.field_error import FRESH_SECONDS, Window
-from hetertrain.ota.release import DECLINED, FAILED, LACKS_SIGNAL, RECALLED, SILENT
+from hetertrain.ota.release import (
+    CHECKED,
+    DECLINED,
+    FAILED,
+    LACKS_SIGNAL,
+    NO_SHADOW,
+    RECALLED,
+    SHADOW,
+    SILENT,
+    UNCHECKED,
+    WatchRule,
+)
 
 WORSE_SHARE_MAX = 0.2
 """Of the vehicles that have judged a release; with more, it goes back everywhere."""
@@ -56,6 +71,7 @@ class Rollout:
 
     name: str
     job: str
+    """The model's name in vehicles; releases of several jobs can share it."""
     digest: str
     frame: bytes
     labels: Labels
@@ -72,6 +88,8 @@ class Rollout:
     is_retired: bool = False
     watch: str = ""
     """Its rule; empty if it has none."""
+    shadow_frame: bytes = b""
+    """Its signed message as a shadow; empty if it has never been one."""
 
     def fits(self, labels: Labels) -> bool:
         """Tell whether a vehicle has the labels that the release asks for."""
@@ -98,6 +116,10 @@ class Record:
     """Its last ``field_error.Window``."""
     recent_at: float | None = None
     """When that window was new."""
+    is_unchecked: bool = False
+    """The release has no rule, or the rule's ``current`` has no value in this vehicle."""
+    paired: bytes | None = None
+    """Its last ``shadow.Paired``."""
 
     @property
     def is_recalled(self) -> bool:
@@ -141,19 +163,6 @@ class Step:
     """Why a complete release stays although too many vehicles have failed it."""
 
 
-@dataclass(slots=True)
-class VehicleOrder:
-    """What one vehicle is told; the keys are jobs."""
-
-    offers: dict[str, Rollout] = field(default_factory=dict)
-    recalled: list[Rollout] = field(default_factory=list)
-    """Those that it may be using first."""
-    unfit: list[Rollout] = field(default_factory=list)
-    """In use, but for other labels."""
-    cleared: set[str] = field(default_factory=set)
-    """Jobs of which it may still have a release that was taken back."""
-
-
 def place_of(release: str, node: str) -> int:
     """Return a vehicle's place among those of a release: by chance, and always the same."""
     return int.from_bytes(hashlib.sha256(f"{release} {node}".encode()).digest()[:7])
@@ -175,7 +184,9 @@ def hear(
     named = {said.release: said for said in states if said.release in rollouts}
     for digest, said in named.items():
         old = records.get(digest)
-        new = _merged(old, said, now)
+        job = rollouts[digest].job
+        is_first = not any(rollouts[d].job == job for d in {*records, *named} - {digest})
+        new = _merged(old, said, now, _is_unchecked(rollouts[digest], old, said, is_first=is_first))
         if is_online or new.is_good != (old.is_good if old else None):
             after[digest] = new
     settled = {rollouts[digest].job for digest, said in named.items() if said.state == "in_use"}
@@ -188,7 +199,25 @@ def hear(
     return {d: r for d, r in after.items() if r.state in PRESENT or not rollouts[d].is_retired}
 
 
-def _merged(old: Record | None, said: ReleaseState, now: float) -> Record:
+def _is_unchecked(
+    rollout: Rollout, old: Record | None, said: ReleaseState, *, is_first: bool
+) -> bool:
+    """Tell whether a vehicle has nothing to compare a release with.
+
+    Older agents stop saying so when they pass it, and the cloud may have missed the trial. It then
+    goes by whether the release ``is_first`` under its name in this vehicle.
+    """
+    if not rollout.watch or UNCHECKED in said.why:
+        return True
+    if CHECKED in said.why or WatchRule.parse(rollout.watch).limit is not None:
+        return False
+    if old is None:
+        return is_first
+    return old.is_unchecked or (is_first and old.is_good is None)
+
+
+def _merged(old: Record | None, said: ReleaseState, now: float, is_unchecked: bool) -> Record:
+    paired, recent = (said.recent, b"") if said.state == SHADOW else (b"", said.recent)
     new = Record(
         state=said.state,
         why=said.why,
@@ -197,8 +226,10 @@ def _merged(old: Record | None, said: ReleaseState, now: float) -> Record:
         metrics=said.metrics,
         heard_at=now,
         progress_at=now,
-        recent=said.recent or None,
-        recent_at=now if said.recent else None,
+        recent=recent or None,
+        recent_at=now if recent else None,
+        is_unchecked=is_unchecked,
+        paired=paired or (old.paired if old else None),
     )
     if old is None:
         return new
@@ -217,6 +248,7 @@ def _merged(old: Record | None, said: ReleaseState, now: float) -> Record:
     # A vehicle repeats a window only briefly, so newer figures of another kind must not delay it.
     written_at = old.heard_at if new.recent == old.recent else old.recent_at or -math.inf
     is_early = 0 <= now - written_at < REFRESH_SECONDS and gist(new) == gist(old)
+    is_early = is_early and new.paired == old.paired
     return old if is_early or replace(new, heard_at=old.heard_at) == old else new
 
 
@@ -224,7 +256,7 @@ def gist(record: Record) -> tuple[object, ...]:
     """Return all of a record that decisions depend on."""
     window = Window.from_bytes(record.recent)
     side = window and (window.breaks("<="), window.breaks(">="))
-    flags = record.is_recalled, record.is_failing, record.lacks_signal
+    flags = record.is_recalled, record.is_failing, record.lacks_signal, record.is_unchecked
     return record.state, record.is_good, *flags, side
 
 
@@ -286,8 +318,22 @@ def step(
         why_keep: is called when too many vehicles have failed a release that is in its last stage
             or complete. It returns the reason to keep it (see ``why_keep``), or an empty text.
     """
+    if rollout.state == SHADOW:
+        unwilling = {node for node, record in records.items() if record.state == NO_SHADOW}
+        return Step(fill_stage(rollout, fleet, unwilling))
     if rollout.state not in OFFERED or rollout.is_retired:
         return Step(rollout)
+    records = {n: each for n, each in records.items() if each.state not in (SHADOW, NO_SHADOW)}
+    return _step_offered(rollout, fleet, records, now, why_keep)
+
+
+def _step_offered(
+    rollout: Rollout,
+    fleet: Fleet,
+    records: Mapping[str, Record],
+    now: float,
+    why_keep: Callable[[], str],
+) -> Step:
     is_open = rollout.state == "rolling_out"
     declining = {node for node, record in records.items() if record.is_declined}
     if is_open:
@@ -298,10 +344,13 @@ def step(
             for node, record in records.items()
             if record.is_against or (node in fleet and rollout.fits(fleet[node]))
         }
+    unchecked = _outranked(records)
+    records = {node: record for node, record in records.items() if node not in unchecked}
     against = sorted(node for node, record in records.items() if record.is_against)
     num_good = sum(bool(each.is_good) and not each.is_against for each in records.values())
     num_judged = max(num_good + len(against), rollout.num_judged)
-    num_willing = rollout.num_vehicles - sum(map(rollout.reaches, declining & records.keys()))
+    absent = (declining & records.keys()) | unchecked
+    num_willing = rollout.num_vehicles - sum(map(rollout.reaches, absent))
     quorum = max(1, min(rollout.vehicles_min, num_willing))
     if len(against) > WORSE_SHARE_MAX * max(num_judged, quorum):
         num_able = num_willing - sum(map(_cannot_judge, records.values()))
@@ -317,11 +366,24 @@ def step(
     willing = replace(rollout, num_vehicles=num_willing)
     needed = _good_needed(willing, records, quorum, len(against)) - num_good
     if needed > 0:
-        return _wait(rollout, fleet, records, needed, now)
+        able = {node: labels for node, labels in fleet.items() if node not in unchecked}
+        return _wait(rollout, able, records, needed, now)
     rollout = replace(rollout, since=now, num_judged=num_judged)
     if rollout.stage + 1 == len(rollout.shares):
         return Step(replace(rollout, state="complete"), True)
     return Step(fill_stage(replace(rollout, stage=rollout.stage + 1), fleet, declining), True)
+
+
+def _outranked(records: Mapping[str, Record]) -> set[str]:
+    """Return the vehicles that keep a release unchecked, if any other vehicle is checking it."""
+    if not any(
+        not each.is_unchecked
+        and (each.is_good is not None or (each.state == "in_use" and not each.is_failing))
+        for each in records.values()
+    ):
+        return set()
+    kept = (node for node, each in records.items() if each.is_good and not each.is_against)
+    return {node for node in kept if records[node].is_unchecked}
 
 
 def _cannot_judge(record: Record) -> bool:
@@ -443,49 +505,15 @@ def _wait(
     )
 
 
-def order_for(
-    node: str, labels: Labels, rollouts: Sequence[Rollout], records: Mapping[str, Record]
-) -> VehicleOrder:
-    """Return a vehicle's order. ``rollouts`` are newest first, its ``records`` by digest."""
-    order, held = VehicleOrder(), dict[str, Rollout]()
-    for rollout in rollouts:
-        record = records.get(rollout.digest)
-        if rollout.state == "taken_back":
-            _recall(order, rollout, node, labels, record)
-            continue
-        fits = rollout.fits(labels)
-        if not fits and record is not None and record.state in PRESENT:
-            order.unfit.append(rollout)
-        if rollout.is_retired or (record is not None and record.is_against):
-            continue
-        has_used = record is not None and (record.is_good or record.state in ("in_use", "damaged"))
-        if fits and (has_used or rollout.reaches(node)):
-            order.offers.setdefault(rollout.job, rollout)
-        elif has_used:
-            held.setdefault(rollout.job, rollout)
-    for job, rollout in held.items():  # Its labels have changed, and nothing else fits.
-        order.offers.setdefault(job, rollout)
-    return order
-
-
-def _recall(
-    order: VehicleOrder, rollout: Rollout, node: str, labels: Labels, record: Record | None
-) -> None:
-    if record is not None and record.state not in GONE:
-        order.recalled.insert(0, rollout)
-        order.cleared.add(rollout.job)
-    elif not rollout.is_retired and (record is not None or rollout.fits(labels)):
-        order.recalled.append(rollout)
-    if record is None and rollout.reaches(node):
-        order.cleared.add(rollout.job)
-
-
 def to_retire(rollouts: Sequence[Rollout]) -> Iterator[Rollout]:
     """Yield those whose files and records are no longer kept; ``rollouts`` are newest first."""
     counts = Counter[object]()
     for each in rollouts:
-        if each.state != "rolling_out" and not each.is_retired:
+        if each.state not in ("rolling_out", SHADOW) and not each.is_retired:
             group = each.job, each.state == "complete" and frozenset(each.labels.items())
             counts[group] += 1
             if counts[group] > KEPT:
                 yield each
+
+
+__getattr__ = forward_names(__name__, release_order="VehicleOrder order_for")

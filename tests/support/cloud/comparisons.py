@@ -1,4 +1,4 @@
-"""Gives the job ``fleet`` of a control plane the results of rounds, as its aggregator would."""
+"""Gives a job of a control plane the results of rounds, as its aggregator would."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ MAE = Headline("mae", "min")
 class Rounds:
     """Writes complete rounds, in which the cars ``car-0``, ``car-1`` and so on have answered."""
 
-    def __init__(self, bench: Bench) -> None:
-        self.bench, self.directory = bench, bench.directory / "jobs" / "fleet"
+    def __init__(self, bench: Bench, job: str = "fleet") -> None:
+        self.bench, self.job, self.directory = bench, job, bench.directory / "jobs" / job
         self.history, self._request = JobHistory(self.directory), 0
         task = load_task(TASK)
         model = build_model(task, None)
@@ -83,7 +83,7 @@ class Rounds:
 
     def release(self, state: str = "complete", **wanted: Any) -> str:
         """Create a release, put it into a state as if it had been signed, and return its name."""
-        made = self.bench.client().post("/api/v1/releases", json={"job": "fleet"} | wanted)
+        made = self.bench.client().post("/api/v1/releases", json={"job": self.job} | wanted)
         assert made.status_code == 201, made.text
         name: str = made.json()["name"]
         self.set_state(name, state)

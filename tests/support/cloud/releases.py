@@ -57,12 +57,17 @@ def weights_only(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(release_files, "export_task", export)
 
 
-def sign(client: TestClient, name: str) -> dict[str, Any]:
+def signature(client: TestClient, name: str, *, is_shadow: bool = False) -> dict[str, str]:
     manifest = client.get(f"{PATH}/{name}").json()["manifest"].encode()
-    signature = sign_release(manifest, "anna", ANNA, LIST).signature
-    body = {"publisher": "anna", "publishers": LIST, "signature": signature}
-    plain = {k: v if isinstance(v, str) else base64.b64encode(v).decode() for k, v in body.items()}
-    answer = client.put(f"{PATH}/{name}/signature", json=plain)
+    signed = sign_release(manifest, "anna", ANNA, LIST, is_shadow=is_shadow)
+    body = {"publisher": "anna", "publishers": LIST, "signature": signed.signature}
+    return {k: v if isinstance(v, str) else base64.b64encode(v).decode() for k, v in body.items()}
+
+
+def sign(client: TestClient, name: str, *, is_shadow: bool = False) -> dict[str, Any]:
+    answer = client.put(
+        f"{PATH}/{name}/signature", json=signature(client, name, is_shadow=is_shadow)
+    )
     assert answer.is_success, answer.text
     shown: dict[str, Any] = answer.json()
     return shown

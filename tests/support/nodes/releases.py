@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import random
+from dataclasses import replace
 from pathlib import Path
 
+from hetertrain.core.frames import pack
 from hetertrain.ota.difference import pack_file
-from hetertrain.ota.messages import Release
+from hetertrain.ota.messages import Release, Shadows
 from hetertrain.ota.packages import digest_of, sign_release
 from hetertrain.ota.release import Manifest, ReleaseFile
 from hetertrain.ota.released import find_release
@@ -49,6 +51,12 @@ def make_release(
         packed=tuple(packed),
     )
     return digest_of(text), release, manifest
+
+
+def as_shadow(release: Release) -> Shadows:
+    """Return the part of an order that makes a release the shadow."""
+    signature = sign_release(release.manifest, "anna", ANNA, LIST, is_shadow=True).signature
+    return Shadows(releases=(pack(replace(release, signature=signature)),))
 
 
 def whole_number(folder: Path) -> int:

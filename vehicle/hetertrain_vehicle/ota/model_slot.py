@@ -1,6 +1,7 @@
 """One job's models on a vehicle's disk::
 
     current -> DIGEST    what the vehicle's program reads; replaced by a rename
+    shadow -> DIGEST     a candidate that the program may run beside it
     DIGEST/              a release: its manifest and files; the one before stays beside it
     DIGEST.tmp/          one that is being put together
     state.json, .copy    verdicts and recalls (``release_state``)
@@ -25,7 +26,7 @@ from pydantic import ValidationError
 from hetertrain.errors import PayloadError
 from hetertrain.ota.difference import unpack_file
 from hetertrain.ota.installation import Install, Inventory
-from hetertrain.ota.release import Manifest
+from hetertrain.ota.release import SHADOW, Manifest
 from hetertrain.ota.released import CALIBRATION, CURRENT, MANIFEST, REPORTS
 from hetertrain.ota.ways import span_name
 from hetertrain.storage.files import sha256_of, sync
@@ -46,8 +47,11 @@ class ModelSlot:
     @property
     def current(self) -> str:
         """The release at work; empty: none is."""
+        return self._linked(CURRENT)
+
+    def _linked(self, link: str) -> str:
         with suppress(OSError):
-            name = (self.folder / CURRENT).readlink().name
+            name = (self.folder / link).readlink().name
             return name if _DIGEST.fullmatch(name) else ""
         return ""
 
@@ -66,7 +70,7 @@ class ModelSlot:
         if whole and not (self.folder / CALIBRATION).exists():  # An older agent installed them.
             with suppress(OSError):
                 self._make_programs_files()
-        return Inventory(self.current, whole, files, frozenset(folders))
+        return Inventory(self.current, whole, files, frozenset(folders), self._linked(SHADOW))
 
     def _manifest(self, release: str) -> Manifest | None:
         with suppress(OSError, ValidationError):
@@ -134,15 +138,15 @@ class ModelSlot:
         (target / MANIFEST).chmod(READABLE)
         sync(target / MANIFEST)
 
-    def choose(self, release: str) -> None:
-        """Let a release that is here be at work; empty: none. Raises ``OSError``."""
-        link = self.folder / f"{CURRENT}{TEMPORARY}"
-        link.unlink(missing_ok=True)
+    def choose(self, release: str, link: str = CURRENT) -> None:
+        """Point ``link`` at a release that is here; empty: remove it. Raises ``OSError``."""
+        draft = self.folder / f"{link}{TEMPORARY}"
+        draft.unlink(missing_ok=True)
         if release:
-            link.symlink_to(release)
-            link.replace(self.folder / CURRENT)
+            draft.symlink_to(release)
+            draft.replace(self.folder / link)
         else:
-            (self.folder / CURRENT).unlink(missing_ok=True)
+            (self.folder / link).unlink(missing_ok=True)
         sync(self.folder)
 
     def delete(self, folders: Iterable[str]) -> None:

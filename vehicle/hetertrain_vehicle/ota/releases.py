@@ -34,11 +34,13 @@ from hetertrain.ota.installation import (
     Report,
     Save,
     Switch,
+    SwitchShadow,
     Verify,
 )
-from hetertrain.ota.messages import Recall, Release
-from hetertrain.ota.release import DECLINED, FAILED, Manifest, files_of
+from hetertrain.ota.messages import Recall, Release, Shadows
+from hetertrain.ota.release import DECLINED, FAILED, NO_SHADOW, SHADOW, Manifest, files_of
 from hetertrain.ota.released import FOLDER, REPORTS
+from hetertrain.ota.shadow import PairReport
 from hetertrain.storage.writer import nothing
 from hetertrain.wire import topics
 from hetertrain_vehicle.ota.model_slot import ModelSlot
@@ -99,6 +101,7 @@ class Releases:
         self._refusal = ""
         self._is_closed = False
         self._offers: tuple[Offer, ...] = ()
+        self._shadows: tuple[Offer, ...] = ()
         self._models: dict[str, JobModel] = {}
         try:
             for path in sorted(self._folder.glob("*")):
@@ -135,7 +138,8 @@ class Releases:
         self._refusal = refusal
         if self._order is not None and now >= self._read_at:
             self._read(self._order, now)
-        states, package_files = [], self._package_files.find() if self._offers else {}
+        states = []
+        package_files = self._package_files.find() if self._offers or self._shadows else {}
         for job, model in self._models.items():
             model.machine.package_files = package_files
             self._check_signals(job, model.machine)
@@ -150,6 +154,9 @@ class Releases:
                 if offer.refusal
                 else ReleaseState(release=offer.name, state="undisclosed", why=UNDISCLOSED)
                 for offer in self._offers
+            ) + tuple(
+                ReleaseState(release=each.name, state=NO_SHADOW, why=each.refusal[:128])
+                for each in self._shadows
             )
         return tuple(filter(None, chain(*zip_longest(*states))))[:STATES_MAX]
 
@@ -182,17 +189,27 @@ class Releases:
             self._log.error("release_state_refused", job=job, error=str(error))
             return
         hides = not self._settings.shares_verdicts
-        machine = Installation(progress, is_saved=is_saved, hides_verdicts=hides)
+        allows = not self._why_no_shadows()
+        machine = Installation(
+            progress, is_saved=is_saved, hides_verdicts=hides, allows_shadows=allows
+        )
         reports = ReportFile(folder / REPORTS, progress.reports_read, self._log)
         slot = ModelSlot(folder, self._settings.model_formats)
         self._models[job] = JobModel(machine, slot, reports)
 
-    def _read(self, order: Assignment, now: float) -> None:
-        self._read_at, offers, recall = math.inf, {}, None
-        for frame in order.releases:
+    def _parse(
+        self, frames: Sequence[bytes], now: float
+    ) -> tuple[dict[str, Offer], dict[str, Offer], Recall | None]:
+        """Return an order's offers and shadows by job, and its recall."""
+        offers, shadows, recall = {}, {}, None
+        for frame in frames:
             try:
                 if carries(frame, Recall):
                     recall = unpack_as(Recall, frame)
+                elif carries(frame, Shadows):
+                    for each in unpack_as(Shadows, frame).releases:
+                        shadow = self._offer(unpack_as(Release, each), now, is_shadow=True)
+                        shadows[shadow.manifest.job] = shadow
                 elif carries(frame, RecordPlans):
                     continue
                 elif (release := unpack_as(Release, frame)).publishers:  # Else a placeholder.
@@ -200,18 +217,24 @@ class Releases:
                     offers[offer.manifest.job] = offer
             except (HetertrainError, ValidationError) as error:
                 self._log.error("release_refused", reason=str(error))
-        self._offers = tuple(offers.values())
-        trusted = {job: offer for job, offer in offers.items() if not offer.refusal}
-        self._downloads.expect(dict(sorted(chain(*map(_sizes, trusted.values())))))
+        return offers, shadows, recall
+
+    def _read(self, order: Assignment, now: float) -> None:
+        self._read_at = math.inf
+        offers, shadows, recall = self._parse(order.releases, now)
+        self._offers, self._shadows = tuple(offers.values()), tuple(shadows.values())
+        trusted = [each for each in (*self._offers, *self._shadows) if not each.refusal]
+        self._downloads.expect(dict(sorted(chain(*map(_sizes, trusted)))))
         for job in [job for job, each in self._models.items() if each.is_blank]:
-            if job not in offers:
+            if job not in offers and job not in shadows:
                 del self._models[job]
-        recalled = self._within_limit(recall.releases if recall else (), trusted)
-        for job in sorted({*offers, *dict(recalled)} - self._models.keys()):
+        jobs, unfit = [each.manifest.job for each in trusted], recall.unfit if recall else None
+        recalled = self._within_limit(recall.releases if recall else (), jobs)
+        for job in sorted({*offers, *shadows, *dict(recalled)} - self._models.keys()):
             self._open(job)
         for job, model in self._models.items():
             own = [name for of, name in recalled if of == job]
-            model.machine.take(Order(offers.get(job), own, recall.unfit if recall else None), now)
+            model.machine.take(Order(offers.get(job), own, unfit, shadows.get(job)), now)
 
     def _within_limit(
         self, recalled: Sequence[tuple[str, str]], trusted: Collection[str]
@@ -223,19 +246,25 @@ class Releases:
             self._log.warning("recalls_ignored", jobs=len(ignored), limit=JOBS_MAX)
         return [(job, name) for job, name in recalled if job not in ignored]
 
-    def _offer(self, release: Release, now: float) -> Offer:
+    def _offer(self, release: Release, now: float, *, is_shadow: bool = False) -> Offer:
         manifest, refusal = Manifest.model_validate_json(release.manifest), ""
         try:
-            check_trust(release, self._settings)
+            check_trust(release, self._settings, is_shadow=is_shadow)
         except HetertrainError as error:
             refusal = str(error)
             self._log.error("release_refused", job=manifest.job, reason=refusal)
             if isinstance(error, StoreError):
                 self._read_at = now + RETRY_SECONDS
         name = hashlib.sha256(release.manifest).hexdigest()
-        refusal = self._declined(manifest) or refusal
+        refusal = self._declined(manifest) or self._why_no_shadows() * is_shadow or refusal
         taken = manifest.only(self._settings.model_formats)
         return Offer(name, release.manifest, taken, release.packed, refusal)
+
+    def _why_no_shadows(self) -> str:
+        """A shadow serves only its comparison, which a vehicle that hides verdicts withholds."""
+        if not self._settings.accept_shadows:
+            return f"{DECLINED}no shadows"
+        return "" if self._settings.shares_verdicts else UNDISCLOSED
 
     def _declined(self, manifest: Manifest) -> str:
         """Say why the owner does not want a release; empty: no setting is against it."""
@@ -253,7 +282,7 @@ class Releases:
         machine = model.machine
         undecided = {n: t for n, t in machine.progress.trials.items() if t.is_good is None}
 
-        def take(reports: list[Report]) -> bool:
+        def take(reports: list[Report | PairReport]) -> bool:
             machine.report(reports)
             return machine.is_saved
 
@@ -305,6 +334,9 @@ class Releases:
                 case Switch(release):
                     slot.choose(release)
                     self._log.info("release_chosen", release=release or "none")
+                case SwitchShadow(release):
+                    slot.choose(release, SHADOW)
+                    self._log.info("shadow_chosen", release=release or "none")
                 case Delete(folders):
                     slot.delete(folders)
         except (HetertrainError, OSError) as error:
@@ -333,5 +365,6 @@ _FAILURES = {
     Save: "release_state_not_kept",
     Install: "release_not_installed",
     Switch: "release_not_chosen",
+    SwitchShadow: "shadow_not_chosen",
     Delete: "release_not_deleted",
 }

@@ -9,12 +9,14 @@ import re
 import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 from hetertrain.core.results.metrics import check_metrics
 from hetertrain.errors import HetertrainError
 from hetertrain.logging import Logger
 from hetertrain.ota.installation import Report
 from hetertrain.ota.released import REPORTS_BYTES_MAX
+from hetertrain.ota.shadow import PairReport
 
 _MALFORMED = (ValueError, TypeError, KeyError, AttributeError, RecursionError, HetertrainError)
 _PRINTED = re.compile(rb":\s*[-+]?(?:nan|inf)\b", re.IGNORECASE)
@@ -31,7 +33,7 @@ class ReportFile:
         """Length and CRC-32 of what was taken already, so that no report counts twice."""
         self._failure = ""
 
-    def drain(self, take: Callable[[list[Report]], bool]) -> None:
+    def drain(self, take: Callable[[list[Report | PairReport]], bool]) -> None:
         """Give new reports to ``take``, and empty the file if that returns True. So a report that
         decides a trial outlasts a power cut until the verdict is saved.
         """
@@ -47,7 +49,7 @@ class ReportFile:
                 self._log.error("reports_not_read", error=str(error))
             self._failure = str(error)
 
-    def _drain(self, take: Callable[[list[Report]], bool]) -> None:
+    def _drain(self, take: Callable[[list[Report | PairReport]], bool]) -> None:
         with self._path.open("r+b") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -65,7 +67,7 @@ class ReportFile:
                 file.truncate(0)
                 self.read = 0, 0
 
-    def _parse(self, content: bytes) -> Iterator[Report]:
+    def _parse(self, content: bytes) -> Iterator[Report | PairReport]:
         errors = []
         for line in content.splitlines():
             try:
@@ -76,12 +78,19 @@ class ReportFile:
             self._log.warning("reports_skipped", count=len(errors), first=errors[0])
 
 
-def _report(line: bytes) -> Report:
+def _report(line: bytes) -> Report | PairReport:
     try:
         found = json.loads(line)
     except json.JSONDecodeError:
         found = json.loads(_PRINTED.sub(b":NaN", line))
+    if "shadow" not in found:
+        return str(found["release"]), _metrics(found["metrics"])
+    candidate, active = _metrics(found["candidate"]), _metrics(found["active"])
+    pairs = {name: (value, active[name]) for name, value in candidate.items()}
+    return PairReport(str(found["shadow"]), str(found["release"]), pairs)
+
+
+def _metrics(found: dict[str, Any]) -> dict[str, float]:
+    "".join(found).encode()  # Half a surrogate pair could not be sent.
     # Most JSON libraries write null for NaN and infinity.
-    metrics = {n: math.nan if value is None else value for n, value in found["metrics"].items()}
-    "".join(metrics).encode()  # Half a surrogate pair could not be sent.
-    return str(found["release"]), check_metrics(metrics)
+    return check_metrics({n: math.nan if value is None else value for n, value in found.items()})

@@ -21,8 +21,14 @@ if TYPE_CHECKING:
 SEALED = ".sealed"
 
 
-def check_trust(signed: TaskPackage | PackageFile | Release, settings: VehicleSettings) -> None:
-    """Insist on a signature that counts here, by the newest list of publishers that was seen.
+def check_trust(
+    signed: TaskPackage | PackageFile | Release,
+    settings: VehicleSettings,
+    *,
+    is_shadow: bool = False,
+) -> None:
+    """Insist on a signature that counts here, by the newest list of publishers that was seen. A
+    release that ``is_shadow`` must be signed as one.
 
     Raises:
         CredentialError: there is none.
@@ -33,7 +39,7 @@ def check_trust(signed: TaskPackage | PackageFile | Release, settings: VehicleSe
 
     fleet_key, known = settings.fleet_key or "", settings.directory / "publishers"
     if isinstance(signed, Release):
-        publishers = check_release(signed, fleet_key)
+        publishers = check_release(signed, fleet_key, is_shadow=is_shadow)
     else:
         publishers = check_package(signed, fleet_key)
     newest, is_intact = _newest(known)

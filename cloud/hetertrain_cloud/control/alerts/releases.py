@@ -36,10 +36,9 @@ def check(transaction: Transaction, states: Iterable[NodeState], now: datetime) 
 
 def _in_the_field(transaction: Transaction) -> Iterator[Alert]:
     for name, job, status in field.watched(transaction):
-        plain = status.model_dump()
+        plain, row = status.model_dump(), transaction.get_one(Release, name)
         if status.decayed_at is not None:
             what = field_text.figure(plain) if status.vehicles else "it has no recent reports"
-            row = transaction.get_one(Release, name)
             command = field_text.successor_command(job, row.labels, row.shares[0], row.watch)
             advice = f"Vehicles keep it. Let its job train on the new data, then run `{command}`"
             advice += f". {field_text.IF_RETRAINING_FAILS}"
@@ -51,7 +50,7 @@ def _in_the_field(transaction: Transaction) -> Iterator[Alert]:
             alert = raised("release_outlier", text, name=name)
             yield replace(alert, node=next(iter(status.outliers)))
         texts = [status.kept] * bool(status.kept)
-        if bare := stranded(transaction, name, job):
+        if bare := stranded(transaction, name, row.model):
             who = many(len(bare), "vehicle that failed it has", "vehicles that failed it have")
             texts.append(f"{who} no model, such as {bare[0]}")
         if texts:
@@ -80,9 +79,9 @@ def _releases(transaction: Transaction, now: datetime) -> Iterator[Alert]:
 
 
 def _has_successor(transaction: Transaction, release: Release) -> bool:
-    """Tell whether a later release of the job is complete, for at least the same vehicles."""
+    """Tell whether a later release of its name is complete, for at least the same vehicles."""
     later = select(Release.labels).where(
-        Release.job == release.job, Release.number > release.number, Release.state == "complete"
+        Release.model == release.model, Release.number > release.number, Release.state == "complete"
     )
     return any(labels.items() <= release.labels.items() for labels in transaction.scalars(later))
 

@@ -51,7 +51,12 @@ from hetertrain_cloud.control.db.fields import Name, like
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.nodes.fleet import Census, most, position_of
-from hetertrain_cloud.control.ota.released_versions import in_use, releases_of, taken_back_versions
+from hetertrain_cloud.control.ota.lineage import Parent, find_parent, successor_advice
+from hetertrain_cloud.control.ota.released_versions import (
+    in_use_of,
+    releases_of,
+    taken_back_versions,
+)
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.job_results import JobResults, PrivateRecord
@@ -161,10 +166,18 @@ def create_job(body: rules.NewJob, caller: Caller, plane: Plane) -> JobShown:
     wanted = body.specification
     declared, warnings = find_declaration(wanted, known, lambda: _package(plane, wanted.package))
     warnings += _check_model(plane, wanted, is_new=known is None)
+    parent = _parent(plane, wanted) if known is None else None
+    warnings += successor_advice(body.name, parent)
     with plane.change(caller.name) as change:
         job = rules.create(change, body, declared)
+        job.parent = dict(parent) if parent else job.parent
     plane.access_changed.set()
     return job_shown(plane, job).model_copy(update={"model_warnings": warnings})
+
+
+def _parent(plane: ControlPlane, wanted: rules.JobSpecification) -> Parent | None:
+    with plane.database.read() as transaction:
+        return find_parent(transaction, plane.files, wanted.initial_model, wanted.generation)
 
 
 def _check_model(plane: ControlPlane, wanted: rules.JobSpecification, *, is_new: bool) -> list[str]:
@@ -234,9 +247,14 @@ def change_job(
         job_code.check_change(plane, seen, body)
         warnings += _check_model(plane, body, is_new=True)
         trained = job_code.keep_trained(plane, name)
+    parent = seen.parent
+    is_new_model = body.generation != seen.specification.get("generation", 0)
+    if is_new_model or (rules.changes_code(seen, body) and not has_begun):
+        parent = (found := _parent(plane, body)) and dict(found)
     with plane.change(caller.name) as change:
         job = change.find(Job, name)
         check_revision(if_match, job.revision)
+        job.parent = parent
         if job.codes != seen.codes:
             raise conflict("code_changing", f"the code of {name} has changed meanwhile: try again")
         rules.reconfigure(change, job, body, has_begun=has_begun or job.trains, declared=declared)
@@ -417,7 +435,8 @@ def _released(plane: ControlPlane, job: Job) -> list[int]:
     if not job.promoted:  # A release promotes its version.
         return []
     with plane.database.read() as transaction:
-        return list(dict.fromkeys(each.version for each in in_use(releases_of(transaction, job))))
+        used = in_use_of(transaction, releases_of(transaction, job))
+    return list(dict.fromkeys(each.version for each in used))
 
 
 def _split(plane: ControlPlane, job: Job, census: Census) -> list[PartShown]:

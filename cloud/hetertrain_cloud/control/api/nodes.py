@@ -155,7 +155,8 @@ class NodeRelease(Body):
     job: str
     version: int
     state: str = Field(
-        description="downloading, ready, waiting, in_use, taken_back, refused or undisclosed"
+        description="downloading, ready, waiting, in_use, taken_back, refused, undisclosed, "
+        "shadow or no_shadow"
     )
     why: str
 

@@ -18,7 +18,9 @@ from hetertrain.ota.field_error import Window
 from hetertrain.ota.messages import Publishers
 from hetertrain.ota.messages import Release as SignedRelease
 from hetertrain.ota.packages import check_release, digest_of
+from hetertrain.ota.release import SHADOW
 from hetertrain.ota.rollout import OFFERED
+from hetertrain.ota.shadow import Paired
 from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.control.api.convention import (
     Caller,
@@ -39,19 +41,21 @@ from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.fields import Body, LongLine, Name, like
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, not_found
 from hetertrain_cloud.control.db.tables import Job, Release, ReleaseVerdict
+from hetertrain_cloud.control.ota import cautions, shadows, verdicts
 from hetertrain_cloud.control.ota import releases as rules
-from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.ota.evidence import check_carried, evidence_for
 from hetertrain_cloud.control.ota.fallback import aftermath, fallback_text
 from hetertrain_cloud.control.ota.field import FieldStatus, status_of
 from hetertrain_cloud.control.ota.improvement import check_better, check_none_under_way
-from hetertrain_cloud.control.ota.released_versions import releases_of, taken_back
+from hetertrain_cloud.control.ota.released_versions import model_of, releases_of, taken_back
+from hetertrain_cloud.control.ota.succession import succession_of
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.control.training.doubts import figure_doubts, release_doubts, reversed_rule
-from hetertrain_cloud.control.training.groups import check_worst
+from hetertrain_cloud.control.training.groups import check_worst, worse_groups
 from hetertrain_cloud.control.training.jobs import promote
 from hetertrain_cloud.control.training.models import model_file
+from hetertrain_cloud.record_options import RecordingSpan
 from hetertrain_cloud.store.checkpoints import metadata_of
 
 VERSIONS_COUNTED = 500
@@ -60,7 +64,7 @@ CONTRIBUTORS_MAX = 200
 router = APIRouter(prefix="/api/v1", tags=["releases"])
 READ, WRITE = [needs("releases:read")], [needs("releases:write")]
 ReleaseName = Annotated[
-    str, like(r"[A-Za-z0-9][A-Za-z0-9._-]{0,75}", "JOB-NUMBER"), Path(description="its name")
+    str, like(r"[A-Za-z0-9][A-Za-z0-9._-]{0,75}", "MODEL-NUMBER"), Path(description="its name")
 ]
 
 
@@ -73,6 +77,7 @@ class StageEnded(Body):
     vehicles: dict[str, int] = Field(description="by state, of all that were heard by then")
     good: int
     worse: int
+    unchecked: int = 0
 
 
 class DownloadShown(Body):
@@ -83,11 +88,38 @@ class DownloadShown(Body):
     formats: dict[str, int] = Field(description="bytes, if it takes only this format")
 
 
+class Current(Body):
+    """The released model that a release was compared with when it was created."""
+
+    release: str
+    groups: dict[str, Any] = Field(description="what nodes measured with it, by label")
+
+
+class Promotion(Body):
+    """Who promoted a shadow."""
+
+    by: str
+    at: str
+    shadow_approved_by: str | None = Field(description="who had approved it as a shadow")
+
+
 class Origin(Body):
     """What a released version was made of."""
 
-    digest: str = Field(description="of the model")
-    package: str | None = Field(description="SHA-256 of the code that trained it; null: installed")
+    digest: str = Field(description="of the model as it was evaluated, an average of versions")
+    package: str | None = Field(
+        description="SHA-256 of the signed package that trained it; null: the task is installed"
+    )
+    code: str | None = Field(
+        None, description="SHA-256 of that package's code, which is the same for the same source"
+    )
+    parent: str | None = Field(None, description="the release whose weights the job began from")
+    data: RecordingSpan | None = Field(None, description="of the job's recordings; null: unknown")
+    current: Current | None = Field(None, description="null: it replaces no release")
+    is_shadow: bool = Field(False, description="it was created to run as a shadow first")
+    promotion: Promotion | None = None
+    shadow: dict[str, Any] | None = Field(None, exclude=True)  # The story has it.
+    other_interface: bool = Field(False, description="whoever created it has allowed one")
     parameters: dict[str, bool | int | float | str]
     metrics: dict[str, float]
     groups: dict[str, Any] = Field(description="what nodes measured, by label")
@@ -114,12 +146,13 @@ class ReleaseShown(Body):
     """A release."""
 
     name: str = Field(examples=["driving-3"])
-    job: str
+    job: str = Field(description="that trained it")
+    model: str = Field("", description="its name in vehicles, under which it has its number")
     number: int
     version: int
     state: str = Field(
-        description="exporting, unsigned, waiting_for_approval, rolling_out, complete, taken_back "
-        "or failed",
+        description="exporting, unsigned, waiting_for_approval, shadow, rolling_out, complete, "
+        "taken_back or failed",
         examples=["rolling_out"],
     )
     state_at: datetime = Field(description="since when")
@@ -130,10 +163,14 @@ class ReleaseShown(Body):
     num_vehicles: int = Field(description="in the current stage")
     vehicles: dict[str, int] = Field(
         description="by what they say: downloading, ready, waiting for a rule or a signal, "
-        "in_use, damaged, replaced, taken_back, refused, undisclosed; offered: nothing yet",
+        "in_use, damaged, replaced, taken_back, refused, undisclosed, shadow, no_shadow; offered: "
+        "nothing yet",
         examples=[{"in_use": 3, "waiting": 2}],
     )
-    good: int = Field(description="vehicles on which it passed its rule")
+    good: int = Field(description="vehicles that keep it: they passed it, or are unchecked")
+    unchecked: int = Field(
+        0, description="those of them with nothing to compare it with, or with no rule to check"
+    )
     worse: int = Field(description="vehicles on which it failed its rule")
     watch: str
     reports_min: int
@@ -160,6 +197,10 @@ class ReleaseStory(ReleaseShown):
     )
     fallback: str = Field("", description="what a take-back would leave its vehicles with")
     aftermath: str = Field("", description="once it is taken back: what its vehicles run now")
+    shadow: shadows.ShadowStatus | None = Field(None, description="null: it has been no shadow")
+    worse_groups: list[str] = Field(
+        [], description="the labels whose headline metric is worse than in `origin.current`"
+    )
 
 
 class NewSignature(Body):
@@ -172,6 +213,14 @@ class NewSignature(Body):
     signature: Base64Bytes = Field(strict=False)
 
 
+class NewPromotion(NewSignature):
+    """A publisher's signature that lets vehicles use a shadow."""
+
+    share: float | None = Field(
+        None, gt=0, le=1, description="of the vehicles in the first stage; unset: the shadow's"
+    )
+
+
 class WhyBack(Body):
     """Why a release is taken back."""
 
@@ -181,7 +230,7 @@ class WhyBack(Body):
 class RecentShown(Body):
     """A vehicle's last window of a release's metric."""
 
-    value: float | None = Field(description="null: a report was not finite")
+    value: float | None = Field(description="null: too many reports were not finite")
     limit: float | None = Field(description="what the rule allows it; null: there is no rule")
     at: datetime
 
@@ -192,7 +241,15 @@ class VehicleShown(Body):
     name: str
     state: str
     why: str
-    is_good: bool | None = Field(description="by the release's rule; null: too early to tell")
+    is_good: bool | None = Field(
+        description="whether it keeps the release; null: too early to tell"
+    )
+    is_unchecked: bool = Field(
+        False, description="it has nothing to compare the release with, so `is_good` is no pass"
+    )
+    change: float | None = Field(
+        None, description="of the error under the shadow, as a share of the active release's"
+    )
     reports: int
     metrics: dict[str, float] = Field(description="the means of all reports with this release")
     recent: RecentShown | None = Field(None, description="null: it has reported no recent window")
@@ -222,11 +279,13 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
     """Create a release. It is exported next, and then waits for a publisher's signature."""
     with plane.database.read() as transaction:
         job = find(transaction, Job, body.job)
+        model = body.model or model_of(releases_of(transaction, job), job)
+    body = body.model_copy(update={"model": model})
     if body.if_better is not None:
         if body.version is not None or body.without_metrics:
             text = "if_better judges the best version by its metrics: leave out version and "
             raise ProblemError(422, "options_contradict", f"{text}without_metrics")
-        check_none_under_way(plane, job)
+        check_none_under_way(plane, job, model)
     if body.version is None and job.is_changing_code:
         text = f"{job.name} is changing its code: try again in a few seconds, or name a version"
         raise conflict("code_changing", text)
@@ -241,8 +300,10 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
     wanted = job.specification.get("release_metrics", ())
     if not body.without_metrics:
         check_carried(evidence, version, wanted)
+    succession, of_line = succession_of(plane, job, body, version)
     if body.worst is not None:
-        check_worst(evidence.groups, body.worst)
+        check_worst(evidence.groups, body.worst, (succession["current"] or {}).get("groups"))
+    span = plane.fleet.census(plane.now()).recording_span(job)
     if metadata_of(model_file(models, version, is_promoted=True))["digest"] != digest:
         raise conflict("version_changed", f"version {version} was evaluated just now: try again")
     shown, headline = evaluation_shown(evidence.record), history.headline()
@@ -257,10 +318,15 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
             *reversed_rule("--watch", body.watch, headline),
             *reversed_rule("--worst", body.worst, headline),
             *warnings,
+            *of_line,
             *release_doubts(history, body.job, version, best=history.best()),
             *figure_doubts(history, body.job, evidence.metrics, evidence.record, wanted),
         ],
         "without_metrics": body.without_metrics,
+        "is_shadow": body.shadow,
+        "other_interface": body.other_interface,
+        "data": span and span.model_dump(),
+        **succession,
     }
     with plane.change(caller.name) as change:
         promote(change, body.job, version)
@@ -332,8 +398,18 @@ def list_vehicles(
         query = select(ReleaseVerdict).where(ReleaseVerdict.release == name, node > (cursor or ""))
         rows = transaction.scalars(query.order_by(node).limit(limit + 1)).all()
     page, next_cursor = page_of(rows, limit, lambda row: row.node)
-    items = [VehicleShown.of(row, name=row.node, recent=_recent(row)) for row in page]
+    items = [
+        VehicleShown.of(row, name=row.node, recent=_recent(row), change=_change(row))
+        for row in page
+    ]
     return Page(items=items, next_cursor=next_cursor)
+
+
+def _change(row: ReleaseVerdict) -> float | None:
+    paired = Paired.from_bytes(row.paired)
+    return (
+        None if paired is None or paired.has_failed else paired.share(paired.value - paired.active)
+    )
 
 
 def _recent(row: ReleaseVerdict) -> RecentShown | None:
@@ -350,25 +426,47 @@ def sign_release(
     """Give a release its publisher's signature, with which it begins, or waits for approval."""
     with plane.change(caller.name) as change:
         release = change.find(Release, name)
-        signed = SignedRelease(
-            manifest=release.manifest.encode(),
-            publisher=body.publisher,
-            publishers=body.publishers,
-            signature=body.signature,
-            packed=tuple((file, base, way) for file, base, way in release.packed),
-        )
-        _check_signature(signed)
+        signed = _signed(release, body, is_shadow=release.origin.get("is_shadow", False))
         rules.sign(change, release, signed, needs_approval=plane.needs_second_approval)
     return _story(plane, release)
 
 
-def _check_signature(signed: SignedRelease) -> None:
-    """Refuse what all vehicles would refuse. Which fleet key they know, only they know."""
+@router.post("/releases/{name}/promote", dependencies=WRITE)
+def promote_release(
+    name: ReleaseName, body: NewPromotion, caller: Caller, plane: Plane
+) -> ReleaseStory:
+    """Begin a shadow's rollout, with the files that its vehicles have already."""
+    with plane.change(caller.name) as change:
+        release = change.find(Release, name)
+        signed, status = _signed(release, body), shadows.status_of(change.transaction, release)
+        rules.promote(
+            change,
+            release,
+            signed,
+            status.model_dump() if status else {},
+            share=body.share,
+            needs_approval=plane.needs_second_approval,
+        )
+    return _story(plane, release)
+
+
+def _signed(release: Release, body: NewSignature, *, is_shadow: bool = False) -> SignedRelease:
+    """Return the message for vehicles, unless all would refuse its signature. Which fleet key they
+    know, only they know.
+    """
+    signed = SignedRelease(
+        manifest=release.manifest.encode(),
+        publisher=body.publisher,
+        publishers=body.publishers,
+        signature=body.signature,
+        packed=tuple((file, base, way) for file, base, way in release.packed),
+    )
     try:
         names = unpack_as(Publishers, signed.publishers)
-        check_release(signed, digest_of(names.fleet_key))
+        check_release(signed, digest_of(names.fleet_key), is_shadow=is_shadow)
     except HetertrainError as error:
         raise ProblemError(422, "signature_invalid", str(error)) from error
+    return signed
 
 
 @router.post("/releases/{name}/approve", dependencies=WRITE)
@@ -394,18 +492,25 @@ def take_back_release(
 def _standing(transaction: Transaction, release: Release) -> dict[str, Any]:
     shown = verdicts.tally(transaction, release)
     silent = release.num_vehicles - sum(shown["vehicles"].values())
-    if release.state in OFFERED and silent > 0:
+    if release.state in (SHADOW, *OFFERED) and silent > 0:
         shown["vehicles"] = {"offered": silent} | shown["vehicles"]
     return shown | {"field": status_of(release)}
 
 
 def _story(plane: ControlPlane, release: Release) -> ReleaseStory:
-    signed = None if release.frame is None else unpack_as(SignedRelease, release.frame)
+    frame, origin = release.frame or release.shadow_frame, release.origin
+    signed = None if frame is None else unpack_as(SignedRelease, frame)
+    current = origin.get("current") or {}
+    worse = list(worse_groups(origin["groups"], current.get("groups", {}), origin.get("headline")))
     with plane.database.read() as transaction:
         is_open = release.state == "rolling_out"
         step = rules.next_step(transaction, release, plane.now()) if is_open else None
         fallback, is_bare = fallback_text(transaction, release)
-        warnings = [*release.origin.get("doubts", ()), *rules.warnings(transaction, release)]
+        warnings = [
+            *origin.get("doubts", ()),
+            *cautions.of_groups(origin, worse),
+            *cautions.warnings(transaction, release),
+        ]
         is_back = release.state == "taken_back" and release.tally is None
         return ReleaseStory.of(
             release,
@@ -416,5 +521,7 @@ def _story(plane: ControlPlane, release: Release) -> ReleaseStory:
             warnings=warnings + [fallback] * (is_bare and release.state in rules.UNDER_WAY),
             fallback=fallback,
             aftermath=aftermath(transaction, release) if is_back else "",
+            shadow=shadows.status_of(transaction, release),
+            worse_groups=[label for label, *_ in worse],
             **_standing(transaction, release),
         )

@@ -26,6 +26,7 @@ from sqlalchemy import (
     Text,
     case,
     event,
+    false,
     insert,
     select,
     update,
@@ -372,6 +373,8 @@ class Job(Table):
     """Why the aggregator does not have the present code; empty: it has not failed."""
     declaration: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """The ``Declaration`` of its present code and parameters; None: its task has none."""
+    parent: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
+    """The ``control.ota.lineage.Parent`` that its model began from; None: no known release."""
 
     @property
     def trains(self) -> bool:
@@ -419,8 +422,12 @@ class Release(Table):
     AUDITED = ("state", "reason", "version", "labels", "shares", "stage", "watch", "approved_by")
 
     name: Mapped[str] = mapped_column(_RELEASE, primary_key=True)
-    """JOB-NUMBER."""
+    """MODEL-NUMBER."""
     job: Mapped[str] = mapped_column(_NAME, index=True)
+    model: Mapped[str] = mapped_column(
+        _NAME, default=lambda row: row.get_current_parameters()["job"], server_default=""
+    )
+    """The name under which vehicles have it. It succeeds the releases of this name."""
     number: Mapped[int] = mapped_column()
     version: Mapped[int] = mapped_column(BigInteger)
     labels: Mapped[dict[str, str]] = mapped_column(JSON)
@@ -447,6 +454,10 @@ class Release(Table):
     """How its files come, as in the message to vehicles."""
     frame: Mapped[bytes | None] = mapped_column(LargeBinary)
     """That message, once it is signed."""
+    shadow_frame: Mapped[bytes | None] = mapped_column(LargeBinary)
+    """The same with the signature that allows a shadow."""
+    facts: Mapped[list[str] | None] = mapped_column(JSON(none_as_null=True), deferred=True)
+    """What the manifest's ``facts`` seals (``control.ota.facts``); None: it seals none."""
     origin: Mapped[Json] = mapped_column(JSON)
     """What the version was made of, as it was known when the release was created."""
     stages: Mapped[list[Any]] = mapped_column(JSON, default=list)
@@ -456,6 +467,11 @@ class Release(Table):
     """Set: it is retired, and these counts remain of its verdicts."""
     field: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """Its ``control.ota.field.FieldStatus``; None: it has none yet."""
+
+    @property
+    def is_signed(self) -> bool:
+        """Whether a publisher has signed it, for use or as a shadow."""
+        return self.frame is not None or self.shadow_frame is not None
 
 
 class FieldSample(Table):
@@ -488,6 +504,8 @@ class ReleaseVerdict(Table):
     progress_at: Mapped[datetime] = mapped_column(UtcTime)
     recent: Mapped[bytes | None] = mapped_column(LargeBinary)
     recent_at: Mapped[datetime | None] = mapped_column(UtcTime)
+    is_unchecked: Mapped[bool] = mapped_column(default=False, server_default=false())
+    paired: Mapped[bytes | None] = mapped_column(LargeBinary)
 
 
 class Installation(Table):

@@ -33,7 +33,7 @@ from hetertrain_cloud.control.db.tables import (
     ReleaseVerdict,
     VersionGroups,
 )
-from hetertrain_cloud.control.ota import field, verdicts
+from hetertrain_cloud.control.ota import facts, field, verdicts
 from hetertrain_cloud.control.questions.rules import note_refusal
 from hetertrain_cloud.control.questions.tables import Addressee, Question
 from hetertrain_cloud.store.erasure import ERASED, in_record, in_text, new_alias
@@ -93,7 +93,11 @@ def _erase_groups(transaction: Transaction, labels: set[str]) -> None:
     for row in transaction.scalars(select(VersionGroups)):
         row.groups = without(row.groups)
     for release in transaction.scalars(select(Release).order_by(Release.name).with_for_update()):
-        release.origin = release.origin | {"groups": without(release.origin.get("groups", {}))}
+        origin = release.origin | {"groups": without(release.origin.get("groups", {}))}
+        for key in filter(origin.get, ("current", "shadow")):
+            origin[key] = origin[key] | {"groups": without(origin[key]["groups"])}
+        release.origin = origin
+        release.facts = release.facts and facts.erase(release.facts, facts.GROUP, labels)
     field.forget_labels(transaction, labels)
 
 
@@ -112,13 +116,14 @@ def erase_mentions(transaction: Transaction, name: str) -> None:
         reason = f"{said_by_it[0]}; {alias}: {ERASED}" if said_by_it[1] else release.reason
         release.reason = in_text(reason, name, alias)
         release.origin = in_record(release.origin, name, alias)
+        release.facts = release.facts and facts.erase(release.facts, facts.CONTRIBUTOR, {name})
         field.forget_vehicle(release, name)
     # A verdict still counts: else forgetting a vehicle could let a bad release go on.
     for released, _, record in list(verdicts.read(transaction, ReleaseVerdict.node == name)):
         mine = update(ReleaseVerdict).filter_by(release=released, node=name)
         why = record.why if record.is_recalled else ERASED
         transaction.execute(
-            mine.values(node=alias, why=why, metrics={}, recent=None, recent_at=None)
+            mine.values(node=alias, why=why, metrics={}, recent=None, recent_at=None, paired=None)
         )
     asked = select(Addressee.question).where(Addressee.node == name, Addressee.report.is_(None))
     for question in transaction.scalars(

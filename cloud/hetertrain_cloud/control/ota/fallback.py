@@ -26,7 +26,7 @@ def fallback_text(transaction: Transaction, release: Release) -> tuple[str, bool
     if release.state not in (*UNDER_WAY, "complete") or release.tally is not None:
         return "", False
     query = select(Release).where(
-        Release.job == release.job,
+        Release.model == release.model,
         Release.number != release.number,
         Release.state == "complete",
         Release.tally.is_(None),
@@ -51,11 +51,13 @@ def fallback_text(transaction: Transaction, release: Release) -> tuple[str, bool
 
 
 def stranded(transaction: Transaction, name: str, job: str) -> list[str]:
-    """Name the active vehicles that have failed a release, and report no other model of its job."""
+    """Name the active vehicles that have failed a release, and report no other one under the
+    model's name ``job``.
+    """
     failed = select(ReleaseVerdict.node).where(
         ReleaseVerdict.release == name, ReleaseVerdict.is_good.is_(False)
     )
-    served = select(ReleaseVerdict.node).join(Release).where(Release.job == job)
+    served = select(ReleaseVerdict.node).join(Release).where(Release.model == job)
     served = served.where(ReleaseVerdict.state.in_(PRESENT), ReleaseVerdict.node.in_(failed))
     query = select(Node.name).where(IS_VEHICLE, Node.name.in_(failed), Node.name.not_in(served))
     return list(transaction.scalars(query.order_by(Node.name)))
@@ -70,7 +72,7 @@ def aftermath(transaction: Transaction, release: Release) -> str:
     query = (
         select(ReleaseVerdict.node, Release.name, ReleaseVerdict.state)
         .join(Release)
-        .where(Release.job == release.job, ReleaseVerdict.node.in_(had_it))
+        .where(Release.model == release.model, ReleaseVerdict.node.in_(had_it))
         .order_by(Release.number.desc())
     )
     states: defaultdict[str, dict[str, str]] = defaultdict(dict)

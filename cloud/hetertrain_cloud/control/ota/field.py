@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from datetime import datetime, timedelta
 from math import isnan
-from typing import Literal
+from typing import Literal, TypeVar
 
 from pydantic import Field
 from sqlalchemy import delete, select
@@ -31,6 +31,7 @@ SAMPLES_MAX = 500
 SAMPLE_SHARE, SAMPLE_PERIOD_MAX = 0.02, timedelta(hours=12)
 """The time between samples is this share of the release's age, up to the maximum."""
 FieldState = Literal["holds", "uncertain", "decayed", "unknown", "unwatched", "ended"]
+T = TypeVar("T")
 
 
 class GroupFigures(Body):
@@ -156,18 +157,20 @@ def _state(verdict: FieldVerdict) -> FieldState:
 
 
 def _groups(windows: Mapping[str, Window], fleet: Fleet, sign: str) -> dict[str, GroupFigures]:
-    """Summarise the windows by label. Keys with few values, and so large groups, come first."""
-    by_key: defaultdict[str, defaultdict[str, list[Window]]] = defaultdict(
-        lambda: defaultdict(list)
-    )
-    for node, window in windows.items():
+    groups = by_label(windows, fleet).items()
+    return {label: GroupFigures(**asdict(summarise(own, sign))) for label, own in groups}
+
+
+def by_label(figures: Mapping[str, T], fleet: Fleet) -> dict[str, list[T]]:
+    """Group vehicles' figures by KEY=VALUE. Keys with few values, so large groups, come first."""
+    by_key: defaultdict[str, defaultdict[str, list[T]]] = defaultdict(lambda: defaultdict(list))
+    for node, figure in figures.items():
         for key, value in fleet[node].items():
-            by_key[key][value].append(window)
-    found: dict[str, GroupFigures] = {}
+            by_key[key][value].append(figure)
+    found: dict[str, list[T]] = {}
     for key, values in sorted(by_key.items(), key=lambda each: (len(each[1]), each[0])):
         if len(values) <= VALUES_MAX and len(found) + len(values) <= GROUPS_MAX:
-            for value, own in sorted(values.items()):
-                found[f"{key}={value}"] = GroupFigures(**asdict(summarise(own, sign)))
+            found |= {f"{key}={value}": own for value, own in sorted(values.items())}
     return found
 
 

@@ -1,24 +1,27 @@
 """Decides whether a job's best version improves enough on what its vehicles run to be released.
 
 This is ``release create --if-better``. It reads the comparison that the job's aggregator has
-stored, so asking costs the vehicles nothing.
+stored, so asking costs the vehicles nothing. Another job's release takes part in that comparison
+only as the version 0 of a job that began from it. Otherwise its signed figure has to do.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.core.results.comparison import Gain, gain_over
+from hetertrain.core.results.comparison import Gain, gain_between, gain_over
 from hetertrain.core.results.evaluation import Headline, Result
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, time_text
 from hetertrain_cloud.control.db.tables import Job, Node, Release
 from hetertrain_cloud.control.ota import releases as rules
 from hetertrain_cloud.control.ota.evidence import Evidence
-from hetertrain_cloud.control.ota.released_versions import in_use, releases_of
+from hetertrain_cloud.control.ota.lineage import line_of
+from hetertrain_cloud.control.ota.released_versions import in_use, releases_of, stands_for
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.questions.job_results import JobResults
 from hetertrain_cloud.store.code_record import code_at, is_untrained
@@ -32,19 +35,19 @@ UNSIGNED = timedelta(hours=1)
 BY_HAND = "Release it once without --if-better, with a --watch rule"
 
 
-def check_none_under_way(plane: ControlPlane, job: Job) -> None:
-    """Refuse while another release of a job is under way.
+def check_none_under_way(plane: ControlPlane, job: Job, model: str | None = None) -> None:
+    """Refuse while another release of a ``model`` is under way; by default it has the job's name.
 
     Raises:
         ProblemError: 409, ``release_under_way``, or ``release_stuck`` if it needs an operator.
     """
     with plane.database.read() as transaction:
-        for release in releases_of(transaction, job):
+        for release in line_of(transaction, model or job.name):
             if release.state not in rules.UNDER_WAY:
                 continue
             if why := _why_stuck(transaction, release, plane.now()):
                 raise conflict("release_stuck", f"{release.name} {why}, or take it back")
-            state = release.state.replace("_", " ")
+            state = release.state.replace("_", " ").replace("shadow", "a shadow")
             raise conflict("release_under_way", f"{release.name} is still {state}")
 
 
@@ -78,26 +81,32 @@ def check_better(
     history = JobResults(plane, job)
     with plane.database.read() as transaction:
         releases, labels = releases_of(transaction, job), rules.labels_for(transaction, wanted)
-        _check_no_orphan(transaction, job, releases, labels)
-    replaced = in_use(releases, labels)
-    others = [each for each in replaced if each.version != version]
+        line = line_of(transaction, wanted.model or job.name)
+    replaced = in_use(line, labels)
+    _check_no_orphan(job, [each for each in replaced if each not in releases])
+    others = [each for each in replaced if each.version != version or each not in releases]
     covering = [each for each in replaced if each.labels.items() <= labels.items()]
     if covering and not others:
         text = f"the best version, {version}, is released already, as {covering[0].name}"
         raise conflict("already_released", text)
     last = next((each for each in releases if each.version == version), None)
-    if last is not None and last.state == "failed":
+    if last is not None and last.state == "failed" and not wanted.other_interface:
         text = f"version {version} could not be exported for {last.name}: {last.reason}"
         raise conflict("export_failed", text)
-    _check_take_backs(releases, labels)
+    _check_take_backs([each for each in line if each in releases], labels)
     headline = _measured_headline(history, version, evidence)
     if not others:
         return f"version {version} replaces no other released model"
     found = []
     for release in others:
-        gain = _gain(plane, job, history, headline, version, release, labels)
-        other = f"{release.name} (version {release.version})"
-        text = f"version {version} {verdict_text(headline.name, gain, other)}"
+        compare = partial(_gain, plane, job, history, headline, version, release, labels)
+        if release in releases:
+            other = f"{release.name} (version {release.version})"
+            gain = compare(release.version)
+            verdict = verdict_text(headline.name, gain, other)
+        else:
+            gain, verdict = _against_other_job(job, headline, evidence, release, compare)
+        text = f"version {version} {verdict}"
         if not gain.reaches(wanted.if_better or 0.0):
             needed = f"{percent(wanted.if_better)} better" if wanted.if_better else "better"
             raise conflict("not_better", f"{text}, and must be {needed}")
@@ -105,13 +114,51 @@ def check_better(
     return "; ".join(found)
 
 
-def _check_no_orphan(
-    transaction: Transaction, job: Job, own: Sequence[Release], labels: Mapping[str, str]
-) -> None:
-    """Refuse to replace a model of a deleted job of the same name, which nothing evaluates."""
-    query = select(Release).where(Release.job == job.name).order_by(Release.number.desc())
-    for release in in_use(transaction.scalars(query).all(), labels):
-        if release not in own:
+def _against_other_job(
+    job: Job,
+    headline: Headline,
+    evidence: Evidence,
+    release: Release,
+    compare: Callable[[int], Gain],
+) -> tuple[Gain, str]:
+    """Return the gain over another job's release, and its text.
+
+    Of two ways to compare, the less favourable counts: changed code may make other use of version
+    0's weights than the release does, and the data may have changed since the release's figure.
+    """
+    name, found = headline.name, list[tuple[Gain, str]]()
+    signed, record = release.origin.get("evaluation") or {}, evidence.record
+    old = signed.get("figures", {}).get(name)
+    if old and record and name in release.origin["metrics"] and not old.get("private"):
+        new = record.summary.figures[name]
+        basis = signed["source"], old["nodes"], old["examples"]
+        if basis == (record.source, new.nodes, new.examples) and not job.specification.get(
+            "privacy"
+        ):
+            gain = Gain(gain_between(headline, new.mean, old["mean"]), new.nodes)
+            basis_text = f"by that release's own figure ({old['basis']})"
+            found.append((gain, verdict_text(name, gain, release.name, basis_text)))
+    if stands_for(job, release):
+        try:
+            gain = compare(0)
+        except ProblemError:
+            if not found:
+                raise
+        else:
+            found.append((gain, verdict_text(name, gain, f"the weights of {release.name}")))
+    if not found:
+        raise conflict(
+            "not_comparable",
+            f"{release.name} is of the job {release.job}, and has no {name} on the same held-out "
+            "data. Compare the two in vehicles with --shadow, without --if-better",
+        )
+    return min(found, key=lambda each: each[0].share)
+
+
+def _check_no_orphan(job: Job, foreign: Sequence[Release]) -> None:
+    """Refuse to replace a model of a deleted job of the same name, unless the job began from it."""
+    for release in foreign:
+        if release.job == job.name and not stands_for(job, release):
             text = f"vehicles run {release.name}, which is from a deleted job. {BY_HAND}"
             raise conflict("not_comparable", text)
 
@@ -121,7 +168,7 @@ def _check_take_backs(releases: Sequence[Release], labels: Mapping[str, str]) ->
 
     Each new best version would otherwise be downloaded by the fleet, and fail in the same way.
     """
-    signed = [each for each in releases if each.frame is not None and each.labels == labels]
+    signed = [each for each in releases if each.is_signed and each.labels == labels]
     back = [each for each in signed[:TAKE_BACKS_MAX] if each.state == "taken_back"]
     if len(back) == TAKE_BACKS_MAX:
         names = " and ".join(each.name for each in reversed(back))
@@ -150,10 +197,13 @@ def _gain(
     version: int,
     release: Release,
     labels: Mapping[str, str],
+    rival: int,
 ) -> Gain:
-    """Return the best version's gain over a release, on the vehicles with these labels."""
+    """Return the best version's gain over a release, on the vehicles with these labels. ``rival``
+    is the version of this job that has the release's weights.
+    """
     pair = f"version {version} and {release.name} (version {release.version})"
-    if release.version < code_at(history).first_version:
+    if rival < code_at(history).first_version:
         text = f"{pair} have different code, so one task cannot evaluate both. {BY_HAND}"
         raise conflict("not_comparable", text)
     comparison = read_comparison(history)
@@ -161,12 +211,12 @@ def _gain(
         text = f"the vehicles of a private job do not evaluate {pair} on the same data. {BY_HAND}"
         raise conflict("not_comparable", text)
     ours = comparison.of(version) if comparison and comparison.best == version else None
-    theirs = comparison.of(release.version) if comparison else None
+    theirs = comparison.of(rival) if comparison else None
     now = plane.now().timestamp()
     waited_seconds = now - max(release.state_at.timestamp(), _made_at(history, version))
     if comparison is None or ours is None or theirs is None:
         raise _not_compared(job, pair, waited_seconds)
-    if theirs.digest != release.origin["digest"]:
+    if theirs.digest != release.origin["digest"] and not stands_for(job, release):
         text = f"the job no longer has the exact model of {release.name}. {BY_HAND}"
         raise conflict("not_comparable", text)
     if (age := now - comparison.at) > STALE_SECONDS:

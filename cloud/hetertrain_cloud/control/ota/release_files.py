@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import tempfile
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 from sqlalchemy import select
@@ -17,8 +18,15 @@ from hetertrain.ota.release import Basis, Manifest, NoisyBasis, ReleaseFile
 from hetertrain.ota.task_process import export_task
 from hetertrain.ota.ways import Way
 from hetertrain.signals.declaration import SignalInput
+from hetertrain.text import first_of
+from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job, Json, Release, number_after
+from hetertrain_cloud.control.ota import facts
+from hetertrain_cloud.control.ota.interface import declared_differences, file_differences
+from hetertrain_cloud.control.ota.lineage import line_of
 from hetertrain_cloud.control.ota.packing import Packing
+from hetertrain_cloud.control.ota.provenance import facts_of
+from hetertrain_cloud.control.ota.released_versions import in_use
 from hetertrain_cloud.control.ota.releases import end_export
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
 from hetertrain_cloud.control.plane import ControlPlane
@@ -47,14 +55,15 @@ def export_next(plane: ControlPlane) -> bool:
         if release is None:
             return False
         job = transaction.get(Job, release.job)
-        signed = select(Release).where(Release.job == release.job, Release.frame.is_not(None))
+        mine = Release.model == release.model
+        signed = select(Release).where(mine, Release.frame.is_not(None))
         signed = signed.order_by(Release.number.desc())
         before = [
             each
             for state, num in EARLIER.items()
             for each in transaction.scalars(signed.where(Release.state == state).limit(num))
         ]
-        earlier = select(Release.manifest).where(Release.job == release.job, Release.manifest != "")
+        earlier = select(Release.manifest).where(mine, Release.manifest != "")
         last = transaction.scalar(earlier.order_by(Release.number.desc()).limit(1))
     if _begin_attempt(plane, release.name):
         _attempt(plane, job, release, before, last)
@@ -96,6 +105,7 @@ def _attempt(
 ) -> None:
     """Export it, with differences to the releases ``before``; ``last`` is the newest manifest."""
     manifest, packed, downloads, failure = "", Packed(), list[Json](), ""
+    sealed, code, doubts = None, None, list[str]()
     try:
         if job is None:
             raise TaskError(f"the job {release.job} was deleted")
@@ -103,11 +113,16 @@ def _attempt(
         declared: list[SignalInput] = []
         with tempfile.TemporaryDirectory(prefix="hetertrain-release-") as folder:
             exported = _export(plane, job, release, Path(folder), declared.append)
+            doubts = _check_interface(plane, release, exported, next(iter(declared), None))
             packing = Packing(exported, plane.files, known, Path(folder) / CODE)
         packed, downloads = packing.ways, packing.downloads(before[0].name if before else "")
         serial = Manifest.model_validate_json(last).serial if last else 0
+        made_of = facts_of(plane, job, release.name)
+        sealed, code = facts.seal(made_of), made_of[facts.ABOUT]["code"]
         manifest = Manifest(
-            job=release.job,
+            job=release.model,
+            trained_by=release.job if release.job != release.model else "",
+            facts=facts.digest_of(sealed),
             number=release.number,
             serial=number_after(serial, release.created_at),
             version=release.version,
@@ -137,7 +152,36 @@ def _attempt(
         failure = f"the export crashed with {error!r}"
     if not (failure and plane.stopping.wait(SIGNAL_SECONDS)):
         with plane.change("exporter") as change:
-            end_export(change, release.name, manifest, packed, failure, downloads)
+            end = partial(end_export, facts=sealed, code=code, doubts=doubts)
+            end(change, release.name, manifest, packed, failure, downloads)
+
+
+def _check_interface(
+    plane: ControlPlane, release: Release, exported: Path, declared: SignalInput | None
+) -> list[str]:
+    """Warn if applications cannot run an export in place of the releases that it replaces.
+
+    Raises:
+        ProblemError: these are another job's and nobody has insisted, or the export is a shadow
+            that needs other windows.
+    """
+    with plane.database.read() as transaction:
+        replaced = in_use(line_of(transaction, release.model), release.labels)
+    warnings = []
+    for old in replaced:
+        manifest = Manifest.model_validate_json(old.manifest)
+        of_signals = list(declared_differences(declared, manifest.input))
+        if not (found := [*of_signals, *file_differences(exported, manifest, plane.files)]):
+            continue
+        text = f"its interface differs from that of {old.name}: {first_of(found, 4)}"
+        if of_signals and release.origin.get("is_shadow"):
+            advice = "A shadow must run on the same windows, so leave out --shadow"
+            raise conflict("other_interface", f"{text}. {advice}")
+        if old.job != release.job and not release.origin.get("other_interface"):
+            advice = "If applications can run both, give --other-interface"
+            raise conflict("other_interface", f"{text}. {advice}")
+        warnings.append(text)
+    return warnings
 
 
 def _remedy(plane: ControlPlane, job: Job, version: int) -> str:

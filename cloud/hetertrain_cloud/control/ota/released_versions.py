@@ -11,6 +11,7 @@ from hetertrain.ota.rollout import OFFERED
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.ota.field import decayed_jobs
+from hetertrain_cloud.control.ota.lineage import line_of, parent_of
 from hetertrain_cloud.store.released_file import ReleasedVersions
 
 
@@ -18,14 +19,35 @@ def releases_of(transaction: Transaction, job: Job) -> Sequence[Release]:
     """Return a job's releases, the newest first, without those of an earlier job of its name."""
     mine = (Release.job == job.name) & Release.version.in_(job.promoted)
     query = select(Release).where(mine, Release.created_at >= job.created_at)
-    return transaction.scalars(query.order_by(Release.number.desc())).all()
+    newest_first = Release.created_at.desc(), Release.number.desc()
+    return transaction.scalars(query.order_by(*newest_first)).all()
+
+
+def model_of(own: Sequence[Release], job: Job) -> str:
+    """Return the name of a job's next release: that of its last one, given ``releases_of``."""
+    return next((each.model for each in own if each.is_signed), job.name)
+
+
+def in_use_of(transaction: Transaction, own: Sequence[Release]) -> list[Release]:
+    """Return those of a job's releases that vehicles are told to run; another job's can replace
+    them.
+    """
+    if not own:
+        return []
+    return [r for r in in_use(line_of(transaction, *{each.model for each in own})) if r in own]
+
+
+def stands_for(job: Job, release: Release) -> bool:
+    """Tell whether a job's version 0 has exactly the weights of another job's release."""
+    parent = parent_of(job)
+    return parent is not None and parent["is_whole"] and parent["release"] == release.name
 
 
 def in_use(releases: Sequence[Release], labels: Mapping[str, str] | None = None) -> list[Release]:
     """Return the releases that vehicles are told to run, the newest first.
 
     Args:
-        releases: those of one job, the newest first.
+        releases: all under their names, the newest first.
         labels: only vehicles with all of these labels count; None: all vehicles.
     """
     wanted, found = dict(labels or {}), list[Release]()
@@ -35,7 +57,8 @@ def in_use(releases: Sequence[Release], labels: Mapping[str, str] | None = None)
         if any(wanted.get(key, value) != value for key, value in release.labels.items()):
             continue
         reached = (wanted | release.labels).items()
-        if not any(new.state == "complete" and new.labels.items() <= reached for new in found):
+        later = (new for new in found if new.state == "complete" and new.model == release.model)
+        if not any(new.labels.items() <= reached for new in later):
             found.append(release)
     return found
 
@@ -48,7 +71,7 @@ def taken_back(releases: Sequence[Release]) -> dict[int, Release]:
     Args:
         releases: those of one job, the newest first.
     """
-    newest = {each.version: each for each in releases[::-1] if each.frame is not None}
+    newest = {each.version: each for each in releases[::-1] if each.is_signed}
     return {version: each for version, each in newest.items() if each.state == "taken_back"}
 
 
@@ -63,8 +86,12 @@ def released_versions(transaction: Transaction, job: Job) -> ReleasedVersions:
     releases = releases_of(transaction, job)
     alive = (r for r in releases if r.state not in ("taken_back", "failed") and r.tally is None)
     decayed_at = decayed_jobs(transaction).get(job.name)
+    used, parent = [each.version for each in in_use_of(transaction, releases)], parent_of(job)
+    if parent is not None:  # Version 0 is then compared in place of the release that it came from.
+        others = (r for r in in_use(line_of(transaction, parent["model"])) if r not in releases)
+        used += [0] * any(stands_for(job, each) for each in others)
     return ReleasedVersions(
-        in_use=tuple(dict.fromkeys(each.version for each in in_use(releases))),
+        in_use=tuple(dict.fromkeys(used)),
         kept=tuple(dict.fromkeys(each.version for each in alive)),
         decayed_at=0 if decayed_at is None else int(decayed_at.timestamp()),
         taken_back=tuple(taken_back(releases)),

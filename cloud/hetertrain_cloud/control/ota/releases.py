@@ -3,8 +3,10 @@
 ::
 
     exporting -> unsigned -> [waiting_for_approval] -> rolling_out -> complete
-        '-> failed                                          '-----------'-> taken_back
+        '-> failed                ^       '-> shadow        '-----------'-> taken_back
+                                  '-------------'
 
+A shadow is signed and approved twice: to run beside the active model, and for its promotion.
 Here are the changes that people make. From ``rolling_out`` on, ``ota.rollout`` decides.
 """
 
@@ -22,34 +24,26 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.frames import pack
-from hetertrain.export import GRAPH
+from hetertrain.moved import forward_names
 from hetertrain.ota.messages import Release as SignedRelease
 from hetertrain.ota.release import (
-    LACKS_SIGNAL,
+    SHADOW,
     WATCH_CHARACTERS_MAX,
     Manifest,
-    WatchRule,
-    is_portable_watch,
     portable_watch,
 )
-from hetertrain.ota.rollout import OFFERED, UNDISCLOSED, Fleet, Rollout, Step, fill_stage, step
-from hetertrain.signals.declaration import TARGET_METRICS, SignalInput
+from hetertrain.ota.rollout import OFFERED, Fleet, Rollout, Step, fill_stage, step
+from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.fields import Body, Labels, Name
-from hetertrain_cloud.control.db.problems import conflict, many
+from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job, Json, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.training.groups import valid_worst
 
 LATER_SHARES = (0.25, 1.0)
-REASONS_SHOWN = 3
-UNDER_WAY = ("exporting", "unsigned", "waiting_for_approval", "rolling_out")
+UNDER_WAY = ("exporting", "unsigned", "waiting_for_approval", SHADOW, "rolling_out")
 IS_VEHICLE = (Node.state == "active") & (Node.role == "vehicle")
-UNWATCHED = "it has no --watch rule, so nothing will roll it back automatically"
-UNREADABLE = (
-    "agents of 0.2.0 and 0.3.0 cannot read the metric's name in its --watch rule, so they "
-    "refuse the release and give no verdict: upgrade them, or use a name of letters, digits and _"
-)
 
 
 class NewRelease(Body):
@@ -105,27 +99,42 @@ class NewRelease(Body):
         "of the released model, on the same held-out data; otherwise the answer is 409",
         examples=[0.03],
     )
+    model: Name | None = Of(
+        None,
+        description="the model's name in vehicles, whose releases it succeeds; unset: that of the "
+        "job's last release, or else the job's own",
+    )
+    other_interface: bool = Of(
+        False, description="succeed another job's release although inputs or outputs differ"
+    )
+    shadow: bool = Of(
+        False,
+        description="run it beside the active model in the first stage's vehicles, until it is "
+        "promoted or taken back",
+    )
 
 
 def create(change: Change, wanted: NewRelease, version: int, origin: Json) -> Release:
     """Add a release, which is exported next.
 
     Raises:
-        ProblemError: 409, another one of the job is under way, or its labels contradict the job's.
+        ProblemError: 409, another one of its name is under way, or its labels contradict the job's.
     """
-    mine = Release.job == wanted.job
-    query = select(Release.name).where(mine, Release.state.in_(UNDER_WAY))
-    if under_way := change.transaction.scalars(query).first():
-        text = f"{under_way} is under way: wait for it to finish, or take it back"
-        raise conflict("release_under_way", text)
+    model = wanted.model or wanted.job
+    mine = Release.model == model
+    query = select(Release).where(mine, Release.state.in_(UNDER_WAY))
+    if other := change.transaction.scalars(query).first():
+        remedy = "promote it" if other.state == SHADOW else "wait for it to finish"
+        raise conflict("release_under_way", f"{other.name} is under way: {remedy}, or take it back")
     number = 1 + (change.transaction.scalar(select(func.max(Release.number)).where(mine)) or 0)
     release = Release(
-        name=f"{wanted.job}-{number}",
+        name=f"{model}-{number}",
         job=wanted.job,
+        model=model,
         number=number,
         version=version,
         labels=labels_for(change.transaction, wanted),
-        shares=[wanted.share, *(share for share in LATER_SHARES if share > wanted.share)],
+        shares=_shares(wanted.share),
         watch=wanted.watch,
         reports_min=wanted.reports,
         vehicles_min=wanted.vehicles,
@@ -139,14 +148,19 @@ def create(change: Change, wanted: NewRelease, version: int, origin: Json) -> Re
     return release
 
 
-def _eligible_labels(transaction: Transaction, name: str) -> dict[str, str]:
+def _shares(first: float) -> list[float]:
+    return [first, *(share for share in LATER_SHARES if share > first)]
+
+
+def eligible_labels(transaction: Transaction, name: str) -> dict[str, str]:
+    """Return the labels that a job asks of its vehicles; none if the job was deleted."""
     job = transaction.get(Job, name)
     return {} if job is None else job.specification["eligible_labels"]
 
 
 def labels_for(transaction: Transaction, wanted: NewRelease) -> dict[str, str]:
     """Return the labels of the vehicles that a new release is for."""
-    eligible = _eligible_labels(transaction, wanted.job) if wanted.eligible_only else {}
+    eligible = eligible_labels(transaction, wanted.job) if wanted.eligible_only else {}
     for key, value in wanted.labels.items():
         if eligible.get(key, value) != value:
             text = f"{key}={value} contradicts the job's eligible_labels ({key}={eligible[key]})"
@@ -161,14 +175,23 @@ def end_export(
     packed: Sequence[Sequence[str | None]],
     failure: str,
     downloads: Sequence[Json] = (),
+    *,
+    facts: list[str] | None = None,
+    code: str | None = None,
+    doubts: Sequence[str] = (),
 ) -> None:
-    """Note what was exported, to be signed; or why it was not."""
+    """Note what was exported, to be signed; or why it was not. ``facts`` are those that the
+    manifest seals. The export adds the digest of the ``code``, and its ``doubts``, to the origin.
+    """
     release = change.find(Release, name)
     if release.state != "exporting":
         return  # It was taken back meanwhile.
     with change.to(release, "release_failed" if failure else "release_exported"):
         release.manifest, release.packed = manifest, [list(each) for each in packed]
-        release.origin = release.origin | {"downloads": list(downloads)}
+        doubts = [*release.origin.get("doubts", ()), *doubts]
+        found = {"downloads": list(downloads), "code": code, "doubts": doubts}
+        release.origin = release.origin | found
+        release.facts = facts
         _set_state(change, release, "failed" if failure else "unsigned", failure)
 
 
@@ -181,11 +204,47 @@ def sign(change: Change, release: Release, signed: SignedRelease, *, needs_appro
     if release.state != "unsigned":
         raise conflict("release_not_unsigned", f"{release.name} is {release.state}")
     with change.to(release, "release_signed", publisher=signed.publisher):
-        release.frame = pack(signed)
-        if needs_approval:
-            _set_state(change, release, "waiting_for_approval")
+        if release.origin.get("is_shadow"):
+            release.shadow_frame = pack(signed)
         else:
-            _begin(change, release)
+            release.frame = pack(signed)
+        _begin(change, release, needs_approval=needs_approval)
+
+
+def promote(
+    change: Change,
+    release: Release,
+    signed: SignedRelease,
+    comparison: Json,
+    *,
+    share: float | None,
+    needs_approval: bool,
+) -> None:
+    """Take the signature that lets a shadow be used; its rollout begins, or waits for approval.
+
+    Args:
+        change: the open change.
+        release: the shadow.
+        signed: its manifest with a signature for use.
+        comparison: the shadow's present figures, which are kept as the grounds for this.
+        share: of the vehicles in the first stage; None: the shadow's share.
+        needs_approval: a second user must agree.
+
+    Raises:
+        ProblemError: 409, it is no shadow.
+    """
+    if release.state != SHADOW:
+        raise conflict("release_not_shadow", f"{release.name} is {release.state}, and no shadow")
+    with change.to(release, "release_promoted", publisher=signed.publisher):
+        promotion = {
+            "by": change.actor,
+            "at": change.now.isoformat(),
+            "shadow_approved_by": release.approved_by,
+        }
+        release.origin = release.origin | {"promotion": promotion, "shadow": comparison}
+        release.frame, release.approved_by = pack(signed), None
+        release.shares = release.shares if share is None else _shares(share)
+        _begin(change, release, needs_approval=needs_approval)
 
 
 def approve(change: Change, release: Release) -> None:
@@ -196,8 +255,10 @@ def approve(change: Change, release: Release) -> None:
     """
     if release.state != "waiting_for_approval":
         raise conflict("release_not_waiting", f"{release.name} is not awaiting approval")
-    if release.created_by == change.actor:
-        text = f"{change.actor} has created {release.name}: somebody else must approve it"
+    promotion = release.origin.get("promotion")
+    if change.actor == (promotion["by"] if promotion else release.created_by):
+        done = "promoted" if promotion else "created"
+        text = f"{change.actor} has {done} {release.name}: somebody else must approve it"
         raise conflict("same_person", text)
     with change.to(release, "release_approved"):
         release.approved_by = change.actor
@@ -220,9 +281,13 @@ def _set_state(change: Change, release: Release, state: str, reason: str = "") -
     release.state, release.state_at, release.reason = state, change.now, reason
 
 
-def _begin(change: Change, release: Release) -> None:
+def _begin(change: Change, release: Release, *, needs_approval: bool = False) -> None:
+    if needs_approval:
+        _set_state(change, release, "waiting_for_approval")
+        return
+    release.place_max = -1  # A shadow may have reached more vehicles than the first stage has.
     _place(release, fill_stage(rollout_of(release), active_vehicles(change.transaction)))
-    _set_state(change, release, "rolling_out")
+    _set_state(change, release, SHADOW if release.frame is None else "rolling_out")
 
 
 def _place(release: Release, rollout: Rollout) -> None:
@@ -238,22 +303,25 @@ def active_vehicles(transaction: Transaction) -> Fleet:
 
 def rollout_of(release: Release) -> Rollout:
     """Return a release as the state machine knows it."""
+    awaits_promotion = release.state == "waiting_for_approval" and "promotion" in release.origin
+    judged = (each["good"] + each["worse"] - each.get("unchecked", 0) for each in release.stages)
     return Rollout(
         name=release.name,
-        job=release.job,
+        job=release.model,
         digest=digest_of(release),
         frame=release.frame or b"",
         labels=release.labels,
         shares=release.shares,
         vehicles_min=release.vehicles_min,
-        state=release.state,
+        state=SHADOW if awaits_promotion else release.state,
         since=release.state_at.timestamp(),
         stage=release.stage,
         place_max=release.place_max,
         num_vehicles=release.num_vehicles,
-        num_judged=max((each["good"] + each["worse"] for each in release.stages), default=0),
+        num_judged=max(judged, default=0),
         is_retired=release.tally is not None,
         watch=release.watch,
+        shadow_frame=release.shadow_frame or b"",
     )
 
 
@@ -286,120 +354,36 @@ def apply(change: Change, release: Release, decided: Step) -> None:
         _set_state(change, release, decided.rollout.state)
 
 
-def warnings(transaction: Transaction, release: Release) -> list[str]:
-    """Say where a release is less protected than its creator may think."""
-    found = [UNWATCHED] if not release.watch and release.state in (*UNDER_WAY, *OFFERED) else []
-    if release.state in (*UNDER_WAY, *OFFERED) and release.tally is None:
-        found += _beyond_job(transaction, release)
-        if (declared := input_of(release)) is not None:
-            found += _beyond_predictions(release, declared) + _held_back(transaction, release)
-    if release.state in UNDER_WAY:
-        found += [] if is_portable_watch(release.watch) else [UNREADABLE]
-        fits = rollout_of(release).fits
-        nodes = {node for node, labels in active_vehicles(transaction).items() if fits(labels)}
-        if not (num := len(nodes)):
-            found.append("no active vehicle has its labels, so it waits for one")
-        elif num < release.vehicles_min:
-            found.append(
-                f"--vehicles is {release.vehicles_min}, but it is for {many(num, 'vehicle')}: "
-                "each stage waits for all of them instead"
-            )
-        is_staged = release.stage + 1 < len(release.shares)
-        if is_staged and (who := _undisclosed(transaction, release, nodes)):
-            found.append(
-                f"{who}: a stage stalls if too few of its vehicles give one. If most are pinned, "
-                "release without --share"
-            )
-    return found
-
-
 def input_of(release: Release) -> SignalInput | None:
     """Return the input that a release's manifest declares, once it is exported."""
     has_input = '"input"' in release.manifest
     return Manifest.model_validate_json(release.manifest).input if has_input else None
 
 
-def _beyond_predictions(release: Release, declared: SignalInput) -> list[str]:
-    """Warn of what ``hetertrain.predictions`` does not do for a release."""
-    if GRAPH not in Manifest.model_validate_json(release.manifest).files:
-        return [f"it has no {GRAPH}, so hetertrain.predictions cannot run it"]
-    reported = () if declared.target is None else TARGET_METRICS
-    if not release.watch or (metric := WatchRule.parse(release.watch).metric) in reported:
-        return []
-    own = f"only {' and '.join(reported)}" if reported else "no metric without a target"
-    return [
-        f"its --watch rule needs {metric}, but hetertrain.predictions reports {own}: vehicles give "
-        f"no verdict unless the application reports {metric}"
-    ]
-
-
-def _held_back(transaction: Transaction, release: Release) -> list[str]:
-    """Give the most frequent reasons why vehicles do not use a release, as a missing signal."""
-    why, count = ReleaseVerdict.why, func.count()
-    query = select(why, count, func.min(ReleaseVerdict.node)).where(
-        ReleaseVerdict.release == release.name,
-        ReleaseVerdict.state.in_(("waiting", "refused"))
-        | ((ReleaseVerdict.state == "in_use") & why.startswith(LACKS_SIGNAL)),
-        why != "",
-    )
-    rows = transaction.execute(query.group_by(why).order_by(count.desc(), why)).all()
-    found = [
-        f"it does not run on {node}{f' and {num - 1:,} more' * (num > 1)}: {text}"
-        for text, num, node in rows[:REASONS_SHOWN]
-    ]
-    if rest := sum(num for _, num, _ in rows[REASONS_SHOWN:]):
-        found.append(f"it does not run on {many(rest, 'more vehicle')}, for other reasons")
-    return found
-
-
-def _beyond_job(transaction: Transaction, release: Release) -> list[str]:
-    """Warn of vehicles that get a model which was trained on other kinds of vehicles only."""
-    eligible = _eligible_labels(transaction, release.job).items()
-    if eligible <= release.labels.items():
-        return []
-    reached = list(filter(rollout_of(release).fits, active_vehicles(transaction).values()))
-    if not (num := sum(not eligible <= labels.items() for labels in reached)):
-        return []
-    return [
-        f"{num:,} of its {many(len(reached), 'vehicle')} {'is' if num == 1 else 'are'} outside the "
-        f"job's eligible_labels ({', '.join(map('='.join, eligible))}). To leave them out, take it "
-        "back and create it with --eligible-only"
-    ]
-
-
-def _undisclosed(transaction: Transaction, release: Release, nodes: set[str]) -> str:
-    """Describe the vehicles that may withhold their verdicts; empty: none is expected to.
-
-    Heartbeats do not show a pinned key holder, so the count comes from past verdict records.
-    """
-    query = select(ReleaseVerdict.node).where(ReleaseVerdict.state == UNDISCLOSED).distinct()
-    if num := len(nodes.intersection(transaction.scalars(query))):
-        return f"{num} of its {many(len(nodes), 'vehicle')} disclosed no verdict on a release"
-    if release.origin.get("privacy"):
-        return "vehicles that have pinned a key holder disclose no verdict without share_verdicts"
-    return ""
-
-
 def files_in_use(releases: Iterable[Release]) -> set[str]:
-    """Return the SHA-256 of all files that vehicles may still ask for, or that the next release is
-    compared with.
+    """Return the SHA-256 of all files that vehicles may still ask for, that the next release is
+    compared with, or that hold the code of such a release.
     """
     return {
         file
         for release in releases
         if release.state in (*UNDER_WAY, *OFFERED) and release.tally is None
-        for each in release.packed
+        for each in (*release.packed, [release.origin.get("package")])
         for file in each
         if file is not None
     }
 
 
-def contributors(rows: Sequence[Mapping[str, Any]]) -> dict[str, float]:
+def contributors(rows: Iterable[Mapping[str, Any]]) -> dict[str, float]:
     """Return each node's share of the work in some versions, the greatest first."""
     shares: defaultdict[str, float] = defaultdict(float)
-    for row in rows:
+    num = 0
+    for num, row in enumerate(rows, 1):  # noqa: B007  # the last one is the count
         total = sum(each[5] for each in row["contributions"]) or 1.0
         for node, *_, weight in row["contributions"]:
-            shares[node] += weight / total / len(rows)
+            shares[node] += weight / total
     ordered = sorted(shares.items(), key=lambda each: (-each[1], each[0]))
-    return {node: round(share, 6) for node, share in ordered}
+    return {node: round(share / num, 6) for node, share in ordered}
+
+
+__getattr__ = forward_names(__name__, cautions="REASONS_SHOWN UNREADABLE UNWATCHED warnings")

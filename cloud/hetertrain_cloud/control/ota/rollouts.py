@@ -13,14 +13,19 @@ from math import inf
 from sqlalchemy import delete, select
 
 from hetertrain.ota import rollout as machine
-from hetertrain.ota.release_order import frames_of
-from hetertrain.ota.rollout import Labels, Record, Rollout, VehicleOrder
+from hetertrain.ota.release import SHADOW
+from hetertrain.ota.release_order import VehicleOrder, frames_of, order_for
+from hetertrain.ota.rollout import Labels, Record, Rollout
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import field, releases, verdicts
 from hetertrain_cloud.control.plane import BATCH, ControlPlane
 
 ACTOR = "control plane"
-IS_SIGNED = Release.frame.is_not(None) & Release.state.in_((*machine.OFFERED, "taken_back"))
+_FOR_USE, _AS_SHADOW = Release.frame.is_not(None), Release.shadow_frame.is_not(None)
+IS_SIGNED = (
+    (_FOR_USE | _AS_SHADOW) & Release.state.in_((SHADOW, *machine.OFFERED, "taken_back"))
+) | (_FOR_USE & _AS_SHADOW)
+"""A shadow keeps running while its promotion waits for approval."""
 ASSESS_SECONDS = 600.0
 """Without news, field errors are assessed this often, since windows expire and labels change."""
 ASSESS_VEHICLES_PER_SECOND = 1000
@@ -100,7 +105,7 @@ class Rollouts:
             return
         for place, rollout in enumerate(newest_first):
             before = self._fields[rollout.name]
-            if not rollout.is_retired:
+            if not rollout.is_retired and rollout.state != SHADOW:
                 later, own = newest_first[:place], records[rollout.digest]
                 self._keep(rollout, field.assess(rollout, later, fleet(), own, before, now))
         self._assessed_at, self._has_news, self._why_kept = now.timestamp(), False, {}
@@ -126,7 +131,7 @@ class Rollouts:
                 self._why_kept[rollout.name] = why
             return self._why_kept[rollout.name]
 
-        vehicles = fleet() if rollout.state == "rolling_out" else {}
+        vehicles = fleet() if rollout.state in (SHADOW, "rolling_out") else {}
         step = machine.step(rollout, vehicles, records, self._plane.now().timestamp(), why_keep)
         if step.rollout != rollout:
             with self._plane.change(ACTOR) as change:
@@ -153,7 +158,7 @@ class Rollouts:
 
     def _order(self, node: str, labels: Labels) -> VehicleOrder:
         rollouts = list(self._rollouts.values())
-        return machine.order_for(node, labels, rollouts, self._records.get(node, {}))
+        return order_for(node, labels, rollouts, self._records.get(node, {}))
 
     def _refresh(self) -> None:
         with self._plane.database.read() as transaction:

@@ -46,13 +46,18 @@ def _moment(seconds: float | None) -> datetime | None:
 
 
 def tally(transaction: Transaction, release: Release) -> Json:
-    """Count a release's vehicles by state, and those that found it good and worse."""
+    """Count a release's vehicles by state, and those that keep it (``good``) and have failed it.
+
+    The ``unchecked`` vehicles are among those that keep it.
+    """
     if release.tally is not None:
-        return dict(release.tally)
-    kinds = ReleaseVerdict.state, ReleaseVerdict.is_good
+        return {"unchecked": 0 if release.watch else release.tally["good"]} | release.tally
+    kinds = ReleaseVerdict.state, ReleaseVerdict.is_good, ReleaseVerdict.is_unchecked
     query = select(*kinds, func.count()).where(ReleaseVerdict.release == release.name)
-    states, found = Counter[str](), Counter[bool | None]()
-    for state, is_good, num in transaction.execute(query.group_by(*kinds)):
+    states, found, unchecked = Counter[str](), Counter[bool | None](), 0
+    for state, is_good, is_unchecked, num in transaction.execute(query.group_by(*kinds)):
         states[state] += num
         found[is_good] += num
-    return {"vehicles": dict(sorted(states.items())), "good": found[True], "worse": found[False]}
+        unchecked += num if is_good and is_unchecked else 0
+    counts = {"good": found[True], "worse": found[False], "unchecked": unchecked}
+    return {"vehicles": dict(sorted(states.items()))} | counts

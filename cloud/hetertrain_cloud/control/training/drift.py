@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from hetertrain_cloud.control.db.tables import Job, Release
-from hetertrain_cloud.control.ota.released_versions import in_use, releases_of, taken_back
+from hetertrain_cloud.control.ota.released_versions import in_use_of, releases_of, taken_back
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.comparison_record import Compared, Comparison, read_comparison
@@ -61,7 +61,7 @@ def standings_of(plane: ControlPlane, job: Job, *, is_diverging: bool) -> Standi
         return None
     with plane.database.read() as transaction:
         releases = releases_of(transaction, job)
-    used = {each.version: each for each in reversed(in_use(releases))}
+        used = {each.version: each for each in reversed(in_use_of(transaction, releases))}
     names = {version: each.name for version, each in used.items()}
     best, drift = comparison.best, None
     # What vehicles run matters most, and then what they would get. A replaced model does not.

@@ -4,7 +4,9 @@ model is bad in one region, or for one type of vehicle.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -12,7 +14,8 @@ from typing import Any
 from sqlalchemy import select
 
 from hetertrain.core.results.evaluation import Result, summarise
-from hetertrain.core.rules.comparison import Comparison, split_ending
+from hetertrain.core.rules.comparison import Comparison, holds, split_ending
+from hetertrain.ota.release import WatchRule
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Node, VersionGroups
@@ -66,7 +69,8 @@ def _group(results: list[Result]) -> dict[str, Any]:
 
 
 def parse_worst(rule: str) -> tuple[Comparison, str]:
-    """Read ``METRIC >= NUMBER by LABEL``; return the comparison and the label's key.
+    """Read ``METRIC >= NUMBER by LABEL``; return the comparison and the label's key. In place of
+    the number, the rule may have ``current`` or ``FACTOR * current``.
 
     Raises:
         ValueError: it is not of this form.
@@ -74,8 +78,18 @@ def parse_worst(rule: str) -> tuple[Comparison, str]:
     compared, key = split_ending(rule, "by")
     with suppress(ValueError):
         if len(key.split()) == 1:
-            return Comparison.parse(compared).checked(numbers_only=True), key
-    raise ValueError("write METRIC >= NUMBER by LABEL, as 'r2 >= 0.8 by region'")
+            found = Comparison.parse(compared)
+            return (found if _relative(rule) else found.checked(numbers_only=True)), key
+    raise ValueError(
+        "write METRIC >= NUMBER by LABEL, as 'r2 >= 0.8 by region' or 'mae <= 1.02 * current by "
+        "region'"
+    )
+
+
+def _relative(rule: str) -> WatchRule | None:
+    """Return a rule's comparison if it is with ``current``; raises ``ValueError`` if malformed."""
+    compared = split_ending(rule, "by")[0]
+    return WatchRule.parse(f"{compared} for 0s") if re.search(r"current\s*$", compared) else None
 
 
 def valid_worst(rule: str) -> str:
@@ -84,11 +98,35 @@ def valid_worst(rule: str) -> str:
     return rule
 
 
-def check_worst(groups: Groups, rule: str) -> None:
+def worse_groups(
+    groups: Groups, current: Groups, headline: Mapping[str, Any] | None
+) -> Iterator[tuple[str, float, float]]:
+    """Yield each label whose headline metric is worse than in ``current``, with both values. A
+    difference that four significant digits do not show is none.
+    """
+    if headline is None:
+        return
+    name, sign = headline["name"], -1 if headline["direction"] == "max" else 1
+    for label, group in groups.items():
+        new, old = group["metrics"].get(name), _value(current, label, name)
+        if None not in (new, old) and sign * (new - old) > 0 and f"{new:.4g}" != f"{old:.4g}":
+            yield label, new, old
+
+
+def _value(groups: Groups, label: str, metric: str) -> Any:
+    return groups[label]["metrics"].get(metric) if label in groups else None
+
+
+def check_worst(groups: Groups, rule: str, current: Groups | None = None) -> None:
     """Insist that the worst group is good enough, as ``r2 >= 0.8 by region``.
 
+    Args:
+        groups: those of the version.
+        rule: see ``parse_worst``.
+        current: those of the released model; None if there is none.
+
     Raises:
-        ProblemError: 409, naming it; or a group has no value of the metric.
+        ProblemError: 409, naming the group; or a group has no value of the metric.
     """
     compared, key = parse_worst(rule)
     metric = compared.name
@@ -99,10 +137,24 @@ def check_worst(groups: Groups, rule: str) -> None:
     if not values:
         text = f"nodes have not measured {metric} by {key} for this version: choose another one"
         raise conflict("groups_unknown", text)
-    if failing := [each for each in values if not compared.holds(each[1])]:
+    if relative := _relative(rule):
+        _check_relative(dict(values), current or {}, relative, rule)
+    elif failing := [each for each in values if not compared.holds(each[1])]:
         worst = min if compared.sign.startswith(">") else max
         label, value = worst(failing, key=lambda each: each[1])
         raise conflict("group_too_bad", f"{metric} is {value:.4g} where {label}: {rule}")
     if lacking := sorted(found.keys() - dict(values).keys()):
         text = f"no node has a value of {metric} where {', '.join(lacking)}, so {rule} is not shown"
         raise conflict("groups_unknown", text)
+
+
+def _check_relative(values: dict[str, float], current: Groups, rule: WatchRule, text: str) -> None:
+    olds = {label: _value(current, label, rule.metric) for label in values}
+    limits = {label: rule.limit_for(old) for label, old in olds.items() if old is not None}
+    if failing := [n for n, limit in limits.items() if not holds(values[n], rule.sign, (limit,))]:
+        label = max(failing, key=lambda n: abs(values[n] - limits[n]) / (abs(limits[n]) or 1.0))
+        both = f"{values[label]:.4g} where {label}, and {olds[label]:.4g} with the released model"
+        raise conflict("group_too_bad", f"{rule.metric} is {both}: {text}")
+    if lacking := sorted(values.keys() - limits.keys()):
+        where = f"{rule.metric} where {', '.join(lacking)}"
+        raise conflict("groups_unknown", f"no released model has a value of {where} for current")

@@ -2,7 +2,7 @@
 
 ``pilot`` has 10 cars that never drive together, ``city`` 300. Jobs have their defaults. Quality is
 that of the averaged model at midnight, on data that no car holds. Figures are medians over seeds.
-A simulated year with seasons follows, which ``year`` describes.
+A simulated year with seasons follows, which ``year`` describes. Then releases are judged.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import numpy as np
 
 from hetertrain.errors import TableError
 from hetertrain_lab.bench.harness import Bench, Results, medians, tables
-from hetertrain_lab.bench.learning import calibration, decay, year
+from hetertrain_lab.bench.learning import calibration, decay, shadow_cost, verdicts, year
 from hetertrain_lab.bench.learning.month_run import FLEETS, POOLED_STEPS, pooled_quality, run_one
 from hetertrain_lab.bench.learning.month_tasks import read_minutes
 from hetertrain_lab.page import BLUE, ORANGE, draw, image, section, write_page
@@ -35,9 +35,9 @@ def run(bench: Bench) -> Results:
     """Run every fleet, task and seed; then run the years.
 
     Raises:
-        TableError: the table cannot be used.
+        LogError, TableError: the logs or the table cannot be used.
     """
-    tasks = ["driving", "digits"]
+    tasks, trial_jobs = ["driving", "digits"], verdicts.plan(bench)
     if bench.table is not None:
         (_, targets), _ = read_minutes(str(bench.table))
         if len(targets) < FLEETS["city"]:
@@ -57,7 +57,8 @@ def run(bench: Bench) -> Results:
     runs = _run_and_keep(bench.part(0, 1 / 3), _measure, jobs, directory / "runs.jsonl")
     middle = bench.part(1 / 3, 2 / 3)
     year_runs = _run_and_keep(middle, year.measure, years, directory / "years.jsonl")
-    decays = list(bench.part(2 / 3, 1).run_all(decay.measure, decay.plan(bench)))
+    decays = list(bench.part(2 / 3, 0.9).run_all(decay.measure, decay.plan(bench)))
+    trials = list(bench.part(0.9, 1).run_all(verdicts.measure, trial_jobs))
     results = {
         "seeds": len(seeds),
         "digits_model": "SmallDigitsTask, 13,258 weights",
@@ -68,6 +69,10 @@ def run(bench: Bench) -> Results:
     # Each part has its own keys, and under "failures" a dict for each target that it misses.
     seasons = year.summarise(year_runs, is_quick=bench.is_quick)
     parts = [seasons, decay.summarise(decays), calibration.measure(bench)]
+    parts += [
+        verdicts.summarise(trials, is_quick=bench.is_quick),
+        shadow_cost.run(bench.part(1, 1)),
+    ]
     failures = [each for part in parts for each in part.pop("failures")]
     results |= {key: value for part in parts for key, value in part.items()}
     results["failures"] = failures

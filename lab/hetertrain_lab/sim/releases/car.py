@@ -13,6 +13,8 @@ from hetertrain.core.messages import NodeState, ReleaseState
 from hetertrain.core.tiers import TIERS
 from hetertrain.logging import silent_logger
 from hetertrain.ota.downloads import Downloads
+from hetertrain.ota.probation import UNDEFINED_MIN
+from hetertrain.ota.release import SHADOW
 from hetertrain.ota.released import CURRENT, FOLDER, Released
 from hetertrain.wire.files import FileChunk, FileRequest
 from hetertrain.wire.node.uplink import Uplink
@@ -23,8 +25,8 @@ from hetertrain_vehicle.settings import VehicleSettings
 
 CHUNK_BYTES = 400
 KINDS = ("good", "good", "picky", "picky", "unwatched", "worse", "nan", "inf", "silent", "dying")
-"""Of models. A picky one is worse in late vehicles, ``nan`` and ``inf`` answer so only once, and a
-dying one ends the program after two good reports."""
+"""Of models. A picky one is worse in late vehicles, ``nan`` and ``inf`` answer so only at first,
+and a dying one ends the program after two good reports."""
 
 
 class Car:
@@ -58,7 +60,15 @@ class Car:
     @property
     def current(self) -> str:
         """The release that the program finds."""
-        link = self.folder / CURRENT
+        return self._linked(CURRENT)
+
+    @property
+    def shadow(self) -> str:
+        """The release that the program may run beside it."""
+        return self._linked(SHADOW)
+
+    def _linked(self, name: str) -> str:
+        link = self.folder / name
         return link.readlink().name if link.is_symlink() else ""
 
     def is_whole(self, release: str) -> bool:
@@ -121,7 +131,7 @@ class Car:
         if kind in ("nan", "inf") and (not answers or release in self.flipped):
             error = math.nan if kind == "nan" else -math.inf
         self.answers[release] += 1
-        for _ in range(2 if kind == "dying" else 1):
+        for _ in range(2 if kind == "dying" else 1 if math.isfinite(error) else UNDEFINED_MIN):
             Released(self.folder / release, 0, release, {}).report(error=error)
 
     def _serve(self, now: float) -> None:

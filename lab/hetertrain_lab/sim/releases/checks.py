@@ -35,6 +35,8 @@ class CarWatch:
             self._current = current
         if current and not car.is_on and current not in car.flipped:
             require(car.is_whole(current), "a power cut leaves a whole model", car.name)
+        if (shadow := car.shadow) and not car.is_on and shadow not in car.flipped:
+            require(car.is_whole(shadow), "a power cut leaves a whole shadow", car.name)
         for said in car.states:
             if said.is_good is not None:
                 kind = self._cloud.models[said.release].kind
@@ -48,6 +50,7 @@ class CarWatch:
     def _check_switch(self, old: str, new: str) -> None:
         car, models, withdrawn = self.car, self._cloud.models, self._cloud.withdrawn
         require(not car.drives, "a switch waits for the owner's rule", car.name)
+        require(new not in self._cloud.unpromoted, "a shadow is never activated", car.name)
         require(new not in self._barred, "what was taken back never returns", car.name)
         require(not new or car.is_whole(new), "only a whole model goes to work", car.name)
         num = sum(path.name in models for path in car.folder.iterdir())
@@ -75,6 +78,8 @@ class CarWatch:
             if not car.is_bad(each.digest) and each.digest not in cloud.withdrawn
         ]
         require(current or not due, "a car gets the newest model that works in it", car.name)
+        is_open = any(each.state != "complete" for each in cloud.offered())
+        require(is_open or not car.shadow, "a shadow ends with its rollout", car.name)
         if not current:
             return
         model, rollout = cloud.models[current], cloud.stored.rollouts.get(current)

@@ -12,11 +12,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Assignment, ReleaseState
+from hetertrain.ota import release_order
 from hetertrain.ota import rollout as machine
 from hetertrain.ota.difference import pack_file
 from hetertrain.ota.packages import digest_of, name_publishers, public_bytes, sign_release
-from hetertrain.ota.release import Manifest, ReleaseFile
-from hetertrain.ota.release_order import frames_of
+from hetertrain.ota.release import SHADOW, Manifest, ReleaseFile
 from hetertrain.ota.rollout import Labels, Record, Rollout, Step
 
 JOB = "driving"
@@ -61,8 +61,20 @@ class Cloud:
         self.models: dict[str, Model] = {}
         self.withdrawn: set[str] = set()
         """All that were ever taken back, whatever a restore has undone."""
+        self.unpromoted: set[str] = set()
+        """The shadows that were never promoted."""
+        self._frames: dict[str, bytes] = {}
 
-    def release(self, kind: str, labels: Labels, share: float, vehicles: int, now: float) -> str:
+    def release(
+        self,
+        kind: str,
+        labels: Labels,
+        share: float,
+        vehicles: int,
+        now: float,
+        *,
+        is_shadow: bool = False,
+    ) -> str:
         """Export, sign and begin a release; return its digest."""
         number, serial = len(self.stored.rollouts) + 1, len(self.models) + 1
         files = {"graph": self._graph, "weights": self._frozen + self._chance.randbytes(100)}
@@ -79,23 +91,38 @@ class Cloud:
             reports=REPORTS,
         )
         text = manifest.text().encode()
-        digest, signed = digest_of(text), sign_release(text, "lab", self._key, self._publishers)
+        digest, sign = (
+            digest_of(text),
+            partial(sign_release, text, "lab", self._key, self._publishers),
+        )
+        self._frames[digest] = pack(replace(sign(), packed=tuple(packed)))
         rollout = Rollout(
             name=f"{JOB}-{number}",
             job=JOB,
             digest=digest,
-            frame=pack(replace(signed, packed=tuple(packed))),
+            frame=self._frames[digest],
             labels=labels,
             shares=sorted({share, 1.0}),
             vehicles_min=vehicles,
             since=now,
             watch=manifest.watch,
         )
+        if is_shadow:
+            frame = pack(replace(sign(is_shadow=True), packed=tuple(packed)))
+            rollout = replace(rollout, state=SHADOW, frame=b"", shadow_frame=frame)
+            self.unpromoted.add(digest)
         self.models[digest] = Model(kind, serial, labels, files | {"manifest.json": text})
         stored = self.stored
         stored.rollouts = {digest: machine.fill_stage(rollout, self.fleet)} | stored.rollouts
         stored.files[digest] = {way for _, _, way in packed}
         return digest
+
+    def promote(self, shadow: Rollout, now: float) -> None:
+        """Begin a shadow's rollout."""
+        frame = self._frames[shadow.digest]
+        begun = replace(shadow, state="rolling_out", frame=frame, place_max=-1, since=now)
+        self.stored.rollouts[shadow.digest] = machine.fill_stage(begun, self.fleet)
+        self.unpromoted.discard(shadow.digest)
 
     def _pack(self, content: bytes, base: bytes | None) -> tuple[str, str | None, str]:
         file, work = self.folder / digest_of(content), self.folder / "work"
@@ -105,9 +132,9 @@ class Cloud:
         return file.name, known, work.replace(self.folder / digest_of(work.read_bytes())).name
 
     def offered(self) -> list[Rollout]:
-        """Return the releases on offer, the newest first."""
+        """Return the releases on offer and the shadows, the newest first."""
         kept = (each for each in self.stored.rollouts.values() if not each.is_retired)
-        return [each for each in kept if each.state in machine.OFFERED]
+        return [each for each in kept if each.state in (SHADOW, *machine.OFFERED)]
 
     def serves(self, file: str) -> bool:
         """Tell whether a file can be fetched."""
@@ -156,5 +183,7 @@ class Cloud:
     def order(self, node: str, now: float) -> Assignment:
         """Return what a vehicle is told."""
         rollouts, records = list(self.stored.rollouts.values()), self.stored.records[node]
-        order = machine.order_for(node, self.fleet[node], rollouts, records)
-        return Assignment(node=node, number=int(now), releases=frames_of(order, [JOB]))
+        order = release_order.order_for(node, self.fleet[node], rollouts, records)
+        return Assignment(
+            node=node, number=int(now), releases=release_order.frames_of(order, [JOB])
+        )

@@ -7,6 +7,7 @@ from copy import deepcopy
 from pathlib import Path
 from random import Random
 
+from hetertrain.ota.release import SHADOW
 from hetertrain_lab.sim.releases.car import KINDS, Car
 from hetertrain_lab.sim.releases.checks import CarWatch, check_cloud, require
 from hetertrain_lab.sim.releases.cloud import Cloud
@@ -58,6 +59,8 @@ class Story:
     def calm(self) -> None:
         """End all faults, and insist on progress."""
         cloud = self._cloud
+        for shadow in (each for each in cloud.offered() if each.state == SHADOW):
+            cloud.take_back(shadow)
         for car in (watch.car for watch in self._watches):
             if car.flipped:  # Files are verified at the next start.
                 car.switch_off(self._now)
@@ -124,14 +127,19 @@ class Story:
         is_free = all(each.state == "complete" for each in offered)
         if is_free and len(cloud.models) < RELEASES_MAX and chance.random() < 0.3:
             labels, share = chance.choice(({}, {}, {}, {}, *REGIONS)), chance.choice((0.3, 1, 1))
-            cloud.release(chance.choice(KINDS), labels, share, chance.choice((1, 1, 20)), self._now)
+            kind, vehicles = chance.choice(KINDS), chance.choice((1, 1, 20))
+            is_shadow = bool(offered) and self._happens("shadow", 0.2)
+            cloud.release(kind, labels, share, vehicles, self._now, is_shadow=is_shadow)
             self.counts["releases"] += 1
             self.counts["releases during a trial"] += any(
                 s.state == "in_use" and s.is_good is None
                 for w in self._watches
                 for s in w.car.states
             )
-        if offered and self._happens("take-back", 0.02):
+        if offered and offered[0].state == SHADOW and chance.random() < 0.15:
+            self.counts["shadows in cars"] += any(watch.car.shadow for watch in self._watches)
+            cloud.promote(offered[0], self._now)
+        elif offered and self._happens("take-back", 0.02):
             self._backup = deepcopy(cloud.stored)  # The worst moment for one.
             cloud.take_back(chance.choice([offered[0], *offered]))
         if len(self._watches) < CARS_MAX and self._happens("enrolment", 0.02):

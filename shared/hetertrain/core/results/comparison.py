@@ -104,6 +104,11 @@ def gain_over(
     return Gain(total / sum(weights.values()), num_nodes)
 
 
+def gain_between(headline: Headline, new: float, old: float) -> float:
+    """Return by which share, from -1 to 1, one value of a metric is better than another."""
+    return _gains(headline, {"": headline.score(new)}, {"": headline.score(old)})[""]
+
+
 def _gains(
     headline: Headline, new: Mapping[str, float], old: Mapping[str, float]
 ) -> dict[str, float]:

@@ -224,9 +224,11 @@ def make_old(database: Database) -> None:
         of_sso = "issuer subject sso_grant confirmed_at rechecked_at recheck_error"
         for column in (*of_sso.split(), "groups_sent_for", "groups_omitted_for"):
             transaction.execute(text(f"ALTER TABLE user_account DROP {column}"))
-        transaction.execute(text("ALTER TABLE model_release DROP COLUMN field"))
-        transaction.execute(text("ALTER TABLE release_verdict DROP recent, DROP recent_at"))
+        for column in ("field", "model", "shadow_frame", "facts"):
+            transaction.execute(text(f"ALTER TABLE model_release DROP {column}"))
+        for column in ("recent", "recent_at", "is_unchecked", "paired"):
+            transaction.execute(text(f"ALTER TABLE release_verdict DROP {column}"))
         added = "earlier_code assigned_code code_failure excluded included yields yields_at"
-        for column in (*added.split(), "declaration"):
+        for column in (*added.split(), "declaration", "parent"):
             transaction.execute(text(f"ALTER TABLE job DROP COLUMN {column}"))
         transaction.execute(text("UPDATE alembic_version SET version_num = '0008'"))

@@ -3,10 +3,12 @@
 import fcntl
 import json
 import math
+import signal
 import subprocess
 import sys
 import termios
 import threading
+import time
 from types import SimpleNamespace
 
 import can
@@ -16,7 +18,7 @@ import pytest
 import hetertrain
 from hetertrain.cli import main
 from hetertrain.errors import LogError, SettingsError
-from hetertrain.inference import calibrating
+from hetertrain.inference import calibrating, shadow_run
 from hetertrain.inference import stream as stream_module
 from hetertrain.live.table import SignalsHeard
 from hetertrain.logging import silent_logger
@@ -25,8 +27,8 @@ from hetertrain_lab.bench.cost.inference import linear_graph
 from hetertrain_vehicle.running_settings import publish_settings
 from tests.support.logs.can_bus import DBC, frame
 from tests.support.nodes.car import Car
-from tests.support.nodes.releases import make_release
-from tests.support.waiting import WAIT_SECONDS, wait_until
+from tests.support.nodes.releases import as_shadow, make_release
+from tests.support.waiting import WAIT_SECONDS, has_ended, wait_until
 
 SPEED = SignalInput(signals=["Speed"], units=["m/s"], rate=10, window=3)
 FORECAST = SPEED.model_copy(update={"target": Target(signal="Speed", horizon_seconds=0.5)})
@@ -134,10 +136,52 @@ def test_it_follows_releases_and_a_rollback_without_losing_a_window(app):
     assert all(each.outputs["y"] == each.window[-1, 0] * each.release.version / 10 for each in seen)
 
 
+def test_a_shadow_runs_in_its_own_process_which_may_hang_or_die(app, monkeypatch):
+    monkeypatch.setattr(shadow_run, "REPORT_SECONDS", 0.1)
+    monkeypatch.setattr(shadow_run, "RESTART_SECONDS", 0.3)
+    started, start = [], subprocess.Popen
+    monkeypatch.setattr(
+        subprocess, "Popen", lambda *a, **k: started.append(start(*a, **k)) or started[-1]
+    )
+    app.install(FORECAST)
+    graph = linear_graph(np.array([[0.0], [0.0], [2.0]]))
+    name, release, _ = make_release(app.store, 2, graph=graph, input=FORECAST)
+    app.order(as_shadow(release))
+    assert app.look()[name].state == "shadow"
+    stream, reports = app.predictions(), app.folder / "reports"
+
+    def drive():
+        for each in (until(stream, "ok") for _ in range(2)):
+            assert each.outputs["y"] == each.window[-1, 0], "the active model has answered"
+
+    def next_pair(is_expected):
+        def found():
+            lines = map(json.loads, reports.read_text().split("\n")[:-1])
+            return next(
+                (e for e in lines if "shadow" in e and is_expected(e["candidate"]["mae"])), None
+            )
+
+        reports.write_text("")
+        wait_until(found, "a pair", meanwhile=lambda: (drive(), time.sleep(0.1)))
+        return found()
+
+    pair = next_pair(math.isfinite)
+    assert (pair["shadow"], pair["active"]["mae"]) == (name, 5)
+    assert pair["candidate"]["mae"] != 5
+    started[-1].send_signal(signal.SIGSTOP)
+    for _ in range(100):
+        drive()
+    started[-1].kill()
+    next_pair(math.isnan)
+    next_pair(math.isfinite)
+    stream.close()
+    wait_until(lambda: has_ended(started[-1].pid), "the end of the shadow's process")
+
+
 @pytest.mark.parametrize("fault", [{"factor": math.inf}, {"graph": b"no graph"}])
 def test_a_failing_model_gives_no_outputs_and_fails_its_trial(app, fault):
     name, stream = app.install(FORECAST, watch="mae <= 6 for 1h", **fault), app.predictions()
-    assert not until(stream, "model_failed").outputs
+    assert not any(until(stream, "model_failed").outputs for _ in range(25))
     assert app.look()[name].state == "taken_back"
     assert (next(stream).status, app.wanted) == ("no_model", set())
 

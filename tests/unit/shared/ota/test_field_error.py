@@ -48,8 +48,10 @@ def test_there_is_no_window_before_the_pass():
 
 
 @pytest.mark.parametrize("error", [math.nan, math.inf, 1e200])
-def test_a_report_that_is_not_finite_spoils_the_window_until_it_has_passed(error):
-    trial = drive(drive(drive(Trial(is_good=True), 500, 0.1), 1, error), 30, 0.1)
+def test_over_a_tenth_of_reports_that_are_not_finite_spoil_a_window_until_they_have_passed(error):
+    trial = drive(drive(drive(Trial(is_good=True), 500, 0.1), 10, error), 30, 0.1)
+    assert trial.window(FIXED).value == pytest.approx(0.1)
+    drive(drive(trial, 5, error), 30, 0.1)
     assert Window.from_bytes(trial.window(FIXED).to_bytes()).breaks("<=")
     assert not drive(trial, WINDOW_MINUTES, 0.1).window(FIXED).breaks("<=")
 

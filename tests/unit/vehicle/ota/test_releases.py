@@ -72,7 +72,7 @@ def test_a_worse_one_goes_back_without_a_link_and_does_not_return(car: Car) -> N
     car.look()
     assert whole_number(car.folder) == 2
     car.start()  # It has no link from now on, and nobody orders anything.
-    states = car.drive(5, error=3.0)
+    states = car.drive(5, error=60.0)
     assert whole_number(car.folder) == 1, "it is clear before the time is over"
     car.number += 1
     car.order(second)

@@ -1,0 +1,81 @@
+"""What proves the origin of a release: its signature, its sealed facts and its code."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from fastapi import APIRouter
+from fastapi.responses import StreamingResponse
+from pydantic import Field
+
+from hetertrain.core.frames import read_head, unpack_as
+from hetertrain.ota.messages import Release as SignedRelease
+from hetertrain.ota.messages import TaskPackage
+from hetertrain_cloud.control.api.convention import Plane
+from hetertrain_cloud.control.api.releases import READ, WRITE, ReleaseName
+from hetertrain_cloud.control.db.database import find
+from hetertrain_cloud.control.db.fields import Body
+from hetertrain_cloud.control.db.problems import conflict, not_found
+from hetertrain_cloud.control.db.tables import Release
+
+BLOCK_BYTES = 1 << 20
+router = APIRouter(prefix="/api/v1", tags=["releases"])
+
+
+class Proof(Body):
+    """A release's signature, and everything that it covers."""
+
+    manifest: str
+    publisher: str
+    publishers: str = Field(description="the frame of the list that names the publisher, in Base64")
+    signature: str = Field(description="in Base64")
+    is_shadow: bool = Field(description="the signature allows a shadow only")
+    facts: list[str] = Field(
+        description="the texts that the manifest's `facts` seals, or the SHA-256 of an erased one; "
+        "empty for a release from before 0.6"
+    )
+
+
+@router.get("/releases/{name}/proof", dependencies=READ)
+def show_proof(name: ReleaseName, plane: Plane) -> Proof:
+    """Return what `release card` verifies."""
+    with plane.database.read() as transaction:
+        release = find(transaction, Release, name)
+        facts = release.facts or []
+    if (frame := release.frame or release.shadow_frame) is None:
+        raise conflict("release_unsigned", f"nobody has signed {name}, so nothing is proven")
+    signed = unpack_as(SignedRelease, frame)
+    return Proof(
+        manifest=release.manifest,
+        publisher=signed.publisher,
+        publishers=base64.b64encode(signed.publishers).decode(),
+        signature=base64.b64encode(signed.signature).decode(),
+        is_shadow=release.frame is None,
+        facts=facts,
+    )
+
+
+@router.get(
+    "/releases/{name}/code",
+    response_class=StreamingResponse,
+    dependencies=WRITE,
+    responses={200: {"description": "a ZIP archive", "content": {"application/zip": {}}}},
+)
+def download_code(name: ReleaseName, plane: Plane) -> StreamingResponse:
+    """Download the code that trained a release. The archive's SHA-256 is `origin.code`."""
+    with plane.database.read() as transaction:
+        package = find(transaction, Release, name).origin["package"]
+    if (path := package and plane.files.fetch(package)) is None:
+        raise not_found(
+            "package", f"of {name}: its task is installed, or its code is no longer kept"
+        )
+    return StreamingResponse(_archive(path), media_type="application/zip")
+
+
+def _archive(package: Path) -> Iterator[bytes]:
+    with package.open("rb") as file:
+        read_head(TaskPackage, file, package.stat().st_size)
+        yield from iter(partial(file.read, BLOCK_BYTES), b"")

@@ -1,0 +1,152 @@
+"""Where a release is less protected than its creator may think."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from sqlalchemy import func, select
+from sqlalchemy.orm import Session as Transaction
+
+from hetertrain.export import GRAPH
+from hetertrain.ota.release import LACKS_SIGNAL, Manifest, WatchRule, is_portable_watch
+from hetertrain.ota.rollout import OFFERED, UNDISCLOSED
+from hetertrain.signals.declaration import TARGET_METRICS, SignalInput
+from hetertrain.text import first_of
+from hetertrain_cloud.control.db.problems import many
+from hetertrain_cloud.control.db.tables import Json, Release, ReleaseVerdict
+from hetertrain_cloud.control.ota.releases import (
+    UNDER_WAY,
+    active_vehicles,
+    eligible_labels,
+    input_of,
+    rollout_of,
+)
+
+REASONS_SHOWN, GROUPS_SHOWN = 3, 10
+UNWATCHED = "it has no --watch rule, so nothing will roll it back automatically"
+UNREADABLE = (
+    "agents of 0.2.0 and 0.3.0 cannot read the metric's name in its --watch rule, so they "
+    "refuse the release and give no verdict: upgrade them, or use a name of letters, digits and _"
+)
+
+
+def warnings(transaction: Transaction, release: Release) -> list[str]:
+    """Say where a release is less protected than its creator may think."""
+    found = [UNWATCHED] if not release.watch and release.state in (*UNDER_WAY, *OFFERED) else []
+    if release.state in (*UNDER_WAY, *OFFERED) and release.tally is None:
+        found += _beyond_job(transaction, release)
+        if (declared := input_of(release)) is not None:
+            found += _beyond_predictions(release, declared) + _held_back(transaction, release)
+    if release.state in UNDER_WAY:
+        found += [] if is_portable_watch(release.watch) else [UNREADABLE]
+        fits = rollout_of(release).fits
+        nodes = {node for node, labels in active_vehicles(transaction).items() if fits(labels)}
+        found += _unchecked(transaction, release, nodes)
+        if not (num := len(nodes)):
+            found.append("no active vehicle has its labels, so it waits for one")
+        elif num < release.vehicles_min:
+            found.append(
+                f"--vehicles is {release.vehicles_min}, but it is for {many(num, 'vehicle')}: "
+                "each stage waits for all of them instead"
+            )
+        is_staged = release.stage + 1 < len(release.shares)
+        if is_staged and (who := _undisclosed(transaction, release, nodes)):
+            found.append(
+                f"{who}: a stage stalls if too few of its vehicles give one. If most are pinned, "
+                "release without --share"
+            )
+    return found
+
+
+def of_groups(origin: Json, worse: Sequence[tuple[str, float, float]]) -> list[str]:
+    """Name the groups that are ``worse`` than with the released model, given both values."""
+    if not worse:
+        return []
+    named = [f"{label} ({new:.4g} instead of {old:.4g})" for label, new, old in worse]
+    metric, other = origin["headline"]["name"], origin["current"]["release"]
+    return [f"its {metric} is worse than that of {other} where {first_of(named, GROUPS_SHOWN)}"]
+
+
+def _unchecked(transaction: Transaction, release: Release, nodes: set[str]) -> list[str]:
+    """Warn of the vehicles in which the rule's ``current`` will have no value."""
+    if not release.watch or (rule := WatchRule.parse(release.watch)).limit is not None:
+        return []
+    query = select(ReleaseVerdict.node, ReleaseVerdict.state, ReleaseVerdict.metrics).join(Release)
+    earlier = Release.model == release.model, Release.name != release.name
+    has_evidence = (ReleaseVerdict.reports > 0) | (ReleaseVerdict.state == UNDISCLOSED)
+    rows = transaction.execute(query.where(*earlier, has_evidence))
+    # Gateways forward no metrics, so their vehicles get the benefit of the doubt.
+    able = {node for node, _, metrics in rows if rule.metric in metrics or not metrics}
+    if not (num := len(nodes - able)):
+        return []
+    return [
+        f"its --watch rule compares with current, but {num:,} of its {many(len(nodes), 'vehicle')} "
+        f"reported no {rule.metric} under an earlier release of {release.model}: these keep it "
+        "unchecked, whatever its error"
+    ]
+
+
+def _beyond_predictions(release: Release, declared: SignalInput) -> list[str]:
+    """Warn of what ``hetertrain.predictions`` does not do for a release."""
+    if GRAPH not in Manifest.model_validate_json(release.manifest).files:
+        return [f"it has no {GRAPH}, so hetertrain.predictions cannot run it"]
+    reported = () if declared.target is None else TARGET_METRICS
+    if release.origin.get("is_shadow") and release.frame is None and not reported:
+        return [
+            "its task declares no target, so hetertrain.predictions does not run the shadow: the "
+            "application must, through Released.shadow"
+        ]
+    if not release.watch or (metric := WatchRule.parse(release.watch).metric) in reported:
+        return []
+    own = f"only {' and '.join(reported)}" if reported else "no metric without a target"
+    return [
+        f"its --watch rule needs {metric}, but hetertrain.predictions reports {own}: vehicles give "
+        f"no verdict unless the application reports {metric}"
+    ]
+
+
+def _held_back(transaction: Transaction, release: Release) -> list[str]:
+    """Give the most frequent reasons why vehicles do not use a release, as a missing signal."""
+    why, count = ReleaseVerdict.why, func.count()
+    query = select(why, count, func.min(ReleaseVerdict.node)).where(
+        ReleaseVerdict.release == release.name,
+        ReleaseVerdict.state.in_(("waiting", "refused"))
+        | ((ReleaseVerdict.state == "in_use") & why.startswith(LACKS_SIGNAL)),
+        why != "",
+    )
+    rows = transaction.execute(query.group_by(why).order_by(count.desc(), why)).all()
+    found = [
+        f"it does not run on {node}{f' and {num - 1:,} more' * (num > 1)}: {text}"
+        for text, num, node in rows[:REASONS_SHOWN]
+    ]
+    if rest := sum(num for _, num, _ in rows[REASONS_SHOWN:]):
+        found.append(f"it does not run on {many(rest, 'more vehicle')}, for other reasons")
+    return found
+
+
+def _beyond_job(transaction: Transaction, release: Release) -> list[str]:
+    """Warn of vehicles that get a model which was trained on other kinds of vehicles only."""
+    eligible = eligible_labels(transaction, release.job).items()
+    if eligible <= release.labels.items():
+        return []
+    reached = list(filter(rollout_of(release).fits, active_vehicles(transaction).values()))
+    if not (num := sum(not eligible <= labels.items() for labels in reached)):
+        return []
+    return [
+        f"{num:,} of its {many(len(reached), 'vehicle')} {'is' if num == 1 else 'are'} outside the "
+        f"job's eligible_labels ({', '.join(map('='.join, eligible))}). To leave them out, take it "
+        "back and create it with --eligible-only"
+    ]
+
+
+def _undisclosed(transaction: Transaction, release: Release, nodes: set[str]) -> str:
+    """Describe the vehicles that may withhold their verdicts; empty: none is expected to.
+
+    Heartbeats do not show a pinned key holder, so the count comes from past verdict records.
+    """
+    query = select(ReleaseVerdict.node).where(ReleaseVerdict.state == UNDISCLOSED).distinct()
+    if num := len(nodes.intersection(transaction.scalars(query))):
+        return f"{num} of its {many(len(nodes), 'vehicle')} disclosed no verdict on a release"
+    if release.origin.get("privacy"):
+        return "vehicles that have pinned a key holder disclose no verdict without share_verdicts"
+    return ""

@@ -1,0 +1,54 @@
+"""What a new release replaces, and where it comes from."""
+
+from __future__ import annotations
+
+from sqlalchemy import select
+
+from hetertrain.text import suggestion
+from hetertrain_cloud.control.db.problems import conflict
+from hetertrain_cloud.control.db.tables import Job, Json, Release
+from hetertrain_cloud.control.ota.lineage import line_of, parent_of, successor_advice
+from hetertrain_cloud.control.ota.released_versions import in_use, releases_of, stands_for
+from hetertrain_cloud.control.ota.releases import NewRelease, labels_for
+from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.control.training.groups import read_groups
+from hetertrain_cloud.store.code_record import code_at
+
+
+def succession_of(
+    plane: ControlPlane, job: Job, wanted: NewRelease, version: int
+) -> tuple[Json, list[str]]:
+    """Return ``current`` and ``parent`` for a new release's origin, and warnings about its name.
+
+    ``current`` has the replaced model's newest results by label, if the job evaluates that model.
+    Otherwise it has those with which the model was released.
+
+    Raises:
+        ProblemError: 409, a shadow would have no release to run beside.
+    """
+    model, history = wanted.model or job.name, plane.history(job.name)
+    with plane.database.read() as transaction:
+        own, line = releases_of(transaction, job), line_of(transaction, model)
+        replaced = next(iter(in_use(line, labels_for(transaction, wanted))), None)
+        names = transaction.scalars(select(Release.model).distinct()).all()
+    parent = parent_of(job)
+    if parent and parent["generation"] != code_at(history, version).code.generation:
+        parent = None
+    warnings = [] if replaced else successor_advice(job.name, parent, model)
+    if model != job.name and model not in names:
+        warnings.append(f"it is the first release under the name {model}{suggestion(model, names)}")
+    origin: Json = {"current": None, "parent": parent and parent["release"]}
+    if replaced is None:
+        if wanted.shadow:
+            text = f"a shadow runs beside a release of the same name, and {model} has none in use"
+            raise conflict(
+                "nothing_to_shadow", f"{text}: name one with --as, or leave out --shadow"
+            )
+        return origin, warnings
+    if replaced.job != job.name and any(each in own and each.is_signed for each in line):
+        warnings.append(f"it replaces {replaced.name}, which the job {replaced.job} has trained")
+    rival = replaced.version if replaced in own else 0 if stands_for(job, replaced) else None
+    groups = {} if rival is None else read_groups(plane.database, history, job.name, rival)
+    if not any(each["metrics"] for each in groups.values()):
+        groups = replaced.origin["groups"]
+    return origin | {"current": {"release": replaced.name, "groups": groups}}, warnings

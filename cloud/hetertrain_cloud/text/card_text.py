@@ -1,0 +1,131 @@
+"""A release's card as Markdown."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from hetertrain.text import many, printable, size
+from hetertrain_cloud.text import figure_text, release_text
+from hetertrain_cloud.text.input_text import input_facts
+
+Row = Mapping[str, Any]
+_MARKUP = re.compile(r"[\\`*\[\]<>|&~$@]|(?<![^\W_])_|_(?![^\W_])|:(?=//)|(?<=www)\.")
+OLDER = "This release is from before 0.6, so only its manifest is signed."
+SIGNED = (
+    "The publisher's signature covers this part, so nothing in it has changed since. The cloud "
+    "supplied the facts, and the signature does not show that they are right."
+)
+UNSIGNED = "These events came after the signature, or can change. They are the cloud's records."
+
+
+def markdown(card: Row) -> str:
+    """Return the page for a card, as ``operator.card_command.card_of`` makes it."""
+    return "\n\n".join(filter(None, _blocks(card))) + "\n"
+
+
+def _blocks(card: Row) -> Iterator[str]:
+    signed, records = card["signed"], card["records"]
+    manifest, number = signed["manifest"], figure_text.number
+    yield f"# Release {_plain(card['release'])}"
+    yield "## Signed facts"
+    yield SIGNED if signed["about"] else f"{SIGNED} {OLDER}"
+    yield _table(("Fact", "Value"), (each for each in _about(card) if each[1]))
+    files = ((n, size(each["bytes"]), each["sha256"]) for n, each in manifest["files"].items())
+    yield _table(("File", "Size", "SHA-256"), files)
+    yield "### Metrics"
+    basis = {name: each["text"] for name, each in manifest["basis"].items()}
+    metrics = ((n, number(value), basis.get(n, "")) for n, value in manifest["metrics"].items())
+    yield _table(("Metric", "Value", "Basis"), metrics) or "The release has no metrics."
+    yield _plain(manifest["caveat"])
+    names = list({name: 0 for each in signed["groups"].values() for name in each["metrics"]})
+    groups = (
+        (label, each["nodes"], *(number(each["metrics"].get(name)) for name in names))
+        for label, each in signed["groups"].items()
+    )
+    yield _table(("Group", "Nodes", *names), groups)
+    if signed["about"]:
+        yield "### Contributors"
+        yield _counted(signed)
+        shares = ((node, f"{100 * share:.4g}%") for node, share in signed["contributors"].items())
+        yield _table(("Node", "Share of the work"), shares)
+    yield "## Approvals and rollout"
+    yield UNSIGNED
+    yield _table(("Event", "Record"), (each for each in _records(records) if each[1]))
+
+
+def _about(card: Row) -> Iterator[tuple[str, object]]:
+    manifest, about = card["signed"]["manifest"], card["signed"]["about"]
+    signature, data = card["signature"], about.get("data")
+    yield "Model's name", manifest["job"]
+    yield (
+        "Trained by",
+        f"job {manifest['trained_by'] or manifest['job']}, version {manifest['version']}",
+    )
+    yield "Began from", about.get("parent") or "no known release" * bool(about)
+    yield "Task", about.get("task")
+    yield "Code (SHA-256)", about.get("code")
+    yield "Parameters", _pairs(about.get("parameters") or manifest["parameters"])
+    yield from input_facts(manifest["input"]).items()
+    if data:
+        days = f"{data['days_min']} to {data['days_max']} days (median {data['days_median']})"
+        yield "Data", f"the recordings of {many(data['vehicles'], 'vehicle')} spanned {days}"
+    else:
+        yield "Data", "its span is not known"
+    yield "ε spent", figure_text.epsilon(about.get("privacy"))
+    yield "Rule", manifest["watch"] or "none"
+    yield "Verified with", manifest["runtime"]
+    yield "Evaluated model's digest", about.get("digest")
+    yield "Manifest (SHA-256)", card["digest"]
+    yield "Signed by", signature["publisher"] + ", as a shadow only" * signature["is_shadow"]
+    unknown = " (not compared: this machine has no fleet key)" * (
+        not signature["is_fleet_key_known"]
+    )
+    yield "Fleet key (SHA-256)", signature["fleet_key"] + unknown
+
+
+def _counted(signed: Row) -> str:
+    counted, erased = signed["about"]["counted"], signed["num_erased"]
+    text = "The job is private, so these are only the nodes that its release shows."
+    if counted and counted["versions"]:
+        (first, last), (begin, end) = counted["versions"], counted["times"]
+        text = f"These nodes contributed to versions {first:,} to {last:,}, from {begin} to {end}."
+    elif counted:
+        text = "No contribution is recorded."
+    if counted and not counted["is_complete"]:
+        text += " The job's history no longer had its earlier versions."
+    if erased:
+        text += f" Forgetting vehicles has erased {erased:,} of the contributors and groups."
+    return text
+
+
+def _records(records: Row) -> Iterator[tuple[str, object]]:
+    yield "Created", f"{records['created_at']} by {records['created_by']}"
+    yield "For", _pairs(records["labels"]) or "all vehicles"
+    promotion = records["promotion"] or {}
+    yield "Shadow approved by", promotion.get("shadow_approved_by")
+    yield "As a shadow", records["shadow"] and release_text.comparison(records["shadow"])
+    yield "Promoted", promotion and f"{promotion['at']} by {promotion['by']}"
+    yield "Approved by", records["approved_by"] or "no second user"
+    for stage in records["stages"]:
+        ended = f"{stage['ended_at']}: {release_text.verdicts(stage)}"
+        yield f"Stage of {100 * stage['share']:g}% ended", ended
+    state = f"{records['state'].replace('_', ' ')} since {records['state_at']}"
+    yield "State", ": ".join(filter(None, (state, records["reason"])))
+    yield "Verdicts", release_text.verdicts(records)
+
+
+def _pairs(values: Row) -> str:
+    return ", ".join(f"{name}={value}" for name, value in values.items())
+
+
+def _table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    """Return a table; empty if it has no rows."""
+    lines = [f"| {' | '.join(_plain(str(cell)) for cell in row)} |" for row in (heads, *rows)]
+    return "\n".join([lines[0], "|---" * len(heads) + "|", *lines[1:]]) if lines[1:] else ""
+
+
+def _plain(text: str) -> str:
+    """Escape what Markdown would take for markup or a link."""
+    return _MARKUP.sub(r"\\\g<0>", printable(text))

@@ -1,0 +1,70 @@
+"""A release's verdicts and its shadow's comparison in words, for commands and the console."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from hetertrain.text import many
+from hetertrain_cloud.text.figure_text import number
+
+Row = Mapping[str, Any]
+NO_PAIRS = (
+    "no vehicle has compared it yet: each needs an agent of 0.6 or later, an active release, and "
+    "an application that runs the shadow"
+)
+_MEANINGS = {
+    "better": "it is better",
+    "worse": "it is worse",
+    "undecided": "the difference is within the noise",
+}
+
+
+def num_passed(counts: Row) -> int:
+    """Return how many vehicles of a release or a stage have checked it, and found it good."""
+    return int(counts["good"] - counts.get("unchecked", 0))
+
+
+def verdicts(counts: Row) -> str:
+    """Count the verdicts of a release or a stage."""
+    unchecked = f", {num:,} unchecked" if (num := counts.get("unchecked")) else ""
+    return f"{num_passed(counts):,} passed, {counts['worse']:,} failed{unchecked}"
+
+
+def verdict(vehicle: Row) -> str:
+    """Write one vehicle's verdict; empty if it has none yet."""
+    if vehicle["is_good"] and vehicle.get("is_unchecked"):
+        return "unchecked"
+    return {True: "passed", False: "failed"}.get(vehicle["is_good"], "")
+
+
+def signed_percent(share: float | None) -> str:
+    """Write a relative change, such as ``-4.2%``; empty for None."""
+    return "" if share is None else f"{100 * share:+.1f}%"
+
+
+def change(difference: Row) -> str:
+    """Write a shadow's change and its 95 % interval, as ``-4.2% ± 1.1%``; empty if unknown."""
+    if difference["change"] is None:
+        return ""
+    return f"{signed_percent(difference['change'])} ± {100 * difference['margin']:.1f}%"
+
+
+def duration(seconds: float) -> str:
+    """Write a time of driving."""
+    if seconds < 120:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:,.0f} h"
+
+
+def comparison(shadow: Row, difference: Row | None = None) -> str:
+    """Say how a shadow compares with the active release, in the fleet or in one group of it."""
+    found, parts = difference or shadow, []
+    if found["change"] is not None:
+        basis = f"{many(found['vehicles'], 'vehicle')}, {duration(found['seconds'])}"
+        values = f"{number(found['value'])} against {number(found['active'])}"
+        text = f"{shadow['metric'] or 'error'} {change(found)} ({values}; {basis})"
+        parts.append(": ".join(filter(None, (text, _MEANINGS.get(found["verdict"])))))
+    if found["failing"]:
+        parts.append(f"it crashes or gives no finite result in {many(found['failing'], 'vehicle')}")
+    return "; ".join(parts) or NO_PAIRS

@@ -1,0 +1,127 @@
+"""What does a shadow cost an application? A part of ``bench month``.
+
+A model predicts at a fixed rate, first alone and then with a copy of itself as its shadow. The
+copy's *own* cost is what it takes inside the application's process.
+"""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from hetertrain.export import GRAPH
+from hetertrain.inference.model import Model
+from hetertrain.inference.prediction import Outcome
+from hetertrain.inference.shadow_run import ShadowRun
+from hetertrain.ota.released import Released, Shadow
+from hetertrain.signals.declaration import SignalInput
+from hetertrain.signals.declaration import Target as Truth
+from hetertrain_lab.bench.harness import Bench, Results, Target, missed
+
+WIDTHS = {"45 MB": 3150, "0.3 MB": 120}
+DECLARED = SignalInput(
+    signals=tuple("abcdefgh"), units=("",) * 8, rate=10, window=50, target=Truth(signal="y")
+)
+SECONDS, QUICK_SECONDS, WARM_SECONDS = 60, 2, 3
+TARGETS = {"time_ratio": Target(at_most=1.1), "memory_ratio": Target(at_most=1.1)}
+
+
+def run(bench: Bench) -> Results:
+    """Return a row for each model under ``shadow_cost``, and missed targets under ``failures``."""
+    rows, seconds = [], bench.choose(SECONDS, QUICK_SECONDS)
+    for name, width in bench.choose(WIDTHS, dict(list(WIDTHS.items())[-1:])).items():
+        folder = bench.new_directory() / "release"
+        _write_graph(folder, width)
+        (found,) = bench.run_all(measure, [(folder, seconds)])  # One at a time, in a new process.
+        rows.append({"model": name} | found)
+        (folder / GRAPH).unlink()
+    judged = [] if bench.is_quick else rows
+    failures = [
+        each for row in judged for each in missed(row, TARGETS, f"shadow of {row['model']}")
+    ]
+    return {"shadow_cost": rows, "failures": failures}
+
+
+def measure(folder: Path, seconds: int) -> Results:
+    """Compare the time and memory of a shadow with the model's own; a folder has its graph."""
+    release = Released(folder, 0, "active", {"input": DECLARED.model_dump()})
+    model = Model(release)
+    _predict(model, None, 1)
+    without = _private_bytes("self")
+    second = Model(release)
+    _predict(second, None, 1)
+    own_bytes = _private_bytes("self") - without
+    began = time.process_time()
+    own_seconds, alone = _predict(model, None, seconds)
+    cpu_alone = time.process_time() - began
+    shadow = ShadowRun(Shadow(folder, 0, "shadow", {}, release.digest), DECLARED)
+    try:
+        _predict(model, shadow, WARM_SECONDS)
+        assert shadow.process is not None, "its thread has had seconds to start it"
+        began, other_began = time.process_time(), _cpu_seconds(shadow.process.pid)
+        active_seconds, beside = _predict(model, shadow, seconds)
+        # The active model's own time varies between the two runs, and is no cost of the shadow.
+        in_application = (time.process_time() - began - active_seconds) - (cpu_alone - own_seconds)
+        added_seconds = in_application + _cpu_seconds(shadow.process.pid) - other_began
+        added_bytes = _private_bytes(str(shadow.process.pid))
+    finally:
+        shadow.close()
+    windows = seconds * DECLARED.rate
+    return {
+        "own_ms_per_window": 1000 * own_seconds / windows,
+        "time_ratio": added_seconds / own_seconds,
+        "own_megabytes": own_bytes / 1e6,
+        "added_megabytes": added_bytes / 1e6,
+        "memory_ratio": added_bytes / max(own_bytes, 1),
+        "latency_ratio": beside / alone,
+    }
+
+
+def _predict(model: Model, shadow: ShadowRun | None, seconds: int) -> tuple[float, float]:
+    """Predict for a time; return the model's CPU seconds, and the 99th percentile of latency."""
+    rng, cpu_seconds, latencies, start = np.random.default_rng(0), 0.0, [], time.monotonic()
+    for row in range(int(seconds * DECLARED.rate)):
+        time.sleep(max(0.0, start + row / DECLARED.rate - time.monotonic()))
+        window = rng.random((DECLARED.window, len(DECLARED.signals)), np.float32)
+        at, cpu_at = time.monotonic(), time.thread_time()
+        prediction = model.predict(at, window)
+        cpu_seconds += time.thread_time() - cpu_at
+        prediction = replace(prediction, outcomes=(Outcome(at, 0.0, 1.0),))
+        if shadow is not None:
+            shadow.add(prediction)
+        latencies.append(time.monotonic() - at)
+    return cpu_seconds, float(np.quantile(latencies, 0.99))
+
+
+def _cpu_seconds(pid: int) -> float:
+    tasks = Path(f"/proc/{pid}/task").glob("*/schedstat")
+    return sum(int(each.read_text().split()[0]) for each in tasks) / 1e9
+
+
+def _private_bytes(pid: str) -> int:
+    """Return a process's memory that no file backs; the libraries' pages are shared."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return 1024 * int(next(each for each in lines if each.startswith("RssAnon")).split()[1])
+
+
+def _write_graph(folder: Path, width: int) -> None:
+    """Write a network with two hidden layers."""
+    from onnx import numpy_helper, parser, save
+
+    graph = parser.parse_model(
+        f"""<ir_version: 10, opset_import: ["" : 20]>
+        net (float[1, {DECLARED.window}, {len(DECLARED.signals)}] x) => (float[1, 1] y) {{
+            a = Flatten(x) b = MatMul(a, w0) c = Tanh(b) d = MatMul(c, w1) e = Tanh(d)
+            y = MatMul(e, w2)
+        }}"""
+    )
+    rng = np.random.default_rng(0)
+    shapes = (DECLARED.window * len(DECLARED.signals), width), (width, width), (width, 1)
+    for index, shape in enumerate(shapes):
+        weights = rng.standard_normal(shape, np.float32) / np.float32(np.sqrt(shape[0]))
+        graph.graph.initializer.append(numpy_helper.from_array(weights, f"w{index}"))
+    folder.mkdir()
+    save(graph, folder / GRAPH)

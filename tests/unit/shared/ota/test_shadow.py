@@ -1,0 +1,66 @@
+"""A shadow's comparison in one vehicle, and in the fleet."""
+
+import math
+import struct
+
+import numpy as np
+import pytest
+
+from hetertrain.ota.shadow import Paired, Pairs, difference_of
+
+
+def compared(ours, theirs):
+    pairs = Pairs()
+    for pair in zip(ours, theirs, strict=True):
+        pairs.add({"m": tuple(map(float, pair))})
+        pairs.pass_time(1.0)
+    restarted = Pairs.model_validate_json(pairs.model_dump_json())
+    return Paired.from_bytes(restarted.paired(20).to_bytes())
+
+
+def vehicle(change, size=1.0, noise=0.01):
+    return Paired(size * (1 + change), size, size * noise, 600.0, 600)
+
+
+def test_pairs_show_five_percent_although_the_error_varies_tenfold():
+    rng = np.random.default_rng(1)
+    errors = np.repeat(rng.uniform(0.2, 2, 60), 30)
+    found = difference_of([compared(errors * rng.normal(0.95, 0.1, 1800), errors)])
+    assert found.change == pytest.approx(-0.05, abs=found.margin)
+    assert found.margin < 0.03
+
+
+def test_a_few_seconds_of_one_manoeuvre_decide_nothing():
+    found = difference_of([compared(np.linspace(0.5, 1, 40), np.ones(40))])
+    assert found.margin > abs(found.change) > 0.2
+
+
+def test_undefined_pairs_count_against_the_shadow_only_if_the_active_model_has_a_value():
+    ones = np.ones(100)
+    some = np.where(np.arange(100) % 3, 1.0, math.nan)
+    assert compared(some, ones).has_failed
+    assert not compared(some, some).has_failed
+    assert compared(ones * math.inf, ones).has_failed
+
+
+@pytest.mark.parametrize("broken", [vehicle(50.0), vehicle(-1.0), vehicle(0.0, size=1e6)])
+def test_a_broken_sensor_does_not_decide_for_five_vehicles(broken):
+    found = difference_of([broken, *(vehicle(each) for each in (-0.05, -0.06, -0.05, -0.04))])
+    assert found.change == pytest.approx(-0.05, abs=0.005)
+    assert found.margin < 0.05
+
+
+def test_vehicles_that_disagree_widen_the_interval():
+    found = difference_of([vehicle(-0.2), vehicle(-0.2), vehicle(0.1)])
+    assert found.margin == pytest.approx(4.303 * 0.1, rel=0.02)
+
+
+def test_the_sign_is_right_for_negative_and_zero_means():
+    assert difference_of([Paired(-2.1, -2.0, 0.0, 60.0, 60)]).change == pytest.approx(-0.05)
+    assert difference_of([Paired(0.1, 0.0, 0.0, 60.0, 60)]).change == 1
+    assert difference_of([Paired(0.0, 0.0, 0.0, 60.0, 60)]).change == 0
+
+
+@pytest.mark.parametrize("packed", [None, b"short", struct.pack("<4fI", 1, math.inf, 0, 1, 1)])
+def test_unusable_bytes_are_no_comparison(packed):
+    assert Paired.from_bytes(packed) is None
