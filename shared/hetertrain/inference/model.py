@@ -53,7 +53,10 @@ class Model:
             self._input = self._session.get_inputs()[0].name
             self._outputs = [each.name for each in self._session.get_outputs()]
         except Exception as error:  # onnxruntime's errors have no common base.
-            self.failure = f"{what} cannot be loaded: {str(error)[:300]}"
+            versions = f"onnxruntime {runtime.__version__}"
+            if verified := release.manifest.get("runtime"):
+                versions += f" (it was verified with {verified})"
+            self.failure = f"{what} cannot be loaded by {versions}: {str(error)[:300]}"
 
     def predict(self, time: float, window: NDArray[np.float32]) -> Prediction:
         """Run the model on a window of shape (rows, signals). A failure becomes the status."""

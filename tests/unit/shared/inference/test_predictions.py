@@ -7,6 +7,7 @@ import subprocess
 import sys
 import termios
 import threading
+from importlib.metadata import version
 from types import SimpleNamespace
 
 import can
@@ -140,6 +141,16 @@ def test_a_failing_model_gives_no_outputs_and_fails_its_trial(app, fault):
     assert not until(stream, "model_failed").outputs
     assert app.look()[name].state == "taken_back"
     assert (next(stream).status, app.wanted) == ("no_model", set())
+
+
+def test_a_graph_that_cannot_be_loaded_names_both_runtimes(app):
+    made = make_release(app.store, 1, graph=b"no graph", input=SPEED, runtime="onnxruntime 9.1")
+    app.order(made[1])
+    app.look()
+    reason = until(app.predictions(), "model_failed").reason
+    assert (
+        f"by onnxruntime {version('onnxruntime')} (it was verified with onnxruntime 9.1)" in reason
+    )
 
 
 def test_a_release_with_another_input_or_with_none(app):
