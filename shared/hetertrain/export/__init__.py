@@ -30,9 +30,9 @@ def export_model(
 ) -> None:
     """Write a model as safetensors and, unless ``inputs`` is None, as verified ONNX.
 
-    ``inputs`` is an example batch: a tensor, or a sequence or dict of tensors. ``outputs`` names
-    the outputs in order. ``dynamic_axes`` maps an input's name or position to its free axes other
-    than the first, as in ``{"x": {1: "time"}}``.
+    ``inputs`` is an example batch: a tensor, or a sequence or dict of tensors or of lists of
+    tensors. ``outputs`` names the outputs in order. ``dynamic_axes`` maps an input's name or
+    position to its free axes other than the first, as in ``{"x": {1: "time"}}``.
 
     Raises:
         TaskError: the model cannot be exported, or gives other results as ONNX.

@@ -2,12 +2,16 @@
 
 PyTorch defines the model's domain: a variation that it rejects is skipped, and so is a value for
 which it returns NaN. Every output must be compared at least once without any NaN.
+
+Large values magnify rounding errors without any fault in the file. So a difference counts only if
+it is well above what a tiny change of the inputs does to PyTorch's own result.
 """
 
 from __future__ import annotations
 
+import math
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import combinations
 from pathlib import Path
@@ -20,10 +24,17 @@ from torch import nn
 from torch.utils import _pytree
 
 from hetertrain.errors import TaskError
-from hetertrain.export.inputs import Axis, Example
+from hetertrain.export.inputs import BATCH, Axis, Example
+from hetertrain.export.verification import Call, current_verification
 
 HALF_TOLERANCE = 1e-2
 """For float16, which has three significant digits."""
+EXTREME_TOLERANCE = 1e-2
+"""For large values and single zeros, which are to find wrong results, not imprecise ones."""
+NUDGE, EXTREME_NUDGE, NUDGE_FACTOR = 1e-6, 1e-4, 10
+"""Outputs may also differ by ``NUDGE_FACTOR`` times the effect of changing inputs by this share."""
+ROWS_MAX, VALUES_MAX = 256, 1 << 18
+"""They limit a batch of real or extreme inputs; the values of its outputs count too."""
 REASON_CHARACTERS_MAX = 180
 """Only 500 characters of an error reach the operator, and its advice comes last."""
 _LOG_FATAL = 4
@@ -31,6 +42,10 @@ _LOG_FATAL = 4
 
 class InputsError(TaskError):
     """A model rejects what its task's ``inputs`` returns."""
+
+
+class ValuesError(TaskError):
+    """A file agrees with its model near the example, but not on real or extreme values."""
 
 
 def run_model(model: nn.Module, example: Example) -> list[tuple[Any, Any]]:
@@ -67,7 +82,8 @@ def check_inputs(model: nn.Module, example: Example) -> None:
     except Exception as error:  # the user's code may raise anything
         raise InputsError(
             f"the model fails on inputs() ({example}): {reason_of(error)}; return a batch of the "
-            "shapes and dtypes that the model gets in training"
+            "shapes and dtypes that the model gets in training. If an argument is a list of "
+            "tensors, return ([tensor],)"
         ) from error
 
 
@@ -116,23 +132,33 @@ def verify(
 
     Raises:
         TaskError: the file fails or differs, or the model only returns NaN.
+        ValuesError: it does so only on real or extreme values.
     """
     session = open_session(path)
-    if any(t.dtype == torch.float16 for t in (*model.parameters(), *example.tensors)):
+    is_half = any(t.dtype == torch.float16 for t in (*model.parameters(), *example.tensors))
+    if is_half:
         tolerance = (HALF_TOLERANCE, HALF_TOLERANCE)
     unverified = {each.name for each in session.get_outputs()}
     for probe in (each for sized in _sizes(model, example, axes) for each in sized.variations()):
-        try:
-            unverified -= _compare(model, session, probe, tolerance)
-        except TaskError:
-            # PyTorch's two implementations of attention differ at padded positions.
-            with _without_fast_path():
-                unverified -= _compare(model, session, probe, tolerance)
+        unverified -= _compare(model, session, probe, tolerance)
     if unverified:
         raise TaskError(
             f"output {min(unverified)!r} contains NaN for every input tried, so it cannot be "
             "verified: check the weights, and return realistic values from inputs()"
         )
+    verification, rows = current_verification(), _rows_max(model, example, axes)
+    for probe in _real(model, example, axes, verification.calls, rows):
+        if fault := _fault(model, session, probe, tolerance, NUDGE):
+            raise ValuesError(f"on real inputs from the task's batches, {fault}")
+    if is_half:  # PyTorch overflows or loses all digits where onnxruntime computes in float32.
+        return
+    many = example.resized({axis: rows for axis in axes if axes[axis] == BATCH})
+    for kind, probe in (many if outputs_for(model, many) else example).extremes():
+        if fault := _fault(model, session, probe, (EXTREME_TOLERANCE,) * 2, EXTREME_NUDGE):
+            verification.warning = f"on inputs with {kind}, {fault}"
+            if verification.refuses_extremes:
+                raise ValuesError(verification.warning)
+            return
 
 
 def open_session(path: Path) -> Any:
@@ -143,21 +169,78 @@ def open_session(path: Path) -> Any:
     onnxruntime.disable_telemetry_events()
     options = onnxruntime.SessionOptions()
     options.log_severity_level = _LOG_FATAL  # Its errors are raised as well.
-    return onnxruntime.InferenceSession(path, options, providers=["CPUExecutionProvider"])
+    session = onnxruntime.InferenceSession(path, options, providers=["CPUExecutionProvider"])
+    current_verification().runtime = f"onnxruntime {onnxruntime.__version__}"
+    return session
+
+
+def _rows_max(model: nn.Module, example: Example, axes: Mapping[Axis, str]) -> int:
+    """Return how many rows a batch of real or extreme inputs may have."""
+    rows = next((example.size(axis) for axis in axes if axes[axis] == BATCH), 1)
+    values = sum(each.numel() for each in (*example.tensors, *outputs_for(model, example)))
+    return max(rows, min(ROWS_MAX, rows * VALUES_MAX // max(values, 1)))
+
+
+def _real(
+    model: nn.Module, example: Example, axes: Mapping[Axis, str], calls: Sequence[Call], rows: int
+) -> Iterator[Example]:
+    """Yield the inputs of real calls, cut or repeated to the lengths that the file has fixed."""
+    every = [(i, each) for i, tensor in enumerate(example.tensors) for each in range(tensor.dim())]
+    fixed = {axis: example.size(axis) for axis in every if axis not in axes}
+    for real in filter(None, (example.taken_from(model, call) for call in calls)):
+        batch = {axis: min(rows, real.size(axis)) for axis in axes if axes[axis] == BATCH}
+        yield real.resized(fixed | batch)
+
+
+def _fault(
+    model: nn.Module, session: Any, probe: Example, tolerance: tuple[float, float], nudge: float
+) -> str:
+    """Describe how the file fails or differs on one call; empty if it agrees."""
+    try:
+        _compare(model, session, probe, tolerance, nudge)
+    except TaskError as error:
+        return str(error)
+    return ""
 
 
 def _compare(
-    model: nn.Module, session: Any, probe: Example, tolerance: tuple[float, float]
+    model: nn.Module,
+    session: Any,
+    probe: Example,
+    tolerance: tuple[float, float],
+    nudge: float = 0.0,
 ) -> set[str]:
-    """Compare one call; return the names of the outputs that had no NaN."""
-    expected = [each.detach().numpy() for each in outputs_for(model, probe)]
-    if not expected:
+    """Compare one call; return the names of the outputs that had no NaN. With a ``nudge``, allow
+    for the effect of changing the inputs by that share.
+    """
+    if not (expected := _arrays(model, probe)):
         return set()
-    named = dict(zip((each.name for each in session.get_outputs()), expected, strict=True))
-    for (name, ours), theirs in zip(named.items(), _run_file(session, probe), strict=True):
-        if difference := _difference(ours, theirs, tolerance):
+    names, found = [each.name for each in session.get_outputs()], _run_file(session, probe)
+    for index, (name, ours, theirs) in enumerate(zip(names, expected, found, strict=True)):
+        if not (difference := _difference(ours, theirs, tolerance)):
+            continue
+        # PyTorch's two implementations of attention differ at padded positions.
+        with _without_fast_path():
+            plain = (_arrays(model, probe) or expected)[index]
+            nearby = [_arrays(model, each) for each in probe.neighbours(nudge)] if nudge else []
+        if nudge:  # Where PyTorch overflows, it gives nothing to compare with.
+            plain = np.where(np.isfinite(plain), plain, np.nan)
+        slack = NUDGE_FACTOR * _spread(plain, [each[index] for each in nearby if each])
+        if slack < math.inf and _difference(plain, theirs, tolerance, slack):
             raise TaskError(f"output {name!r} of the ONNX model {difference} for {probe}")
-    return {name for name, ours in named.items() if not np.isnan(ours).any()}
+    return {name for name, ours in zip(names, expected, strict=True) if not np.isnan(ours).any()}
+
+
+def _arrays(model: nn.Module, example: Example) -> list[NDArray[Any]]:
+    return [each.detach().numpy() for each in outputs_for(model, example)]
+
+
+def _spread(output: NDArray[Any], others: Sequence[NDArray[Any]]) -> float:
+    """Return how far other results lie from an output; infinite if one has another shape."""
+    if any(other.shape != output.shape for other in others):
+        return math.inf
+    distances = (np.abs(other.astype(np.float64) - output) for other in others)
+    return max((float(each[np.isfinite(each)].max(initial=0)) for each in distances), default=0.0)
 
 
 @contextmanager
@@ -194,8 +277,10 @@ def _run_file(session: Any, probe: Example) -> Any:
         raise TaskError(f"the ONNX model fails for {probe}: {reason_of(error)}") from error
 
 
-def _difference(ours: NDArray[Any], theirs: NDArray[Any], tolerance: tuple[float, float]) -> str:
-    """Describe how two outputs differ; empty if they agree."""
+def _difference(
+    ours: NDArray[Any], theirs: NDArray[Any], tolerance: tuple[float, float], slack: float = 0.0
+) -> str:
+    """Describe how two outputs differ by more than the tolerance and ``slack``; empty if not."""
     # With squeeze(), PyTorch drops the axis of a batch of one, which a graph may keep.
     if ours.squeeze().shape != theirs.squeeze().shape:
         return f"has shape {list(theirs.shape)} instead of {list(ours.shape)}"
@@ -206,9 +291,11 @@ def _difference(ours: NDArray[Any], theirs: NDArray[Any], tolerance: tuple[float
     finite = np.abs(ours[np.isfinite(ours)])
     scale = np.quantile(finite, 0.25, method="lower") if finite.size else 1.0
     relative, absolute = tolerance
-    is_wrong = ~np.isclose(theirs, ours, relative, absolute * max(1.0, float(scale)))
+    is_wrong = ~np.isclose(theirs, ours, relative, absolute * max(1.0, float(scale)) + slack)
     if not is_wrong.any():
         return ""
     if np.isnan(theirs).any():
         return "has NaN where PyTorch has a number"
+    if np.isinf(theirs[is_wrong]).any():
+        return "is infinite where PyTorch is not"
     return f"differs by up to {np.abs(ours[is_wrong] - theirs[is_wrong]).max():.3g}"

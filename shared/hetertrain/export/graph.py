@@ -21,8 +21,16 @@ import torch
 from torch import nn
 
 from hetertrain.errors import TaskError
-from hetertrain.export.check import check_axes, outputs_for, reason_of, run_model, verify
+from hetertrain.export.check import (
+    ValuesError,
+    check_axes,
+    outputs_for,
+    reason_of,
+    run_model,
+    verify,
+)
 from hetertrain.export.inputs import COMPILED, Axis, DynamicAxes, Example
+from hetertrain.export.operators import TRANSLATIONS
 from hetertrain.export.simplify import simplified
 
 OPSET, IR_VERSION = 20, 10
@@ -66,11 +74,14 @@ class GraphExport:
                     _refer(graph, self.weights)
                     _name_values(graph.graph, example, names)
                     axes = _name_axes(graph.graph, attempt, example, declared)
+                    _strip(graph)
                     ir.save(graph, self.path)
                     verify(self.model, example, self.path, axes=axes, tolerance=self.tolerance)
                 except Exception as error:  # the exporter's errors are of many kinds
                     errors.append(error)
                     self.path.unlink(missing_ok=True)
+                    if isinstance(error, ValuesError):  # Another trace has the same operators.
+                        raise self._refusal(error, example) from error
                 else:
                     return
         raise self._refusal(errors[0], example) from errors[0]
@@ -95,6 +106,11 @@ class GraphExport:
     def _refusal(self, error: Exception, example: Example) -> TaskError:
         reason = str(error) if isinstance(error, TaskError) else reason_of(error)
         advice = "write an export() of your own"
+        if isinstance(error, ValuesError):
+            advice = (
+                "clamp the inputs in forward, or replace the operation that overflows or is "
+                "undefined there, such as log(sigmoid(x)) with logsigmoid(x)"
+            )
         if "data-dependent" in reason.lower():
             reason = "its control flow or a shape depends on the values of a tensor"
             advice = "use torch.where or torch.cond instead of an if, a loop or item() on a tensor"
@@ -154,7 +170,12 @@ def _trace(model: nn.Module, attempt: _Attempt) -> ir.Model:
         collection[tensor] = {each: torch.export.Dim.AUTO for i, each in attempt.axes if i == index}
     shapes = collection.dynamic_shapes(model, args, kwargs)
     to_onnx = partial(
-        torch.onnx.export, dynamo=True, opset_version=OPSET, optimize=False, verbose=False
+        torch.onnx.export,
+        dynamo=True,
+        opset_version=OPSET,
+        custom_translation_table=TRANSLATIONS,
+        optimize=False,
+        verbose=False,
     )
     if attempt.is_strict:
         traced = torch.export.export(model, args, kwargs, dynamic_shapes=shapes, strict=True)
@@ -207,6 +228,19 @@ def _name_axes(
         if value.shape is not None:
             value.shape = ir.Shape([symbols.get(str(each), each) for each in value.shape])
     return free
+
+
+def _strip(model: ir.Model) -> None:
+    """Remove the exporter's debugging text, which has the task's source lines and their paths."""
+    parts: list[Any] = [model]
+    for root in (model.graph, *(function.graph for function in model.functions.values())):
+        for graph in (root, *root.subgraphs()):
+            weights = graph.initializers.values()
+            parts += [graph, *graph.inputs, *weights, *(each.const_value for each in weights)]
+            parts += [part for node in graph for part in (node, *node.outputs)]
+    for part in parts:
+        part.metadata_props.clear()
+        part.doc_string = None
 
 
 def _refer(graph: ir.Model, weights: Path) -> None:

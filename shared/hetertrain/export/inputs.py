@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Mapping, Sequence
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import product
 from typing import Any, Literal
 
 import torch
 from torch import nn
+from torch.utils import _pytree
 
 from hetertrain.errors import TaskError
+from hetertrain.export.verification import Call
 
 BATCH = "batch"
 COMPILED = "_orig_mod."
@@ -18,6 +22,8 @@ COMPILED = "_orig_mod."
 DynamicAxes = Mapping[str | int, Mapping[int, str]]
 Axis = tuple[int, int]
 """An input's position, and one of its dimensions."""
+LARGE_SCALES = (1e2, 1e4)
+"""Of a speed, and of an engine's revolutions. An exponential overflows between the two."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,31 +33,47 @@ class Example:
     tensors: tuple[torch.Tensor, ...]
     names: tuple[str, ...]
     passed_as: Literal["positions", "keywords", "dict"]
+    structure: _pytree.TreeSpec
+    """Of the arguments by their names; an argument may be a list of tensors."""
 
     @classmethod
     def of(cls, model: nn.Module, inputs: Any) -> Example:
         """Parse what a task's ``inputs`` returned.
 
         Raises:
-            TaskError: it is not a tensor, or a sequence or dict of tensors.
+            TaskError: it is not a tensor, or a sequence or dict of tensors or of lists of tensors.
         """
-        parameters = inspect.signature(model.forward).parameters.values()
-        known = [p.name for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+        passed_as: Literal["positions", "keywords", "dict"] = "positions"
         if isinstance(inputs, Mapping):
-            names = (*(n for n in known if n in inputs), *(n for n in inputs if n not in known))
-            is_dict = bool(known) and inputs.keys().isdisjoint(known)
-            made = cls(tuple(inputs[n] for n in names), names, "dict" if is_dict else "keywords")
+            known = _parameter_names(model)
+            named = {name: inputs[name] for name in (*known, *inputs) if name in inputs}
+            passed_as = "dict" if known and inputs.keys().isdisjoint(known) else "keywords"
         else:
-            tensors = tuple(inputs) if isinstance(inputs, tuple | list) else (inputs,)
-            known += [f"input_{index}" for index in range(len(known), len(tensors))]
-            made = cls(tensors, tuple(known[: len(tensors)]), "positions")
-        for name, tensor in zip(made.names, made.tensors, strict=True):
-            if not isinstance(tensor, torch.Tensor):
+            named = _by_name(model, inputs if isinstance(inputs, tuple | list) else (inputs,))
+        leaves, structure = _pytree.tree_flatten_with_path(named)
+        for path, leaf in leaves:
+            if not isinstance(leaf, torch.Tensor):
                 raise TaskError(
-                    f"input {name!r} is of type {type(tensor).__name__}: inputs() must return a "
-                    "tensor, or a tuple or dict of tensors"
+                    f"input {_name_of(path)!r} is of type {type(leaf).__name__}: inputs() must "
+                    "return a tensor, or a tuple or dict of tensors or of lists of tensors"
                 )
-        return made
+        names = tuple(_name_of(path) for path, _ in leaves)
+        return cls(tuple(leaf for _, leaf in leaves), names, passed_as, structure)
+
+    def taken_from(self, model: nn.Module, call: Call) -> Example | None:
+        """Return these inputs with the values of another call of the model, without its further
+        arguments, such as labels. Return None if the call lacks one of them.
+        """
+        named: Any = {**_by_name(model, call[0]), **call[1]}
+        own = _pytree.tree_leaves_with_path(self.structure.unflatten(self.tensors))
+        try:
+            named = next(iter(named.values())) if self.passed_as == "dict" else named
+            tensors = [_pytree.key_get(named, path).to("cpu", like.dtype) for path, like in own]
+        except Exception:  # the call may have arguments of any kind
+            return None
+        pairs = zip(tensors, self.tensors, strict=True)
+        fits = all(each.dim() == like.dim() and each.numel() for each, like in pairs)
+        return replace(self, tensors=tuple(tensors)) if fits else None
 
     def __str__(self) -> str:
         pairs = zip(self.names, self.tensors, strict=True)
@@ -63,9 +85,9 @@ class Example:
 
     def arguments(self, tensors: Sequence[torch.Tensor]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Arrange one tensor per input as the positional and keyword arguments of a call."""
+        named = self.structure.unflatten(tensors)
         if self.passed_as == "positions":
-            return tuple(tensors), {}
-        named = dict(zip(self.names, tensors, strict=True))
+            return tuple(named.values()), {}
         return ((named,), {}) if self.passed_as == "dict" else ((), named)
 
     def size(self, axis: Axis) -> int:
@@ -126,6 +148,57 @@ class Example:
         for is_wide in (False, True, True):
             tensors = (_varied(each, generator, is_wide=is_wide) for each in self.copies())
             yield replace(self, tensors=tuple(tensors))
+
+    def extremes(self) -> Iterator[tuple[str, Example]]:
+        """Yield reproducible variations with single zeros and with large values, each after a name
+        for its kind. Every float is tried with both signs, and integers stay as they are.
+        """
+        generator = torch.Generator().manual_seed(0)
+        noise = self._floats(lambda each: torch.randn(each.shape, generator=generator))
+        draws = self._floats(lambda each: torch.randint(2, each.shape, generator=generator))
+        if not noise:
+            return
+        for sign, kept in product((1, -1), (0, 1)):
+            zeroed = {
+                index: (self.tensors[index] + sign * each).where(draws[index] == kept, 0)
+                for index, each in noise.items()
+            }
+            yield "single zeros", self._with(zeroed)
+        for scale, sign in product(LARGE_SCALES, (1, -1)):
+            large = {i: self.tensors[i] + sign * scale * each for i, each in noise.items()}
+            yield f"large values (around ±{scale:g})", self._with(large)
+
+    def neighbours(self, share: float) -> Iterator[Example]:
+        """Yield variations in which each float is changed by about this share of its value."""
+        generator = torch.Generator().manual_seed(0)
+        for _ in range(2):
+            steps = self._floats(lambda each: share * torch.randn(each.shape, generator=generator))
+            for sign in (1, -1):
+                yield self._with({i: self.tensors[i] * (1 + sign * steps[i]) for i in steps})
+
+    def _floats(self, make: Callable[[torch.Tensor], torch.Tensor]) -> dict[int, torch.Tensor]:
+        return {i: make(each) for i, each in enumerate(self.tensors) if each.is_floating_point()}
+
+    def _with(self, changed: Mapping[int, torch.Tensor]) -> Example:
+        tensors = (changed.get(i, each).to(each.dtype) for i, each in enumerate(self.tensors))
+        return replace(self, tensors=tuple(tensors))
+
+
+def _name_of(path: Sequence[object]) -> str:
+    """Name a tensor by its path in nested lists, dicts and named tuples."""
+    # A path's entries print as ['key'], .field or [0].
+    return "_".join(re.sub(r"^\['?|^\.|'?\]$", "", str(entry)) for entry in path)
+
+
+def _parameter_names(model: nn.Module) -> list[str]:
+    parameters = inspect.signature(model.forward).parameters.values()
+    return [p.name for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+
+
+def _by_name(model: nn.Module, positional: Sequence[Any]) -> dict[str, Any]:
+    names = _parameter_names(model)
+    names += [f"input_{index}" for index in range(len(names), len(positional))]
+    return dict(zip(names, positional, strict=False))
 
 
 def _varied(tensor: torch.Tensor, generator: torch.Generator, *, is_wide: bool) -> torch.Tensor:

@@ -8,6 +8,8 @@ onnxruntime makes the same changes when it loads the file.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 
 import onnx_ir as ir
 import torch
@@ -32,10 +34,27 @@ def simplified(program: torch.onnx.ONNXProgram) -> ir.Model:
     level = log.level
     log.setLevel(logging.ERROR)  # It warns of each of them.
     try:
-        program.optimize()
+        with _small_constants_kept():
+            program.optimize()
     finally:
         log.setLevel(level)
     inputs = program.model.graph.inputs
     while len(inputs) > num_inputs:
         inputs.pop()
     return program.model
+
+
+@contextmanager
+def _small_constants_kept() -> Iterator[None]:
+    """Suspend the rules that remove ``x + 0`` and ``x * 1``, because they also remove the guard in
+    ``log(x + 1e-8)``. Without these private names, verification decides.
+    """
+    with ExitStack() as stack:
+        with suppress(ImportError, AttributeError):
+            from onnxscript import rewriter
+            from onnxscript.rewriter.rules.common import _no_op
+
+            rules, inexact = rewriter._DEFAULT_REWRITE_RULES, list(_no_op.rules)
+            stack.callback(setattr, rewriter, "_DEFAULT_REWRITE_RULES", rules)
+            rewriter._DEFAULT_REWRITE_RULES = tuple(each for each in rules if each not in inexact)
+        yield

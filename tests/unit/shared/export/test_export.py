@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import runpy
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,6 +17,7 @@ from torch.utils._pytree import tree_leaves
 
 from hetertrain.errors import TaskError
 from hetertrain.export import GRAPH, WEIGHTS, export_model
+from hetertrain.export.verification import Verification
 
 pytestmark = pytest.mark.slow
 
@@ -145,7 +147,6 @@ def test_a_model_that_loops_over_rows_declares_a_batch_of_one(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("function", "given", "expected"),
     [
-        (lambda f, x: f(x) * 2, (), ["output"]),
         (lambda f, x: (f(x),) * 2, (), ["output_0", "output_1"]),
         (lambda f, x: {"linear": f(x).exp(), "x": -x}, (), ["linear", "output_x"]),
         (lambda f, x: Estimate(f(x), x.mean(1)), (), ["mean", "spread"]),
@@ -176,6 +177,78 @@ def test_an_unverified_file_is_refused_and_removed(
     with pytest.raises(TaskError, match=reason):
         export_model(model, zeros(2, 3, dtype=dtype), tmp_path)
     assert not (tmp_path / GRAPH).exists()
+
+
+def test_operators_are_right_on_large_values_and_zeros(tmp_path: Path) -> None:
+    model = Binary(
+        lambda _, x, y: (
+            nn.functional.logsigmoid(x),
+            torch.atan2(x, y),
+            torch.logaddexp(x, y),
+            torch.logaddexp2(x, y),
+            (x.abs() + 1e-8).log(),
+        )
+    )
+    export_model(model, (torch.ones(2), torch.ones(2)), tmp_path)
+    values = torch.tensor([-300, -30, -1, -0.0, 0.0, 1, 300])
+    x, y = torch.cartesian_prod(values, values).T.contiguous()
+    assert_answers(tmp_path, model(x, y), x=x, y=y)
+
+
+@pytest.mark.parametrize(
+    ("is_wrong", "kind"),
+    [
+        (lambda x: x < -1000, "large values"),
+        (lambda x: (x[:, :1] == 0) & (x[:, 1:2] < 0), "single zeros"),
+        (lambda x: x == 42, "real inputs"),
+    ],
+)
+def test_a_file_that_is_right_only_near_the_example_is_refused(
+    is_wrong: Any, kind: str, tmp_path: Path
+) -> None:
+    model = Unary(lambda _, x: is_wrong(x) * float(torch.compiler.is_exporting()))
+    # A call may have other lengths than the file, further arguments, or no fitting one.
+    calls = [((), {}), ((), {"x": torch.full((5, 7), 42), "labels": None})]
+    reason = f"{kind}.*output 'output'.*clamp the inputs"
+    with Verification(calls).applied(), pytest.raises(TaskError, match=reason):
+        export_model(model, torch.ones(2, 3), tmp_path)
+    assert not (tmp_path / GRAPH).exists()
+
+
+def test_rounding_errors_of_large_values_are_no_difference(tmp_path: Path) -> None:
+    odometer = 41000 + torch.rand(64, 8)
+    with Verification([((odometer,), {})]).applied():
+        export_model(nn.LayerNorm(8), zeros(2, 8), tmp_path)
+
+
+def test_an_argument_may_be_a_list_of_images(tmp_path: Path) -> None:
+    model = Unary(lambda f, x: [{"scores": f(each).flatten()} for each in x], nn.Conv2d(1, 1, 3))
+    with pytest.raises(TaskError, match=r"return \(\[tensor\],\)"):
+        export_model(model, [zeros(1, 4, 4)], tmp_path)
+    with Verification([(([randn(1, 6, 4), randn(1, 5, 4)],), {})]).applied():
+        export_model(model, ([zeros(1, 4, 4)],), tmp_path, dynamic_axes={"x_0": {1: "height"}})
+    image = randn(1, 9, 4)
+    assert_answers(tmp_path, model([image]), x_0=image)
+
+
+BRANCHING = """import torch
+class Net(torch.nn.Linear):
+    def forward(self, x):
+        confidential = super().forward(x)
+        return torch.cond(x.sum() > 0, lambda y: y.sin(), lambda y: y.cos(), (confidential,))
+"""
+
+
+def test_equal_models_give_equal_files_without_their_source(tmp_path: Path) -> None:
+    files = set()
+    for folder in (tmp_path / "first", tmp_path / "second"):
+        folder.mkdir()
+        (source := folder / "task.py").write_text(BRANCHING)
+        torch.manual_seed(0)
+        export_model(runpy.run_path(str(source))["Net"](3, 1), zeros(2, 3), folder)
+        files.add((folder / GRAPH).read_bytes())
+    (content,) = files
+    assert not [text for text in (b"confidential", b".py", b"pkg.") if text in content]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,46 @@
+"""Connects the caller of a task's ``export`` with the verification inside it.
+
+The task's own code lies between the two. It may replace the verified file afterwards, for example
+with a quantised one, so the caller cannot compare that file with the model itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+Call = tuple[Sequence[Any], Mapping[str, Any]]
+"""The positional and keyword arguments that a model was called with."""
+
+
+@dataclass(slots=True)
+class Verification:
+    """What the caller adds to a verification, and what it learns from it."""
+
+    calls: Sequence[Call] = ()
+    """The model's calls on real data, whose inputs are compared too."""
+    refuses_extremes: bool = True
+    """Whether a difference on large values or single zeros is an error instead of a warning."""
+    warning: str = ""
+    runtime: str = ""
+    """What has loaded the file, as "onnxruntime 1.20.1"; empty if nothing has."""
+
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        """Make this the current verification within the block."""
+        token = _current.set(self)
+        try:
+            yield
+        finally:
+            _current.reset(token)
+
+
+_current = ContextVar[Verification]("verification")
+
+
+def current_verification() -> Verification:
+    """Return the verification that is applied, or else a default one."""
+    return _current.get(Verification())
