@@ -23,6 +23,7 @@ from hetertrain.core.results.evaluation import Result, choose_headline
 from hetertrain.errors import TaskError
 from hetertrain.export.check import InputsError, difference_between
 from hetertrain.export.inputs import Example
+from hetertrain.export.verification import Verification
 from hetertrain.ota import hub_files
 from hetertrain.ota.rehearsal import Stage
 from hetertrain.ota.stages import InconclusiveError, Stages, serve
@@ -42,6 +43,7 @@ from hetertrain.task.device import called_from_processor
 from hetertrain.task.failures import causes, definition_of, describe
 from hetertrain.task.private import SUITABILITY_KEY, examine
 from hetertrain_vehicle.training.eager_optimizers import defer_compiler
+from hetertrain_vehicle.training.real_calls import RealCalls
 from hetertrain_vehicle.training.trainer import Trainer, start_trainer
 from hetertrain_vehicle.training.trainer_state import TrainerState
 
@@ -74,6 +76,7 @@ class _Rehearsal:
         self._scratch = Path(self._asked["scratch"])
         self._metrics: list[str] | None = None
         self._warnings: list[str] = []
+        self._real = RealCalls()
         self._begin(Stage.BUILD)
         sys.path[:0] = self._asked["path"]
         self._scratch.mkdir(parents=True, exist_ok=True)
@@ -205,8 +208,9 @@ class _Rehearsal:
         trainer.load(*version)
         trainer.reset_optimizer()
         trainer.version = number
-        for _ in range(STEPS):
-            trainer.step()
+        with self._real.recorded(trainer.model):
+            for _ in range(STEPS):
+                trainer.step()
         trained = version[0].copy()
         integers = trainer.write(trained)
         trained -= (trained - version[0]) / 2
@@ -214,7 +218,7 @@ class _Rehearsal:
 
     def _evaluate(self, trainer: Trainer) -> None:
         task, cloud = trainer.task, self._cloud
-        with called_from_processor(trainer.model):
+        with called_from_processor(trainer.model), self._real.recorded(trainer.model):
             metrics, _ = evaluate(task, trainer.model, trainer.node)
         self._metrics, name = list(metrics), task.headline_metric
         if metrics and name is not None and name not in metrics:
@@ -252,7 +256,8 @@ class _Rehearsal:
         task = self._new_task()
         model = load_model(task, file, {})
         try:
-            folder = export(self._stages, task, model)
+            with Verification(self._real.calls).applied():
+                folder = export(self._stages, task, model)
         except InputsError as error:
             # Not the line of forward where it shows: the fault is in inputs().
             raise TaskError(str(error)) from None

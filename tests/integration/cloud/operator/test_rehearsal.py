@@ -292,6 +292,28 @@ def test_a_failure_names_its_stage_the_tasks_line_and_a_remedy(plan, stage):
 
 
 @slow
+def test_a_file_that_differs_only_on_the_samples_values_is_refused(plan):
+    made, _ = plan("""
+class Net(torch.nn.Linear):
+    def forward(self, x):
+        return super().forward(x) + (x == 0.5) * float(torch.compiler.is_exporting())
+
+def model(self, node):
+    return self.Net(3, 1)
+
+def train_batches(self, node):
+    return [torch.ones(8, 3)]
+
+def loss(self, model, batch):
+    return model(batch / 2).square().mean()
+
+def inputs(self):
+    return torch.zeros(2, 3)
+""")
+    assert "on real inputs from the task's batches, output 'output'" in rehearse(made).failure
+
+
+@slow
 def test_a_sample_without_batches_names_the_method_that_gave_none(plan):
     made, place = plan("def train_batches(self, node):  # here\n    return []")
     assert place in rehearse(made).failure
