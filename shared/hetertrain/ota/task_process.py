@@ -20,6 +20,7 @@ from hetertrain.core.description import are_alike, fingerprint
 from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.errors import TaskError
 from hetertrain.export import GRAPH
+from hetertrain.export.verification import Verification
 from hetertrain.logs.signal_task import declared_input
 from hetertrain.ota.sandbox import Sandbox
 from hetertrain.ota.stages import Stages, run, serve
@@ -44,12 +45,12 @@ from hetertrain.task import (
     write_tensors,
 )
 from hetertrain.task.private import Suitability, examine
-from hetertrain.text import first_of
+from hetertrain.text import first_of, printable
 
 INITIAL_MODEL = "initial.safetensors"
 EXPORTED = "exported"
 """In the scratch folder, afterwards."""
-FAILURE_CHARACTERS_MAX = 800
+FAILURE_CHARACTERS_MAX, RUNTIME_CHARACTERS_MAX = 800, 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,11 +119,16 @@ def export_task(
     *,
     refuses_personal: bool = False,
     on_input: Callable[[SignalInput], object] = lambda _: None,
+    on_runtime: Callable[[str], object] = lambda _: None,
+    on_warning: Callable[[str], object] | None = None,
 ) -> Path:
     """Have a task export its model, with the ``weights`` of a version; return the folder with what
     it wrote. ``code``: where the task's code is; None: it is installed, and trusted.
     ``refuses_personal``: fail if nodes train tensors of their own, which the files cannot have.
     ``on_input`` is called with the input that a ``SignalTask`` declares for these files.
+    ``on_runtime`` is called with the runtime that verified the graph, as "onnxruntime 1.20.1".
+    ``on_warning`` is told if the graph differs from the model only on large values or single zeros,
+    which can depend on weights that no rehearsal had. Without it, such a graph is refused.
 
     Raises:
         TaskError: it does not work; the message says why.
@@ -133,10 +139,15 @@ def export_task(
         task=task,
         weights=str(weights.absolute()),
         refuses_personal=refuses_personal,
+        refuses_extremes=on_warning is None,
         parameters=dict(parameters),
     )
-    if answer is not None:
-        on_input(SignalInput.model_validate(answer))
+    if answer["input"] is not None:
+        on_input(SignalInput.model_validate(answer["input"]))
+    if answer["runtime"]:
+        on_runtime(printable(str(answer["runtime"])[:RUNTIME_CHARACTERS_MAX]))
+    if answer["warning"] and on_warning is not None:
+        on_warning(printable(str(answer["warning"])[:FAILURE_CHARACTERS_MAX]))
     return scratch / EXPORTED
 
 
@@ -167,9 +178,12 @@ def _answer(stages: Stages) -> None:
         model = load_model(task, Path(asked["weights"]), {})
         if asked["refuses_personal"] and (text := personal_warning(task, model)):
             raise TaskError(f"{text}. To release it anyway, give --without-metrics")
-        export(stages, task, model)
-        if (declared := declared_input(task)) is not None:
-            stages.answer(declared.model_dump())
+        verification = Verification(refuses_extremes=asked["refuses_extremes"])
+        with verification.applied():
+            export(stages, task, model)
+        declared = declared_input(task)
+        told = {"runtime": verification.runtime, "warning": verification.warning}
+        stages.answer({"input": declared and declared.model_dump(), **told})
     else:
         built = Built.of(find_task(asked["task"]), asked["parameters"])
         built.write(Path(asked["scratch"]) / INITIAL_MODEL)
