@@ -54,12 +54,14 @@ def test_an_old_agent_loses_a_model_only_by_a_take_back(tmp_path):
         story.append((cloud.frames(), 3))
         cloud.take_back(3)
         story.append((cloud.frames(), 2))
-        cloud.release()
+        cloud.release(shadow=True)
+        story.append((cloud.frames(), 2))
+        cloud.promote(4)
         story.append((cloud.frames(), 4))
     orders = [pack(Assignment(node="car", number=1, releases=each)).hex() for each, _ in story]
     used = extract("9600e20").python("-c", OLD_AGENT, tmp_path, FINGERPRINT, *orders)
     assert used.split() == [str(number) for _, number in story]
 
     upgraded = Car(tmp_path)
-    assert upgraded.drive(3, 9.0)[cloud.digests[4]].is_good is False
+    assert upgraded.drive(6, 9.0)[cloud.digests[4]].is_good is False
     assert whole_number(upgraded.folder) == 2

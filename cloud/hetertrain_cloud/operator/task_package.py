@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from hetertrain.cli.progress import working
 from hetertrain.errors import SettingsError, TaskError, install_advice
 from hetertrain.logs.signal_task import dbc_files_in
 from hetertrain.ota.hub_files import check_no_token
@@ -96,7 +97,8 @@ def prepare(
         if is_private:
             plan = replace(plan, private_origin=origin_of(sha256_of(package), parameters))
         _warn_without_sandbox()
-        found = rehearse(plan)
+        with working("rehearses the task"):
+            found = rehearse(plan)
         sys.stderr.writelines(f"warning: {printable(text)}\n" for text in found.warnings)
         declares = found.trains and is_signal_task(found.task, package)
         if declares:

@@ -68,3 +68,13 @@ def comparison(shadow: Row, difference: Row | None = None) -> str:
     if found["failing"]:
         parts.append(f"it crashes or gives no finite result in {many(found['failing'], 'vehicle')}")
     return "; ".join(parts) or NO_PAIRS
+
+
+def deletion_warning(job: Row) -> str:
+    """Say what deleting a job means for its releases in use; empty if it has none."""
+    if not (names := job.get("releases_in_use")):
+        return ""
+    return (
+        f"vehicles run {', '.join(names)} of this job. They keep that, but its history and its "
+        "other versions are lost, and only another job can retrain it (release create --as)"
+    )

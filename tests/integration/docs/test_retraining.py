@@ -1,5 +1,6 @@
-"""The retraining tutorial as it stands: release, drift, alert, retraining and a better release."""
+"""The retraining tutorial as it stands: release, drift, alert, retraining, and a second job's shadow."""
 
+import json
 import re
 import shutil
 from contextlib import ExitStack
@@ -26,7 +27,7 @@ def printed(log):
 @pytest.mark.broker
 def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
     cloud, login, create, claim, drive, enrol, agent, app, *later = COMMANDS
-    status, release, field, winter, alerts, _, release_better, summer = later
+    status, release, field, winter, alerts, _, release_better, summer, *last = later
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
     logs = [tmp_path / f"app-{car}.log" for car in CARS]
     with ExitStack() as ends:
@@ -37,8 +38,7 @@ def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
         for line in (login, create, claim, *(enrol.replace("car-1", car) for car in CARS)):
             terminal.run(line)
         terminal.start(drive, "drive", "")
-        for car in CARS:
-            terminal.start(agent.replace("car-1", car), car, "")
+        agents = [terminal.start(agent.replace("car-1", car), car, "") for car in CARS]
 
         def has_learnt():
             best = re.search(r"Best +version \d+: mae ([\d.]+)", terminal.run(status))
@@ -84,3 +84,52 @@ def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
         for _ in range(2):  # The first lines may still have errors of the winter.
             assert min(wait_for_errors(lambda error: error < 1, "the summer's error")) > first
         assert [each.poll() for each in apps] == [None, None]
+
+        def cut_power():
+            for process in (agents[0], apps[0]):
+                process.kill()
+                process.wait()
+            terminal.start(agent, "car-1-again", "")
+            terminal.start(app, "app-car-1", "")
+
+        replace_through_a_shadow(terminal, last, logs, cut_power)
+        assert apps[1].poll() is None
+
+
+def replace_through_a_shadow(terminal, commands, logs, cut_power):
+    stop, create, shadow, show, promote, card = commands
+
+    def releases():
+        return json.loads(terminal.run("hetertrain release list --json"))
+
+    ask_until(lambda: releases()[0]["state"] != "rolling_out", "the last release's end")
+    terminal.run(stop)
+    assert "--as battery" in terminal.run(f"{create} --skip-export")
+    ask_until(lambda: "Best" in terminal.run("hetertrain job status small"), "a best version")
+    terminal.run(shadow)
+    made = json.loads(terminal.run(f"hetertrain release show {releases()[0]['name']} --json"))
+    name, before = made["name"], {printed(log)[-1][0] for log in logs}
+    show, promote, card = (each.replace("battery-3", name) for each in (show, promote, card))
+    links = [terminal.folder / f"{car}/state/{car}/releases/battery/shadow" for car in CARS]
+    wait_until(lambda: all(link.exists() for link in links), "the shadow in both cars")
+    files = [(link / "model.onnx").stat().st_ino for link in links]
+    cut_power()
+
+    ask_until(lambda: re.search(r"As a shadow +mae .*2 vehicles", terminal.run(show)), "pairs")
+    wait_until(lambda: all(map(printed, logs)), "the restarted application")
+    assert {printed(log)[-1][0] for log in logs} == before
+    terminal.run(promote)
+    ask_until(lambda: "complete" in terminal.run(show).partition("\n")[0], "the rollout")
+    assert [(link.with_name("current") / "model.onnx").stat().st_ino for link in links] == files
+    wait_until(
+        lambda: {printed(log)[-1][0] for log in logs} == {made["version"]}, "the applications"
+    )
+
+    terminal.run(card)
+    signed = json.loads((terminal.folder / f"{name}.json").read_text())["signed"]
+    assert signed["about"]["parent"] == made["origin"]["current"]["release"]
+    assert (list(signed["manifest"]["files"]), signed["about"]["data"]["vehicles"]) == (
+        ["model.onnx"],
+        2,
+    )
+    assert signed["manifest"]["runtime"].startswith("onnxruntime ")

@@ -16,7 +16,13 @@ LISTED = {
     "tutorials/quickstart.md": (TEMPLATE, "task.py"),
     "tutorials/pretrained.md": (ROOT / "examples/pretrained", "perception.py", "job.toml"),
     "tutorials/signals.md": (TEMPLATE / "signals", "task.py", "job.toml", "detect.py"),
-    "tutorials/retraining.md": (ROOT / "examples/battery", "task.py", "job.toml", "app.py"),
+    "tutorials/retraining.md": (
+        ROOT / "examples/battery",
+        "task.py",
+        "job.toml",
+        "app.py",
+        "int8.py",
+    ),
 }
 FLEET = {f"car-{number}": {} for number in range(100)}
 

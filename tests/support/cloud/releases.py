@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import base64
+import shlex
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from fastapi.testclient import TestClient
 
+from hetertrain.cli import main
+from hetertrain.identity.control import ControlClient
+from hetertrain_cloud.operator import calls, publishing
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.ota.packages import sign_release
 from hetertrain.task import build_model, layout_of, load_task, read_tensors
@@ -55,6 +61,24 @@ def weights_only(monkeypatch: pytest.MonkeyPatch) -> None:
         return scratch / "exported"
 
     monkeypatch.setattr(release_files, "export_task", export)
+
+
+@pytest.fixture
+def run(bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys):
+    """Run an operator's command as the publisher anna; it returns the exit code and all output."""
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    publishing.Keys.here().add("anna")
+    api = ControlClient("https://testserver")
+    monkeypatch.setattr(api, "_http", bench.client())
+    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(api))
+    monkeypatch.setattr(publishing.time, "sleep", lambda _: release_files.export_next(bench.plane))
+
+    def command(line: str) -> SimpleNamespace:
+        code = main(shlex.split(line))
+        printed = capsys.readouterr()
+        return SimpleNamespace(code=code, out=printed.out, err=printed.err)
+
+    return command
 
 
 def signature(client: TestClient, name: str, *, is_shadow: bool = False) -> dict[str, str]:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from hetertrain.core.frames import unpack
 from hetertrain.core.messages import ReleaseState
 from hetertrain_cloud.control import alerts
 from hetertrain_cloud.control.db.tables import Release
-from hetertrain_cloud.control.ota import releases
+from hetertrain_cloud.control.ota import releases, shadows
 from hetertrain_cloud.control.ota.rollouts import Rollouts
 from tests.support.cloud.control import Bench, enrol, say
-from tests.support.nodes.releases import make_release
+from tests.support.nodes.releases import as_shadow, make_release
 
 ORIGIN = {"digest": "", "package": None, "num_contributors": 0} | {
     name: {} for name in ("parameters", "metrics", "groups", "contributors")
@@ -31,11 +32,19 @@ class Cloud:
     def release(self, watch="error <= 0.2 for 5s", **wanted) -> bytes:
         with self.bench.plane.change("test") as change:
             new = releases.NewRelease(job="slope", watch=watch, **wanted)
-            row = releases.create(change, new, 1, ORIGIN)
+            row = releases.create(change, new, 1, ORIGIN | {"is_shadow": new.shadow})
             self.digests[row.number], signed, _ = make_release(self.store, row.number, watch)
             releases.end_export(change, row.name, signed.manifest.decode(), signed.packed, "")
+            self._signed = signed
+            signed = unpack(as_shadow(signed).releases[0]) if new.shadow else signed
             releases.sign(change, row, signed, needs_approval=False)
         return row.frame
+
+    def promote(self, number) -> None:
+        with self.bench.plane.change("test") as change:
+            row = change.find(Release, f"slope-{number}")
+            status = shadows.status_of(change.transaction, row).model_dump()
+            releases.promote(change, row, self._signed, status, share=None, needs_approval=False)
 
     def say(self, number, *cars, state="in_use", is_online=True, **said) -> None:
         states = (ReleaseState(release=self.digests[number], state=state, **said),)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
@@ -45,6 +46,15 @@ _EXPORTERS = "exporters"
 """In a release's origin: the control planes that began its export, and were not heard of again."""
 SIGNAL_SECONDS = 0.5
 """A signal to all our processes may end the export this long before the control plane stops."""
+
+
+@dataclass(slots=True)
+class _Told:
+    """What an export says beside its files."""
+
+    input: SignalInput | None = None
+    runtime: str = ""
+    warnings: list[str] = field(default_factory=list)
 
 
 def export_next(plane: ControlPlane) -> bool:
@@ -110,10 +120,10 @@ def _attempt(
         if job is None:
             raise TaskError(f"the job {release.job} was deleted")
         known = [Manifest.model_validate_json(each.manifest).files for each in before]
-        declared: list[SignalInput] = []
+        told = _Told()
         with tempfile.TemporaryDirectory(prefix="hetertrain-release-") as folder:
-            exported = _export(plane, job, release, Path(folder), declared.append)
-            doubts = _check_interface(plane, release, exported, next(iter(declared), None))
+            exported = _export(plane, job, release, Path(folder), told)
+            doubts = told.warnings + _check_interface(plane, release, exported, told.input)
             packing = Packing(exported, plane.files, known, Path(folder) / CODE)
         packed, downloads = packing.ways, packing.downloads(before[0].name if before else "")
         serial = Manifest.model_validate_json(last).serial if last else 0
@@ -139,7 +149,8 @@ def _attempt(
             headline=release.origin.get("headline"),
             caveat=release.origin.get("caveat", ""),
             parameters=release.origin["parameters"],
-            input=declared[0] if declared else None,
+            input=told.input,
+            runtime=told.runtime,
         ).text()
     except (NotLeaderError, SQLAlchemyError):
         raise
@@ -212,7 +223,7 @@ def _export(
     job: Job,
     release: Release,
     folder: Path,
-    on_input: Callable[[SignalInput], object],
+    told: _Told,
 ) -> Path:
     """Let the task write its model; return the folder with its files. Without a task there are the
     weights alone.
@@ -244,7 +255,9 @@ def _export(
         origin["parameters"],
         weights,
         refuses_personal=refuses,
-        on_input=on_input,
+        on_input=partial(setattr, told, "input"),
+        on_runtime=partial(setattr, told, "runtime"),
+        on_warning=told.warnings.append,
     )
 
 

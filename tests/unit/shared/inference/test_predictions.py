@@ -9,6 +9,9 @@ import sys
 import termios
 import threading
 import time
+
+
+from importlib.metadata import version
 from types import SimpleNamespace
 
 import can
@@ -184,6 +187,16 @@ def test_a_failing_model_gives_no_outputs_and_fails_its_trial(app, fault):
     assert not any(until(stream, "model_failed").outputs for _ in range(25))
     assert app.look()[name].state == "taken_back"
     assert (next(stream).status, app.wanted) == ("no_model", set())
+
+
+def test_a_graph_that_cannot_be_loaded_names_both_runtimes(app):
+    made = make_release(app.store, 1, graph=b"no graph", input=SPEED, runtime="onnxruntime 9.1")
+    app.order(made[1])
+    app.look()
+    reason = until(app.predictions(), "model_failed").reason
+    assert (
+        f"by onnxruntime {version('onnxruntime')} (it was verified with onnxruntime 9.1)" in reason
+    )
 
 
 def test_a_release_with_another_input_or_with_none(app):

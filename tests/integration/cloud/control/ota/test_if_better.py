@@ -17,9 +17,9 @@ from hetertrain_cloud.operator import calls, publishing
 from hetertrain_cloud.store.code_record import CODES_NOTE, Code, CodeRecord
 from tests.support.cloud.comparisons import Rounds
 from tests.support.cloud.control import JOB, code, enrol
-from tests.support.cloud.releases import PATH, weights_only
+from tests.support.cloud.releases import PATH, run, weights_only
 
-__all__ = ["weights_only"]
+__all__ = ["run", "weights_only"]
 ONES = [1.0] * 4
 
 
@@ -158,30 +158,21 @@ def test_a_model_of_a_deleted_job_is_not_replaced_without_a_comparison(rounds):
 
 
 @pytest.mark.usefixtures("weights_only")
-def test_the_command_has_an_exit_code_and_json_for_each_outcome(
-    rounds, tmp_path, monkeypatch, capsys
-):
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    publishing.Keys.here().add("anna")
-    api = ControlClient("https://testserver")
-    monkeypatch.setattr(api, "_http", rounds.bench.client())
-    monkeypatch.setattr(calls, "connect", lambda _: nullcontext(api))
-    monkeypatch.setattr(publishing.time, "sleep", lambda _: export_next(rounds.bench.plane))
+def test_the_command_has_an_exit_code_and_json_for_each_outcome(rounds, run):
+    def timer(more=""):
+        ran = run(f"release create fleet --if-better 3% {more}")
+        return ran.code, ran.out
 
-    def run(*more):
-        exit_code = main(["release", "create", "fleet", "--if-better", "3%", *more])
-        return exit_code, capsys.readouterr().out
-
-    exit_code, printed = run("--json")
+    exit_code, printed = timer("--json")
     made = json.loads(printed)
     assert (exit_code, made["outcome"], made["release"]["publisher"]) == (0, "released", "anna")
     rounds.set_state("fleet-1", "complete")
     rounds.play(9, {9: [0.98] * 4, 7: ONES})
-    assert run() == (
+    assert timer() == (
         14,
         "Nothing was released: version 9 is 2% better than fleet-1 (version 7) in mae, "
         "on the same data of 4 nodes, and must be 3% better.\n",
     )
     rounds.bench.clock.move(days=15)
-    exit_code, printed = run("--json")
+    exit_code, printed = timer("--json")
     assert (exit_code, json.loads(printed)["outcome"]) == (11, "not_compared")

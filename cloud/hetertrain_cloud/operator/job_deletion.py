@@ -1,0 +1,38 @@
+"""``job delete``, which asks first if vehicles run one of the job's releases."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from contextlib import suppress
+from typing import Any
+
+from hetertrain.errors import ControlError
+from hetertrain.text import printable
+from hetertrain.url_paths import url_path
+from hetertrain_cloud.operator.calls import argument, command
+from hetertrain_cloud.text.release_text import deletion_warning
+
+
+def _delete_job(client: Any, a: argparse.Namespace) -> None:
+    path, warning = url_path("jobs", a.name), ""
+    with suppress(ControlError):  # A token may have the right to delete, but not to read.
+        warning = deletion_warning(client.get(path))
+    if warning:
+        sys.stderr.write(f"warning: {printable(warning)}\n")
+    # Scripts cannot answer, and must keep working.
+    if warning and sys.stdin.isatty() and not getattr(a, "yes", False):
+        sys.stderr.write("Delete the job? [y/N] ")
+        sys.stderr.flush()
+        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+            raise ControlError("not_confirmed", "nothing was deleted")
+    client.delete(path)
+
+
+DELETE_COMMAND = command(
+    "job delete",
+    "delete a stopped job and its models",
+    _delete_job,
+    argument("name", help="the job's name"),
+    argument("--yes", action="store_true", help="do not ask if vehicles run one of its releases"),
+)

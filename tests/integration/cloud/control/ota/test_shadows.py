@@ -1,0 +1,126 @@
+"""A shadow from its creation to its promotion, and the vehicles that keep a release unchecked."""
+
+import json
+
+import pytest
+
+from hetertrain.core.frames import unpack
+from hetertrain.core.messages import ReleaseState
+from hetertrain.ota.messages import Shadows
+from hetertrain.ota.packages import digest_of
+from hetertrain.ota.release import UNCHECKED
+from hetertrain.ota.shadow import Paired
+from hetertrain_cloud.control.ota.release_files import export_next
+from hetertrain_cloud.control.ota.rollouts import Rollouts
+from tests.support.cloud.control import code, enrol, say
+from tests.support.cloud.releases import PATH, client, create, run, sign, signature, weights_only
+
+__all__ = ["client", "run", "weights_only"]
+pytestmark = pytest.mark.usefixtures("weights_only")
+RULE = "--watch 'mae <= 1.05 * current for 2h'"
+CARS = [f"car-{index}" for index in range(10)]
+
+
+class Fleet:
+    def __init__(self, bench, client):
+        self.bench, self.client, self.rollouts = bench, client, Rollouts(bench.plane)
+
+    def show(self, number, more=""):
+        self.rollouts.advance()
+        return self.client.get(f"{PATH}/fleet-{number}{more}").json()
+
+    def say(self, number, cars, state="in_use", **said):
+        digest = digest_of(self.show(number)["manifest"].encode())
+        for car in cars:
+            say(self.bench, car, releases=(ReleaseState(release=digest, state=state, **said),))
+        self.rollouts.advance()
+
+    def compare(self, cars, value):
+        self.say(2, cars, "shadow", recent=Paired(value, 1.0, 0.01, 600.0, 600).to_bytes())
+
+    def told(self, car):
+        """Return the numbers of a car's offer, and of its shadows."""
+        self.rollouts.advance()
+        offer, *rest = map(unpack, self.rollouts.frames(car, {"region": "north"}, []))
+        shadows = [unpack(each) for m in rest if isinstance(m, Shadows) for each in m.releases]
+        return [json.loads(each.manifest)["number"] for each in (offer, *shadows)]
+
+
+@pytest.fixture
+def fleet(bench, client, run):
+    """All cars keep fleet-1, and have reported its error."""
+    made = Fleet(bench, client)
+    made.said = run(f"release create fleet --version 3 {RULE}").err
+    made.say(1, CARS, is_good=True, reports=50, metrics={"mae": 1.0})
+    return made
+
+
+def test_a_first_release_completes_but_is_shown_as_unchecked(fleet, run):
+    assert "10 of its 10 vehicles reported no mae under an earlier release" in fleet.said
+    shown = fleet.show(1)
+    assert [shown[key] for key in ("state", "good", "unchecked")] == ["complete", 10, 10]
+    assert "0 passed, 0 failed, 10 unchecked" in run("release show fleet-1").out
+    assert run("release vehicles fleet-1").out.count("unchecked") == 10
+    assert "unchecked" not in run(f"release create fleet {RULE}").err
+
+
+def test_unchecked_vehicles_neither_end_a_stage_nor_outvote_failures(fleet, run):
+    run(f"release create fleet {RULE}")
+    fleet.say(2, CARS[8:], why="mae is 9, asked for is <= 1")
+    fleet.say(2, CARS[:8], why=f"mae is 9; {UNCHECKED}")
+    fleet.say(2, CARS[:8], is_good=True)  # An older agent no longer says why.
+    assert fleet.show(2)["waiting_for"].startswith("1 more good verdict needed; 2 in use")
+    fleet.say(2, CARS[8:9], "taken_back", is_good=False)
+    assert (fleet.show(2)["state"], fleet.show(2)["unchecked"]) == ("taken_back", 8)
+
+
+def test_a_shadow_is_compared_by_label_and_kept_until_each_cars_stage(fleet, run):
+    enrol(fleet.bench, fleet.client, ["van-0", "van-1"], labels={"region": "south"})
+    assert "no vehicle has compared it yet" in run(f"release create fleet --shadow {RULE}").out
+    assert fleet.told("car-0") == [1, 2]
+    assert "promote it, or take it back" in run("release create fleet").err
+    fleet.compare(CARS[:9], 0.9)
+    fleet.compare(["van-0", "van-1"], 1.1)
+    fleet.say(2, CARS[9:], "no_shadow", why="its owner accepts no shadows")
+    shown = run("release show fleet-2").out
+    assert "region=north: mae -10.0% ± 0.8% (0.9000 against 1; 9 vehicles, 90 min): it is better" in shown
+    assert "+10.0%" in run("release vehicles fleet-2").out
+
+    assert "where region=south, mae +10.0%" in run("release promote fleet-2 --share 10%").err
+    told = [fleet.told(car) for car in (*CARS[:9], "van-0", "van-1")]
+    assert told.count([2]) in (1, 2)
+    assert told.count([1, 2]) == 11 - told.count([2]), "the others keep its files"
+    fleet.compare(CARS, 5.0)
+    assert fleet.show(2)["shadow"]["value"] == 0.9, "it shows the grounds of the promotion"
+    assert run("release promote fleet-2").code == 11
+
+
+def test_a_shadow_that_is_taken_back_leaves_the_active_release_alone(fleet, run):
+    run(f"release create fleet --shadow {RULE}")
+    fleet.compare(CARS[:3], float("nan"))
+    fleet.compare(CARS[3:], 0.5)
+    assert fleet.show(2)["shadow"]["verdict"] == "failing"
+    run("release take-back fleet-2 crashes")
+    assert fleet.told("car-0") == [1]
+
+
+def test_a_shadow_needs_a_release_to_run_beside(client):
+    assert code(client.post(PATH, json={"job": "fleet", "shadow": True})) == "nothing_to_shadow"
+
+
+def test_a_promotion_needs_its_own_signature_and_its_own_approval(fleet):
+    client, other, path = fleet.client, fleet.bench.client("releaser"), f"{PATH}/fleet-2"
+    fleet.bench.plane.needs_second_approval = True
+    create(client, shadow=True)
+    export_next(fleet.bench.plane)
+    sign(client, "fleet-2", is_shadow=True)
+    assert fleet.told("car-0") == [1]
+    assert other.post(f"{path}/approve").json()["state"] == "shadow"
+
+    replayed = signature(client, "fleet-2", is_shadow=True)
+    assert code(other.post(f"{path}/promote", json=replayed)) == "signature_invalid"
+    assert other.post(f"{path}/promote", json=signature(client, "fleet-2")).is_success
+    assert fleet.told("car-0") == [1, 2]
+    assert code(other.post(f"{path}/approve")) == "same_person"
+    assert client.post(f"{path}/approve").json()["state"] == "rolling_out"
+    assert fleet.told("car-0") == [2]
