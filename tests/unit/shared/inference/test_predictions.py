@@ -9,8 +9,6 @@ import sys
 import termios
 import threading
 import time
-
-
 from importlib.metadata import version
 from types import SimpleNamespace
 

@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import json
-from contextlib import nullcontext
 from dataclasses import asdict
 from math import nan
 
 import pytest
 
-from hetertrain.cli import main
-from hetertrain.identity.control import ControlClient
 from hetertrain_cloud.control.db.tables import Job
-from hetertrain_cloud.control.ota.release_files import export_next
-from hetertrain_cloud.operator import calls, publishing
 from hetertrain_cloud.store.code_record import CODES_NOTE, Code, CodeRecord
 from tests.support.cloud.comparisons import Rounds
 from tests.support.cloud.control import JOB, code, enrol

@@ -144,7 +144,9 @@ def test_another_interface_is_refused_by_name_unless_the_user_insists(jobs, monk
     refusal = jobs.run("release create next --as fleet").err
     assert "window is 5 instead of 3" in refusal
     assert "5, 1] instead of float [" in refusal
-    assert "same windows" in jobs.run("release create next --as fleet --shadow --other-interface").err
+    assert (
+        "same windows" in jobs.run("release create next --as fleet --shadow --other-interface").err
+    )
     ran = jobs.run("release create next --as fleet --other-interface")
     assert (ran.code, "warning: its interface differs" in ran.err) == (0, True)
 
