@@ -341,6 +341,7 @@ COMMANDS = (
             job | {"state": state_word(job), "metrics": latest_figures(job) or None}
         ),
     ),
+    call("job show", "the same as job status", "GET /jobs/{name}", NAME, prints=show_job),
     call(
         "job status", "show a job and what it waits for", "GET /jobs/{name}", NAME, prints=show_job
     ),

@@ -12,7 +12,7 @@ _OPERATOR_GROUPS = {
     "cell": "drain list remove resume show",
     "claim": "create list revoke",
     "gateway": "list",
-    "job": "change create delete exclude include list move pause start status stop",
+    "job": "change create delete exclude include list move pause show start status stop",
     "node": "approve decommission forget label list log revoke show software",
     "publisher": "create list revoke",
     "question": "cancel close delete list show",
