@@ -28,10 +28,10 @@ def test_a_job_shows_its_release_best_version_curves_and_default_parameters(page
     expect(chart).to_have_accessible_name("r2 of fleet")
     legend = page.locator("li:has(.key)")
     expect(legend).to_contain_text(
-        ["R2", "Baseline: initial", "Released: version", "Best: version"]
+        ["r2", "Baseline: initial", "Released: version", "Best: version"]
     )
     page.get_by_label("Metric", exact=True).select_option("r2_bus")
-    expect(chart).to_have_accessible_name("r2 bus of fleet")
+    expect(chart).to_have_accessible_name("r2_bus of fleet")
     expect(page.get_by_role("main")).to_contain_text(re.compile(r"learning_rate\S+ \(default\)"))
 
 

@@ -211,7 +211,7 @@ def test_two_jobs_are_compared_best_first(page: Page, fleet: Production) -> None
     go(page, "compare?jobs=beginner")
     page.get_by_label("Add a job").select_option("fleet")
     rows = page.get_by_role("table", name="The best of each job").get_by_role("row")
-    of_metric = rows.filter(has_text="R2, higher is better")
+    of_metric = rows.filter(has_text="r2, higher is better")
     expect(of_metric).to_have_count(2)
     expect(of_metric.first.get_by_role("link")).to_have_text("fleet")
     page.get_by_role("link", name="Remove beginner").click()

@@ -12,7 +12,6 @@ from typing import Any
 import nicegui
 from nicegui.element import Element
 
-from hetertrain_cloud.console import words
 from hetertrain_cloud.console.elements import Region, empty
 from hetertrain_cloud.text import figure_text
 
@@ -336,8 +335,3 @@ def metric_curve(
 def initial(rows: Sequence[Mapping[str, Any]], metric: str) -> list[float]:
     """Return version 0's value of a metric, if it has one."""
     return [r["metrics"][metric] for r in rows if r["version"] == 0 and metric in r["metrics"]]
-
-
-def titled(metric: str) -> str:
-    """Write a metric's name for people."""
-    return words.plain(metric).capitalize()

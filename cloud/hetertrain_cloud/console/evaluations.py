@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from hetertrain_cloud.console import words
-from hetertrain_cloud.console.charts import UNMEASURED, titled
+from hetertrain_cloud.console.charts import UNMEASURED
 from hetertrain_cloud.console.elements import Stat, Tone, callout, with_code
 from hetertrain_cloud.text import evaluation_text, figure_text
 from hetertrain_cloud.text.comparison_text import gain_basis, gain_of, percent
@@ -25,8 +25,8 @@ def quality_title(evaluation: Evaluation) -> str:
 def metric_title(name: str, headline: Headline) -> str:
     """Name a metric; only the headline has a known direction."""
     if headline and headline["name"] == name:
-        return f"{titled(name)}, {figure_text.direction(headline)}"
-    return titled(name)
+        return f"{name}, {figure_text.direction(headline)}"
+    return name
 
 
 def metric_stats(metrics: Metrics, evaluation: Evaluation, headline: Headline) -> list[Stat]:
@@ -58,7 +58,7 @@ def metrics_cell(
         return None
     cell = headline_cell(names[0], metrics, evaluation)
     more = f", {len(names) - 1}\xa0more" if names[1:] else ""
-    return cell | {"text": f"{words.plain(names[0])}\xa0{cell['text']}{more}"}
+    return cell | {"text": f"{names[0]}\xa0{cell['text']}{more}"}
 
 
 def headline_stats(job: Mapping[str, Any]) -> list[Stat]:
@@ -72,12 +72,12 @@ def headline_stats(job: Mapping[str, Any]) -> list[Stat]:
     ):
         if version is not None:
             cell = headline_cell(name, metrics, evaluation)
-            title = f"{label} {words.plain(name)}, version\xa0{version:,}"
+            title = f"{label} {name}, version\xa0{version:,}"
             found.append((title, cell["text"], cell["note"]))
     comparison = job.get("comparison") or {"models": ()}
     for model in comparison["models"]:
         if model["release"] and model["version"] != comparison["best"]:
-            title = f"Released {words.plain(name)}, version\xa0{model['version']:,}"
+            title = f"Released {name}, version\xa0{model['version']:,}"
             found.append((title, figure_text.number(model["value"]), _rank(model)))
     return found
 

@@ -79,6 +79,8 @@ class Filter:
     kind: str = "select"
     """Of its field; a ``search`` always stands above the list, all others are added when needed."""
     options: Options = ()
+    write: Callable[[str], str] = str
+    """Writes the chosen value for people."""
 
 
 class Table(Element, component="static/table.js"):
@@ -226,8 +228,9 @@ class Filters:
     def _show_chips(self, shown: tuple[dict[str, str], list[Filter]]) -> None:
         chosen, typed = shown
         for name, value in chosen.items():
+            which = self._filters[name]
             with tag("span", "", "chip"):
-                tag("span", f"{self._filters[name].label}: {words.plain(value)}")
+                tag("span", f"{which.label}: {which.write(value)}")
                 self._end(name)
         for each in typed:
             with tag("span", "", "chip"):

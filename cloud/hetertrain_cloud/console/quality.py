@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from hetertrain.url_paths import url_path
-from hetertrain_cloud.console import charts, words
+from hetertrain_cloud.console import charts
 from hetertrain_cloud.console.client import ApiClient
 from hetertrain_cloud.console.elements import Region, tag
 from hetertrain_cloud.text.figure_text import number
@@ -73,7 +73,7 @@ def quality_chart(rows: Rows, metric: str, across: str, job: Job) -> tuple[dict[
     values = [*(y for each in chart["series"] for _, y in each["data"]), *baseline.values()]
     axis = _log_axis(values) if _is_minimised(metric, job) else {}
     chart["yAxis"] |= axis
-    legend = [("metric", charts.titled(metric) + " (log scale)" * bool(axis))]
+    legend = [("metric", metric + " (log scale)" * bool(axis))]
     if baseline:
         data = [[points[version][0], charts.rounded(value)] for version, value in baseline.items()]
         chart["series"].append(
@@ -111,7 +111,7 @@ def _baseline(
 ) -> tuple[str, dict[int, float]]:
     """Return the name and the values by version of the task's baseline, else of version 0."""
     if name := baseline_of(metric, {name for metrics in drawn.values() for name in metrics}):
-        return words.plain(name), {v: each[name] for v, each in drawn.items() if name in each}
+        return name, {v: each[name] for v, each in drawn.items() if name in each}
     return "initial model", dict.fromkeys(drawn, drawn[0][metric]) if 0 in drawn else {}
 
 
@@ -140,7 +140,7 @@ def verdict(job: Job) -> str:
         return ""
     own, other = values[headline["name"]], values[name]
     is_better = own < other if headline["direction"] == "min" else own > other
-    figures = f"{words.plain(headline['name'])} is {number(own)} against {number(other)}"
+    figures = f"{headline['name']} is {number(own)} against {number(other)}"
     return f"The best version {'beats' if is_better else 'does not beat'} the baseline: {figures}."
 
 
@@ -154,7 +154,7 @@ class QualityPlot:
     def draw(self, rows: Rows, metric: str, across: str, job: Job) -> None:
         """Draw a job's metric over one of ``charts.ACROSS``."""
         chart, legend = quality_chart(rows, metric, across, job)
-        self._plot.draw(f"{words.plain(metric)} of {job['name']}", chart)
+        self._plot.draw(f"{metric} of {job['name']}", chart)
         self._legend.show(legend)
 
 

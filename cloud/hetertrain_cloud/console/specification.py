@@ -92,7 +92,9 @@ class Option:
 
     @property
     def label(self) -> str:
-        """Its name, for people."""
+        """Its name, for people. A task's parameter keeps the name that its author gave it."""
+        if self.name.startswith(PARAMETER):
+            return self.name.removeprefix(PARAMETER)
         return words.plain(self.name.rpartition(".")[2]).capitalize()
 
     @property
@@ -129,22 +131,22 @@ async def form_of(api: ApiClient, job: str | None = None) -> Form:
     options = options_of(found["specification"])
     if found["parameters"] is not None:
         del options["parameters"]
-        own = options_of(found["parameters"]).values()
+        own = options_of(found["parameters"], is_ours=False).values()
         options |= {f"{PARAMETER}{o.name}": replace(o, name=f"{PARAMETER}{o.name}") for o in own}
     return Form(options, found["presets"])
 
 
-def options_of(schema: Mapping[str, Any]) -> dict[str, Option]:
-    """Return the options of a JSON schema, by name."""
+def options_of(schema: Mapping[str, Any], *, is_ours: bool = True) -> dict[str, Option]:
+    """Return the options of a JSON schema, by name. A task's schema is not ours to reword."""
     required = schema.get("required", ())
     options = {}
     for name, field in schema["properties"].items():
-        options[name] = _option(name, field, is_required=name in required)
+        options[name] = _option(name, field, is_required=name in required, is_ours=is_ours)
         reference = field.get("anyOf", [{}])[0].get("$ref", "")
         table = schema.get("$defs", {}).get(reference.rpartition("/")[2], {})
         if "properties" in table:
             options[name] = replace(options[name], kind="table", default=False, example="")
-            keys = options_of(table).values()
+            keys = options_of(table, is_ours=is_ours).values()
             options |= {f"{name}.{o.name}": replace(o, name=f"{name}.{o.name}") for o in keys}
     return options
 
@@ -311,14 +313,15 @@ def written(value: object) -> list[str]:
             return [str(value)]
 
 
-def _option(name: str, field: Mapping[str, Any], *, is_required: bool) -> Option:
+def _option(name: str, field: Mapping[str, Any], *, is_required: bool, is_ours: bool) -> Option:
     types = [part for part in field.get("anyOf", [field]) if part.get("type") != "null"]
     kind = _kind(types[0])
     example = next(iter(field.get("examples", ())), None)
+    description = field.get("description", "")
     return Option(
         name=name,
         kind=kind,
-        description=words.sentence(field["description"]) if field.get("description") else "",
+        description=description and words.sentence(description, is_ours=is_ours),
         bounds=_bounds(types[0]),
         example="" if example is None else str(_entry(kind, example, "")),
         default=_entry(kind, field.get("default"), False if kind == "switch" else ""),
@@ -350,7 +353,7 @@ def _bounds(field: Mapping[str, Any]) -> str:
         "maxProperties": "at most {:,g} lines",
     }
     found = [text.format(field[key]) for key, text in texts.items() if _tells(field.get(key))]
-    return words.sentence(", ".join(found)) if found else ""
+    return words.sentence(", ".join(found), is_ours=True) if found else ""
 
 
 def _tells(bound: float | None) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 
 from hetertrain.core.tiers import TIERS
@@ -28,6 +29,14 @@ _DOING_TONES: dict[str, Tone] = {
     "train_failed": "bad",
     "offline": "quiet",
 }
+_OPENING = re.compile(
+    r"(?:it|there|this|that|you"
+    r"|(?:the|an?|no|not|none|nothing|nobody|its|your|these|another|all|each|every|most|only|too"
+    r"|after|at|for|in|now|log|use|write|give|waiting|continues|taken|failed:"
+    r"|version|nodes|vehicles)"
+    r"(?! (?:is|was|has) )) "
+)
+"""Our own first words. Before a verb, as in "a is running", such a word is somebody's name."""
 
 
 def doing_tone(doing: str) -> Tone:
@@ -52,18 +61,30 @@ def tier(name: str) -> str:
 
 
 def plain(code: str) -> str:
-    """Write a code for people."""
+    """Write one of our codes for people. A name that a user has chosen must stay as it is."""
     return code.replace("_", " ")
 
 
 def malformed(errors: Sequence[tuple[str, str]]) -> str:
     """Say what is wrong where in a request; empty: nothing is."""
-    return "; ".join(f"{plain(at.rpartition('.')[2])}: {said}" for at, said in errors)
+    return "; ".join(f"{_field(at)}: {said}" for at, said in errors)
 
 
-def sentence(text: str) -> str:
-    """Write a text as a sentence of its own."""
-    return text[:1].upper() + text[1:] + ("" if text.endswith((".", "!", "?")) else ".")
+def _field(at: str) -> str:
+    """Name the field at a place in a request. Users choose the keys of labels and parameters."""
+    chosen = re.search(r"(?:labels|parameters)\.(.+)", at)
+    return chosen[1] if chosen else plain(at.rpartition(".")[2])
+
+
+def sentence(text: str, *, is_ours: bool = False) -> str:
+    """Write a text as a sentence of its own.
+
+    Many texts begin with the name of a job, a node or a metric, which must keep its spelling. So
+    the first word gets a capital only if it is a common one, or if the caller knows it ``is_ours``.
+    """
+    if is_ours or _OPENING.match(text):
+        text = text[:1].upper() + text[1:]
+    return text + ("" if text.endswith((".", "!", "?")) else ".")
 
 
 def label_texts(labels: Mapping[str, str]) -> list[str]:

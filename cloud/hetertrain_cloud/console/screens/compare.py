@@ -14,7 +14,6 @@ from hetertrain_cloud.console.charts import (
     by_metric,
     initial,
     lines,
-    titled,
 )
 from hetertrain_cloud.console.client import ProblemAnswer
 from hetertrain_cloud.console.elements import Region, card, empty, icon, link, tag
@@ -156,7 +155,7 @@ class Compare:
             with card():
                 empty(*UNMEASURED)
         for metric in metrics:
-            with card(titled(metric)):
+            with card(metric):
                 self._charts[metric] = Chart()
 
     def _draw(self) -> None:
@@ -164,7 +163,7 @@ class Compare:
         curves = {job: by_metric(rows, across) for job, rows in self._runs.items()}
         for metric, chart in self._charts.items():
             # A job without the metric keeps its place, and with it its colour.
-            label = f"{words.plain(metric)} of {', '.join(self._jobs)}"
+            label = f"{metric} of {', '.join(self._jobs)}"
             points = {job: of.get(metric, []) for job, of in curves.items()}
             starts = [value for rows in self._runs.values() for value in initial(rows, metric)]
             chart.draw(label, lines(points, across, starts))

@@ -16,7 +16,6 @@ from hetertrain_cloud.console.charts import (
     Plot,
     bars,
     by_metric,
-    titled,
 )
 from hetertrain_cloud.console.elements import Region, card, empty, facts, link, stats, tag
 from hetertrain_cloud.console.forms import Field
@@ -202,7 +201,8 @@ async def build(view: View) -> None:
         links.show(job)
         excluded.show(job)
         states = [
-            {"num": n, "code": c, "meaning": words.sentence(m)} for n, c, m in recording_rows(job)
+            {"num": n, "code": c, "meaning": words.sentence(m, is_ours=True)}
+            for n, c, m in recording_rows(job)
         ]
         recording_card.set_visibility(bool(states))
         recording.show(states)
@@ -290,7 +290,7 @@ def show_specification(specification: Mapping[str, Any]) -> None:
         for line in written(value):
             tag("div", line)
 
-    facts({titled(name): partial(show, value) for name, value in specification.items()})
+    facts({words.plain(n).capitalize(): partial(show, v) for n, v in specification.items()})
 
 
 SCREEN = Screen("/jobs/{name}", "Job", build, "jobs:read", "Jobs")

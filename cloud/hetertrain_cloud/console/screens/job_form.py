@@ -177,7 +177,7 @@ class SpecificationForm:
     def _with_line(self, error: tuple[str, str]) -> str:
         name, message = error
         line = line_of(str(self._text.value), name) if name else None
-        at = "" if line is None else f"line {line}, "
+        at = "" if line is None else f"Line {line}, "
         return words.sentence(f"{at}{name}: {message}" if name else message)
 
     def _switch(self, option: str) -> bool:

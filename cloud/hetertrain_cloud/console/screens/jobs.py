@@ -103,9 +103,9 @@ def status(job: Job) -> tuple[str, bool]:
     """Say how a job stands, and whether it waits for something."""
     text = job["waiting_for"]["text"]
     if job["state"] not in ("running", "starting") or job["waiting_for"]["code"] in AT_REST:
-        return words.sentence(text), False
+        return words.sentence(text, is_ours=True), False
     if job["waiting_for"]["code"] not in AT_WORK:
-        return words.sentence(text), True
+        return words.sentence(text, is_ours=True), True
     if not job["versions_per_hour"]:
         return words.sentence(f"waiting for {job['waiting_for']['summary']}"), True
     seconds = 3600 / job["versions_per_hour"]

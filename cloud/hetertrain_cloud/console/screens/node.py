@@ -101,7 +101,7 @@ def show_explanation(found: Mapping[str, Any]) -> None:
     with callout(found["summary"], tone=tone):
         if first is not None and first["advice"]:
             with tag("p"):
-                with_code("span", f"{words.sentence(first['advice'])} ")
+                with_code("span", f"{words.sentence(first['advice'], is_ours=True)} ")
                 if first["link"]:
                     link("Show", to(first["link"]))
     passed = [check for check in checks if check["state"] == "ok"]

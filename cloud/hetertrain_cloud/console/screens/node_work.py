@@ -41,7 +41,7 @@ def show_recordings(recordings: Sequence[Mapping[str, Any]]) -> None:
             with tag("div", "", "row"):
                 link(each["job"], to(url_path("jobs", each["job"])))
                 pill(words.plain(each["status"]), TONES.get(each["status"], "quiet"))
-                tag("span", words.sentence(each["text"]))
+                tag("span", words.sentence(each["text"], is_ours=True))
             span = "not reported"
             if each["days"] is not None:
                 span = f"{_days(each['days'])}; the vehicle can keep {_days(each['kept_days'])}"

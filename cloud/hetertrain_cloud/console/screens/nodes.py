@@ -28,7 +28,7 @@ FILTERS = (
     Filter("contains", "Name contains", "search"),
     Filter("state", "Enrolment"),
     Filter("role", "Role", options=(("vehicle", "vehicles"), ("edge", "gateways"))),
-    Filter("doing", "Status"),
+    Filter("doing", "Status", write=words.plain),
     Filter("held_by", "Blocked by rule"),
     Filter("tier", "Tier"),
     Filter("cell", "Cell"),
@@ -103,7 +103,7 @@ def options_of(counts: Mapping[str, Any], jobs: Mapping[str, Any]) -> dict[str, 
     ``counts`` is the API's answer for the fleet, and ``jobs`` its first page of jobs.
     """
 
-    def counted(field: str, write: Callable[[str], str] = words.plain) -> Options:
+    def counted(field: str, write: Callable[[str], str] = str) -> Options:
         of = labels if field == "labels" else counts[field]
         listed = [(key, f"{write(key)} ({num:,})") for key, num in of.items()]
         return listed + forms.unlisted(counts["left_out"].get(field, 0))
@@ -116,13 +116,13 @@ def options_of(counts: Mapping[str, Any], jobs: Mapping[str, Any]) -> dict[str, 
     }
     return {
         "state": counted("by_state"),
-        "doing": counted("by_doing"),
-        "held_by": counted("not_eligible_by_rule", str),
+        "doing": counted("by_doing", words.plain),
+        "held_by": counted("not_eligible_by_rule"),
         "tier": counted("by_tier"),
         "cell": counted("by_cell"),
-        "software": counted("by_software", str),
+        "software": counted("by_software"),
         "job": names + forms.unlisted(jobs["total"] - len(names)),
-        "label": counted("labels", str),
+        "label": counted("labels"),
     }
 
 

@@ -49,9 +49,9 @@ def show_reasons(shown: tuple[str, Sequence[Mapping[str, Any]]]) -> None:
                 with tag("div"):
                     address = to(url_path("jobs", job, "refusals"), reason=each["reason"])
                     link(words.plain(each["reason"]).capitalize(), address)
-                    tag("p", words.sentence(each["explanation"]))
+                    tag("p", words.sentence(each["explanation"], is_ours=True))
                     if each["advice"]:
-                        with_code("p", words.sentence(each["advice"]), "muted")
+                        with_code("p", words.sentence(each["advice"], is_ours=True), "muted")
 
 
 async def build(view: View) -> None:
@@ -80,7 +80,10 @@ async def build(view: View) -> None:
             COLUMNS,
             key="number",
             nothing=("Nothing was refused", "Every update received was usable."),
-            filters=(Filter("node", "Exact name of a node", "search"), Filter("reason", "Reason")),
+            filters=(
+                Filter("node", "Exact name of a node", "search"),
+                Filter("reason", "Reason", write=words.plain),
+            ),
             on_page=show,
             is_log=True,
         )

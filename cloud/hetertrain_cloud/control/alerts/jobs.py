@@ -225,7 +225,7 @@ def refusal_alerts(job: str, history: JobHistory, now: datetime) -> Iterator[Ale
             names = sorted(nodes[reason, detail])
             of = f" of {some_names(names)}" if names else ""
             text = f"{job} refused {many(count, 'message')}{of} in the last 10 minutes ({reason})."
-            why = f"{detail.capitalize()}." if detail else means.text
+            why = f"{detail[0].upper()}{detail[1:]}." if detail else means.text
             if reason == "frame_identity":  # Nobody should revoke a node without the evidence.
                 why += f" The newest: {newest[reason, detail]}."
             yield raised("updates_refused", f"{text} {why}", name=job, advice=means.advice)

@@ -467,7 +467,9 @@ def _held(said: NodeState, job: Job, kind: str) -> Fault:
     is_jobs = rule in {_normal(text) for text in job.specification.get(kind, ())}
     whose = f"job {job.name} requires" if is_jobs else "its owner requires"
     text = " and ".join(found)
-    text = f"{text[:1].upper()}{text[1:]}: {whose} {rule}"
+    if not text.startswith(tuple(f"{signal.rpartition('.')[2]} is " for signal in signals)):
+        text = text[:1].upper() + text[1:]  # A signal's name keeps its spelling.
+    text = f"{text}: {whose} {rule}"
     if None in values:
         return Fault(text, "check the node's signal source: it does not provide this signal")
     change = "change the job's rules" if is_jobs else "change the rules in the node's settings"

@@ -118,6 +118,15 @@ def test_the_diagnosis_names_tensors_but_no_past_crash(failure, failures, is_nam
     assert (failure in found.summary) == is_named
 
 
+def test_the_diagnosis_keeps_the_spelling_of_a_signal():
+    found = explain(says("not_eligible", "x", reasons={"rule": ("Truck.soc > 20", "10")}))
+    assert found.summary.startswith("soc is 10")
+
+
+def test_job_show_is_job_status(printed):
+    assert printed("job show", "energy", JOB) == printed("job status", "energy", JOB)
+
+
 def test_job_status_prints_figures_and_what_qualifies_them(printed):
     text = printed("job status", "energy", JOB)
     assert f"version 4: wh 10.10 ({BASIS}); r2 0.5000 (3 nodes, 60 examples)" in text

@@ -67,7 +67,7 @@ def test_a_tasks_parameters_are_fields_of_their_own_with_its_bounds() -> None:
     rate = "parameters.learning_rate"
     form = asyncio.run(spec.form_of(Api(), "driving"))  # type: ignore[arg-type]
     assert "parameters" not in form.options
-    assert (form.options[rate].label, form.options[rate].kind) == ("Learning rate", "number")
+    assert (form.options[rate].label, form.options[rate].kind) == ("learning_rate", "number")
     assert form.options[rate].bounds == "More than 0, at most 1."
     assert rate in spec.basic_names(form.options)
     entries = spec.entries_of({"task": TASK, "parameters": {"learning_rate": 0.5}}, form.options)

@@ -43,6 +43,22 @@ def test_a_malformed_request_is_explained_by_what_is_wrong_where() -> None:
     errors = [("query.contains", "1 to 64 characters"), ("body.cut_seconds", "more than 0")]
     assert words.malformed(errors) == "contains: 1 to 64 characters; cut seconds: more than 0"
     assert words.malformed([]) == ""
+    assert words.malformed([("body.labels.truck_kind", "too long")]) == "truck_kind: too long"
+
+
+@pytest.mark.parametrize(
+    ("text", "first"),
+    [
+        ("minADE is 0.5 on 1 vehicle", "minADE"),
+        ("traj is running: stop it first", "traj"),
+        ("the-job has no best version", "the-job"),
+        ("a is running", "a"),
+        ("a rollback is pending", "A"),
+        ("there is no such job", "There"),
+    ],
+)
+def test_a_name_keeps_its_spelling_at_the_start_of_a_sentence(text: str, first: str) -> None:
+    assert words.sentence(text) == f"{first} {text.partition(' ')[2]}."
 
 
 def test_a_tier_is_written_with_the_rate_of_its_links() -> None:
