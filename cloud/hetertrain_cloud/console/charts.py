@@ -140,9 +140,10 @@ def ends(curves: Mapping[str, Points], visible: Sequence[float] = ()) -> dict[st
     has_span = 0 < span < math.inf
     is_below = has_span and least < low - FAR_OFF * span
     is_above = has_span and greatest > high + FAR_OFF * span
+    step = round_up(span / 5) if is_below or is_above else 1.0
     return {
-        "min": float(f"{low - span / 2:.2g}") if is_below else None,
-        "max": float(f"{high + span / 2:.2g}") if is_above else None,
+        "min": float(f"{step * math.floor((low - span / 2) / step):.12g}") if is_below else None,
+        "max": float(f"{step * math.ceil((high + span / 2) / step):.12g}") if is_above else None,
     }
 
 

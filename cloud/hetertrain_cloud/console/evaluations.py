@@ -42,10 +42,14 @@ def metric_stats(metrics: Metrics, evaluation: Evaluation, headline: Headline) -
     ]
 
 
-def headline_cell(name: str, metrics: Metrics, evaluation: Evaluation) -> dict[str, str]:
-    """Return one metric's value with its basis."""
+def headline_cell(
+    name: str, metrics: Metrics, evaluation: Evaluation, *, is_carried: bool = False
+) -> dict[str, str]:
+    """Return one metric's value with its basis, or the reason why it has none."""
     value = figure_text.means(metrics, evaluation).get(name)
-    note = "" if value is None else figure_text.basis(evaluation, name)
+    note = figure_text.basis(evaluation, name)
+    if value is None:
+        note = figure_text.why_no_value(evaluation, is_carried=is_carried)
     return {"text": figure_text.number(value), "note": note}
 
 
@@ -71,7 +75,10 @@ def headline_stats(job: Mapping[str, Any]) -> list[Stat]:
         ("Latest", newest.get("version"), newest.get("metrics"), job["newest_evaluation"]),
     ):
         if version is not None:
-            cell = headline_cell(name, metrics, evaluation)
+            is_carried = figure_text.is_carried(job, version)
+            cell = headline_cell(name, metrics, evaluation, is_carried=is_carried)
+            if version < job.get("code_since", 0):
+                cell["note"] += "; measured with the earlier code"
             title = f"{label} {name}, version\xa0{version:,}"
             found.append((title, cell["text"], cell["note"]))
     comparison = job.get("comparison") or {"models": ()}

@@ -48,7 +48,8 @@ class Column:
     of: Of
     kind: str = "text"
     """How the browser writes it: text, code, number, bytes, seconds, date, ago (a time, or now),
-    link (text, href, note), pill (text, tone, note), labels (texts), bar (share, text).
+    link (text, href, note), figure (text, note), pill (text, tone, note), labels (texts),
+    bar (share, text).
     """
     sort: str = ""
     """The API's word to sort by it; empty: it cannot."""
@@ -102,13 +103,12 @@ class Table(Element, component="static/table.js"):
         super().__init__()
         self.chosen: list[str] = []
         """The keys of the chosen items, on whichever page."""
-        self._columns, self._actions, self._key = columns, actions, key
+        self._actions, self._key = actions, key
         self._on_choose = on_choose
         self._items: dict[str, Item] = {}
-        names = ("label", "kind", "sort", "phone")
+        self.set_columns(columns)
         self.props.update(
             caption=caption,
-            columns=[{name: getattr(column, name) for name in names} for column in columns],
             actions=[{"label": action.label, "rare": action.rare} for action in actions],
             selectable=on_choose is not None,
             rows=[],
@@ -118,6 +118,14 @@ class Table(Element, component="static/table.js"):
         self.on("act", self._act)
         if on_sort is not None:
             self.on("sort", lambda event: on_sort(event.args))
+
+    def set_columns(self, columns: Sequence[Column]) -> None:
+        """Use these columns. Call ``show`` next, before anything is awaited, to fill them."""
+        self._columns = columns
+        names = ("label", "kind", "sort", "phone")
+        heads = [{name: getattr(column, name) for name in names} for column in columns]
+        if heads != self.props.get("columns"):
+            self.props.update(columns=heads, rows=[])
 
     def show(self, items: Sequence[Item], **order: object) -> None:
         """Show these items; ``order`` is what they are sorted by (sort, descending)."""

@@ -22,6 +22,8 @@ BASELINE_WORDS = ("baseline", "naive", "persistence", "last_value")
 """A metric whose name is another's with one of these before or after it is that one's baseline."""
 LOG_RATIO = 20
 """An error that spans this factor gets a logarithmic axis, on which late progress is visible."""
+NEAR_SPANS = 2
+"""A baseline more than this many heights of the curve away is not drawn: it would flatten it."""
 MARKS = {
     "released": ("circle", 17, "var(--series-2)", 4),
     "best": ("diamond", 15, "var(--good)", 19),
@@ -67,20 +69,25 @@ def quality_chart(rows: Rows, metric: str, across: str, job: Job) -> tuple[dict[
         return {}, []
     name, baseline = _baseline(drawn, metric)
     visible = [drawn[version][metric] for _, version in marked(job) if version in drawn]
-    latest = list(baseline.values())[-1:]
-    chart = charts.metric_curve(rows, metric, across, [*visible, *latest])
+    alone, is_error = charts.metric_curve(rows, metric, across, visible), _is_minimised(metric, job)
+    values = [y for each in alone["series"] for _, y in each["data"]]
+    low, high = _near(alone["yAxis"], values, is_log=is_error and bool(_log_axis(values)))
+    near = {version: value for version, value in baseline.items() if low <= value <= high}
+    chart = charts.metric_curve(rows, metric, across, [*visible, *list(near.values())[-1:]])
     points = dict(zip(drawn, chart["series"][0]["data"], strict=True))
-    values = [*(y for each in chart["series"] for _, y in each["data"]), *baseline.values()]
-    axis = _log_axis(values) if _is_minimised(metric, job) else {}
+    axis = _log_axis([*values, *near.values()]) if is_error else {}
     chart["yAxis"] |= axis
     legend = [("metric", metric + " (log scale)" * bool(axis))]
-    if baseline:
-        data = [[points[version][0], charts.rounded(value)] for version, value in baseline.items()]
+    if near:
+        data = [[points[v][0], charts.rounded(near[v]) if v in near else None] for v in baseline]
         chart["series"].append(
-            {"type": "line", "name": "baseline", "data": data, "showSymbol": len(data) == 1}
+            {"type": "line", "name": "baseline", "data": data, "showSymbol": len(near) == 1}
             | {"color": "var(--soft)", "lineStyle": {"type": "dashed", "width": 1.5}}
         )
-        legend.append(("baseline", f"Baseline: {name} ({number(latest[0])})"))
+    if baseline:
+        latest = baseline[max(baseline)]
+        where = ", far above the chart" * (latest > high) + ", far below the chart" * (latest < low)
+        legend.append(("baseline", f"Baseline: {name} ({number(latest)}{where})"))
     for kind, version in marked(job):
         value = number(drawn[version][metric]) if version in drawn else "not evaluated"
         legend.append((kind, f"{kind.capitalize()}: version {version:,} ({value})"))
@@ -88,6 +95,18 @@ def quality_chart(rows: Rows, metric: str, across: str, job: Job) -> tuple[dict[
             chart["series"].append(_mark(kind, points[version]))
     chart["grid"] = chart["grid"] | {"top": 38, "right": 30}  # Room for the marks' labels.
     return chart, legend
+
+
+def _near(axis: Mapping[str, Any], values: Sequence[float], *, is_log: bool) -> tuple[float, float]:
+    """Return the range within which a baseline can share the axis of a curve with these values."""
+    low, high = min(values), max(values)
+    if is_log:
+        factor = min(high / low, 1e100) ** NEAR_SPANS  # A power raises an error if it overflows.
+        return low / factor, high * factor
+    low = low if axis["min"] is None else axis["min"]
+    high = high if axis["max"] is None else axis["max"]
+    room = NEAR_SPANS * (high - low) or math.inf  # A single value has no shape to lose.
+    return low - room, high + room
 
 
 def _is_minimised(metric: str, job: Job) -> bool:

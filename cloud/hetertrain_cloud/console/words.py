@@ -73,7 +73,7 @@ def malformed(errors: Sequence[tuple[str, str]]) -> str:
 def _field(at: str) -> str:
     """Name the field at a place in a request. Users choose the keys of labels and parameters."""
     chosen = re.search(r"(?:labels|parameters)\.(.+)", at)
-    return chosen[1] if chosen else plain(at.rpartition(".")[2])
+    return chosen[1] if chosen else plain(at.rpartition(".")[2]).capitalize()
 
 
 def sentence(text: str, *, is_ours: bool = False) -> str:

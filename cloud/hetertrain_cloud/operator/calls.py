@@ -170,21 +170,25 @@ def _lines(value: Any) -> list[str]:
 
 def print_table(rows: list[Row], columns: Sequence[str], empty: str = "none yet") -> None:
     """Print a list, or what an empty one means. A column is the path of a field, with dots; one
-    that ends with ``?`` is left out unless a row has a value.
+    that ends with ``?`` is left out unless a row has a value. One that ends with ``.*`` stands for
+    a column for each key of that field, such as a metric's name.
     """
-    columns = [
-        column.removesuffix("?")
-        for column in columns
-        if not column.endswith("?") or any(_field(row, column[:-1]) for row in rows)
-    ]
-    heads = [column.rpartition(".")[2].replace("_", " ") for column in columns]
-    cells = ([printable(_text(_field(row, column))) for column in columns] for row in rows)
+    shown: list[tuple[str, list[str]]] = []
+    for column in columns:
+        *above, name = path = column.removesuffix("?").split(".")
+        if name == "*":
+            keys = dict.fromkeys(key for row in rows for key in _field(row, above))
+            shown += [(printable(key), [*above, key]) for key in keys]
+        elif not column.endswith("?") or any(_field(row, path) for row in rows):
+            shown.append((name.replace("_", " "), path))
+    heads = [head for head, _ in shown]
+    cells = ([printable(_text(_field(row, path))) for _, path in shown] for row in rows)
     stdout_console(PIPED_COLUMNS).print(build_table(heads, cells) if rows else empty)
 
 
-def _field(row: Row, path: str) -> Any:
+def _field(row: Row, path: Sequence[str]) -> Any:
     value: Any = row
-    for name in path.split("."):
+    for name in path:
         value = None if value is None else value.get(name)
     return value
 

@@ -103,6 +103,7 @@ def _job_figures(job: Row) -> Iterator[Line]:
         yield "Headline", f"{headline['name']}, {figure_text.direction(headline)}"
     if job["best"] is not None:
         text = figure_text.figures(job.get("best_metrics"), job.get("best_evaluation"), headline)
+        text = text or figure_text.why_best_has_no_value(job)
         yield "Best", f"version {job['best']}" + (f": {text}" if text else "")
     if newest:
         yield "Latest", f"version {newest['version']}: {latest_figures(job) or 'no metrics'}"
@@ -173,9 +174,10 @@ def show_version(a: argparse.Namespace, version: Row) -> None:
 
 
 def group_row(group: Row) -> Row:
-    """Replace a group's metrics and problems with text."""
+    """Replace a group's metrics, basis and problems with text."""
     return group | {
-        "metrics": figure_text.group_figures(group),
+        "metrics": _metric_texts(group),
+        "basis": figure_text.group_basis(group),
         "problems": figure_text.problems(group) or None,
     }
 
@@ -183,7 +185,11 @@ def group_row(group: Row) -> Row:
 def node_row(node: Row) -> Row:
     """Replace one node's metrics with text, and say whether it differs."""
     differs = "yes" if node.get("outlier") else None
-    return node | {"metrics": figure_text.listed(node["metrics"]) or None, "differs": differs}
+    return node | {"metrics": _metric_texts(node), "differs": differs}
+
+
+def _metric_texts(row: Row) -> dict[str, str]:
+    return {name: figure_text.number(value) for name, value in figure_text.measured(row).items()}
 
 
 def node_note(node: Row) -> str:

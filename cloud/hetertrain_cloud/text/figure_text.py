@@ -71,6 +71,23 @@ def group_figures(group: Mapping[str, Any]) -> str:
     return text or ("no value" if group["nodes"] else "no answer")
 
 
+def measured(row: Mapping[str, Any]) -> dict[str, float | None]:
+    """Return a node's or a group's metrics without the count of examples, which is shown apart."""
+    return {name: value for name, value in row["metrics"].items() if name != EXAMPLES}
+
+
+def group_basis(group: Mapping[str, Any]) -> str:
+    """Say what a group's metrics rest on, and name the metrics if that differs between them."""
+    names: dict[str, list[str]] = {}
+    for name in measured(group):
+        text = group.get("basis", {}).get(name)
+        text = text or f"{many(group['nodes'], 'node')}, examples not recorded"
+        names.setdefault(text, []).append(name)
+    if len(names) > 1:
+        return "; ".join(f"{', '.join(each)}: {text}" for text, each in names.items())
+    return next(iter(names), "no value" if group["nodes"] else "no answer")
+
+
 def _by_basis(values: Mapping[str, float], bases: Mapping[str, str]) -> str:
     shared: dict[str, dict[str, float]] = {}
     for name, text in bases.items():
@@ -81,6 +98,28 @@ def _by_basis(values: Mapping[str, float], bases: Mapping[str, str]) -> str:
 def listed(metrics: Mapping[str, float | None]) -> str:
     """Write metrics without a basis, such as one node's."""
     return ", ".join(f"{name} {number(value)}" for name, value in metrics.items())
+
+
+def why_no_value(evaluation: Evaluation, *, is_carried: bool = False) -> str:
+    """Say why a version lacks a metric; ``is_carried``: a change of code has made the version."""
+    if evaluation is None:
+        return "not evaluated since the code changed" if is_carried else "not evaluated"
+    return waiting(evaluation) or problems(evaluation) or "its evaluation lacks this metric"
+
+
+def is_carried(job: Mapping[str, Any], version: int | None) -> bool:
+    """Tell whether a version is the first of a job's changed code; an older cloud does not say."""
+    return bool(version) and version == job.get("code_since")
+
+
+def why_best_has_no_value(job: Mapping[str, Any]) -> str:
+    """Say why a job's best version lacks the headline metric; empty: nothing is lacking."""
+    headline, evaluation = job.get("headline"), job.get("best_evaluation")
+    if job["best"] is None or not headline:
+        return ""
+    if headline["name"] in means(job.get("best_metrics"), evaluation):
+        return ""
+    return why_no_value(evaluation, is_carried=is_carried(job, job["best"]))
 
 
 def problems(evaluation: Evaluation) -> str:

@@ -21,6 +21,7 @@ from hetertrain_cloud.console.forms import Field, unlisted
 from hetertrain_cloud.console.list_screen import Column, Table
 from hetertrain_cloud.console.screens.job import CURVE_POINTS, CURVE_SECONDS, axis_field
 from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
+from hetertrain_cloud.text import figure_text
 
 JOBS = 200
 JOBS_MAX = len(COLOURS)
@@ -63,6 +64,12 @@ def _best_row(job: Mapping[str, Any]) -> dict[str, Any]:
         "received": job["reached"].get("uplink_bytes"),
         "latest": evaluations.headline_cell(metric, latest, job["newest_evaluation"]),
     }
+
+
+def _warnings(job: Mapping[str, Any]) -> list[str]:
+    """Return a job's warnings, and the reason if its best version cannot be ranked."""
+    why = figure_text.why_best_has_no_value(job)
+    return [*job["warnings"], *([f"its best version has no value: {why}"] if why else [])]
 
 
 class Compare:
@@ -138,7 +145,7 @@ class Compare:
                     raise
                 self._runs[job] = []
         self._missing.show([job for job, rows in self._runs.items() if not by_metric(rows)])
-        self._notices.show([(j["name"], text, "warning") for j in jobs for text in j["warnings"]])
+        self._notices.show([(j["name"], text, "warning") for j in jobs for text in _warnings(j)])
         headlines = {job["headline"]["name"] for job in jobs if job["headline"]}
         names = {name for rows in self._runs.values() for name in by_metric(rows)}
         self._grid.show(sorted(names & headlines) + sorted(names - headlines))

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from hetertrain_cloud.console import words
-from hetertrain_cloud.console.elements import card, link
+from hetertrain_cloud.console.elements import card, link, tag
 from hetertrain_cloud.console.list_screen import Column, List
 from hetertrain_cloud.console.screens import cells
 from hetertrain_cloud.console.screens.nodes import node_cell
@@ -96,6 +96,7 @@ async def build(view: View) -> None:
         read = partial(view.api.get, "/gateways")
         nothing = view.offer("claims:write", *NOTHING)
         lists.append(List(view, "Gateways", read, COLUMNS, nothing=nothing))
+    tag("p", "Traffic is counted since a gateway started.", "note is-wide")
 
     async def refresh() -> None:
         for each in lists:

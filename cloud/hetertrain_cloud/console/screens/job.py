@@ -13,7 +13,7 @@ from hetertrain_cloud.console import evaluations, quality, words
 from hetertrain_cloud.console.charts import (
     ACROSS,
     TIME,
-    Plot,
+    Chart,
     bars,
     by_metric,
 )
@@ -35,7 +35,7 @@ from hetertrain_cloud.console.screens.jobs import (
 )
 from hetertrain_cloud.console.screens.nodes import work_shares
 from hetertrain_cloud.console.screens.releases import JobLinks
-from hetertrain_cloud.console.screens.versions import show_rollback
+from hetertrain_cloud.console.screens.versions import LabelResults, show_rollback
 from hetertrain_cloud.console.specification import form_of, without_defaults, written
 from hetertrain_cloud.console.view import Screen, View, crumbs, to
 from hetertrain_cloud.record_options import recording_rows, span_facts
@@ -67,7 +67,8 @@ ON_NODES = (
 def node_rows(job: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return the figures of the newest complete evaluation on nodes."""
     evaluation, headline, rows = job["node_evaluation"], job["headline"], []
-    for name, figure in evaluation["figures"].items() if evaluation else ():
+    for name in figure_text.means(None, evaluation):
+        figure = evaluation["figures"][name]
         ends = [figure_text.number(figure[end]) for end in ("least", "most")]
         if headline and headline["name"] == name:
             ends[1 if headline["direction"] == "min" else 0] += " (worst)"
@@ -81,6 +82,12 @@ def node_rows(job: Mapping[str, Any]) -> list[dict[str, Any]]:
             }
         )
     return rows
+
+
+def grouped_evaluation(job: Mapping[str, Any]) -> figure_text.Evaluation:
+    """Return the evaluation to show by label: the best version's, else the newest on nodes."""
+    found = (job["best_evaluation"], job["node_evaluation"])
+    return next((each for each in found if each and each["source"] == "nodes"), None)
 
 
 class Parameters:
@@ -196,7 +203,9 @@ async def build(view: View) -> None:
         split_card.set_visibility(bool(job["split"]))
         split.show(split_rows(job))
         counts = live.get("updates_by_lag")
-        lags.draw("updates by staleness", by_lag(counts) if counts else {})
+        lag_card.set_visibility(bool(counts))
+        if counts:
+            lags.draw("updates by staleness", by_lag(counts))
         notices.show((job_findings(job), evaluations.job_notices(job)))
         links.show(job)
         excluded.show(job)
@@ -215,6 +224,9 @@ async def build(view: View) -> None:
         specification.show(without_defaults(job["specification"] | {"parameters": {}}, options))
         if curves is not None:
             await curves.follow(job)
+        if groups is not None:
+            grouped = grouped_evaluation(job)
+            await groups.refresh(grouped["version"] if grouped else None, grouped, job["headline"])
 
     crumbs(("Jobs", "/jobs"), here=name)
     actions = job_actions(view, refresh)
@@ -230,24 +242,23 @@ async def build(view: View) -> None:
         numbers = Region(stats)
         links = JobLinks(view, name)
     curves = Curves(view, first) if view.may("versions:read") else None
+    groups = LabelResults(view, name) if view.may("versions:read") else None
+    with card("Latest evaluation on the nodes' own data", "card-flush") as own_data:
+        on_nodes = Table("What nodes measured on their own data", ON_NODES, key="metric")
     with tag("div", "", "grid"):
         with card("Nodes"):
             work = Region(partial(show_work, name))
             exchange = Region(stats)
         with card("Update staleness") as lag_card:
-            lags = Plot(("No updates counted", "Updates are counted here while the job runs."))
-    lag_card.set_visibility(not first["specification"]["privacy"])  # Nothing counts it there.
+            lags = Chart()
     with card("Split of the fleet", "card-flush") as split_card:
         split = Table("The running jobs that compete for these vehicles", SPLIT, key="job")
     with card("Recording", "card-flush") as recording_card:
         recording = Table("Recording status of the vehicles", RECORDING, key="code")
         span = Region(facts, "card-foot")
-    own_data = card("Latest evaluation on the nodes' own data", "card-flush")
-    with own_data:
-        on_nodes = Table("What nodes measured on their own data", ON_NODES, key="metric")
-    excluded = ExcludedVehicles(view, name, refresh)
     parameters = Parameters(view, name)
     specification = specification_card(view, path)
+    excluded = ExcludedVehicles(view, name, refresh)
     await view.live(refresh)
     await view.live(links.read_releases, CURVE_SECONDS)
     if curves is not None:

@@ -176,7 +176,7 @@ def saved(num_bytes: int, dense: int) -> str:
 
 def traffic(live: Mapping[str, Any]) -> list[Stat]:
     """Return what a job's aggregator has received and sent."""
-    ways = (("Received", "uplink"), ("Broadcast", "downlink"))
+    ways = (("Updates received", "uplink"), ("Versions broadcast", "downlink"))
     found = [(name, live[f"{way}_bytes"], live[f"{way}_dense_bytes"]) for name, way in ways]
     return [(name, words.size(num), saved(num, dense)) for name, num, dense in found if num]
 

@@ -179,6 +179,7 @@ def groups(node: Node) -> dict[str, dict[str, Any]]:
                 for cause, num_bytes in (live["bytes_down_by_cause"] or {}).items()
                 if num_bytes
             ),
+            "Counted since": "the node started or its job changed",
             "This month": live["month_bytes"] and words.size(live["month_bytes"]),
             "Budgets": live["budgets"],
         }

@@ -92,7 +92,7 @@ COLUMNS = (
     Column("Software", lambda node: node["software"], phone=False),
     Column("Version", version_of, "number", sort="version", phone=False),
     Column("Updates", said("updates"), "number", sort="updates", phone=False),
-    Column("Sent", said("bytes_up"), "bytes", sort="bytes_up", phone=False),
+    Column("Sent recently", said("bytes_up"), "bytes", sort="bytes_up", phone=False),
     Column("Last seen", last_seen, "ago", sort="seen"),
 )
 
@@ -176,6 +176,7 @@ class Nodes:
                 on_page=self._follow,
                 on_choose=self._chosen.show if view.may("nodes:write") else None,
             )
+        tag("p", "Traffic is counted since a node started or its job changed.", "note is-wide")
         self._chosen.follow(self._list)
         with self._list.filters.row:
             self._saved = Region(self._show_saved, "row")

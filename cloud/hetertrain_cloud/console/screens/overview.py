@@ -97,15 +97,19 @@ class JobCard:
 
 
 def show_fleet(counts: Mapping[str, Any]) -> None:
-    """Show how many nodes are online, what they do, and what they sent."""
+    """Show how many nodes are online, what they do, and their traffic."""
     enrolled = counts["by_state"].get("active", 0)
-    stats(
-        [
-            ("Nodes online", f"{counts['online']:,}", f"of {enrolled:,} enrolled"),
-            ("Sent by nodes", words.size(counts["bytes_up"]), "since each started"),
-            ("Received by nodes", words.size(counts["bytes_down"]), "since each started"),
-        ]
-    )
+    shown = [("Nodes online", f"{counts['online']:,}", f"of {enrolled:,} enrolled")]
+    if num := counts["month_nodes"]:
+        which = "" if num == enrolled else f"{num:,} of "
+        note = f"sent and received by {which}{words.many(enrolled, 'node')}"
+        shown.append(("Traffic this month", words.size(counts["month_bytes"]), note))
+    if num < enrolled:  # Every node reports these, even in a private job.
+        both = words.size(counts["bytes_up"] + counts["bytes_down"])
+        shown.append(
+            ("Recent traffic", both, "of all nodes, since each started or its job changed")
+        )
+    stats(shown)
     work_shares(counts["by_doing"])
 
 

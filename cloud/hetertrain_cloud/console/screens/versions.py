@@ -22,7 +22,8 @@ from hetertrain_cloud.console.elements import (
     switch,
     tag,
 )
-from hetertrain_cloud.console.list_screen import ROWS, Action, Column, List, Table, buttons
+from hetertrain_cloud.console.group_table import Groups, metric_columns, show_groups
+from hetertrain_cloud.console.list_screen import ROWS, Action, Column, List, buttons
 from hetertrain_cloud.console.screens.jobs import job_tabs, rollback_of, state_pill
 from hetertrain_cloud.console.screens.nodes import node_cell
 from hetertrain_cloud.console.screens.questions import new_evaluation
@@ -245,7 +246,6 @@ GROUPS = (
 )
 RESULTS = (
     Column("Node", lambda each: node_cell(each["node"]), "link"),
-    Column("Metrics", lambda each: figure_text.listed(each["metrics"])),
     Column("Examples", "examples", "number"),
     Column("Agreement", lambda each: figure_text.number(each["agreement"])),
     Column("Problem", lambda each: each["problem"] or (each["outlier"] or {}).get("text", "")),
@@ -271,42 +271,68 @@ WORK = (Column("Examples", "examples", "number"), Column("Steps", "steps", "numb
 
 
 def show_quality(shown: Mapping[str, Any]) -> None:
-    """Show the ``metrics`` of a version or a release, with its ``evaluation`` and ``headline``."""
+    """Show a version's ``metrics``, given its ``evaluation``, ``headline`` and ``is_carried``."""
     evaluation = shown["evaluation"]
     tag("h2", evaluations.quality_title(evaluation))
     if found := evaluations.metric_stats(shown["metrics"], evaluation, shown["headline"]):
         stats(found)
     else:
-        tag("p", "No metrics.", "muted")
+        why = figure_text.why_no_value(None, is_carried=shown["is_carried"])
+        tag("p", "No metrics." if evaluation else f"No metrics: {why}.", "muted")
     evaluations.show_notices(evaluations.notices(evaluation))
 
 
+class LabelResults:
+    """The card with a version's results by label, which is hidden while there are none."""
+
+    def __init__(self, view: View, job: str) -> None:
+        self._view, self._job = view, job
+        self._counted: object = None
+        with card("", "card-flush") as self._card:
+            self._title = Region(lambda text: tag("span", text), name="h2")
+            self._table = Region(lambda shown: show_groups(shown[0], headline=shown[1]))
+        self._card.set_visibility(False)
+
+    async def refresh(
+        self,
+        version: int | None,
+        evaluation: figure_text.Evaluation,
+        headline: figure_text.Headline,
+    ) -> None:
+        """Read a version's groups, but only for a new evaluation: it is a pass over the fleet."""
+        if (version, evaluation) == self._counted:
+            return
+        groups: Groups = {}
+        if version is not None:
+            path = url_path("jobs", self._job, "versions", version, "groups")
+            groups = {each["label"]: each for each in (await self._view.api.get(path))["items"]}
+            self._title.show(f"Version {version:,} on the nodes' own data, by label")
+        self._counted = version, evaluation
+        self._card.set_visibility(bool(groups))
+        self._table.show((groups, headline))
+
+
 class NodeResults:
-    """The cards with a version's results on the nodes' data, which late answers change."""
+    """The card with each node's result for a version, which late answers change."""
 
     def __init__(self, view: View, path: str, *, is_private: bool = False) -> None:
-        self._view, self._path = view, path
-        with card("On the nodes' own data, by label", "card-flush") as self._by_label:
-            self._groups = Table("By label", GROUPS, key="label")
+        self._view, self._path, self._is_private = view, path, is_private
         by, shown = ("question", PRIVATE_RESULTS) if is_private else ("node", RESULTS)
-        with card(f"On the nodes' own data, by {by}", "card-flush") as self._by_node:
+        with card(f"On the nodes' own data, by {by}", "card-flush") as self._card:
             self._results = List(
                 view, f"By {by}", self._read, shown, key=by, nothing=("No result",)
             )
-        self._counted: object = self
 
-    async def refresh(self, evaluation: figure_text.Evaluation) -> None:
-        """Read the results; groups cost a pass over the fleet, so only if they may have changed."""
+    async def refresh(self) -> None:
+        """Read the results again."""
         await self._results.refresh()
-        if evaluation != self._counted:
-            groups = (await self._view.api.get(f"{self._path}/groups"))["items"]
-            self._counted = evaluation
-            self._by_label.set_visibility(bool(groups))
-            self._groups.show(groups)
 
     async def _read(self, **query: object) -> Any:
         page = await self._view.api.get(f"{self._path}/results", **query)
-        self._by_node.set_visibility(bool(page["items"]))
+        self._card.set_visibility(bool(page["items"]))
+        if not self._is_private:
+            node, *rest = RESULTS
+            self._results.table.set_columns([node, *metric_columns(page["items"]), *rest])
         return page
 
 
@@ -366,9 +392,12 @@ async def build_one(view: View) -> None:
             raise ProblemAnswer(404, "not_found", "this version is no longer in the job's history")
         head.show((listed[0], number == newest or not actions.can_continue))
         beside.show(number < newest)
-        quality.show(listed[0] | {"headline": now["headline"]})
+        is_carried = figure_text.is_carried(now, number)
+        quality.show(listed[0] | {"headline": now["headline"], "is_carried": is_carried})
         records = (now["candidate"], now["node_evaluation"], listed[0]["evaluation"])
-        await results.refresh(next((e for e in records if e and e["version"] == number), None))
+        evaluation = next((e for e in records if e and e["version"] == number), None)
+        await groups.refresh(number, evaluation, now["headline"])
+        await results.refresh()
 
     actions = VersionActions(view, name, refresh)
     with view.head(f"Version {number:,}"):
@@ -376,6 +405,7 @@ async def build_one(view: View) -> None:
     beside = Region(show_neighbours, "row")
     with card():
         quality = Region(show_quality, "stack")
+    groups = LabelResults(view, name)
     results = NodeResults(view, path, is_private=bool(version["privacy"]))
     with tag("div", "", "grid"):
         with card("Provenance"):

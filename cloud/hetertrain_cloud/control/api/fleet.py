@@ -72,8 +72,16 @@ class Fleet(Body):
     certificates_expiring: int = Field(
         description=f"certificates that expire within {EXPIRING.days} days, or have expired"
     )
-    bytes_up: int = Field(description="sent by nodes, each since its start")
-    bytes_down: int
+    bytes_up: int = Field(description="sent by nodes, each since it started or its job changed")
+    bytes_down: int = Field(description="received by nodes, in the same periods")
+    month_bytes: int = Field(
+        0, description="sent and received by `month_nodes` this month, over all jobs and restarts"
+    )
+    month_nodes: int = Field(
+        0,
+        description="nodes that have reported traffic this month; vehicles in a private job or "
+        "behind a gateway's own broker do not",
+    )
 
 
 class Position(Body):

@@ -240,6 +240,9 @@ class JobShown(Body):
     on_nodes: list[OnNodes] = Field(description="if the job asks nodes to measure")
     live: JobLive | None = Field(description="null: its aggregator does not run")
     best: int | None = Field(description="the best version so far; null: nothing was measured")
+    code_since: int = Field(
+        0, description="the first version of the job's present code; 0: the code has never changed"
+    )
     headline: HeadlineShown | None = Field(description="null: not known before an evaluation")
     best_metrics: dict[str, float] = Field(description="of the best version")
     best_evaluation: EvaluationShown | None = Field(

@@ -80,7 +80,7 @@ from hetertrain_cloud.control.training.split import planned_vehicles, split_arou
 from hetertrain_cloud.control.training.strategies import check_strategy
 from hetertrain_cloud.options import StopRule
 from hetertrain_cloud.record_options import season_warnings
-from hetertrain_cloud.store.code_record import model_start
+from hetertrain_cloud.store.code_record import code_at, model_start
 from hetertrain_cloud.store.evaluation_record import Record
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_cloud.store.privacy_record import plan_of
@@ -365,6 +365,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         included=job.included or [],
         privacy=None if cost is None else PrivacyShown.of(cost),
         best=top,
+        code_since=code_at(history).first_version,
         released=_released(plane, job),
         headline=None if headline is None else HeadlineShown.of(headline),
         best_metrics={} if top is None else history.measured(top),

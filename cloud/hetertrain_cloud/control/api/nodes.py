@@ -77,8 +77,8 @@ class LiveState(Body):
     steps: int
     step_seconds: float
     updates: int
-    bytes_up: int
-    bytes_down: int
+    bytes_up: int = Field(description="sent since it started or its job changed")
+    bytes_down: int = Field(description="received in the same period")
     bytes_down_by_cause: dict[str, int] | None = Field(
         None,
         description="`bytes_down`, split exactly into package, release, versions, catch_up, "

@@ -189,6 +189,9 @@ class Counts:
     certificates_expiring: int = 0
     bytes_up: int = 0
     bytes_down: int = 0
+    month_bytes: int = 0
+    month_nodes: int = 0
+    """Nodes that have reported traffic in this month."""
     spans: Counter[tuple[str, str, tuple[int, int]]] = field(default_factory=Counter)
     """Vehicles by labels, job, and what they report in ``NodeState.spans``."""
 
@@ -224,7 +227,7 @@ class Counts:
 
     def add(self, found: Found) -> None:
         """Count a node with the columns of a census."""
-        (_, state, role, is_expiring, labels, software), seen, is_online, doing = found
+        (_, state, role, is_expiring, labels, software, is_of_month), seen, is_online, doing = found
         self.by_enrolment[role, state] += 1
         if state != "active":
             self.online_not_active += is_online
@@ -249,6 +252,10 @@ class Counts:
         self.cells[said.cell][doing] += 1
         self.bytes_up += said.bytes_up
         self.bytes_down += said.bytes_down
+        # The last heartbeat of a parked vehicle may count an earlier month.
+        if said.month_bytes and (is_online or is_of_month):
+            self.month_bytes += said.month_bytes
+            self.month_nodes += 1
         if doing == NOT_ELIGIBLE:
             self.not_eligible[seen.held_by] += 1
         elif doing == LINK_CLOSED:
@@ -403,8 +410,9 @@ class Fleet:
     def _all(self, wanted: NodeFilter, now: datetime) -> list[Found]:
         is_expiring = Node.expires_at < now + EXPIRING
         columns = (Node.state, Node.role, is_expiring, cast(Node.labels, Text), _software())
+        month = now.replace(day=1, hour=0, minute=0, second=0, microsecond=0)
         with self._database.read() as transaction:
-            return self.find(transaction, wanted, now, *columns)
+            return self.find(transaction, wanted, now, *columns, Node.seen_at >= month)
 
     def page(
         self, transaction: Transaction, wanted: NodeQuery, now: datetime

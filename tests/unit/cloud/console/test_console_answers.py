@@ -1,17 +1,31 @@
 """The console says whether a model is good, and what to do now."""
 
 import asyncio
+import json
 from dataclasses import asdict
 
 import pytest
 
-from hetertrain_cloud.console import field_card, quality
+from hetertrain.core.results.evaluation import Result
+from hetertrain_cloud.console import field_card, group_table, quality
 from hetertrain_cloud.console.client import ApiClient
-from hetertrain_cloud.console.screens import alerts, job, node, releases, remedies
+from hetertrain_cloud.console.list_screen import Table
+from hetertrain_cloud.console.screens import (
+    alerts,
+    job,
+    node,
+    nodes,
+    overview,
+    releases,
+    remedies,
+    versions,
+)
 from hetertrain_cloud.console.view import Screen
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, first_sentence, raised
 from hetertrain_cloud.control.api.convention import SESSION_COOKIE
-from tests.support.builders import note_metrics, note_version
+from hetertrain_cloud.store.code_record import CODES_NOTE
+from hetertrain_cloud.text.figure_text import number
+from tests.support.builders import note_metrics, note_results, note_text, note_version
 from tests.support.cloud.console import text_of, visit
 from tests.support.cloud.control import TASK, control_plane, enrol, say
 
@@ -24,7 +38,7 @@ def bench(tmp_path):
         client, record = made.client(), {"signals": ["Speed"], "rate": 5}
         body = {"name": "fleet", "specification": {"task": TASK, "record": record}}
         assert client.post("/api/v1/jobs", json=body).is_success
-        enrol(made, client, ["car"])
+        enrol(made, client, ["car"], labels={"truck_kind": "town"})
         yield made
 
 
@@ -41,6 +55,23 @@ def test_one_chart_has_the_metric_its_baseline_and_both_marks(more, baseline):
     series, _ = chart_of({0: 9, 1: 3, 2: 1}, **more)
     assert series["baseline"] == [[version, baseline] for version in range(3)]
     assert (series["released"], series["best"]) == ([[1, 3]], [[2, 1]])
+
+
+@pytest.mark.parametrize(("baseline", "where"), [(9, "above"), (0.01, "below")])
+def test_a_distant_baseline_is_only_in_the_legend(baseline, where):
+    rows = [
+        {"version": v, "metrics": {"mae": mae, "naive_mae": baseline}}
+        for v, mae in enumerate((0.348, 0.345, 0.343))
+    ]
+    shown = MARKED | {"headline": {"name": "mae", "direction": "min"}}
+    chart, legend = quality.quality_chart(rows, "mae", "version", shown)
+    assert all(0.34 < y < 0.35 for each in chart["series"] for _, y in each["data"])
+    assert chart["yAxis"]["type"] == "value"
+    assert dict(legend)["baseline"].endswith(f"({number(baseline)}, far {where} the chart)")
+
+
+def test_a_single_value_is_drawn_with_its_baseline():
+    assert chart_of({2: 1}, naive_mae=90)[0]["baseline"] == [[2, 90]]
 
 
 def test_a_chart_invents_neither_a_baseline_nor_a_value_for_a_mark():
@@ -132,6 +163,85 @@ def test_a_nodes_page_has_its_recordings_and_contribution_before_its_log(bench):
     text = visit(bench, node.SCREEN, name="car")
     parts = ("Ready to train", "3 days; the vehicle can keep 90", "12.5 %", "Activity", "Log")
     assert sorted(parts, key=text.index) == list(parts)
+
+
+def cells_of(page, caption):
+    """Return the rows of a table, each by its columns' heads."""
+    tables = (each.props for each in page.content.descendants() if isinstance(each, Table))
+    table = next(each for each in tables if each["caption"] == caption)
+    heads = [column["label"] for column in table["columns"]]
+    return [dict(zip(heads, row["cells"], strict=True)) for row in table["rows"]]
+
+
+def test_results_have_a_column_for_each_metric_under_its_own_name(bench):
+    folder, metrics = bench.plane.jobs_directory / "fleet", {"minADE": 0.5, "miss_rate": 0.25}
+    note_version(folder, 1)
+    result = Result(node="car", metrics=metrics | {"examples": 20}, examples=20, is_held_out=True)
+    note_results(folder, 1, "digest", result)
+    figures = {name: {"text": number(value), "note": ""} for name, value in metrics.items()}
+
+    async def by_label(page):
+        rest = {"Label": "truck_kind=town", "Based on": "1 node, 20 examples"}
+        assert cells_of(page, "By label") == [figures | rest]
+
+    async def of_job(page):
+        await by_label(page)
+        latest = cells_of(page, "What nodes measured on their own data")
+        assert [row["Metric"] for row in latest] == list(metrics)
+
+    async def by_both(page):
+        await by_label(page)
+        assert cells_of(page, "By node")[0].items() >= figures.items()
+
+    text = visit(bench, versions.ONE, by_both, name="fleet", version="1")
+    assert all(name in text for name in metrics)
+    text = visit(bench, job.SCREEN, of_job, name="fleet")
+    parts = ("by label", "Latest evaluation", "Nodes that work", "Specification", "Excluded")
+    assert sorted(parts, key=text.index) == list(parts)
+    assert "staleness" not in text
+
+
+def test_groups_show_an_earlier_models_values_and_mark_those_that_got_worse(bench):
+    def group(**metrics):
+        return {"nodes": len(metrics), "metrics": metrics, "basis": {}, "problems": {}}
+
+    async def build(_):
+        now = {"a=1": group(mae=3), "a=2": group(mae=1), "a=3": group()}
+        group_table.show_groups(now, {"a=1": group(mae=2), "a=3": group(mae=4)}, ["a=1"])
+
+    async def look(page):
+        assert [(row["Change"], *row["mae"].values()) for row in cells_of(page, "By label")] == [
+            (group_table.WORSE, "3", "was 2"),
+            (None, "1", ""),
+            (None, "no value", "was 4"),
+        ]
+
+    visit(bench, Screen("/", "Groups", build), look)
+
+
+def test_a_versions_page_says_that_a_change_of_code_left_it_without_metrics(bench):
+    folder = bench.plane.jobs_directory / "fleet"
+    note_version(folder, 5)
+    note_text(folder, CODES_NOTE, json.dumps([{"first_version": 5, "code": {"number": 1}}]))
+    assert "since the code changed" in visit(bench, versions.ONE, name="fleet", version="5")
+
+
+def test_the_months_traffic_outlasts_a_change_of_job_but_not_the_month(bench):
+    say(bench, "car", bytes_up=30_000_000, month_bytes=30_000_000)
+    say(bench, "car", job="next", bytes_up=8_000_000, month_bytes=38_000_000)
+    assert "this month38 MBsent and received by 1 node" in visit(bench, overview.SCREEN)
+    bench.plane.save_seen()
+    say(bench, "car", job="next", bytes_up=8_000_000, month_bytes=38_000_000, is_online=False)
+    assert bench.client().get("/api/v1/fleet").json()["month_bytes"] == 38_000_000
+    bench.clock.move(days=31)
+    text = visit(bench, overview.SCREEN)
+    assert "this month" not in text
+    assert "8 MBof all nodes, since each started or its job changed" in text
+
+
+def test_a_filter_keeps_the_spelling_of_a_name_and_rewords_a_code(bench):
+    text = visit(bench, nodes.SCREEN, query={"label": "truck_kind=town", "doing": "no_job"})
+    assert all(part in text for part in ("Label: truck_kind=town", "Status: no job"))
 
 
 def test_changes_of_tier_share_one_row():

@@ -73,6 +73,15 @@ def test_an_empty_metrics_row_has_no_value():
     assert jobs.latest_cell(empty) is None
 
 
+def test_a_best_version_without_a_value_names_the_change_of_code(printed):
+    changed = JOB | {"best": 10, "code_since": 10, "best_metrics": {}, "best_evaluation": None}
+    best, latest = jobs.figures(changed)[1:3]
+    assert best[1:] == ("no value", "not evaluated since the code changed")
+    assert latest[2].endswith("measured with the earlier code")
+    assert f"version 10: {best[2]}" in printed("job status", "energy", changed)
+    assert jobs.figures(changed | {"best_evaluation": evaluation()})[1][1] == "10.10"
+
+
 @pytest.mark.parametrize(
     ("direction", "first", "spread"),
     [("min", "energy", "8.200 to 12 (worst)"), ("max", "high", "8.200 (worst) to 12")],
@@ -156,9 +165,16 @@ def test_job_status_ends_with_the_next_step_even_for_an_older_cloud(printed, cha
     [
         ("version list", "j", [{"metrics": {}, "evaluation": evaluation()}], BASIS),
         ("version list", "j", [{"metrics": {"wh": 10.1}}], "wh 10.10"),
-        ("version groups", "j 4", [{"metrics": {"wh": 1}, "basis": {"wh": BASIS}}], BASIS),
+        (
+            "version groups",
+            "j 4",
+            [{"metrics": {"wh": 1}, "nodes": 3, "basis": {"wh": BASIS}}],
+            BASIS,
+        ),
         ("version groups", "j 4", [{"metrics": {}, "nodes": 0}], "no answer"),
-        ("version results", "j 4", [{"metrics": {"wh": None}}], "wh no value"),
+        ("version results", "j 4", [{"metrics": {"wh": None}}], "│ no value │"),
+        ("version results", "j 4", [{"metrics": {MARKUP: 1}}], AS_TEXT),
+        ("version groups", "j 4", [{"metrics": {"min_ADE": 1}, "nodes": 1}], "┃ min_ADE ┃"),
         ("node list", "", [{"labels": {"owner": MARKUP}}], AS_TEXT),
         ("node show", "car", {"doing": MARKUP}, AS_TEXT),
         ("node show", "car", {"live": {"doing": MARKUP, "down": {}}}, f"doing: {AS_TEXT}"),

@@ -283,6 +283,8 @@ def test_a_few_values_that_are_far_off_do_not_make_a_flat_line_of_the_others() -
     assert found["max"] is None
     assert found["min"] is not None
     assert 0.8 < found["min"] < 0.9
+    narrow = [(at, 0.3411 + at / 40_000) for at in range(99)]
+    assert 0.3436 < ends({"mae": [*narrow, (99, 9.0)]})["max"] < 0.346
     # Another job's curve is no outlier, however short and far off it is.
     assert ends({"good": begun, "bad": [(at, -1.0) for at in range(3)]}) == everything
     flat = [(at, 1.0) for at in range(99)] + [(99, 0.0)]

@@ -41,7 +41,7 @@ def test_a_duration_is_written_as_one_says_it(seconds: float, said: str) -> None
 
 def test_a_malformed_request_is_explained_by_what_is_wrong_where() -> None:
     errors = [("query.contains", "1 to 64 characters"), ("body.cut_seconds", "more than 0")]
-    assert words.malformed(errors) == "contains: 1 to 64 characters; cut seconds: more than 0"
+    assert words.malformed(errors) == "Contains: 1 to 64 characters; Cut seconds: more than 0"
     assert words.malformed([]) == ""
     assert words.malformed([("body.labels.truck_kind", "too long")]) == "truck_kind: too long"
 
