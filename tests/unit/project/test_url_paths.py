@@ -58,7 +58,8 @@ def test_each_way_to_build_a_path_by_hand_is_noticed(source):
 def test_no_path_is_built_by_hand():
     found = []
     for path in ROOT.glob("*/hetertrain*/**/*.py"):
-        is_client = "console" in path.parts or path.match("operator/*command*.py")
+        parts = path.relative_to(ROOT).parts  # The checkout itself may have any name.
+        is_client = "console" in parts or path.match("operator/*command*.py")
         lines = built_by_hand(path.read_text(), is_client=is_client)
         found += [f"{path.relative_to(ROOT)}:{line}" for line in sorted(lines)]
     assert found == []

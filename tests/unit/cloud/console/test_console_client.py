@@ -45,6 +45,6 @@ def test_a_refusal_is_said_for_people() -> None:
         asked(lambda api: api.get("/nodes"), 401, **for_programs)
     errors = [{"where": "query.contains", "message": "up to 128 characters"}]
     malformed = {"code": "request_invalid", "detail": "query.contains: …", "errors": errors}
-    with pytest.raises(ProblemAnswer, match="contains: up to 128 characters") as found:
+    with pytest.raises(ProblemAnswer, match="Contains: up to 128 characters") as found:
         asked(lambda api: api.get("/nodes"), 422, **malformed)
     assert found.value.errors == (("query.contains", "up to 128 characters"),)
