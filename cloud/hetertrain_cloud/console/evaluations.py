@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from hetertrain_cloud.console import words
-from hetertrain_cloud.console.charts import UNMEASURED, titled
+from hetertrain_cloud.console.charts import UNMEASURED
 from hetertrain_cloud.console.elements import Stat, Tone, callout, with_code
 from hetertrain_cloud.text import evaluation_text, figure_text
 from hetertrain_cloud.text.comparison_text import gain_basis, gain_of, percent
@@ -25,8 +25,8 @@ def quality_title(evaluation: Evaluation) -> str:
 def metric_title(name: str, headline: Headline) -> str:
     """Name a metric; only the headline has a known direction."""
     if headline and headline["name"] == name:
-        return f"{titled(name)}, {figure_text.direction(headline)}"
-    return titled(name)
+        return f"{name}, {figure_text.direction(headline)}"
+    return name
 
 
 def metric_stats(metrics: Metrics, evaluation: Evaluation, headline: Headline) -> list[Stat]:
@@ -42,10 +42,14 @@ def metric_stats(metrics: Metrics, evaluation: Evaluation, headline: Headline) -
     ]
 
 
-def headline_cell(name: str, metrics: Metrics, evaluation: Evaluation) -> dict[str, str]:
-    """Return one metric's value with its basis."""
+def headline_cell(
+    name: str, metrics: Metrics, evaluation: Evaluation, *, is_carried: bool = False
+) -> dict[str, str]:
+    """Return one metric's value with its basis, or the reason why it has none."""
     value = figure_text.means(metrics, evaluation).get(name)
-    note = "" if value is None else figure_text.basis(evaluation, name)
+    note = figure_text.basis(evaluation, name)
+    if value is None:
+        note = figure_text.why_no_value(evaluation, is_carried=is_carried)
     return {"text": figure_text.number(value), "note": note}
 
 
@@ -58,7 +62,7 @@ def metrics_cell(
         return None
     cell = headline_cell(names[0], metrics, evaluation)
     more = f", {len(names) - 1}\xa0more" if names[1:] else ""
-    return cell | {"text": f"{words.plain(names[0])}\xa0{cell['text']}{more}"}
+    return cell | {"text": f"{names[0]}\xa0{cell['text']}{more}"}
 
 
 def headline_stats(job: Mapping[str, Any]) -> list[Stat]:
@@ -71,13 +75,16 @@ def headline_stats(job: Mapping[str, Any]) -> list[Stat]:
         ("Latest", newest.get("version"), newest.get("metrics"), job["newest_evaluation"]),
     ):
         if version is not None:
-            cell = headline_cell(name, metrics, evaluation)
-            title = f"{label} {words.plain(name)}, version\xa0{version:,}"
+            is_carried = figure_text.is_carried(job, version)
+            cell = headline_cell(name, metrics, evaluation, is_carried=is_carried)
+            if version < job.get("code_since", 0):
+                cell["note"] += "; measured with the earlier code"
+            title = f"{label} {name}, version\xa0{version:,}"
             found.append((title, cell["text"], cell["note"]))
     comparison = job.get("comparison") or {"models": ()}
     for model in comparison["models"]:
         if model["release"] and model["version"] != comparison["best"]:
-            title = f"Released {words.plain(name)}, version\xa0{model['version']:,}"
+            title = f"Released {name}, version\xa0{model['version']:,}"
             found.append((title, figure_text.number(model["value"]), _rank(model)))
     return found
 

@@ -341,6 +341,7 @@ COMMANDS = (
             job | {"state": state_word(job), "metrics": latest_figures(job) or None}
         ),
     ),
+    call("job show", "the same as job status", "GET /jobs/{name}", NAME, prints=show_job),
     call(
         "job status", "show a job and what it waits for", "GET /jobs/{name}", NAME, prints=show_job
     ),
@@ -443,7 +444,7 @@ COMMANDS = (
         "version groups",
         "show a version's metrics, grouped by each node label that has at most 50 values",
         "/jobs/{job}/versions/{version}/groups",
-        "label nodes metrics problems",
+        "label nodes metrics.* basis problems",
         JOB,
         VERSION,
         argument("--by", metavar="LABEL", help="group by this label only, such as region"),
@@ -453,7 +454,7 @@ COMMANDS = (
         "version results",
         "list each node's evaluation of a version",
         "/jobs/{job}/versions/{version}/results",
-        "node metrics basis? examples agreement? differs? problem question?",
+        "node metrics.* basis? examples agreement? differs? problem question?",
         JOB,
         VERSION,
         readable=node_row,

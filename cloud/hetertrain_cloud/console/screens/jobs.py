@@ -103,9 +103,9 @@ def status(job: Job) -> tuple[str, bool]:
     """Say how a job stands, and whether it waits for something."""
     text = job["waiting_for"]["text"]
     if job["state"] not in ("running", "starting") or job["waiting_for"]["code"] in AT_REST:
-        return words.sentence(text), False
+        return words.sentence(text, is_ours=True), False
     if job["waiting_for"]["code"] not in AT_WORK:
-        return words.sentence(text), True
+        return words.sentence(text, is_ours=True), True
     if not job["versions_per_hour"]:
         return words.sentence(f"waiting for {job['waiting_for']['summary']}"), True
     seconds = 3600 / job["versions_per_hour"]
@@ -176,7 +176,7 @@ def saved(num_bytes: int, dense: int) -> str:
 
 def traffic(live: Mapping[str, Any]) -> list[Stat]:
     """Return what a job's aggregator has received and sent."""
-    ways = (("Received", "uplink"), ("Broadcast", "downlink"))
+    ways = (("Updates received", "uplink"), ("Versions broadcast", "downlink"))
     found = [(name, live[f"{way}_bytes"], live[f"{way}_dense_bytes"]) for name, way in ways]
     return [(name, words.size(num), saved(num, dense)) for name, num, dense in found if num]
 

@@ -101,7 +101,7 @@ def show_explanation(found: Mapping[str, Any]) -> None:
     with callout(found["summary"], tone=tone):
         if first is not None and first["advice"]:
             with tag("p"):
-                with_code("span", f"{words.sentence(first['advice'])} ")
+                with_code("span", f"{words.sentence(first['advice'], is_ours=True)} ")
                 if first["link"]:
                     link("Show", to(first["link"]))
     passed = [check for check in checks if check["state"] == "ok"]
@@ -179,6 +179,7 @@ def groups(node: Node) -> dict[str, dict[str, Any]]:
                 for cause, num_bytes in (live["bytes_down_by_cause"] or {}).items()
                 if num_bytes
             ),
+            "Counted since": "the node started or its job changed",
             "This month": live["month_bytes"] and words.size(live["month_bytes"]),
             "Budgets": live["budgets"],
         }

@@ -67,7 +67,7 @@ def test_a_tasks_parameters_are_fields_of_their_own_with_its_bounds() -> None:
     rate = "parameters.learning_rate"
     form = asyncio.run(spec.form_of(Api(), "driving"))  # type: ignore[arg-type]
     assert "parameters" not in form.options
-    assert (form.options[rate].label, form.options[rate].kind) == ("Learning rate", "number")
+    assert (form.options[rate].label, form.options[rate].kind) == ("learning_rate", "number")
     assert form.options[rate].bounds == "More than 0, at most 1."
     assert rate in spec.basic_names(form.options)
     entries = spec.entries_of({"task": TASK, "parameters": {"learning_rate": 0.5}}, form.options)
@@ -283,6 +283,8 @@ def test_a_few_values_that_are_far_off_do_not_make_a_flat_line_of_the_others() -
     assert found["max"] is None
     assert found["min"] is not None
     assert 0.8 < found["min"] < 0.9
+    narrow = [(at, 0.3411 + at / 40_000) for at in range(99)]
+    assert 0.3436 < ends({"mae": [*narrow, (99, 9.0)]})["max"] < 0.346
     # Another job's curve is no outlier, however short and far off it is.
     assert ends({"good": begun, "bad": [(at, -1.0) for at in range(3)]}) == everything
     flat = [(at, 1.0) for at in range(99)] + [(99, 0.0)]
