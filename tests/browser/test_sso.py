@@ -42,7 +42,8 @@ def cloud(running_provider, tmp_path_factory):
     finally:
         made.stop()
     assert SECRET not in made.logs("cloud")
-    assert "Traceback" not in made.logs("cloud")
+    crashes = [line for line in made.logs("cloud").splitlines() if "Traceback" in line]
+    assert not crashes, crashes[0][-1500:]
 
 
 @pytest.fixture

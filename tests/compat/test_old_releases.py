@@ -63,5 +63,5 @@ def test_an_old_agent_loses_a_model_only_by_a_take_back(tmp_path):
     assert used.split() == [str(number) for _, number in story]
 
     upgraded = Car(tmp_path)
-    assert upgraded.drive(6, 9.0)[cloud.digests[4]].is_good is False
+    assert upgraded.drive(3, 9.0)[cloud.digests[4]].is_good is False
     assert whole_number(upgraded.folder) == 2

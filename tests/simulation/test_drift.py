@@ -42,8 +42,10 @@ def error_of(vector, weather):
 
 
 @pytest.fixture
-def fleet():
-    """Three cars that have trained for a summer, with a round every 15 seconds."""
+def fleet(request):
+    """Three cars that have trained for a summer, with a round every 15 seconds. A parameter has
+    the versions that count as released from the start.
+    """
     vehicles = [{"count": 3, "step_seconds": (0.3, 0.5), "restart_seconds": NEVER}]
     job = {"evaluate_on_nodes": True, "evaluation_seconds": 15}
     plain = {"job": job, "learning": {"parameters": SIZE}}
@@ -53,6 +55,9 @@ def fleet():
         made.weather, made.folder = SimpleNamespace(target=SUMMER), directory / "cloud"
         made.lesson.learner = lambda index, _life: Car(index, made.weather)
         made.history = JobHistory(made.folder)
+        if in_use := getattr(request, "param", ()):
+            made.folder.mkdir(exist_ok=True)
+            write_released(made.folder, ReleasedVersions(in_use))
         run(made, 70, *made.processes)
         yield made
 
@@ -87,6 +92,14 @@ def test_after_drift_all_scores_are_of_the_new_data_and_nothing_diverges(fleet, 
     gain = 1 - true_error(fleet, winter) / true_error(fleet, summer)
     assert comparison.of(summer).gain.share == pytest.approx(gain)
     assert (comparison.of(summer).has_drifted, comparison.of(winter).has_drifted) == (True, False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fleet", [(0,)], indirect=True)
+def test_a_warm_start_that_stands_for_a_release_is_compared_in_every_round(fleet):
+    comparison = read_comparison(fleet.history)
+    gain = 1 - true_error(fleet, comparison.best) / true_error(fleet, 0)
+    assert comparison.of(0).gain.share == pytest.approx(gain)
 
 
 @pytest.mark.slow

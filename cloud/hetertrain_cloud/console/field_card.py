@@ -95,6 +95,8 @@ def absence(release: Mapping[str, Any], *, has_history: bool) -> tuple[str, str]
     title = "No recent measurement" if has_history else "No measurement yet"
     if release["state"] in ("unsigned", "exporting", "waiting_for_approval"):
         return title, "No vehicle runs this release yet."
+    if release["state"] == "shadow":
+        return title, "Applications do not use a shadow's outputs until it is promoted."
     if field["state"] == "ended" or release["state"] in ("taken_back", "failed"):
         return title.removesuffix(" yet"), "The release is not offered to vehicles any more."
     return title, words.sentence(field_text.summary(field))

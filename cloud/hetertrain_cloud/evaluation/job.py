@@ -143,7 +143,9 @@ class JobEvaluation:
         self.wake()
         before, self.comparisons.released = self.comparisons.released, released
         if self._against is not None and released.in_use != before.in_use:
-            models = map(self._files.read_released, self.comparisons.rivals(None))
+            rivals = self.comparisons.rivals(None)
+            is_new = self._history.newest() is None  # Then ``resume`` has yet to store version 0.
+            models = map(self._files.read_released, () if is_new else rivals)
             self._released_models = [each for each in models if each is not None]
             self._name_rivals(is_urgent=True)
 
@@ -176,7 +178,11 @@ class JobEvaluation:
         is_offered = on_nodes is not None and (
             version in on_nodes.kept or any(each.version == version for each in on_nodes.rollbacks)
         )
-        if not is_offered and (not version or (history.row(version) and not is_known)):
+        if not version and 0 in self.comparisons.kept and not self._files.has(0):
+            # A warm start stands for another job's release, which no file here has yet.
+            self._released_models.append(first.model.checkpoint)
+            self.take_version(first, parameters, now, is_kept=True)
+        elif not is_offered and (not version or (history.row(version) and not is_known)):
             self.take_version(first, parameters, now, is_kept=False)
 
     def take_version(self, new: NewVersion, parameters: str, now: float, *, is_kept: bool) -> None:

@@ -24,6 +24,7 @@ from hetertrain_cloud.operator.calls import (
     show,
 )
 from hetertrain_cloud.operator.forget_command import FORGET
+from hetertrain_cloud.operator.job_deletion import DELETE_COMMAND
 from hetertrain_cloud.operator.job_requests import change_job, create_job
 from hetertrain_cloud.operator.login import (
     add_health_arguments,
@@ -423,7 +424,7 @@ COMMANDS = (
         "/supervisors",
         "name is_live seen_at jobs",
     ),
-    call("job delete", "delete a stopped job and its models", "DELETE /jobs/{name}", NAME),
+    DELETE_COMMAND,
     listing(
         "version list",
         "list a job's versions",

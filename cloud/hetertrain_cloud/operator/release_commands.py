@@ -193,7 +193,7 @@ RELEASE_COMMANDS = (
         "release vehicles",
         "show a release's state on each vehicle",
         "/releases/{name}/vehicles",
-        "name state verdict as_shadow? recent? reports metrics why",
+        "name state verdict as_shadow? recent? reports metrics.* why",
         NAME,
         readable=vehicle_row,
     ),

@@ -64,13 +64,6 @@ def figures(
     return _by_basis(values, {name: basis(evaluation, name) for name in ordered(values, headline)})
 
 
-def group_figures(group: Mapping[str, Any]) -> str:
-    """Write the metrics of the nodes that have one label."""
-    metrics, known = group["metrics"], group.get("basis", {})
-    text = _by_basis(metrics, {name: known.get(name, "examples not recorded") for name in metrics})
-    return text or ("no value" if group["nodes"] else "no answer")
-
-
 def measured(row: Mapping[str, Any]) -> dict[str, float | None]:
     """Return a node's or a group's metrics without the count of examples, which is shown apart."""
     return {name: value for name, value in row["metrics"].items() if name != EXAMPLES}

@@ -59,15 +59,20 @@ def duration(seconds: float) -> str:
 
 def comparison(shadow: Row, difference: Row | None = None) -> str:
     """Say how a shadow compares with the active release, in the fleet or in one group of it."""
-    found, parts = difference or shadow, []
-    if found["change"] is not None:
-        basis = f"{many(found['vehicles'], 'vehicle')}, {duration(found['seconds'])}"
-        values = f"{number(found['value'])} against {number(found['active'])}"
-        text = f"{shadow['metric'] or 'error'} {change(found)} ({values}; {basis})"
-        parts.append(": ".join(filter(None, (text, _MEANINGS.get(found["verdict"])))))
-    if found["failing"]:
-        parts.append(f"it crashes or gives no finite result in {many(found['failing'], 'vehicle')}")
-    return "; ".join(parts) or NO_PAIRS
+    found = difference or shadow
+    if found["change"] is None:
+        return meaning(found) or NO_PAIRS
+    basis = f"{many(found['vehicles'], 'vehicle')}, {duration(found['seconds'])}"
+    values = f"{number(found['value'])} against {number(found['active'])}"
+    text = f"{shadow['metric'] or 'error'} {change(found)} ({values}; {basis})"
+    return ": ".join(filter(None, (text, meaning(found))))
+
+
+def meaning(difference: Row) -> str:
+    """Say what a shadow's comparison shows; empty if the change speaks for itself."""
+    num = difference["failing"]
+    failing = num and f"it crashes or gives no finite result in {many(num, 'vehicle')}"
+    return "; ".join(filter(None, (_MEANINGS.get(difference["verdict"]), failing)))
 
 
 def deletion_warning(job: Row) -> str:

@@ -26,7 +26,8 @@ MEMORY_SECONDS = 60.0
 """While a shadow's blocks are shorter than this, the pairs within this time count as one."""
 MANOEUVRE_SECONDS = 30.0
 """A difference over this time can come from one manoeuvre, however steady it looks."""
-NOISE_ERRORS = 2.5
+SCATTER_BLOCKS = 11
+NOISE_ERRORS = 3.0
 """A vehicle's own interval has this many standard errors, which are estimated from few blocks."""
 TRIMMED_VEHICLES_MIN, VEHICLES_PER_TRIMMED = 5, 10
 """From five vehicles on, a tenth of them, and at least one, is left out at each end."""
@@ -131,8 +132,10 @@ class Pairs(BaseModel):
         self.recent.pass_time(seconds, self.seconds)
         if self.recent.number == number or (noise := self.recent.noise(self.seconds)) is None:
             return
-        # The scatter so far is that of shorter blocks, which would overstate the noise.
-        self.recent.scatter *= sqrt(self.recent.blocks[-2].seconds / self.recent.blocks[-1].seconds)
+        # Blocks grow with age. The scatter of shorter ones must be scaled, and soon forgotten.
+        recent = self.recent
+        recent.scatter *= sqrt(recent.blocks[-2].seconds / recent.blocks[-1].seconds)
+        recent.num_differences = min(recent.num_differences, SCATTER_BLOCKS)
         own, active, value = self.differences, self.actives.value, None
         if own.num > 1 and not is_too_undefined(self.num_failed, own.num):
             value, noise = active + own.value, max(noise, self._least_noise())

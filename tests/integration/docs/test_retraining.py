@@ -1,4 +1,4 @@
-"""The retraining tutorial as it stands: release, drift, alert, retraining, and a second job's shadow."""
+"""The retraining tutorial as it stands: release, drift, retraining, and a second job's shadow."""
 
 import json
 import re
@@ -85,18 +85,13 @@ def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
             assert min(wait_for_errors(lambda error: error < 1, "the summer's error")) > first
         assert [each.poll() for each in apps] == [None, None]
 
-        def cut_power():
-            for process in (agents[0], apps[0]):
-                process.kill()
-                process.wait()
-            terminal.start(agent, "car-1-again", "")
-            terminal.start(app, "app-car-1", "")
-
-        replace_through_a_shadow(terminal, last, logs, cut_power)
+        car_1 = {"car-1": (agents[0], agent), "app-car-1": (apps[0], app)}
+        replace_through_a_shadow(terminal, last, logs, car_1)
         assert apps[1].poll() is None
 
 
-def replace_through_a_shadow(terminal, commands, logs, cut_power):
+def replace_through_a_shadow(terminal, commands, logs, victims):
+    """``victims`` has the process and the command of all that a power cut ends, by log's name."""
     stop, create, shadow, show, promote, card = commands
 
     def releases():
@@ -113,7 +108,10 @@ def replace_through_a_shadow(terminal, commands, logs, cut_power):
     links = [terminal.folder / f"{car}/state/{car}/releases/battery/shadow" for car in CARS]
     wait_until(lambda: all(link.exists() for link in links), "the shadow in both cars")
     files = [(link / "model.onnx").stat().st_ino for link in links]
-    cut_power()
+    for log_name, (process, line) in victims.items():
+        process.kill()
+        process.wait()
+        terminal.start(line, log_name, "")
 
     ask_until(lambda: re.search(r"As a shadow +mae .*2 vehicles", terminal.run(show)), "pairs")
     wait_until(lambda: all(map(printed, logs)), "the restarted application")

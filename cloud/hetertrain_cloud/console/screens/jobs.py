@@ -11,7 +11,7 @@ from hetertrain_cloud.console import evaluations, words
 from hetertrain_cloud.console.elements import Stat, Tone, callout, card, link, pill, tag
 from hetertrain_cloud.console.list_screen import Action, Column, List
 from hetertrain_cloud.console.view import Screen, View, link_cell, tabs, to
-from hetertrain_cloud.text import figure_text
+from hetertrain_cloud.text import figure_text, release_text
 from hetertrain_cloud.text.job_text import state_word
 from hetertrain_cloud.text.split_text import num_assigned
 
@@ -72,6 +72,8 @@ def job_actions(view: View, changed: Callable[[], Awaitable[object]]) -> list[Ac
                 view.go("/jobs")
 
         text = "Its versions, models and history are deleted permanently."
+        if warning := release_text.deletion_warning(job):
+            text += f" {words.sentence(warning)}"
         view.confirm(f"Delete {job['name']}?", text, "Delete", do, word=job["name"])
 
     if not view.may("jobs:write"):

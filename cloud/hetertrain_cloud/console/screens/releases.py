@@ -23,15 +23,18 @@ from hetertrain_cloud.console.elements import (
     pill,
     shares,
     tag,
+    with_code,
 )
 from hetertrain_cloud.console.field_card import FieldCard
 from hetertrain_cloud.console.forms import Dialog, Field
+from hetertrain_cloud.console.group_table import show_groups
 from hetertrain_cloud.console.list_screen import Action, Column, List, Table, buttons
 from hetertrain_cloud.console.screens.nodes import node_cell
-from hetertrain_cloud.console.screens.versions import GROUPS, privacy_facts
+from hetertrain_cloud.console.screens.versions import privacy_facts
+from hetertrain_cloud.console.shadow_card import show_shadow
 from hetertrain_cloud.console.view import Screen, View, crumbs, link_cell, to
 from hetertrain_cloud.control.alerts.catalogue import CATALOGUE, first_sentence
-from hetertrain_cloud.text import field_text, figure_text
+from hetertrain_cloud.text import field_text, figure_text, release_text
 from hetertrain_cloud.text.input_text import input_facts
 
 Release = Mapping[str, Any]
@@ -40,6 +43,7 @@ TONES: dict[str, Tone] = {
     "exporting": "busy",
     "unsigned": "warning",
     "waiting_for_approval": "warning",
+    "shadow": "busy",
     "rolling_out": "busy",
     "complete": "good",
     "taken_back": "bad",
@@ -50,6 +54,8 @@ VEHICLE_TONES: dict[str, Tone] = {
     "downloading": "busy",
     "ready": "busy",
     "waiting": "warning",
+    "shadow": "busy",
+    "no_shadow": "quiet",
     "in_use": "good",
     "undisclosed": "quiet",
     "damaged": "bad",
@@ -65,6 +71,8 @@ def state_cell(release: Release) -> dict[str, str]:
     state = release["state"]
     if state == "complete" and release["field"]["state"] == "decayed":
         return {"text": "decayed", "tone": "warning"}
+    if state == "complete" and release.get("unchecked") and not release_text.num_passed(release):
+        return {"text": "complete, unchecked", "tone": "warning" if release["watch"] else "quiet"}
     return {"text": words.plain(state), "tone": TONES.get(state, "quiet")}
 
 
@@ -81,12 +89,26 @@ def recent_text(vehicle: Mapping[str, Any]) -> str:
 
 def stage_text(release: Release) -> str:
     """Say how much of the vehicles a release is offered to."""
-    if release["state"] not in ("rolling_out", "complete"):
+    if release["state"] not in ("shadow", "rolling_out", "complete"):
         return ""
     num = words.many(release["num_vehicles"], "vehicle")
     return f"{release['shares'][release['stage']]:.0%}: {num}"
 
 
+def verdict_cell(vehicle: Mapping[str, Any]) -> dict[str, str] | None:
+    """Return a vehicle's verdict, or else its shadow's change of the error."""
+    if text := release_text.verdict(vehicle):
+        return {"text": text, "tone": VERDICT_TONES[text]}
+    change = release_text.signed_percent(vehicle["change"])
+    return {"text": f"{change} as a shadow", "tone": "quiet"} if change else None
+
+
+VERDICT_TONES = {"passed": "good", "unchecked": "warning", "failed": "bad"}
+VERDICTS = (
+    Column("Passed", release_text.num_passed, "number"),
+    Column("Unchecked", "unchecked", "number"),
+    Column("Regressed", "worse", "number"),
+)
 COLUMNS = (
     Column("Release", lambda each: link_cell("releases", each["name"]), "link"),
     Column("State", state_cell, "pill"),
@@ -94,8 +116,7 @@ COLUMNS = (
     Column("Job", lambda each: link_cell("jobs", each["job"]), "link"),
     Column("Version", "version", "number"),
     Column("Offered to", stage_text),
-    Column("Passed", "good", "number"),
-    Column("Regressed", "worse", "number"),
+    *VERDICTS,
     Column("Created", "created_at", "ago"),
 )
 VEHICLES = (
@@ -109,7 +130,7 @@ VEHICLES = (
         },
         "pill",
     ),
-    Column("Verdict", lambda each: {True: "passed", False: "regressed"}.get(each["is_good"], "")),
+    Column("Verdict", verdict_cell, "pill"),
     Column("Reason", "why"),
     Column("Reports", "reports", "number"),
     Column("Means of all reports", lambda each: figure_text.listed(each["metrics"])),
@@ -117,8 +138,7 @@ VEHICLES = (
 STAGES = (
     Column("Share", lambda stage: f"{stage['share']:.0%}"),
     Column("Vehicles", "num_vehicles", "number"),
-    Column("Passed", "good", "number"),
-    Column("Regressed", "worse", "number"),
+    *VERDICTS,
     Column("Ended", "ended_at", "date"),
 )
 CONTRIBUTORS = (
@@ -254,8 +274,14 @@ def show_news(view: View, release: Release) -> None:
         advice = f"Run `hetertrain release sign {release['name']}` where the publisher's key is."
         _alert(view, "Release waiting", "The release awaits a publisher's signature.", advice)
     elif state == "waiting_for_approval":
-        text = f"{release['created_by']} created it. Another user must approve it."
+        by = release.get("promoted_by") and f"{release['promoted_by']} promoted it"
+        text = f"{by or release['created_by'] + ' created it'}. Another user must approve it."
         callout("Awaiting approval.", text, "warning")
+    elif state == "shadow":
+        command = f"`hetertrain release promote {release['name']}`"
+        with_code(
+            "p", f"It runs beside the active model, until a publisher runs {command}.", "note"
+        )
     elif release["is_stalled"]:
         advice = "The table of vehicles has each one's reason. Remove it, or take the release back."
         _alert(
@@ -263,6 +289,10 @@ def show_news(view: View, release: Release) -> None:
         )
     elif release["waiting_for"]:
         tag("p", words.sentence(release["waiting_for"]), "note")
+    if (num := release.get("unchecked")) and release["watch"] and state not in ENDED:
+        who = words.many(num, "vehicle keeps", "vehicles keep")
+        text = "The rule compares with current, but no earlier release was measured there."
+        callout(f"{who} it unchecked.", text, "warning")
     show_field_news(view, release)
 
 
@@ -318,9 +348,12 @@ def show_facts(release: Release) -> None:
     job, version = release["job"], release["version"]
     origin, address = release["origin"], to(url_path("jobs", job, "versions", version))
     labels = ", ".join(words.label_texts(release["labels"])) or "all vehicles"
+    parent, code = origin["parent"], origin["code"] or origin["package"]
     facts(
         {
             "Model": lambda: link(f"{job}, version {version:,}", address),
+            "Name in vehicles": release["model"],
+            "Began from": parent and (lambda: link(parent, to(url_path("releases", parent)))),
             **input_facts(release.get("input")),
             "For": labels,
             "Download": "; ".join(map(figure_text.download, origin.get("downloads", ()))),
@@ -328,11 +361,12 @@ def show_facts(release: Release) -> None:
             "Created": lambda: moment(release["created_at"], ago=False),
             "By": release["created_by"],
             "Signed by": release["publisher"] or "nobody yet",
+            "Promoted by": (origin["promotion"] or {}).get("by", ""),
             "Approved by": release["approved_by"] or "",
             **privacy_facts(origin["privacy"]),
             "Parameters": ", ".join(words.label_texts(origin["parameters"])),
-            "Code": origin["package"] and (lambda: tag("code", origin["package"])),
-            "Model digest": lambda: tag("code", origin["digest"]),
+            "Code": code and (lambda: tag("code", code)),
+            "Digest as evaluated": lambda: tag("code", origin["digest"]),
         }
     )
 
@@ -345,11 +379,6 @@ def contributor_rows(origin: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
     ]
 
 
-def group_rows(groups: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
-    """Return what nodes measured by label, as rows of a table."""
-    return [{"label": label, **found} for label, found in groups.items()]
-
-
 async def build_one(view: View) -> None:
     """Make the screen of one release."""
     name = view.path["name"]
@@ -360,11 +389,10 @@ async def build_one(view: View) -> None:
 
     async def refresh() -> None:
         now = await view.api.get(path)
-        head.show(
-            {key: now[key] for key in ("name", "state")}
-            | {"field": {"state": now["field"]["state"]}}
-        )
-        news.show({key: now[key] for key in NEWS})
+        head.show({key: now[key] for key in HEAD} | {"field": {"state": now["field"]["state"]}})
+        promoted_by = (now["origin"]["promotion"] or {}).get("by")
+        news.show({key: now[key] for key in NEWS} | {"promoted_by": promoted_by})
+        shadow.show(now["shadow"])
         standing.show({"vehicles": now["vehicles"]})
         warnings.show(now["warnings"])
         stages.show(stage_rows(now["stages"]))
@@ -382,6 +410,7 @@ async def build_one(view: View) -> None:
     with view.head(name):
         head = Region(show_head, "row")
     news = Region(partial(show_news, view), "stack")
+    shadow = Region(show_shadow, "stack")
     field = FieldCard(view, path)
     warnings = Region(show_warnings, "stack")
     with card("Vehicles"):
@@ -396,13 +425,16 @@ async def build_one(view: View) -> None:
         )
     with card():
         show_held_out(origin)
+    if groups := origin["groups"]:
+        other = origin["current"] or {"groups": None}
+        beside = f", beside {other['release']}" if other["groups"] else ""
+        with card(f"On the nodes' own data, by label{beside}", "card-flush"):
+            worse = release["worse_groups"]
+            show_groups(groups, other["groups"], worse, headline=origin["headline"])
     with card("Stages", "card-flush") as ended:
         stages = Table("Completed stages", STAGES, key="ended_at")
     with card("Details"):
         about = Region(show_facts)
-    if origin["groups"]:
-        with card("On the nodes' own data, by label", "card-flush"):
-            Table("By label", GROUPS, key="label").show(group_rows(origin["groups"]))
     with card("Contributors", "card-flush"):
         Table("Contributors by share", CONTRIBUTORS).show(contributor_rows(origin))
         if more := origin["num_contributors"] - len(origin["contributors"]):
@@ -410,12 +442,13 @@ async def build_one(view: View) -> None:
     await view.live(refresh, SECONDS)
 
 
+HEAD = ("name", "state", "watch", "good", "unchecked")
 NEWS = (
     *("name", "job", "state", "reason", "created_by", "waiting_for", "is_stalled"),
-    *("field", "aftermath", "labels", "shares", "watch", "worse"),
+    *("field", "aftermath", "labels", "shares", "watch", "worse", "unchecked"),
 )
 FACTS = (
     *("job", "version", "origin", "labels", "watch", "created_at", "created_by"),
-    *("publisher", "approved_by", "input"),
+    *("publisher", "approved_by", "input", "model"),
 )
 ONE = Screen("/releases/{name}", "Release", build_one, "releases:read", "Releases")

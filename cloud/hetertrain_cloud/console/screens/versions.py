@@ -238,12 +238,6 @@ def share(contribution: Mapping[str, Any]) -> dict[str, Any] | None:
     return value if value is None else {"share": value, "text": f"{100 * value:.1f} %"}
 
 
-GROUPS = (
-    Column("Label", "label"),
-    Column("Nodes", "nodes", "number"),
-    Column("Metrics", figure_text.group_figures),
-    Column("Problems", figure_text.problems),
-)
 RESULTS = (
     Column("Node", lambda each: node_cell(each["node"]), "link"),
     Column("Examples", "examples", "number"),

@@ -49,7 +49,7 @@ from hetertrain_cloud.control.api.job_bodies import (
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.fields import Name, like
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
-from hetertrain_cloud.control.db.tables import Job
+from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.nodes.fleet import Census, most, position_of
 from hetertrain_cloud.control.ota.lineage import Parent, find_parent, successor_advice
 from hetertrain_cloud.control.ota.released_versions import (
@@ -365,7 +365,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     withdrawn = taken_back_versions(plane.database, job) if job.excluded else set()
     divergence = diverging(plane, job)
     standings = standings_of(plane, job, is_diverging=divergence is not None)
-    record, span = record_of(job), census.recording_span(job)
+    record, span, used = record_of(job), census.recording_span(job), _in_use(plane, job)
     return JobShown.of(
         job,
         can_continue=can_continue,
@@ -384,7 +384,8 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         privacy=None if cost is None else PrivacyShown.of(cost),
         best=top,
         code_since=code_at(history).first_version,
-        released=_released(plane, job),
+        released=list(dict.fromkeys(each.version for each in used)),
+        releases_in_use=[each.name for each in used],
         headline=None if headline is None else HeadlineShown.of(headline),
         best_metrics={} if top is None else history.measured(top),
         best_evaluation=evaluation_shown(of_best),
@@ -432,12 +433,11 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
     )
 
 
-def _released(plane: ControlPlane, job: Job) -> list[int]:
+def _in_use(plane: ControlPlane, job: Job) -> list[Release]:
     if not job.promoted:  # A release promotes its version.
         return []
     with plane.database.read() as transaction:
-        used = in_use_of(transaction, releases_of(transaction, job))
-    return list(dict.fromkeys(each.version for each in used))
+        return in_use_of(transaction, releases_of(transaction, job))
 
 
 def _split(plane: ControlPlane, job: Job, census: Census) -> list[PartShown]:

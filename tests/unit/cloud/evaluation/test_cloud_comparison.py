@@ -123,6 +123,21 @@ def test_data_that_changes_while_a_job_runs_is_drift_and_no_divergence(tmp_path)
     assert compared.gain.share == pytest.approx(1 - winter(job.best) / winter(released))
 
 
+def test_a_warm_start_that_stands_for_a_release_is_compared_on_the_present_data(tmp_path):
+    write_released(tmp_path, ReleasedVersions((0,)))
+    driver, evaluator = start(tmp_path, summer, found := Queue())
+    driver._begin(0.0)
+    driver.evaluation.take_cloud(found.get(timeout=60), 0.0)
+    make_versions(driver, 1)
+    driver.evaluation.take_cloud(found.get(timeout=60), 0.0)
+    evaluator.stop()
+    driver.close(0.0)
+    assert read_comparison(JobHistory(tmp_path)).of(0).gain.share == pytest.approx(0.5)
+
+    job = live(tmp_path, winter, versions=2)
+    assert job.comparison.of(0).gain.share == pytest.approx(1 - winter(job.best) / winter(0))
+
+
 def test_new_versions_that_are_worse_on_the_same_data_still_diverge_after_drift(tmp_path):
     top = live(tmp_path, summer, versions=3).best
     job = live(tmp_path, lambda version: 5.0 if version <= top else 50.0, versions=4)

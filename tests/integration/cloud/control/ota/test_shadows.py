@@ -84,7 +84,7 @@ def test_a_shadow_is_compared_by_label_and_kept_until_each_cars_stage(fleet, run
     fleet.say(2, CARS[9:], "no_shadow", why="its owner accepts no shadows")
     shown = run("release show fleet-2").out
     assert (
-        "region=north: mae -10.0% ± 0.8% (0.9000 against 1; 9 vehicles, 90 min): it is better"
+        "region=north: mae -10.0% ± 1.1% (0.9000 against 1; 9 vehicles, 90 min): it is better"
         in shown
     )
     assert "+10.0%" in run("release vehicles fleet-2").out
