@@ -17,7 +17,7 @@ _OPERATOR_GROUPS = {
     "publisher": "create list revoke",
     "question": "cancel close delete list show",
     "refusal": "list",
-    "release": "approve create field list show sign take-back vehicles",
+    "release": "approve card create field list promote show sign take-back vehicles",
     "supervisor": "list",
     "token": "create list revoke",
     "user": "change create list",

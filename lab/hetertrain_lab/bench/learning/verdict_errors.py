@@ -76,7 +76,7 @@ def of_logs(rng: np.random.Generator, folder: Path) -> Car:
     """Draw a signal of the logs, which a linear model forecasts two seconds ahead.
 
     Raises:
-        LogError: the logs cannot be used.
+        LogError, SignalError: the logs cannot be used.
     """
     inputs, residuals, trips = _logs(folder)
     errors, worse = _with_worse(rng, inputs, residuals[:, rng.integers(len(SIGNALS))])

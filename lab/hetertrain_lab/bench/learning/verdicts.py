@@ -50,7 +50,7 @@ def plan(bench: Bench) -> list[tuple[str, Path | None, int, int, int]]:
     """Return the arguments of ``measure`` for each run. A table of too short drives is left out.
 
     Raises:
-        LogError: the logs cannot be used.
+        LogError, SignalError: the logs cannot be used.
     """
     sources: dict[str, Path | None] = {"generated": None, "generated trips": None}
     if bench.logs is not None:

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hetertrain.errors import LogError
+from hetertrain.errors import SignalError
 from hetertrain_lab.bench.harness import Bench
 from hetertrain_lab.bench.learning import verdict_errors, verdicts
 
@@ -32,5 +32,5 @@ def test_a_missed_target_is_a_failure(logs):
 
 def test_unusable_logs_are_refused_before_any_run(tmp_path):
     (tmp_path / "trip.csv").write_text("time [s],other\n0,1\n1,2\n")
-    with pytest.raises(LogError):
+    with pytest.raises(SignalError, match="Speed"):
         verdicts.plan(Bench(directory=tmp_path, logs=tmp_path))
