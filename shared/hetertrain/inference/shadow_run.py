@@ -64,14 +64,17 @@ class ShadowRun:
             self.process.kill()
 
     def _run(self) -> None:
-        num_failures = 0
+        log, num_failures = get_logger(part="predictions"), 0
+        if getattr(sys, "frozen", False):  # Its executable would start the application again.
+            log.warning("shadow_not_run", reason="a frozen application has no interpreter for it")
+            return
         while not self._closed.is_set():
             try:
                 with self._started() as link:
                     self._compare(link)
             except (OSError, ValueError) as error:
                 if not self._closed.is_set():
-                    get_logger(part="predictions").warning("shadow_failed", reason=str(error))
+                    log.warning("shadow_failed", reason=str(error))
             num_failures += 1
             until = uptime() + retry_seconds(num_failures, RESTART_SECONDS, RESTART_SECONDS_MAX)
             while uptime() < until and not self._closed.wait(REPORT_SECONDS):
@@ -79,8 +82,6 @@ class ShadowRun:
 
     @contextmanager
     def _started(self) -> Iterator[socket.socket]:
-        if getattr(sys, "frozen", False):  # Its executable would start the application again.
-            raise OSError("a frozen application has no interpreter for the shadow")
         shape = self._declared.window, len(self._declared.signals)
         script = Path(__file__).with_name("shadow_process.py")
         command = [sys.executable, script, self._shadow.path / GRAPH, *shape, ANSWER_SECONDS]
@@ -108,9 +109,9 @@ class ShadowRun:
             while not self._closed.wait(REPORT_SECONDS):
                 # Outcomes first, so that the window of each is in this round or an earlier one.
                 outcomes, windows = _taken(self._outcomes), _taken(self._windows)
-                with suppress(BrokenPipeError):  # The answer says why the process has ended.
-                    link.sendall(b"".join(window for _, window in windows), socket.MSG_NOSIGNAL)
-                for time, _ in windows:
+                for time, window in windows:
+                    with suppress(BrokenPipeError):  # The answer says why the process has ended.
+                        link.sendall(window, socket.MSG_NOSIGNAL)
                     self._predicted[time] = _number(answers.readline())
                 known = (each for each in outcomes if each.time in self._predicted)
                 self._report([(self._predicted.pop(each.time), each) for each in known])

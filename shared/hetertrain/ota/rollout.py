@@ -307,6 +307,7 @@ def step(
     records: Mapping[str, Record],
     now: float,
     why_keep: Callable[[], str] = str,
+    measured: Collection[str] = (),
 ) -> Step:
     """Advance a rollout, take it back, or say what it waits for.
 
@@ -317,6 +318,8 @@ def step(
         now: in seconds.
         why_keep: is called when too many vehicles have failed a release that is in its last stage
             or complete. It returns the reason to keep it (see ``why_keep``), or an empty text.
+        measured: the vehicles that will have a value for the rule's ``current``; see
+            ``measured_vehicles``.
     """
     if rollout.state == SHADOW:
         unwilling = {node for node, record in records.items() if record.state == NO_SHADOW}
@@ -324,13 +327,15 @@ def step(
     if rollout.state not in OFFERED or rollout.is_retired:
         return Step(rollout)
     records = {n: each for n, each in records.items() if each.state not in (SHADOW, NO_SHADOW)}
-    return _step_offered(rollout, fleet, records, now, why_keep)
+    expected = (n for n in measured if n in fleet and rollout.fits(fleet[n]) and rollout.reaches(n))
+    return _step_offered(rollout, fleet, records, _outranked(records, expected), now, why_keep)
 
 
 def _step_offered(
     rollout: Rollout,
     fleet: Fleet,
     records: Mapping[str, Record],
+    unchecked: set[str],
     now: float,
     why_keep: Callable[[], str],
 ) -> Step:
@@ -344,7 +349,7 @@ def _step_offered(
             for node, record in records.items()
             if record.is_against or (node in fleet and rollout.fits(fleet[node]))
         }
-    unchecked = _outranked(records)
+    unchecked = unchecked & records.keys()
     records = {node: record for node, record in records.items() if node not in unchecked}
     against = sorted(node for node, record in records.items() if record.is_against)
     num_good = sum(bool(each.is_good) and not each.is_against for each in records.values())
@@ -374,9 +379,27 @@ def _step_offered(
     return Step(fill_stage(replace(rollout, stage=rollout.stage + 1), fleet, declining), True)
 
 
-def _outranked(records: Mapping[str, Record]) -> set[str]:
-    """Return the vehicles that keep a release unchecked, if any other vehicle is checking it."""
-    if not any(
+def measured_vehicles(rollout: Rollout, earlier: Iterable[tuple[str, Record]]) -> set[str]:
+    """Name the vehicles that have reported the metric of a rule with ``current``.
+
+    ``earlier`` has the vehicles' records of the other releases under its name. Gateways forward no
+    metrics, so any report of their vehicles counts.
+    """
+    if not rollout.watch or (rule := WatchRule.parse(rollout.watch)).limit is not None:
+        return set()
+    return {n for n, r in earlier if r.reports and (rule.metric in r.metrics or not r.metrics)}
+
+
+def _outranked(records: Mapping[str, Record], expected: Iterable[str]) -> set[str]:
+    """Return the vehicles that keep a release unchecked, if another is checking it or is
+    ``expected`` to.
+    """
+    will_check = any(
+        (own := records.get(node)) is None
+        or not (own.is_unchecked or own.is_declined or own.is_failing or _cannot_judge(own))
+        for node in expected
+    )
+    if not will_check and not any(
         not each.is_unchecked
         and (each.is_good is not None or (each.state == "in_use" and not each.is_failing))
         for each in records.values()

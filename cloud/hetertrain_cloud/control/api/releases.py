@@ -101,6 +101,7 @@ class Promotion(Body):
     by: str
     at: str
     shadow_approved_by: str | None = Field(description="who had approved it as a shadow")
+    share: float = Field(description="of the vehicles in the rollout's first stage")
 
 
 class Origin(Body):

@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.export import GRAPH
 from hetertrain.ota.release import LACKS_SIGNAL, Manifest, WatchRule, is_portable_watch
-from hetertrain.ota.rollout import OFFERED, UNDISCLOSED
+from hetertrain.ota.rollout import OFFERED, UNDISCLOSED, measured_vehicles
 from hetertrain.signals.declaration import TARGET_METRICS, SignalInput
 from hetertrain.text import first_of
 from hetertrain_cloud.control.db.problems import many
@@ -17,6 +17,7 @@ from hetertrain_cloud.control.db.tables import Json, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota.releases import (
     UNDER_WAY,
     active_vehicles,
+    earlier_records,
     eligible_labels,
     input_of,
     rollout_of,
@@ -71,12 +72,9 @@ def _unchecked(transaction: Transaction, release: Release, nodes: set[str]) -> l
     """Warn of the vehicles in which the rule's ``current`` will have no value."""
     if not release.watch or (rule := WatchRule.parse(release.watch)).limit is not None:
         return []
-    query = select(ReleaseVerdict.node, ReleaseVerdict.state, ReleaseVerdict.metrics).join(Release)
-    earlier = Release.model == release.model, Release.name != release.name
-    has_evidence = (ReleaseVerdict.reports > 0) | (ReleaseVerdict.state == UNDISCLOSED)
-    rows = transaction.execute(query.where(*earlier, has_evidence))
-    # Gateways forward no metrics, so their vehicles get the benefit of the doubt.
-    able = {node for node, _, metrics in rows if rule.metric in metrics or not metrics}
+    earlier = list(earlier_records(transaction, release))
+    able = measured_vehicles(rollout_of(release), earlier)
+    able |= {node for node, record in earlier if record.state == UNDISCLOSED}  # Nobody can tell.
     if not (num := len(nodes - able)):
         return []
     return [

@@ -68,26 +68,29 @@ def find_parent(
     except HetertrainError:  # Raw weights for an installed task may be in a dtype that NumPy lacks.
         return None
     trained = {place.name for place in layout.places if place.role is Role.PARAMETER}
+    names = {place.name for place in layout.places}
     for release in releases:
         weights = Manifest.model_validate_json(release.manifest).files.get(WEIGHTS)
-        shared = _equal_tensors(arrays, files.fetch(weights.sha256) if weights else None)
+        shared, own = _compare(arrays, files.fetch(weights.sha256) if weights else None)
         if shared & trained:  # A frozen backbone alone is common to unrelated models.
-            is_whole = shared == arrays.keys() and not generation
+            is_whole = shared == arrays.keys() and own <= names and not generation
             return Parent(
                 release=release.name, model=release.model, generation=generation, is_whole=is_whole
             )
     return None
 
 
-def _equal_tensors(arrays: Mapping[str, np.ndarray], path: Path | None) -> set[str]:
-    """Name the tensors that a file has in the same shape; none unless all of these are equal."""
+def _compare(arrays: Mapping[str, np.ndarray], path: Path | None) -> tuple[set[str], set[str]]:
+    """Name the tensors that a file has in the same shape, and all that it has. Both are empty
+    unless the values agree.
+    """
     if path is not None:
         with suppress(OSError, SafetensorError, TypeError), safe_open(path, "numpy") as file:
             names = arrays.keys() & file.keys()
             names = {n for n in names if tuple(file.get_slice(n).get_shape()) == arrays[n].shape}
             if all(np.array_equal(file.get_tensor(name), arrays[name]) for name in names):
-                return names
-    return set()
+                return names, set(file.keys())
+    return set(), set()
 
 
 def successor_advice(job: str, parent: Parent | None, model: str | None = None) -> list[str]:

@@ -24,8 +24,10 @@ def releases_of(transaction: Transaction, job: Job) -> Sequence[Release]:
 
 
 def model_of(own: Sequence[Release], job: Job) -> str:
-    """Return the name of a job's next release: that of its last one, given ``releases_of``."""
-    return next((each.model for each in own if each.is_signed), job.name)
+    """Return the name of a job's next release: that of its last one, given ``releases_of``. A
+    shadow that was never promoted does not count.
+    """
+    return next((each.model for each in own if each.frame is not None), job.name)
 
 
 def in_use_of(transaction: Transaction, own: Sequence[Release]) -> list[Release]:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Annotated, Any
 
@@ -32,7 +32,16 @@ from hetertrain.ota.release import (
     Manifest,
     portable_watch,
 )
-from hetertrain.ota.rollout import OFFERED, Fleet, Rollout, Step, fill_stage, step
+from hetertrain.ota.rollout import (
+    OFFERED,
+    Fleet,
+    Record,
+    Rollout,
+    Step,
+    fill_stage,
+    measured_vehicles,
+    step,
+)
 from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.fields import Body, Labels, Name
@@ -240,10 +249,10 @@ def promote(
             "by": change.actor,
             "at": change.now.isoformat(),
             "shadow_approved_by": release.approved_by,
+            "share": release.shares[0] if share is None else share,
         }
         release.origin = release.origin | {"promotion": promotion, "shadow": comparison}
         release.frame, release.approved_by = pack(signed), None
-        release.shares = release.shares if share is None else _shares(share)
         _begin(change, release, needs_approval=needs_approval)
 
 
@@ -285,7 +294,9 @@ def _begin(change: Change, release: Release, *, needs_approval: bool = False) ->
     if needs_approval:
         _set_state(change, release, "waiting_for_approval")
         return
-    release.place_max = -1  # A shadow may have reached more vehicles than the first stage has.
+    if promotion := release.origin.get("promotion"):
+        # The shadow may have reached more vehicles than the first stage has.
+        release.shares, release.place_max = _shares(promotion["share"]), -1
     _place(release, fill_stage(rollout_of(release), active_vehicles(change.transaction)))
     _set_state(change, release, SHADOW if release.frame is None else "rolling_out")
 
@@ -334,7 +345,18 @@ def next_step(transaction: Transaction, release: Release, now: datetime) -> Step
     """Return what the stored verdicts mean for a release."""
     rows = verdicts.read(transaction, ReleaseVerdict.release == release.name)
     records = {node: record for _, node, record in rows}
-    return step(rollout_of(release), active_vehicles(transaction), records, now.timestamp())
+    rollout, fleet = rollout_of(release), active_vehicles(transaction)
+    measured = measured_vehicles(rollout, earlier_records(transaction, release))
+    return step(rollout, fleet, records, now.timestamp(), measured=measured)
+
+
+def earlier_records(transaction: Transaction, release: Release) -> Iterator[tuple[str, Record]]:
+    """Yield each vehicle with its records of the other releases under a release's name."""
+    others = select(Release.name).where(
+        Release.model == release.model, Release.name != release.name
+    )
+    for _, node, record in verdicts.read(transaction, ReleaseVerdict.release.in_(others)):
+        yield node, record
 
 
 def apply(change: Change, release: Release, decided: Step) -> None:

@@ -6,7 +6,7 @@ The upkeep thread owns it, and is the only writer of verdicts and field errors b
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from math import inf
 
@@ -132,7 +132,9 @@ class Rollouts:
             return self._why_kept[rollout.name]
 
         vehicles = fleet() if rollout.state in (SHADOW, "rolling_out") else {}
-        step = machine.step(rollout, vehicles, records, self._plane.now().timestamp(), why_keep)
+        measured = machine.measured_vehicles(rollout, self._earlier(rollout)) if vehicles else ()
+        now = self._plane.now().timestamp()
+        step = machine.step(rollout, vehicles, records, now, why_keep, measured)
         if step.rollout != rollout:
             with self._plane.change(ACTOR) as change:
                 release = change.find(Release, rollout.name)
@@ -144,6 +146,13 @@ class Rollouts:
             self._keep(
                 rollout, status.model_copy(update={"kept": kept, "has_decayed": has_decayed})
             )
+
+    def _earlier(self, rollout: Rollout) -> Iterator[tuple[str, Record]]:
+        """Yield each vehicle with its records of the other releases under a release's name."""
+        others = {d for d, each in self._rollouts.items() if each.job == rollout.job}
+        others.discard(rollout.digest)
+        for node, records in self._records.items():
+            yield from ((node, record) for digest, record in records.items() if digest in others)
 
     def frames(
         self, node: str, labels: Labels, jobs: Sequence[str], more: Sequence[bytes] = ()

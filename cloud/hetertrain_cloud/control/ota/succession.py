@@ -51,4 +51,7 @@ def succession_of(
     groups = {} if rival is None else read_groups(plane.database, history, job.name, rival)
     if not any(each["metrics"] for each in groups.values()):
         groups = replaced.origin["groups"]
+    elif replaced not in own:  # Changed code may make other use of version 0's weights.
+        signed = replaced.origin["groups"].items()
+        groups |= {n: g for n, g in signed if n in groups and g.get("basis") == groups[n]["basis"]}
     return origin | {"current": {"release": replaced.name, "groups": groups}}, warnings

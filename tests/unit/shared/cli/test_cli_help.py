@@ -76,7 +76,7 @@ def test_every_command_has_help_for_every_argument() -> None:
     [
         ("jbo list", "unknown command jbo: did you mean job?"),
         ("job lst", "unknown command job lst: did you mean list?"),
-        ("job --json", "The commands of job are list, status"),
+        ("job --json", "The commands of job are list, show, status"),
         ("vehicle enrol --node a", "did you mean enroll?"),
     ],
 )

@@ -66,10 +66,9 @@ def test_a_first_release_completes_but_is_shown_as_unchecked(fleet, run):
 
 def test_unchecked_vehicles_neither_end_a_stage_nor_outvote_failures(fleet, run):
     run(f"release create fleet {RULE}")
-    fleet.say(2, CARS[8:], why="mae is 9, asked for is <= 1")
     fleet.say(2, CARS[:8], why=f"mae is 9; {UNCHECKED}")
     fleet.say(2, CARS[:8], is_good=True)  # An older agent no longer says why.
-    assert fleet.show(2)["waiting_for"].startswith("1 more good verdict needed; 2 in use")
+    assert fleet.show(2)["waiting_for"] == "1 more good verdict needed; 2 not heard"
     fleet.say(2, CARS[8:9], "taken_back", is_good=False)
     assert (fleet.show(2)["state"], fleet.show(2)["unchecked"]) == ("taken_back", 8)
 
@@ -114,16 +113,18 @@ def test_a_shadow_needs_a_release_to_run_beside(client):
 def test_a_promotion_needs_its_own_signature_and_its_own_approval(fleet):
     client, other, path = fleet.client, fleet.bench.client("releaser"), f"{PATH}/fleet-2"
     fleet.bench.plane.needs_second_approval = True
-    create(client, shadow=True)
+    create(client, shadow=True, share=0.1)
     export_next(fleet.bench.plane)
     sign(client, "fleet-2", is_shadow=True)
-    assert fleet.told("car-0") == [1]
+    assert not any(2 in fleet.told(car) for car in CARS)
     assert other.post(f"{path}/approve").json()["state"] == "shadow"
 
     replayed = signature(client, "fleet-2", is_shadow=True)
     assert code(other.post(f"{path}/promote", json=replayed)) == "signature_invalid"
-    assert other.post(f"{path}/promote", json=signature(client, "fleet-2")).is_success
-    assert fleet.told("car-0") == [1, 2]
+    assert other.post(
+        f"{path}/promote", json=signature(client, "fleet-2") | {"share": 1.0}
+    ).is_success
+    assert sorted(map(fleet.told, CARS)) == [[1]] * 9 + [[1, 2]]
     assert code(other.post(f"{path}/approve")) == "same_person"
     assert client.post(f"{path}/approve").json()["state"] == "rolling_out"
-    assert fleet.told("car-0") == [2]
+    assert list(map(fleet.told, CARS)) == [[2]] * 10

@@ -114,6 +114,26 @@ def test_a_warm_start_suggests_the_name_and_its_version_0_stands_for_the_release
     assert made["release"]["origin"]["parent"] == "fleet-1"
 
 
+def test_a_warm_start_that_new_code_has_spoiled_is_no_excuse(jobs):
+    second = jobs.second(jobs.weights_of(jobs.release("fleet")))
+    second.play(5, {5: [3.0] * 4, 0: [9.0] * 4})
+    assert jobs.run("release create next --as fleet --if-better 3%").code == 14
+    assert jobs.run("release create next --as fleet --worst 'mae <= current by region'").code == 11
+
+
+def test_some_of_a_releases_tensors_do_not_stand_for_it(jobs):
+    jobs.second(dict(list(jobs.weights_of(jobs.release("fleet")).items())[1:]))
+    assert (len(jobs.warnings), jobs.in_use("next")) == (1, ())
+
+
+def test_a_discarded_shadow_leaves_the_job_its_own_name(jobs):
+    jobs.release("fleet")
+    jobs.second().play(7, {7: ONES})
+    assert jobs.run("release create next --as fleet --shadow").code == 0
+    jobs.run("release take-back fleet-2 enough")
+    assert jobs.release("next --version 7")["name"] == "next-1"
+
+
 def test_other_weights_have_no_parent_and_a_new_head_has_one(jobs):
     weights = jobs.weights_of(jobs.release("fleet"))
     name = min(weights)

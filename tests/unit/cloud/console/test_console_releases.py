@@ -1,0 +1,25 @@
+"""A release's page shows its shadow's comparison, and never an unchecked vehicle as a pass."""
+
+from hetertrain.ota.shadow import Paired
+from hetertrain_cloud.console.screens import releases
+from tests.support.cloud.console import visit
+from tests.support.cloud.control import control_plane
+from tests.support.cloud.rollouts import Cloud
+
+RULE = "error <= 1.05 * current for 2h"
+
+
+def test_the_page_has_unchecked_vehicles_and_a_shadows_change(tmp_path):
+    with control_plane(tmp_path) as bench:
+        cloud = Cloud(bench, 2)
+        cloud.release(RULE)
+        cloud.say(1, 0, 1, is_good=True)
+        cloud.show(1)
+        cloud.release(RULE, shadow=True)
+        cloud.say(2, 0, 1, state="shadow", recent=Paired(0.9, 1.0, 0.01, 600.0, 600).to_bytes())
+        cloud.show(2)
+        first, second = (visit(bench, releases.ONE, name=f"slope-{each}") for each in (1, 2))
+    assert "complete, unchecked" in first
+    assert "2 vehicles keep it unchecked." in first
+    assert "-10.0% ± 2.1%" in second
+    assert "It is better." in second
