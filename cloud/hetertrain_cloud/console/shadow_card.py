@@ -27,17 +27,17 @@ GROUPS = (
 )
 
 
-def show_shadow(shadow: Mapping[str, Any] | None) -> None:
-    """Show a release's ``shadow``, as the API gives it; nothing if it has never been one."""
-    if shadow is None:
+def show_shadow(release: Mapping[str, Any]) -> None:
+    """Show a release's ``shadow`` and whether it ``is_promoted``; nothing if it was no shadow."""
+    if (shadow := release["shadow"]) is None:
         return
-    with card("As a shadow"):
+    with card("As a shadow" + ", until its promotion" * release["is_promoted"]):
         if shadow["verdict"] == "waiting":
             empty("No comparison", words.sentence(release_text.NO_PAIRS))
             return
         if shadow["change"] is not None:
             metric, num = shadow["metric"] or "error", words.many(shadow["vehicles"], "vehicle")
-            basis = f"95 % interval; {num}, {release_text.duration(shadow['seconds'])}"
+            basis = f"95 % interval; {num}, {release_text.duration(shadow['seconds'])} in all"
             stats(
                 [
                     (f"Change of {metric}", release_text.change(shadow), basis),

@@ -62,7 +62,8 @@ def _release_if_better(client: Any, a: argparse.Namespace) -> int:
     if a.json:
         print_json({"outcome": "released", "detail": detail, "release": release})
     else:
-        sys.stdout.write(f"Released, because {printable(detail)}.\n")
+        how = " as a shadow" * release["origin"].get("is_shadow", False)
+        sys.stdout.write(f"Released{how}, because {printable(detail)}.\n")
         show_release(a, release)
     return 0
 

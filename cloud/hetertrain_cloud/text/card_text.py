@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
 from typing import Any
 
 from hetertrain.text import many, printable, size
@@ -90,7 +91,8 @@ def _counted(signed: Row) -> str:
     text = "The job is private, so these are only the nodes that its release shows."
     if counted and counted["versions"]:
         (first, last), (begin, end) = counted["versions"], counted["times"]
-        text = f"These nodes contributed to versions {first:,} to {last:,}, from {begin} to {end}."
+        times = f"from {_time(begin)} to {_time(end)}"
+        text = f"These nodes contributed to versions {first:,} to {last:,}, {times}."
     elif counted:
         text = "No contribution is recorded."
     if counted and not counted["is_complete"]:
@@ -101,19 +103,26 @@ def _counted(signed: Row) -> str:
 
 
 def _records(records: Row) -> Iterator[tuple[str, object]]:
-    yield "Created", f"{records['created_at']} by {records['created_by']}"
+    yield "Created", f"{_time(records['created_at'])} by {records['created_by']}"
     yield "For", _pairs(records["labels"]) or "all vehicles"
     promotion = records["promotion"] or {}
     yield "Shadow approved by", promotion.get("shadow_approved_by")
-    yield "As a shadow", records["shadow"] and release_text.comparison(records["shadow"])
-    yield "Promoted", promotion and f"{promotion['at']} by {promotion['by']}"
+    if shadow := records["shadow"]:
+        yield "As a shadow", release_text.comparison(shadow)
+        for label, group in shadow["groups"].items():
+            yield f"As a shadow, where {label}", release_text.comparison(shadow, group)
+    yield "Promoted", promotion and f"{_time(promotion['at'])} by {promotion['by']}"
     yield "Approved by", records["approved_by"] or "no second user"
     for stage in records["stages"]:
-        ended = f"{stage['ended_at']}: {release_text.verdicts(stage)}"
+        ended = f"{_time(stage['ended_at'])}: {release_text.verdicts(stage)}"
         yield f"Stage of {100 * stage['share']:g}% ended", ended
-    state = f"{records['state'].replace('_', ' ')} since {records['state_at']}"
+    state = f"{records['state'].replace('_', ' ')} since {_time(records['state_at'])}"
     yield "State", ": ".join(filter(None, (state, records["reason"])))
     yield "Verdicts", release_text.verdicts(records)
+
+
+def _time(text: str) -> str:
+    return f"{datetime.fromisoformat(text).astimezone(UTC):%Y-%m-%d %H:%M} UTC"
 
 
 def _pairs(values: Row) -> str:

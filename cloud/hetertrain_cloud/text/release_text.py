@@ -11,12 +11,12 @@ from hetertrain_cloud.text.figure_text import number
 Row = Mapping[str, Any]
 NO_PAIRS = (
     "no vehicle has compared it yet: each needs an agent of 0.6 or later, an active release, and "
-    "an application that runs the shadow"
+    "an application that runs the shadow and reports the rule's metric"
 )
 _MEANINGS = {
     "better": "it is better",
     "worse": "it is worse",
-    "undecided": "the difference is within the noise",
+    "undecided": "no difference is certain yet",
 }
 
 
@@ -62,7 +62,7 @@ def comparison(shadow: Row, difference: Row | None = None) -> str:
     found = difference or shadow
     if found["change"] is None:
         return meaning(found) or NO_PAIRS
-    basis = f"{many(found['vehicles'], 'vehicle')}, {duration(found['seconds'])}"
+    basis = f"{many(found['vehicles'], 'vehicle')}, {duration(found['seconds'])} in all"
     values = f"{number(found['value'])} against {number(found['active'])}"
     text = f"{shadow['metric'] or 'error'} {change(found)} ({values}; {basis})"
     return ": ".join(filter(None, (text, meaning(found))))
@@ -80,6 +80,6 @@ def deletion_warning(job: Row) -> str:
     if not (names := job.get("releases_in_use")):
         return ""
     return (
-        f"vehicles run {', '.join(names)} of this job. They keep that, but its history and its "
-        "other versions are lost, and only another job can retrain it (release create --as)"
+        f"vehicles run {', '.join(names)} of this job, and will keep doing so. The job's history "
+        "and versions are lost, and only another job can retrain the model (release create --as)"
     )

@@ -547,7 +547,8 @@ class Installation:
         elif active.input != self.disk.whole[name].input and pairs is None:
             why = "the active release declares another input"
         elif paired is None:
-            why = f"too few pairs: {pairs.differences.num + pairs.num_failed if pairs else 0}"
+            num = pairs.differences.num + pairs.num_failed if pairs else 0
+            why = f"too few pairs of {self._watched(name) or 'a metric'}: {num}"
         return ReleaseState(
             release=name,
             state=SHADOW,

@@ -289,7 +289,7 @@ def show_news(view: View, release: Release) -> None:
         )
     elif release["waiting_for"]:
         tag("p", words.sentence(release["waiting_for"]), "note")
-    if (num := release.get("unchecked")) and release["watch"] and state not in ENDED:
+    if (num := release.get("unchecked")) and release["watch"] and release.get("is_used"):
         who = words.many(num, "vehicle keeps", "vehicles keep")
         text = "The rule compares with current, but no earlier release was measured there."
         callout(f"{who} it unchecked.", text, "warning")
@@ -391,8 +391,9 @@ async def build_one(view: View) -> None:
         now = await view.api.get(path)
         head.show({key: now[key] for key in HEAD} | {"field": {"state": now["field"]["state"]}})
         promoted_by = (now["origin"]["promotion"] or {}).get("by")
-        news.show({key: now[key] for key in NEWS} | {"promoted_by": promoted_by})
-        shadow.show(now["shadow"])
+        more = {"promoted_by": promoted_by, "is_used": "in_use" in now["vehicles"]}
+        news.show({key: now[key] for key in NEWS} | more)
+        shadow.show({"shadow": now["shadow"], "is_promoted": bool(promoted_by)})
         standing.show({"vehicles": now["vehicles"]})
         warnings.show(now["warnings"])
         stages.show(stage_rows(now["stages"]))
@@ -410,8 +411,10 @@ async def build_one(view: View) -> None:
     with view.head(name):
         head = Region(show_head, "row")
     news = Region(partial(show_news, view), "stack")
-    shadow = Region(show_shadow, "stack")
-    field = FieldCard(view, path)
+    if origin["promotion"]:  # What is live comes first.
+        field, shadow = FieldCard(view, path), Region(show_shadow, "stack")
+    else:
+        shadow, field = Region(show_shadow, "stack"), FieldCard(view, path)
     warnings = Region(show_warnings, "stack")
     with card("Vehicles"):
         standing = Region(show_vehicles)

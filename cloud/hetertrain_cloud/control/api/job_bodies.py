@@ -275,7 +275,7 @@ class JobShown(Body):
     released: list[int] = Field(
         [], description="the versions that vehicles are told to run, the newest release's first"
     )
-    releases_in_use: list[str] = Field([], description="the names of those releases")
+    releases_in_use: list[str] = Field([], description="those releases, after any shadows")
     excluded: list[ExcludedShown] = Field([], description="vehicles that do not count in it")
     included: list[str] = Field([], description="vehicles that count, however much they differ")
     yields: str | None = Field(

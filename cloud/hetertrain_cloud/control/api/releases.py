@@ -400,17 +400,16 @@ def list_vehicles(
         rows = transaction.scalars(query.order_by(node).limit(limit + 1)).all()
     page, next_cursor = page_of(rows, limit, lambda row: row.node)
     items = [
-        VehicleShown.of(row, name=row.node, recent=_recent(row), change=_change(row))
-        for row in page
+        VehicleShown.of(row, name=row.node, recent=_recent(row), **_as_shadow(row)) for row in page
     ]
     return Page(items=items, next_cursor=next_cursor)
 
 
-def _change(row: ReleaseVerdict) -> float | None:
-    paired = Paired.from_bytes(row.paired)
-    return (
-        None if paired is None or paired.has_failed else paired.share(paired.value - paired.active)
-    )
+def _as_shadow(row: ReleaseVerdict) -> dict[str, Any]:
+    if (paired := Paired.from_bytes(row.paired)) is None:
+        return {"change": None}
+    change = None if paired.has_failed else paired.share(paired.value - paired.active)
+    return {"change": change, "reports": paired.pairs if row.state == SHADOW else row.reports}
 
 
 def _recent(row: ReleaseVerdict) -> RecentShown | None:

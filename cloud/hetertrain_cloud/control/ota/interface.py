@@ -54,9 +54,9 @@ def file_differences(exported: Path, old: Manifest, files: FileStore) -> Iterato
 def _tensor_differences(kind: str, new: dict[str, str], old: dict[str, str]) -> Iterator[str]:
     for name in old | new:
         if name not in new:
-            yield f"it lacks the {kind} {name}"
+            yield f"it lacks the {kind} {name} ({old[name]})"
         elif name not in old:
-            yield f"the {kind} {name} is new"
+            yield f"the {kind} {name} ({new[name]}) is new"
         elif new[name] != old[name]:
             yield f"the {kind} {name} is {new[name]} instead of {old[name]}"
     if new == old and list(new) != list(old):

@@ -81,7 +81,7 @@ def measure(folder: Path, seconds: int) -> Results:
 
 
 def _predict(model: Model, shadow: ShadowRun | None, seconds: int) -> tuple[float, float]:
-    """Predict for a time; return the model's CPU seconds, and the 99th percentile of latency."""
+    """Predict for a time; return the model's CPU seconds, and the 95th percentile of latency."""
     rng, cpu_seconds, latencies, start = np.random.default_rng(0), 0.0, [], time.monotonic()
     for row in range(int(seconds * DECLARED.rate)):
         time.sleep(max(0.0, start + row / DECLARED.rate - time.monotonic()))
@@ -93,7 +93,7 @@ def _predict(model: Model, shadow: ShadowRun | None, seconds: int) -> tuple[floa
         if shadow is not None:
             shadow.add(prediction)
         latencies.append(time.monotonic() - at)
-    return cpu_seconds, float(np.quantile(latencies, 0.99))
+    return cpu_seconds, float(np.quantile(latencies, 0.95))
 
 
 def _cpu_seconds(pid: int) -> float:

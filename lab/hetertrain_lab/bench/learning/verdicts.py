@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, SupportsInt
 
 import numpy as np
 
@@ -113,8 +113,8 @@ def summarise(runs: list[Results], *, is_quick: bool) -> Results:
     return {"verdicts": rows, "failures": failures}
 
 
-def _drive(car: Car, values: Values, start: int, seconds: float) -> list[float]:
-    places = start + np.arange(int(seconds) // car.seconds)
+def _drive(car: Car, values: Values, start: SupportsInt, seconds: float) -> list[float]:
+    places = int(start) + np.arange(int(seconds) // car.seconds)
     return list(map(float, values.take(places, mode="wrap")))
 
 
@@ -158,7 +158,7 @@ def _trials(car: Car, before: Trial, errors: list[float]) -> dict[str, bool | fl
     }
 
 
-def _shadow(car: Car, start: int, rng: np.random.Generator) -> dict[str, bool | float]:
+def _shadow(car: Car, start: SupportsInt, rng: np.random.Generator) -> dict[str, bool | float]:
     """Run the better or the worse model as the other's shadow, until the cloud shows a verdict."""
     ours, theirs = (_drive(car, each, start, SHADOW_SECONDS_MAX) for each in car[:2])
     truth = 1 / WORSE - 1

@@ -44,7 +44,7 @@ def car(tmp_path):
 
 
 def test_a_shadow_is_compared_over_a_restart_and_promoted_without_its_downloads(car):
-    assert car.begin().why == "too few pairs: 0"
+    assert car.begin().why == "too few pairs of error: 0"
     car.compare(15, 0.9)
     car.releases.close()
     car.start()  # No order reaches it.

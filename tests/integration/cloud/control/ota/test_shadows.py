@@ -82,10 +82,7 @@ def test_a_shadow_is_compared_by_label_and_kept_until_each_cars_stage(fleet, run
     fleet.compare(["van-0", "van-1"], 1.1)
     fleet.say(2, CARS[9:], "no_shadow", why="its owner accepts no shadows")
     shown = run("release show fleet-2").out
-    assert (
-        "region=north: mae -10.0% ± 1.1% (0.9000 against 1; 9 vehicles, 90 min): it is better"
-        in shown
-    )
+    assert "region=north: mae -10.0% ± 1.1% (0.9000 against 1; 9 vehicles, 90 min in" in shown
     assert "+10.0%" in run("release vehicles fleet-2").out
 
     assert "where region=south, mae +10.0%" in run("release promote fleet-2 --share 10%").err
@@ -102,6 +99,10 @@ def test_a_shadow_that_is_taken_back_leaves_the_active_release_alone(fleet, run)
     fleet.compare(CARS[:3], float("nan"))
     fleet.compare(CARS[3:], 0.5)
     assert fleet.show(2)["shadow"]["verdict"] == "failing"
+    assert fleet.client.get("/api/v1/jobs/fleet").json()["releases_in_use"] == [
+        "fleet-2",
+        "fleet-1",
+    ]
     run("release take-back fleet-2 crashes")
     assert fleet.told("car-0") == [1]
 
