@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import sys
-from contextlib import suppress
 from typing import Any
 
 from hetertrain.errors import ControlError
@@ -16,8 +15,11 @@ from hetertrain_cloud.text.release_text import deletion_warning
 
 def _delete_job(client: Any, a: argparse.Namespace) -> None:
     path, warning = url_path("jobs", a.name), ""
-    with suppress(ControlError):  # A token may have the right to delete, but not to read.
+    try:
         warning = deletion_warning(client.get(path))
+    except ControlError as error:
+        if error.problem != "right_missing":  # A token may have the right to delete, and no other.
+            raise
     if warning:
         sys.stderr.write(f"warning: {printable(warning)}\n")
     # Scripts cannot answer, and must keep working.
