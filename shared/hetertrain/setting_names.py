@@ -25,7 +25,8 @@ _RULES = """key_holder_fingerprint max_epsilon privacy_delta privacy_directory
     max_epsilon_per_year allow_without_noise privacy_witness_file job_rule_signals
     train_when send_when install_when accept_jobs accept_publishers megabytes_per_month
     processor_seconds_per_day disk_mib trainer_cpu_share trainer_memory_mib signals_seconds_max
-    reserve_share trusted_tasks accept_models model_formats record_signals record_mib record_days
+    reserve_share trusted_tasks accept_models accept_shadows model_formats record_signals
+    record_mib record_days
     predict_signals share_recordings"""
 _KEYS = {
     "aggregator": f"""{_JOB} policy sync_seconds sync_deadline_seconds cut_seconds cut_fraction

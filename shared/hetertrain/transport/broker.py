@@ -13,6 +13,7 @@ import socket
 import subprocess
 import sys
 import time
+import weakref
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
@@ -65,7 +66,7 @@ class EmbeddedBroker(ChildProcess[Program]):
         if find_spec("iotcore") is None:
             raise SettingsError("the embedded broker needs iotcore: install the extra edge")
         self.bind = bind
-        self.port = port or _free_port(bind)
+        self.port = port or _free_port(bind, self)
         is_any = _address(bind).is_unspecified
         self.host = LOOPBACK if is_any else bind
         """Where clients on this machine find it."""
@@ -104,10 +105,16 @@ def _address(bind: str) -> ipaddress.IPv4Address:
         raise SettingsError(f"a broker listens on an IPv4 address, not on {bind!r}") from error
 
 
-def _free_port(bind: str) -> int:
+def _free_port(bind: str, owner: object) -> int:
+    """Choose a port. On Linux it stays reserved while ``owner`` lives, so that no other program
+    gets it before the broker listens, or between two of its starts.
+    """
     with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, sys.platform == "linux")
         try:
             probe.bind((str(_address(bind)), 0))
         except OSError as error:
             raise SettingsError(f"{bind} is no address of this machine: {error}") from error
+        if sys.platform == "linux":  # Elsewhere, a bound socket would keep the broker out too.
+            weakref.finalize(owner, probe.dup().close)
         return int(probe.getsockname()[1])

@@ -25,6 +25,7 @@ def printed(log):
 
 @pytest.mark.slow
 @pytest.mark.broker
+@pytest.mark.timeout(1500)
 def test_a_fleet_notices_winter_retrains_and_keeps_the_summer(tmp_path):
     cloud, login, create, claim, drive, enrol, agent, app, *later = COMMANDS
     status, release, field, winter, alerts, _, release_better, summer, *last = later

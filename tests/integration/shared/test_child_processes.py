@@ -85,3 +85,9 @@ def test_the_clouds_embedded_broker_is_restarted_and_alone_loads_its_library(tmp
         finally:
             cloud.kill()
     wait_until(lambda: not listens(), "the end of the orphan")
+
+
+def test_the_embedded_brokers_free_port_is_reserved_before_it_starts(tmp_path):
+    broker = EmbeddedBroker(tmp_path)
+    with socket.socket() as other, pytest.raises(OSError, match="in use"):
+        other.bind((broker.host, broker.port))
