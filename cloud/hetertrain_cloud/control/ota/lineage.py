@@ -14,8 +14,9 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.arrays import load_initial
 from hetertrain.core.layout import Role
-from hetertrain.errors import HetertrainError
+from hetertrain.errors import HetertrainError, StoreError
 from hetertrain.export import WEIGHTS
+from hetertrain.logging import get_logger
 from hetertrain.ota.release import Manifest
 from hetertrain.ota.rollout import OFFERED
 from hetertrain_cloud.control.db.tables import Job, Release
@@ -71,7 +72,11 @@ def find_parent(
     names = {place.name for place in layout.places}
     for release in releases:
         weights = Manifest.model_validate_json(release.manifest).files.get(WEIGHTS)
-        shared, own = _compare(arrays, files.fetch(weights.sha256) if weights else None)
+        try:
+            shared, own = _compare(arrays, files.fetch(weights.sha256) if weights else None)
+        except StoreError as error:  # The new job may have nothing to do with that release.
+            get_logger().warning("parent_not_compared", release=release.name, error=str(error))
+            continue
         if shared & trained:  # A frozen backbone alone is common to unrelated models.
             is_whole = shared == arrays.keys() and own <= names and not generation
             return Parent(

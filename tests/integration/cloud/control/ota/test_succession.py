@@ -10,6 +10,7 @@ import pytest
 from safetensors.numpy import load_file, save
 
 from hetertrain.core.frames import unpack
+from hetertrain.errors import StoreError
 from hetertrain.ota.packages import digest_of
 from hetertrain.ota.release import Manifest
 from hetertrain.signals.declaration import SignalInput
@@ -124,6 +125,20 @@ def test_a_warm_start_that_new_code_has_spoiled_is_no_excuse(jobs):
 def test_some_of_a_releases_tensors_do_not_stand_for_it(jobs):
     jobs.second(dict(list(jobs.weights_of(jobs.release("fleet")).items())[1:]))
     assert (len(jobs.warnings), jobs.in_use("next")) == (1, ())
+
+
+def test_a_damaged_release_keeps_no_job_from_being_created(jobs, monkeypatch):
+    made = jobs.release("fleet")
+    weights, files = jobs.weights_of(made), type(jobs.bench.plane.files)
+
+    def fetch(store, name, whole=files.fetch):
+        if name in made["manifest"]:
+            raise StoreError("it is altered")
+        return whole(store, name)
+
+    monkeypatch.setattr(files, "fetch", fetch)
+    jobs.second(weights)
+    assert jobs.warnings == []
 
 
 def test_a_discarded_shadow_leaves_the_job_its_own_name(jobs):
