@@ -193,8 +193,8 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run_try(arguments: argparse.Namespace) -> int:
     """Try a task on a small fleet."""
-    from hetertrain_lab.trial import TrialSettings, run_trial
-    from hetertrain_lab.trial_settings import read_comparison
+    from hetertrain_lab.trial.run import run_trial
+    from hetertrain_lab.trial.settings import TrialSettings, read_comparison
 
     keys = ("minutes_a_day", "trips_a_day", "never_together")
     given = {key: value for key, value in vars(arguments).items() if value is not None}

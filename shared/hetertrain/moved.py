@@ -103,12 +103,18 @@ _FOLDERS = {
     ),
 }
 """The modules that went from one package to another."""
+_TRIAL_MODULES = "comparison data fleet probe rehearsal settings timing updates"
 MOVED = {
     **{
         f"{old}.{name}": f"{new}.{name}"
         for (old, new), names in _FOLDERS.items()
         for name in names.split()
     },
+    **{
+        f"hetertrain_lab.trial_{name}": f"hetertrain_lab.trial.{name}"
+        for name in _TRIAL_MODULES.split()
+    },
+    "hetertrain_lab.private_trial": "hetertrain_lab.trial.private",
     "hetertrain_vehicle.device": "hetertrain.task.device",
     "hetertrain_vehicle.training.device": "hetertrain.task.device",
     "hetertrain_vehicle.training.proximal": "hetertrain.task.proximal",

@@ -15,13 +15,14 @@ from torch import nn
 
 from hetertrain import Task, read_table
 from hetertrain.errors import SettingsError, TaskError, TrainError
-from hetertrain_lab import cli, trial
+from hetertrain_lab import cli
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.reports.simulation_report import result_rows, write_simulation_page
 from hetertrain_lab.sim.dealing import deal_table
 from hetertrain_lab.sim.scenario import Learning, parse_scenario
 from hetertrain_lab.sim.simulator import simulate
 from hetertrain_lab.sim.trainers import Lesson
+from hetertrain_lab.trial import run as trial
 
 CARS = {"anna": (-5, 4), "bert": (5, 4), "carl": (0, 2)}
 """Each car's constant target, and its number of rows."""

@@ -15,12 +15,14 @@ from torch import nn
 
 from hetertrain import Task
 from hetertrain.errors import SettingsError, TaskError, TrainError
-from hetertrain_lab import cli, trial, trial_probe
+from hetertrain_lab import cli
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.reports.report import write_report
 from hetertrain_lab.sim.traffic import Traffic
-from hetertrain_lab.trial_comparison import has_diverged
-from hetertrain_lab.trial_timing import time_step
+from hetertrain_lab.trial import probe as trial_probe
+from hetertrain_lab.trial import run as trial
+from hetertrain_lab.trial.comparison import has_diverged
+from hetertrain_lab.trial.timing import time_step
 
 SHORT = "--steps 50 --step-seconds 0.2"
 

@@ -11,11 +11,11 @@ import pytest
 from hetertrain import read_trips
 from hetertrain.errors import SettingsError
 from hetertrain.ota.sandbox import weaknesses
-from hetertrain_lab import trial
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.sim.arrival import series_in
 from hetertrain_lab.sim.fleet_task import FleetTask
 from hetertrain_lab.sim.traffic import Traffic
+from hetertrain_lab.trial import run as trial
 
 TASK = """
 import os

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from hetertrain_lab.trial_settings import TrialSettings
-from hetertrain_lab.trial_timing import plan_timing, time_step
+from hetertrain_lab.trial.settings import TrialSettings
+from hetertrain_lab.trial.timing import plan_timing, time_step
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from hetertrain import read_table
 from hetertrain.csv_file import CsvFile
 from hetertrain.errors import TableError
 from hetertrain.skipped import listening
-from hetertrain_lab.trial_data import from_table
+from hetertrain_lab.trial.data import from_table
 
 HEADER = ["time", "town", "speed", "litres"]
 ROWS = [[f"{100 + n}.5", "Köln €", f"{n * 7.3:.1f}", f"{n * 0.97:.2f}"] for n in range(24)]

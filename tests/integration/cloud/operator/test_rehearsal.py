@@ -18,7 +18,7 @@ from hetertrain.ota.rehearsal import Rehearsal, Stage, rehearse
 from hetertrain.ota.task_process import INITIAL_MODEL
 from hetertrain.task import Node
 from hetertrain_cloud.operator import job_requests, publishers
-from hetertrain_lab import trial_rehearsal
+from hetertrain_lab.trial.rehearsal import rehearsal_warnings
 from tests.support.kernels import at_python_start, needs_sandbox
 
 pytestmark = needs_sandbox
@@ -369,7 +369,7 @@ def test_try_goes_on_with_data_outside_the_sandbox_and_still_checks_the_export(p
     (outside := tmp_path / "rows.txt").write_text("32")
     reads = f"def examples(self, node):\n    return int(open({str(outside)!r}).read())  # here"
     made, place = plan(reads + TOO_WIDE)
-    sandbox, export = trial_rehearsal.rehearsal_warnings(f"{made.code}/mine.py:Mine", {}, made.node)
+    sandbox, export = rehearsal_warnings(f"{made.code}/mine.py:Mine", {}, made.node)
     assert all(part in sandbox for part in ("only outside a sandbox", place, "data_directory"))
     assert "job create would refuse this task: the rehearsal failed to export" in export
 

@@ -13,9 +13,9 @@ from hetertrain.task.private import SUITABILITY_KEY, examine, recorded_in
 from hetertrain_cloud.aggregator.initial_model import from_task
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_cloud.privacy_options import PrivacyOptions
-from hetertrain_lab.private_trial import PrivateTrial
 from hetertrain_lab.sim.fleet_task import FleetTask
 from hetertrain_lab.sim.private_fleet import PrivateFleet
+from hetertrain_lab.trial.private import PrivateTrial
 from hetertrain_vehicle.training.private_step import private_delta
 from hetertrain_vehicle.training.trainer import Trainer
 from tests.support.tasks import frozen_tasks as tasks

@@ -25,7 +25,6 @@ from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.demo.run import listen_for_interrupts
 from hetertrain_lab.page import terminal_table
-from hetertrain_lab.private_trial import PrivateTrial, read_privacy
 from hetertrain_lab.reports.comparison_report import Comparison, Status
 from hetertrain_lab.reports.privacy_report import privacy_summary, write_privacy_report
 from hetertrain_lab.reports.report import (
@@ -41,8 +40,8 @@ from hetertrain_lab.reports.report import (
 from hetertrain_lab.sim.dealing import deal_rows
 from hetertrain_lab.sim.folders import Folders, find_folders
 from hetertrain_lab.sim.traffic import measured_traffic, sampled_traffic
-from hetertrain_lab.trial_comparison import check_values, compare_values
-from hetertrain_lab.trial_data import (
+from hetertrain_lab.trial.comparison import check_values, compare_values
+from hetertrain_lab.trial.data import (
     VEHICLES,
     TrialData,
     check_folder,
@@ -50,11 +49,12 @@ from hetertrain_lab.trial_data import (
     from_table,
     reading_data,
 )
-from hetertrain_lab.trial_fleet import FLEET, FleetRun, fleet_report, run_fleet
-from hetertrain_lab.trial_probe import Probe, probe_task
-from hetertrain_lab.trial_rehearsal import rehearsal_warnings
-from hetertrain_lab.trial_settings import TrialSettings, check_settings
-from hetertrain_lab.trial_timing import SECONDS, Timing, plan_timing
+from hetertrain_lab.trial.fleet import FLEET, FleetRun, fleet_report, run_fleet
+from hetertrain_lab.trial.private import PrivateTrial, read_privacy
+from hetertrain_lab.trial.probe import Probe, probe_task
+from hetertrain_lab.trial.rehearsal import rehearsal_warnings
+from hetertrain_lab.trial.settings import TrialSettings, check_settings
+from hetertrain_lab.trial.timing import SECONDS, Timing, plan_timing
 
 __all__ = ["TrialSettings", "deal_rows", "run_trial"]
 OPEN_FILES = 10_240

@@ -13,11 +13,11 @@ from hetertrain.errors import SettingsError, TaskError, TrainError
 from hetertrain.task import Task, find_task, make_task
 from hetertrain_lab.reports.comparison_report import Candidate, Comparison, Status
 from hetertrain_lab.reports.report import format_number
-from hetertrain_lab.trial_data import TrialData
-from hetertrain_lab.trial_fleet import FleetRun, run_fleet
-from hetertrain_lab.trial_probe import Probe, probe_task
-from hetertrain_lab.trial_settings import TrialSettings
-from hetertrain_lab.trial_timing import Timing
+from hetertrain_lab.trial.data import TrialData
+from hetertrain_lab.trial.fleet import FleetRun, run_fleet
+from hetertrain_lab.trial.probe import Probe, probe_task
+from hetertrain_lab.trial.settings import TrialSettings
+from hetertrain_lab.trial.timing import Timing
 
 LOST_GAIN_SHARE, LOST_VALUE_SHARE = 0.9, 0.25
 """A run has diverged if it ends behind its best version by both of these shares: of what it had

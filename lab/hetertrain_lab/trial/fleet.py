@@ -16,9 +16,9 @@ from hetertrain_lab.sim.scenario import Scenario, Vehicles, plan_vehicles
 from hetertrain_lab.sim.simulator import Result, memory_directory
 from hetertrain_lab.sim.traffic import SAMPLE_DAYS, Traffic, over_days
 from hetertrain_lab.sim.world import Evaluation
-from hetertrain_lab.trial_probe import Probe
-from hetertrain_lab.trial_timing import Timing
-from hetertrain_lab.trial_updates import UPDATES_MIN, Updates, count_updates
+from hetertrain_lab.trial.probe import Probe
+from hetertrain_lab.trial.timing import Timing
+from hetertrain_lab.trial.updates import UPDATES_MIN, Updates, count_updates
 
 RATES = (1e6, 100e6)
 """The fleet's slowest and fastest link, in bits per second."""

@@ -15,11 +15,11 @@ from hetertrain_lab.reports.report import (
 )
 from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to
 from hetertrain_lab.sim.scenario import Learning
-from hetertrain_lab.trial_data import (
+from hetertrain_lab.trial.data import (
     TrialData,
 )
-from hetertrain_lab.trial_settings import TrialSettings
-from hetertrain_lab.trial_timing import time_step
+from hetertrain_lab.trial.settings import TrialSettings
+from hetertrain_lab.trial.timing import time_step
 
 NONE_HELD_OUT = "no held-out examples (add trips or drives, or hold out a larger share)"
 

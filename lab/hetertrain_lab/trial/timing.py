@@ -15,7 +15,7 @@ from statistics import median
 from time import perf_counter
 from typing import Literal
 
-from hetertrain_lab.trial_settings import STEP_SECONDS_MAX, STEP_SECONDS_MIN, TrialSettings
+from hetertrain_lab.trial.settings import STEP_SECONDS_MAX, STEP_SECONDS_MIN, TrialSettings
 
 SECONDS = 120.0
 """By default, a trial makes as many steps as this machine computes in about this time."""

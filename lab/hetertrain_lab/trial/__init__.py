@@ -1,0 +1,8 @@
+"""``hetertrain try``: does a task train, how near does a fleet get to pooled data, at what cost?
+
+``run`` has the order of the work, and the other modules have one step each.
+"""
+
+from hetertrain.moved import forward
+
+__getattr__ = forward(__name__, "run")
