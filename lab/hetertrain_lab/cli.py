@@ -124,7 +124,8 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
         "--vehicles",
         type=_at_least(2),
         metavar="N",
-        help="size of the fleet (8, or one for each subfolder of --data)",
+        help="size of the fleet (8, or one for each subfolder of --data); a fleet that is larger "
+        "than the data is forecast",
     )
     parser.add_argument(
         "--data",
@@ -141,7 +142,23 @@ def add_try_arguments(parser: argparse.ArgumentParser) -> None:
         "--compare",
         action="append",
         metavar="NAME=A,B,C",
-        help="train with each of these values of one task parameter, and mark the best",
+        help="train with each of these values of one task parameter or job option, and mark the "
+        "best",
+    )
+    parser.add_argument(
+        "--option",
+        **PARAMETERS | {"dest": "options", "help": "a job option, as strategy=fedadam"},
+    )
+    parser.add_argument(
+        "--explain", action="store_true", help="find out why the fleet is behind pooled training"
+    )
+    parser.add_argument(
+        "--equal-hardware", action="store_true", help="give all vehicles one step time and link"
+    )
+    # These abbreviated --epsilon and --output before the flags above made them ambiguous.
+    parser.add_argument("--e", dest="epsilon", type=float, help=argparse.SUPPRESS)
+    parser.add_argument(
+        "--o", dest="output", type=Path, default=argparse.SUPPRESS, help=argparse.SUPPRESS
     )
     parser.add_argument("--scaling", **SCALING)
     parser.add_argument(
@@ -217,6 +234,9 @@ def run_try(arguments: argparse.Namespace) -> int:
         step_seconds=given.get("step_seconds"),
         compare=compare,
         compare_values=values,
+        options=given.get("options", {}),
+        equal_hardware=given.get("equal_hardware", False),
+        explains=given.get("explain", False),
     )
     results = run_trial(settings)
     if arguments.json:

@@ -103,13 +103,14 @@ def image(png: bytes, text: str) -> str:
     return f'<img alt="{escape(text)}" src="data:image/png;base64,{encoded}">'
 
 
-def section(rows: Rows) -> str:
-    """Return a table as HTML."""
+def section(rows: Rows, notes: Sequence[str] = ()) -> str:
+    """Return a table as HTML, with a paragraph below it for each note."""
     title, header, lines = rows
     head = "".join(f"<th>{escape(name)}</th>" for name in header)
     cells = ("".join(f"<td>{escape(cell)}</td>" for cell in line) for line in lines)
     body = "".join(f"<tr>{line}</tr>" for line in cells)
-    return f"<section><h2>{escape(title)}</h2><table><tr>{head}</tr>{body}</table></section>"
+    below = "".join(f"<p>{escape(note)}</p>" for note in notes)
+    return f"<section><h2>{escape(title)}</h2><table><tr>{head}</tr>{body}</table>{below}</section>"
 
 
 def markdown(rows: Rows) -> str:

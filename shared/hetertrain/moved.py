@@ -114,6 +114,7 @@ MOVED = {
         f"hetertrain_lab.trial_{name}": f"hetertrain_lab.trial.{name}"
         for name in _TRIAL_MODULES.split()
     },
+    "hetertrain_lab.sim.schedule": "hetertrain_cloud.forecast.schedule",
     "hetertrain_lab.private_trial": "hetertrain_lab.trial.private",
     "hetertrain_vehicle.device": "hetertrain.task.device",
     "hetertrain_vehicle.training.device": "hetertrain.task.device",

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from hetertrain.errors import SettingsError, TableError
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_lab.bench.harness import Bench
 from hetertrain_lab.bench.learning import month, month_run, verdicts, year
 from hetertrain_lab.bench.learning.month_tasks import INPUTS, CityDrivingTask, WideDrivingTask
@@ -17,7 +18,6 @@ from hetertrain_lab.reports.simulation_report import result_rows
 from hetertrain_lab.sim import write_meter
 from hetertrain_lab.sim.network import VirtualLink
 from hetertrain_lab.sim.scenario import Learning, parse_scenario
-from hetertrain_lab.sim.schedule import DAY_SECONDS
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simulate
 from hetertrain_lab.sim.trainers import Lesson
 from hetertrain_vehicle.driver import VehicleDriver

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.bench.learning.private_fleets import USES, misses, scenario_of
 from hetertrain_lab.sim.private.fleet import SimulatedPrivateFleet
-from hetertrain_lab.sim.schedule import DAY_SECONDS
 from hetertrain_lab.sim.simulator import memory_directory
 
 EVEN, BUSY, *_, GONE = USES

@@ -20,6 +20,7 @@ from hetertrain.url_paths import url_path
 from hetertrain_cloud.control.db.json_values import TOO_DEEP, first_unfit
 from hetertrain_cloud.operator.scaling import scaling_parameters
 from hetertrain_cloud.operator.task_package import prepare
+from hetertrain_cloud.operator.traffic import count_values, traffic_lines
 
 POLL_SECONDS = 1.0
 CODE_SECONDS = 120.0
@@ -85,9 +86,10 @@ def create_job(client: Any, a: argparse.Namespace) -> Any:
             "Leave out --start: vehicles record from now on. When they have driven enough, run "
             f"hetertrain job start {a.name}"
         )
-    _add_code(client, a, specification)
+    num_values = _add_code(client, a, specification)
     job = client.post("/jobs", {"name": a.name, "specification": specification})
     sys.stderr.writelines(f"warning: {printable(text)}\n" for text in job.get("model_warnings", ()))
+    sys.stderr.writelines(f"{line}\n" for line in traffic_lines(job, num_values))
     if starts_privately and job.get("record") and job["wanted"] != "running":
         raise SettingsError(
             f"{a.name} was created but not started: a private job would spend its budget on "
@@ -97,10 +99,11 @@ def create_job(client: Any, a: argparse.Namespace) -> Any:
     return client.post(url_path("jobs", a.name, "start")) if a.start else job
 
 
-def _add_code(client: Any, a: argparse.Namespace, specification: Any) -> None:
+def _add_code(client: Any, a: argparse.Namespace, specification: Any) -> int | None:
     """Check and upload the task and the initial model of the command line, and name them in a
-    specification.
+    specification. Return the number of the model's values, or None if neither was given.
     """
+    num_values = None
     given, source = specification["parameters"], getattr(a, "scaling", None)
     given |= scaling_parameters(source, given, client)
     if a.initial_model is not None and not a.initial_model.is_file():
@@ -113,6 +116,7 @@ def _add_code(client: Any, a: argparse.Namespace, specification: Any) -> None:
         raise SettingsError("--hub-files has no effect without --task")
     if a.initial_model is not None and a.task is None:
         _check_initial_model(a.initial_model, has_task=bool(specification.get("task")))
+        num_values = count_values(a.initial_model)
         specification["initial_model"] = client.upload(a.initial_model)
     if a.task is not None:
         is_private = specification.get("privacy") is not None
@@ -126,6 +130,7 @@ def _add_code(client: Any, a: argparse.Namespace, specification: Any) -> None:
             exports=exports,
             hub_files=hub_files,
         ) as made:
+            num_values = count_values(made.initial_model)
             _set_format_need(specification, is_needed=not made.suits_older_agents)
             if is_private:
                 _check_private_metric(specification, made.metrics)
@@ -136,6 +141,7 @@ def _add_code(client: Any, a: argparse.Namespace, specification: Any) -> None:
                 "initial_model": client.upload(made.initial_model),
             }
         specification.setdefault("evaluate_on_nodes", specification.get("privacy") is None)
+    return num_values
 
 
 def _set_format_need(specification: Any, *, is_needed: bool) -> None:

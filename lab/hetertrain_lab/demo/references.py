@@ -27,12 +27,12 @@ from hetertrain.core.description import differing
 from hetertrain.core.layout import matches
 from hetertrain.core.results.evaluation import Headline, Result, summarise
 from hetertrain.errors import TrainError
-from hetertrain.task import COMPILED, Node, read_tensors, write_tensors
+from hetertrain.task import COMPILED, Batch, Node, read_tensors, write_tensors
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_lab.demo.fleet import fork_server
 from hetertrain_lab.reports.report import ALONE_OWN, POOLED, Report, evaluation_warnings
 from hetertrain_lab.sim.fleet_task import FleetTask, Selection, attributed_to, copy_personal
-from hetertrain_lab.sim.trainers import pooled_batches
+from hetertrain_lab.sim.pooling import Pool, pool_data
 from hetertrain_vehicle.training.trainer import Trainer
 
 POLL_SECONDS = 0.5
@@ -40,7 +40,13 @@ GROUPS = 2
 """Lone vehicles train in this many groups, each of which loads all vehicles' data once."""
 
 
-def _prepare_worker() -> None:
+_steps_made: Any = None
+"""In a worker process: the count of all workers' steps, which it shares with the parent."""
+
+
+def _prepare_worker(steps_made: Any = None) -> None:
+    global _steps_made  # noqa: PLW0603  # A shared value can only be inherited, not sent.
+    _steps_made = steps_made
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent alone.
     import_module("hetertrain_lab.demo.preloaded")  # A forked worker already has it.
 
@@ -53,6 +59,8 @@ class Reference:
     """On all held-out data."""
     stopped: str
     """Why it made fewer steps than planned; empty: it made all."""
+    obstacle: str = ""
+    """Why each batch of the pooled model came from one vehicle; empty if they were mixed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,6 +106,7 @@ class References:
             references=metrics,
             own={result.node: summarise([result]).metrics for result in own},
             summaries=summaries,
+            unmixed=found[POOLED].obstacle if POOLED in found else "",
             warnings=tuple(warnings),
         )
 
@@ -108,15 +117,18 @@ class References:
         on_progress: Callable[[float], None] = lambda _: None,
     ) -> dict[str, Reference]:
         """Train all references; return them by node, and as ``POOLED``. Empty: interrupted.
-        The number of finished ones is shown on ``console``, and passed to ``on_progress``.
+        The number of finished ones is shown on ``console``. ``on_progress`` hears the share of all
+        steps that is made, times the number of references.
         """
         doing = "trains each vehicle alone, and one model on all data"
         results: dict[str, Reference] = {}
         # macOS's system libraries, which torch loads, are not safe to use after a fork.
         context = fork_server() if sys.platform == "linux" else multiprocessing.get_context("spawn")
+        steps_made, total = context.Value("q"), len(self.nodes) + 1
+        steps = self.pooled_steps + self.alone_steps * len(self.nodes)
         with (
             nullcontext() if console is None else console.status(doing) as status,
-            ProcessPoolExecutor(2, context, _prepare_worker) as pool,
+            ProcessPoolExecutor(2, context, _prepare_worker, (steps_made,)) as pool,
         ):
             # The longest first.
             waiting = {pool.submit(self.pooled)}
@@ -126,9 +138,9 @@ class References:
                 done, waiting = wait(waiting, timeout=POLL_SECONDS, return_when=FIRST_COMPLETED)
                 for job in done:
                     results |= job.result()
-                on_progress(len(results))
+                on_progress(total * steps_made.value / steps if waiting else total)
                 if status is not None:
-                    status.update(f"{doing}: {len(results)}/{len(self.nodes) + 1}")
+                    status.update(f"{doing}: {len(results)}/{total}")
                 if interrupted.is_set():
                     pool.shutdown(wait=False, cancel_futures=True)
                     for worker in multiprocessing.active_children():
@@ -136,20 +148,17 @@ class References:
                     return {}
         return dict(sorted(results.items()))
 
-    def pooled(self) -> dict[str, Reference]:
-        """Train one model on the batches of all vehicles."""
-        fleet, vehicles = self._load()
-        if vehicles:
-            has_shapes = any(each.has_own_shapes for each in vehicles)
-            kind = RelayedTrainer if has_shapes else PooledTrainer
-            trainer: Trainer = kind(fleet, vehicles, self.seed)
-        else:
-            batches = pooled_batches(fleet.new_task(), self.nodes, self.seed)
-            trainer = Trainer(
-                fleet.new_task(), self.nodes[0], model_seed=self.seed, batches=batches
-            )
+    def pooled(self, *, mixes: bool = True) -> dict[str, Reference]:
+        """Train one model on all vehicles' data. Unless it ``mixes``, a batch is one vehicle's."""
+        fleet, judges = self._load()
+        vehicles = judges or [fleet.trainer(node) for node in self.nodes]
+        pool = pool_data(fleet, vehicles, self.seed) if mixes else Pool(None)
+        has_shapes = any(each.has_own_shapes for each in vehicles)
+        kind = RelayedTrainer if has_shapes else PooledTrainer
+        trainer = kind(fleet, vehicles, self.seed, pool.batches)
         with attributed_to("the pooled model"):
-            return {POOLED: self._train(fleet, trainer, self.pooled_steps, vehicles)}
+            found = self._train(fleet, trainer, self.pooled_steps, judges)
+        return {POOLED: replace(found, obstacle=pool.obstacle)}
 
     def alone(self, nodes: Sequence[Node]) -> dict[str, Reference]:
         """Train a model for each of some vehicles. Its own held-out data selects its best."""
@@ -198,6 +207,9 @@ class References:
         ends_at = self.clock() + self.seconds_max
         for done in range(1, steps + 1):
             trainer.step()
+            if _steps_made is not None:
+                with _steps_made.get_lock():
+                    _steps_made.value += 1
             version = done * max(self.versions, 1) // steps
             is_late = done < steps and self.clock() >= ends_at
             if version > trainer.version or is_late:
@@ -222,16 +234,25 @@ def _on_other(fleet: FleetTask, alone: Trainer, other: Trainer) -> Result:
 
 
 class PooledTrainer(Trainer):
-    """One model and optimiser. Each step draws a vehicle in proportion to its examples, and uses
-    that vehicle's batches, loss, personal tensors and their optimiser state.
+    """One model and optimiser, on the ``pooled`` batches. Without them, each step draws a vehicle
+    in proportion to its examples, and uses that vehicle's batches, loss, personal tensors and their
+    optimiser state.
     """
 
-    def __init__(self, fleet: FleetTask, vehicles: list[Trainer], seed: int) -> None:
+    def __init__(
+        self,
+        fleet: FleetTask,
+        vehicles: list[Trainer],
+        seed: int,
+        pooled: Iterator[Batch] | None = None,
+    ) -> None:
         typical = min(vehicles, key=lambda each: len(differing(each.frozen, each.job_frozen)))
         super().__init__(fleet.new_task(), typical.node, model_seed=seed)
         self._vehicles, self._weights = vehicles, [fleet.examples(each) for each in vehicles]
         self._rng = random.Random(seed)  # noqa: S311  # replayed, not secret
-        self._done = 0
+        self._done, self._is_pooled = 0, pooled is not None
+        if pooled is not None:
+            self._batches = pooled
         named = self.model.named_parameters()
         personal = [p for n, p in named if matches(n.replace(COMPILED, ""), self.task.local)]
         self._states: dict[str, dict[torch.Tensor, Any]] = {
@@ -239,12 +260,12 @@ class PooledTrainer(Trainer):
         }
 
     def step(self) -> float:
-        """Make one step on one vehicle's data."""
+        """Make one step, and return its loss."""
         (vehicle,) = self._rng.choices(self._vehicles, self._weights)
         # A schedule advances as on a vehicle of average speed.
         self.num_steps = self._done // len(self._vehicles)
         self._done += 1
-        before, loss = self.progress, self._step_on(vehicle)
+        before, loss = self.progress, super().step() if self._is_pooled else self._step_on(vehicle)
         if self._done % len(self._vehicles):
             self.progress = before
         return loss

@@ -7,9 +7,9 @@ from enum import StrEnum
 from typing import Any
 
 from hetertrain.core.results.evaluation import Headline
+from hetertrain_cloud.forecast.schedule import time_unit
 from hetertrain_lab.page import BLUE, GREEN, ORANGE, Rows, draw
 from hetertrain_lab.reports.report import LOG_SCALE_RATIO, Curve, Lead, format_number
-from hetertrain_lab.sim.schedule import time_unit
 
 COLOURS = (BLUE, ORANGE, GREEN, "#8e4ec6", "#c62f4b", "#39424e")
 MARKERS = "osD^v"
@@ -51,6 +51,7 @@ class Comparison:
     parameter: str
     headline: Headline = field(default_factory=lambda: Headline("metric", "max"))
     rows: tuple[Candidate, ...] = ()
+    is_job_option: bool = False
 
     @property
     def best(self) -> Candidate | None:
@@ -84,10 +85,8 @@ class Comparison:
         best, notes = self.best, self.reasons
         assert best is not None, "only a best value gets a report"
         if equal := [r.value for r in self.rows if r is not best and r.curve == best.curve]:
-            notes.append(
-                f"{best.value} and {', '.join(equal)} give identical results: check that the task "
-                f"uses {self.parameter}."
-            )
+            hint = "" if self.is_job_option else f": check that the task uses {self.parameter}"
+            notes.append(f"{best.value} and {', '.join(equal)} give identical results{hint}.")
         notes.append(f"The results below, baselines included, use {self.parameter}={best.value}.")
         return Lead(self.table(), tuple(notes), draw(self._paint, (8.6, 3.9)))
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from html import escape
 from itertools import groupby
-from math import isfinite, nan
+from math import inf, isfinite, nan
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ from hetertrain.core.messages import NodeState
 from hetertrain.core.results.evaluation import Headline, Result, Summary, choose_headline
 from hetertrain.core.results.metrics import EXAMPLES
 from hetertrain.storage.outputs import check_entries, replacing
+from hetertrain_cloud.forecast.schedule import time_unit
 from hetertrain_lab.page import (
     BLUE,
     GREEN,
@@ -36,7 +37,6 @@ from hetertrain_lab.page import (
     write_page,
 )
 from hetertrain_lab.reports.live import human_bytes
-from hetertrain_lab.sim.schedule import time_unit
 
 LEVELS = (0.9, 0.95)
 """Shares of the way from the fleet's first value to its best."""
@@ -44,6 +44,8 @@ LOG_SCALE_RATIO = 30
 """Values whose sizes are further apart get a logarithmic axis."""
 FEW_POINTS = 30
 """A curve of fewer evaluations shows each of them."""
+VEHICLES_SHOWN = 12
+"""A terminal lists this many vehicles."""
 REPORT_FILES = ("report.html", "metric.png", "bytes.png", "lag.png")
 POOLED = "pooled"
 """The reference that was trained on all vehicles' data."""
@@ -88,6 +90,14 @@ class Lead:
     png: bytes
 
 
+@dataclass(frozen=True, slots=True)
+class Part:
+    """A further table of a report, and the sentences below it."""
+
+    table: Rows
+    notes: tuple[str, ...] = ()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
     """All that is shown."""
@@ -112,6 +122,13 @@ class Report:
     """What the user's table calls the vehicles, by node id."""
     warnings: tuple[str, ...] = ()
     lead: Lead | None = None
+    unmixed: str = ""
+    """Why each batch of the pooled model came from one vehicle; empty if they were mixed."""
+    fleet_by_vehicle: Mapping[str, float | None] = field(default_factory=dict)
+    """By vehicle, the headline metric of the fleet's model on its own held-out data."""
+    advice: tuple[str, ...] = ()
+    """What the figures mean, and what to try next."""
+    parts: tuple[Part, ...] = ()
 
     @property
     def goal(self) -> Headline:
@@ -141,7 +158,8 @@ class Report:
 
         found = {run.label: (run.final.get(metric), basis(run.summary)) for run in self.runs}
         values = {name: each[metric] for name, each in self.references.items() if metric in each}
-        found[POOLED] = (values.pop(POOLED, None), basis(self.summaries.get(POOLED)))
+        unmixed = "; batches not mixed" * bool(self.unmixed)
+        found[POOLED] = (values.pop(POOLED, None), basis(self.summaries.get(POOLED)) + unmixed)
         if (own := self.summaries.get(ALONE_OWN)) is not None:
             found[ALONE_OWN] = (own.metrics.get(metric), basis(own))
         found[ALONE_ALL] = (None, "")
@@ -238,8 +256,9 @@ def _write_report(report: Report, directory: Path) -> Path:
         f"<h1>{escape(report.title)}</h1><p>Heter-Train run report</p>",
         *_lead_sections(report.lead),
         f'<section class="figures">{figures}</section>',
-        *(f"<section>{escape(text)}</section>" for text in _warnings(report)),
+        *(f"<section>{escape(text)}</section>" for text in (*_warnings(report), *_advice(report))),
         f"<section>{image(pictures['metric'], 'metric over time')}</section>",
+        *(section(part.table, part.notes) for part in (*_by_vehicle(report), *report.parts)),
         f'<section class="pair">{image(pictures["bytes"], "bytes by tier")}'
         f"{image(pictures['lag'], 'staleness of updates')}</section>",
         *map(section, tables),
@@ -333,11 +352,47 @@ def draw_lags(axes: Any, lags: dict[int, int]) -> None:
 
 def summary_table(report: Report) -> RenderableType:
     """Return the summary for a terminal."""
-    tables = (terminal_table(_outcome(report)), terminal_table(_speed(report)))
-    lead: list[RenderableType] = []
+    parts = [
+        Part(_outcome(report), _advice(report)),
+        *_by_vehicle(report, VEHICLES_SHOWN),
+        Part(_speed(report)),
+        *report.parts,
+    ]
     if report.lead is not None:
-        lead = [terminal_table(report.lead.table), *map(Text, report.lead.notes)]
-    return Group(*lead, *tables, *(Text(text, "yellow") for text in _warnings(report)))
+        parts.insert(0, Part(report.lead.table, report.lead.notes))
+    shown: list[RenderableType] = []
+    for part in parts:
+        shown += [terminal_table(part.table), *map(Text, part.notes)]
+    return Group(*shown, *(Text(text, "yellow") for text in _warnings(report)))
+
+
+def _advice(report: Report) -> tuple[str, ...]:
+    unmixed = (
+        f"Each pooled batch comes from one vehicle, because {report.unmixed}. Collected data could "
+        "give a better model than this one, above all with BatchNorm."
+    )
+    return (unmixed,) * bool(report.unmixed) + report.advice
+
+
+def _by_vehicle(report: Report, num_shown: int | None = None) -> list[Part]:
+    """Set the fleet's model beside each vehicle's own, beginning with those that gain least."""
+    score, rows = report.goal.score, []
+    for node, fleet in report.fleet_by_vehicle.items():
+        alone = report.own.get(node, {}).get(report.metric)
+        lead = inf if fleet is None or alone is None else score(fleet) - score(alone)
+        better = "–" if lead in (0, inf) else "the fleet" if lead > 0 else "alone"
+        name = report.names.get(node, node)
+        rows.append((lead, (name, format_number(fleet), format_number(alone), better)))
+    if not rows:
+        return []
+    shown = [row for _, row in sorted(rows)][:num_shown]
+    title = f"{report.metric} on each vehicle's own data"
+    table = (title, ("vehicle", "the fleet's model", "alone", "better"), shown)
+    note = (
+        f"The fleet's model is better on {sum(0 < lead < inf for lead, _ in rows)} of {len(rows)}"
+    )
+    more = f"; the report also lists the other {len(rows) - len(shown)}" * (len(rows) > len(shown))
+    return [Part(table, (f"{note} vehicles{more}.",))]
 
 
 def _warnings(report: Report) -> list[str]:

@@ -17,12 +17,12 @@ from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.results.evaluation import Headline
 from hetertrain.errors import HetertrainError, TaskError, TrainError
 from hetertrain.wire import topics
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, Trip, plan_trips
 from hetertrain_lab.sim.ignition import Ignition
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.processes import GatewayProcess, Process, Usage, Vehicle, between
 from hetertrain_lab.sim.processes.cloud import Cloud
 from hetertrain_lab.sim.scenario import NodePlan, Scenario, plan_gateways, plan_vehicles
-from hetertrain_lab.sim.schedule import DAY_SECONDS, MONTH_DAYS, Trip, plan_trips
 from hetertrain_lab.sim.world import Evaluation, World
 
 CALM_SECONDS = 60.0

@@ -52,6 +52,12 @@ class FleetTask:
         self.initial = Checkpoint(0, *self.layout.flatten(read_tensors(self._model)))
         self._frozen = frozen_of(self.task, self._model)
 
+    @property
+    def has_batch_norm(self) -> bool:
+        """Whether a layer of the model can normalise by the statistics of its batch."""
+        kind = nn.modules.batchnorm._BatchNorm
+        return any(isinstance(module, kind) for module in self._model.modules())
+
     def name(self, node: Node) -> str:
         """Return what messages call a vehicle."""
         return self._names.get(node.id, node.id)

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from hetertrain_cloud.forecast.schedule import Trip
 from hetertrain_lab.sim.network import WILL_SECONDS, VirtualLink
 from hetertrain_lab.sim.processes import Vehicle, VehicleProcess, mark_power_cut
 from hetertrain_lab.sim.scenario import NodePlan
-from hetertrain_lab.sim.schedule import Trip
 from hetertrain_lab.sim.trainers import Learner
 from hetertrain_lab.sim.world import World
 

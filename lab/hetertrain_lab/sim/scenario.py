@@ -2,11 +2,13 @@
 learnt.
 
 Speeds and rates of a group are spread evenly on a logarithmic scale over its range, the rates in
-another order than the speeds, so that slow and thin do not coincide. Nothing here is random.
+another order than the speeds, so that slow and thin do not coincide. Nothing here is random,
+unless a group has a ``hardware_seed``.
 """
 
 from __future__ import annotations
 
+import random
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Annotated, Any, Self, TypeVar, get_args
@@ -20,11 +22,11 @@ from hetertrain.core.tiers import TIERS, Tier
 from hetertrain.errors import SettingsError
 from hetertrain.task import Node
 from hetertrain.text import printable, suggestion
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, DAYS_MAX, Schedule
 from hetertrain_cloud.options import JobOptions
 from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_edge.updates.forwarding import Form
 from hetertrain_lab.sim.network import LinkShape
-from hetertrain_lab.sim.schedule import DAY_SECONDS, DAYS_MAX, Schedule
 
 Share = Annotated[float, Field(ge=0, le=1)]
 Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
@@ -89,6 +91,8 @@ class Vehicles(Group):
     """How long a local step takes on the fastest and the slowest."""
     step_jitter: Share = 0.1
     """Each order's steps take up to this share longer or shorter."""
+    hardware_seed: int | None = None
+    """Deals the speeds and links at random; None: the first vehicle is the fastest."""
     joins_within_seconds: Annotated[float, Field(ge=0)] = 0.0
     """Nodes join at random within this time, not all at the start."""
     roam_seconds: Positive | None = None
@@ -407,7 +411,10 @@ def plan_vehicles(scenario: Scenario, cloud_cell: str) -> list[NodePlan]:
     """Return the vehicles, dealt to the gateways in turn."""
     plans: list[NodePlan] = []
     for group in scenario.vehicles:
-        for index in range(group.count):
+        ranks = list(range(group.count))
+        if group.hardware_seed is not None:
+            random.Random(f"hardware {group.hardware_seed}").shuffle(ranks)  # noqa: S311  # replayed
+        for index in ranks:
             number = len(plans)
             cell = f"edge-{number % scenario.gateways.count}" if scenario.gateways.count else ""
             plans.append(

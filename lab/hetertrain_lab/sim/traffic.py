@@ -1,23 +1,17 @@
-"""What a month costs a vehicle of a trial, from a simulation of its trips."""
+"""What a month costs a vehicle of a trial, measured on its trips, or projected."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from hetertrain.codec.planes import MODEL_VALUES_MIN
-from hetertrain_lab.sim.scenario import Learning, Scenario, parse_scenario
-from hetertrain_lab.sim.schedule import DAY_SECONDS, MONTH_DAYS
-from hetertrain_lab.sim.simulator import Result, SimulatedFleet, memory_directory
-
-SAMPLE_DAYS = 2
-PARAMETERS_MAX = 20_000
-"""Of a stand-in; its messages are counted as those of the larger model."""
-TURNS_A_TRIP_MAX = 4
-"""A sample that trains more than this does not consist of turns, and is given up."""
+from hetertrain_cloud.forecast.activity import Workload
+from hetertrain_cloud.forecast.costs import Costs, estimate
+from hetertrain_cloud.forecast.schedule import MONTH_DAYS
+from hetertrain_lab.sim.scenario import TOP_OPTIONS, Scenario, parse_scenario
+from hetertrain_lab.sim.simulator import Result
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +40,8 @@ def over_days(scenario: Scenario, schedule: Mapping[str, Any], days: int) -> Sce
     """
     learning = scenario.learning
     return parse_scenario(
-        {
+        scenario.model_dump(include={*TOP_OPTIONS, "job"})
+        | {
             "name": scenario.name,
             "days": days,
             "sync": {"evaluate_on_nodes": True},
@@ -66,45 +61,28 @@ def measured_traffic(scenario: Scenario, result: Result) -> Traffic:
     return Traffic(round(result.monthly_megabytes(result.bytes_up + result.bytes_down), 1), basis)
 
 
+def projected_traffic(costs: Costs) -> Traffic:
+    """Return the likely traffic of a forecast's first month."""
+    minutes = costs.workload.schedule.minutes_a_day
+    basis = f"{minutes:g} minutes a day, evaluations included; projected for the first month"
+    return Traffic(float(f"{costs.first_megabytes.likely:.3g}"), basis)
+
+
 def sampled_traffic(
     scenario: Scenario,
     num_parameters: int,
     seed: int,
     on_progress: Callable[[float], None] | None = None,
 ) -> Traffic:
-    """Run a scenario from ``over_days`` with a synthetic model, whose steps cost next to nothing.
-
-    How long a fleet trains continuously depends on the task's loss, which a stand-in lacks. So its
-    vehicles take turns: the job knows them all, and they drive apart where a day has room.
-    """
+    """Project the traffic of a scenario from ``over_days``, for a model of this size."""
+    del on_progress
     (group,) = scenario.vehicles
     assert group.schedule is not None, "over_days has set it"
-    apart = group.schedule.model_copy(update={"never_together": True})
-    with suppress(ValueError):
-        apart.check_fit(group.count)
-        group = group.model_copy(update={"schedule": apart})
-    num_trips = math.ceil(group.count * apart.trips_a_day * scenario.seconds / DAY_SECONDS)
-    # Nodes rebuild a large model instead of downloading it, so its stand-in must be large too.
-    is_large = num_parameters >= MODEL_VALUES_MIN
-    size = MODEL_VALUES_MIN if is_large else min(num_parameters, PARAMETERS_MAX)
-    changes = {
-        "vehicles": (group,),
-        "pacing": "adaptive",
-        "learning": Learning(parameters=size, arrives=True),
-        "message_bytes": 4 * num_parameters,
-        "steps": TURNS_A_TRIP_MAX * scenario.options().turn_steps() * num_trips,
-    }
-    with memory_directory() as directory:
-        fleet = SimulatedFleet(
-            scenario.model_copy(update=changes),
-            seed,
-            directory,
-            is_checked=False,
-            on_progress=on_progress,
-        )
-        result = fleet.run()
-    if result.seconds < scenario.seconds:
-        return Traffic(None, "these vehicles mostly drive together; --days measures it")
-    found = measured_traffic(scenario, result)
-    limits = "of turns with a stand-in, without continuous training; --days runs your task"
-    return Traffic(found.megabytes, f"{found.basis} {limits}")
+    work = Workload(
+        vehicles=group.count,
+        size=num_parameters,
+        schedule=group.schedule,
+        options=scenario.options(),
+        step_seconds=math.sqrt(math.prod(group.step_seconds)),
+    )
+    return projected_traffic(estimate(work, seed))

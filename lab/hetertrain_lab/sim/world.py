@@ -23,13 +23,13 @@ from hetertrain.logging import silent_logger
 from hetertrain.wire import topics
 from hetertrain_cloud.aggregator.run_id import run_id_at
 from hetertrain_cloud.evaluation.evaluator import Average
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_edge.updates.forwarding import Form
 from hetertrain_lab.sim.fleet_task import Selection
 from hetertrain_lab.sim.invariants import Ledger, ViolationError
 from hetertrain_lab.sim.network import Clock, VirtualBroker
 from hetertrain_lab.sim.scenario import Scenario, plan_gateways
-from hetertrain_lab.sim.schedule import DAY_SECONDS
 from hetertrain_lab.sim.trainers import Lesson
 from hetertrain_lab.sim.write_meter import WriteMeter
 

@@ -1,4 +1,4 @@
-"""``hetertrain try --compare``: which value of a task's parameter suits the fleet best?
+"""``hetertrain try --compare``: which value of a task parameter or job option suits the fleet best?
 
 Each value trains a fleet with the same seed, data, step time and length.
 """
@@ -15,8 +15,9 @@ from hetertrain_lab.reports.comparison_report import Candidate, Comparison, Stat
 from hetertrain_lab.reports.report import format_number
 from hetertrain_lab.trial.data import TrialData
 from hetertrain_lab.trial.fleet import FleetRun, run_fleet
+from hetertrain_lab.trial.options import is_job_option, read_options
 from hetertrain_lab.trial.probe import Probe, probe_task
-from hetertrain_lab.trial.settings import TrialSettings
+from hetertrain_lab.trial.settings import JOB, TrialSettings
 from hetertrain_lab.trial.timing import Timing
 
 LOST_GAIN_SHARE, LOST_VALUE_SHARE = 0.9, 0.25
@@ -27,20 +28,38 @@ REFUSED_SHARE_MAX = 0.25
 """A run has diverged if more than this share of its updates was too large or not finite."""
 
 
+def with_compared_option(settings: TrialSettings) -> TrialSettings:
+    """Mark the compared name as a job option, if it is one and no parameter of the task.
+
+    Raises:
+        SettingsError: the option also has a fixed value, or would not change the runs.
+    """
+    name, own = settings.compare.removeprefix(JOB), find_task(settings.task).Parameters
+    is_parameter = own is not None and settings.compare in own.model_fields
+    if is_parameter or not (is_job_option(name) or settings.compare.startswith(JOB)):
+        return settings
+    if name in settings.options:
+        raise SettingsError(f"{name} is in both --option and --compare: leave out one")
+    if name == "pacing" and settings.days is None:
+        raise SettingsError("--compare pacing needs --days: otherwise vehicles never rest")
+    return replace(settings, compare=JOB + name)
+
+
 def check_values(settings: TrialSettings) -> None:
-    """Validate every compared value against the task's ``Parameters``, without training.
+    """Validate every compared value against the task's ``Parameters`` or as a job option.
 
     Raises:
         TaskError: the task has no such parameter, or does not admit one of the values.
-        SettingsError: two values mean the same.
+        SettingsError: two values mean the same, or a job would be refused with one.
     """
     # The task's own constructor is left out: if it fails with a value, that is a row of the table.
     task_class = find_task(settings.task)
     bare = type(task_class.__name__, (task_class,), {"__init__": Task.__init__})
-    name, seen = settings.compare, []
+    name, seen = settings.compare.removeprefix(JOB), []
     for value in settings.compare_values:
+        single = settings.with_value(value)
         try:
-            parsed = make_task(bare, settings.with_value(value).parameters).parameters
+            parsed = make_task(bare, single.parameters).parameters, read_options(single.options)
         except TaskError as error:
             raise TaskError(f"--compare {name}={value}: {error}") from error
         if parsed in seen:
@@ -61,14 +80,15 @@ def compare_values(
             probes[value] = probe_task(settings.with_value(value), data)
         except (TaskError, TrainError) as error:
             rows[value] = _failure(value, error)
+    name = settings.compare.removeprefix(JOB)
     if probes:
         timing = plan(list(probes.values()))
         for value, probe in probes.items():
             try:
-                runs[value] = run_fleet(probe, timing, f"trains with {settings.compare}={value}")
+                runs[value] = run_fleet(probe, timing, f"trains with {name}={value}")
             except (TaskError, TrainError) as error:
                 rows[value] = _failure(value, error)
-    comparison = Comparison(parameter=settings.compare)
+    comparison = Comparison(parameter=name, is_job_option=name != settings.compare)
     if runs:
         standard = max(runs.values(), key=lambda run: len(run.evaluated_nodes))
         rows |= {value: _candidate(value, run, standard) for value, run in runs.items()}

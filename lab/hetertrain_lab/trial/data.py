@@ -83,8 +83,12 @@ def from_folders(folders: Folders, directory: Path, *, arrives: bool) -> TrialDa
             f"only {len(own)} of {folders.num_found} folders are used, drawn by --seed: "
             "leave out --vehicles to use all"
         )
-    whole_files = arrives and not all(map(is_one_table, own))
-    if whole_files and all(len(files) == 1 for path in own for files in series_in(path)):
+    whole_files = not all(map(is_one_table, own))
+    if (
+        arrives
+        and whole_files
+        and all(len(files) == 1 for path in own for files in series_in(path))
+    ):
         warnings.append("the vehicles have all their data on the first day: files arrive whole")
     return TrialData(
         num_vehicles=len(own),

@@ -2,43 +2,70 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from math import inf
+from time import process_time
 
 from hetertrain.cli.progress import track
 from hetertrain.core.messages import NodeState
 from hetertrain.core.results.evaluation import Headline
+from hetertrain.core.results.evaluation import Result as NodeResult
 from hetertrain.errors import TaskError
+from hetertrain.task import Batch
+from hetertrain_cloud.forecast.schedule import MONTH_DAYS
+from hetertrain_lab.demo.references import References
 from hetertrain_lab.reports.report import Report, Run, by_reason, evaluation_warnings
 from hetertrain_lab.sim.processes import VehicleProcess
 from hetertrain_lab.sim.refusals import ExplainedFleet
-from hetertrain_lab.sim.scenario import Scenario, Vehicles, plan_vehicles
+from hetertrain_lab.sim.scenario import Scenario, Vehicles, parse_scenario, plan_vehicles
 from hetertrain_lab.sim.simulator import Result, memory_directory
-from hetertrain_lab.sim.traffic import SAMPLE_DAYS, Traffic, over_days
+from hetertrain_lab.sim.traffic import Traffic, over_days
 from hetertrain_lab.sim.world import Evaluation
+from hetertrain_lab.trial.gap import Scale
+from hetertrain_lab.trial.options import read_options
 from hetertrain_lab.trial.probe import Probe
 from hetertrain_lab.trial.timing import Timing
 from hetertrain_lab.trial.updates import UPDATES_MIN, Updates, count_updates
+from hetertrain_vehicle.training.trainer import Trainer
 
 RATES = (1e6, 100e6)
 """The fleet's slowest and fastest link, in bits per second."""
+EQUAL_RATE, LOSSLESS_RATE = 10e6, 100e9
+"""The link of every vehicle with equal hardware, and in a control without compression."""
 EVALUATIONS = 25
 STEP_JITTER = 0.1
 COLLECT_SECONDS = 120.0
 """A short run waits this much virtual time for its last updates, beyond a few slow steps."""
 FLEET = "the fleet"
 NOTES = (
-    "The fleet's clock is virtual: its slowest vehicle computes ten times as long as the fastest, "
-    "and links differ by a hundred times. Its gradients are real.",
+    "The fleet's clock is virtual, and its gradients are real. Unless the hardware is equal, links "
+    "have 1 to 100 Mbit/s, and the seed decides which vehicle gets which link and step time.",
     "A vehicle alone makes as many steps as a vehicle of the fleet does on average, and the pooled "
     "model as many as all of them together.",
-    "Each pooled step takes a batch of one vehicle, drawn in proportion to its examples. In the "
-    "fleet and in the pooled model, every vehicle has its own personal tensors.",
+    "The pooled model draws on each vehicle in proportion to its examples. In the fleet and in the "
+    "pooled model, every vehicle has its own personal tensors.",
     "Each figure is of the best averaged model, and is the vehicles' mean weighted by examples "
     "unless it says pooled. "
     "The held-out data also selects that model, which flatters a vehicle alone on its own data "
     "most, because it has least.",
 )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Control:
+    """How a run departs from the trial's fleet. The default is that fleet itself."""
+
+    is_lossless: bool = False
+    """Nothing is compressed, and links are too fast to matter."""
+    is_equal: bool = False
+    """All vehicles have the same step time and link."""
+    batches: Iterator[Batch] | None = None
+    """All vehicles train on this one stream, in place of their own data."""
+    length: int = 1
+    """A factor on the trial's steps."""
+    target: float | None = None
+    """The run ends once the headline metric has reached this value."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,7 +75,7 @@ class FleetRun:
     probe: Probe
     timing: Timing
     scheduled: Scenario
-    """The same fleet on its trips, from which a month's traffic follows."""
+    """The same fleet on its trips."""
     result: Result
     headline: Headline
     best: Evaluation
@@ -56,6 +83,19 @@ class FleetRun:
     updates: Updates
     vehicles: tuple[NodeState, ...]
     num_parameters: int
+    planned_seconds: float = 0.0
+    by_vehicle: dict[str, float | None] = field(default_factory=dict)
+    """The best version's headline metric on each vehicle, by id."""
+
+    @property
+    def figure(self) -> float:
+        """The best version's headline metric."""
+        return self.best.metrics[self.headline.name]
+
+    @property
+    def scale(self) -> Scale:
+        """The run's curve, as the judge of differences."""
+        return Scale(self.headline, self.result.curve())
 
     @property
     def steps(self) -> int:
@@ -70,6 +110,18 @@ class FleetRun:
 
 class TrialFleet(ExplainedFleet):
     """A fleet that merges its remaining work at the end of a short run, where it matters."""
+
+    @property
+    def best_results(self) -> Mapping[str, NodeResult]:
+        """The best version's results, by vehicle."""
+        return self._selection.best
+
+    def feed(self, batches: Iterator[Batch]) -> None:
+        """Have vehicles that never restart train on ``batches`` in place of their own."""
+        for vehicle in self.vehicles:
+            trainer = self.lesson.learner(vehicle._index, 1)
+            assert isinstance(trainer, Trainer), "a trial has a task, and no attackers"
+            trainer._batches = batches
 
     def _evaluate_last(self) -> None:
         is_short = sum(self._tally().lags.values()) < UPDATES_MIN * len(self.vehicles)
@@ -94,21 +146,28 @@ class TrialFleet(ExplainedFleet):
         return not any(each.in_flight or each.work.steps for each in workers)
 
 
-def run_fleet(probe: Probe, timing: Timing, label: str = "trains the fleet") -> FleetRun:
-    """Train the fleet, under a progress bar with this ``label``.
+def run_fleet(
+    probe: Probe, timing: Timing, label: str = "trains the fleet", control: Control | None = None
+) -> FleetRun:
+    """Train the fleet or a ``control`` of it, under a progress bar with this ``label``.
 
     Raises:
         SettingsError: the schedule is impossible.
         TaskError, TrainError: the task fails on a vehicle, or no version has a value.
     """
-    settings, together = probe.settings, _scenario(probe, timing)
-    days = SAMPLE_DAYS if settings.days is None else settings.days
-    scheduled = over_days(together, settings.schedule, days)
-    scenario = together if settings.days is None else scheduled
+    settings, control = probe.settings, control or Control()
+    scenario = _scenario(probe, timing, control)
+    scheduled = over_days(scenario, settings.schedule, settings.days or MONTH_DAYS)
+    if timing.steps is not None:
+        scenario = _together(scenario, timing.steps, control.length)
+    else:
+        scenario = scheduled
     with memory_directory() as directory, track(label, scenario.seconds) as on_progress:
         fleet = TrialFleet(
             scenario, settings.seed, directory, is_checked=False, on_progress=on_progress
         )
+        if control.batches is not None:
+            fleet.feed(control.batches)
         result = fleet.run()
         on_progress(scenario.seconds)
     assert result.last is not None, "version 0 is always evaluated"
@@ -126,25 +185,37 @@ def run_fleet(probe: Probe, timing: Timing, label: str = "trains the fleet") -> 
         updates=count_updates(fleet, result),
         vehicles=tuple(_whole_state(each) for each in fleet.vehicles if each.num_starts),
         num_parameters=fleet.layout.size,
+        planned_seconds=scenario.seconds,
+        by_vehicle={n: each.value(result.headline.name) for n, each in fleet.best_results.items()},
     )
 
 
-def _scenario(probe: Probe, timing: Timing) -> Scenario:
-    """Plan a fleet that trains until its vehicles have made the timing's steps on average."""
-    learning, num_vehicles = probe.learning, len(probe.nodes) + len(probe.left_out)
+def _scenario(probe: Probe, timing: Timing, control: Control) -> Scenario:
+    """Plan the vehicles and the job, without a length."""
+    options, rates = read_options(probe.settings.options), RATES
+    if control.is_equal or timing.spread == 1:
+        timing, rates = replace(timing, spread=1.0), (EQUAL_RATE, EQUAL_RATE)
+    if control.is_lossless:
+        options, rates = options | {"compression": "off"}, (LOSSLESS_RATE, LOSSLESS_RATE)
     group = Vehicles(
-        count=num_vehicles,
+        count=len(probe.nodes) + len(probe.left_out),
         step_seconds=timing.bounds,
-        rate_bits_per_second=RATES,
+        rate_bits_per_second=rates,
         step_jitter=STEP_JITTER,
+        hardware_seed=probe.settings.seed,
     )
-    scenario = Scenario(name="trial", installed=True, vehicles=(group,), learning=learning)
-    if timing.steps is None:
-        return scenario
-    plans = [p for p in plan_vehicles(scenario, "cloud") if p.name not in learning.left_out]
-    seconds = timing.steps * len(plans) / sum(1 / plan.step_seconds for plan in plans)
-    changes = {"seconds": seconds, "evaluation_seconds": seconds / EVALUATIONS, "pacing": "fixed"}
-    return scenario.model_copy(update=changes)
+    learning = probe.learning.model_copy(update={"target": control.target})
+    plain = {"name": "trial", "installed": True, "vehicles": (group,), "learning": learning}
+    return parse_scenario(plain | {"job": options})
+
+
+def _together(scenario: Scenario, steps: int, length: int) -> Scenario:
+    """Have a fleet train at once, for ``length`` times as long as ``steps`` take on average."""
+    left_out = scenario.learning.left_out
+    plans = [plan for plan in plan_vehicles(scenario, "cloud") if plan.name not in left_out]
+    seconds = steps * len(plans) / sum(1 / plan.step_seconds for plan in plans)
+    changes = {"seconds": length * seconds, "evaluation_seconds": seconds / EVALUATIONS}
+    return scenario.model_copy(update=changes | {"pacing": "fixed"})
 
 
 def _whole_state(vehicle: VehicleProcess) -> NodeState:
@@ -157,6 +228,26 @@ def _whole_state(vehicle: VehicleProcess) -> NodeState:
         updates=usage.updates,
         bytes_up=usage.bytes_up,
         bytes_down=usage.bytes_down,
+    )
+
+
+def references_of(run: FleetRun, seconds_max: float) -> References:
+    """Plan the baselines of a run, each with at most this much CPU time."""
+    settings, nodes = run.probe.settings, run.probe.nodes
+    return References(
+        task=settings.task,
+        nodes=nodes,
+        on_nodes=True,
+        seed=settings.seed,
+        alone_steps=run.steps,
+        pooled_steps=run.steps * len(nodes),
+        seconds_max=seconds_max,
+        clock=process_time,  # A busy machine must not weaken the baseline.
+        parameters=settings.parameters,
+        names=run.probe.learning.names,
+        headline=run.headline,
+        versions=run.result.versions,
+        evaluations=max(len(run.result.evaluations) - 1, 1),
     )
 
 
@@ -194,11 +285,13 @@ def fleet_report(fleet: FleetRun, traffic: Traffic) -> Report:
             if traffic.megabytes is None
             else traffic.megabytes,
             "seed": settings.seed,
+            **settings.options,
             **settings.parameters,
         },
         runs=(run,),
         dense_bytes_per_update=4 * fleet.num_parameters,
-        notes=(fleet.timing.text, *NOTES, f"Traffic: {traffic.text}."),
+        notes=(fleet.timing.text, *NOTES),
+        fleet_by_vehicle=fleet.by_vehicle,
         headline=result.headline,
         names=names,
         warnings=tuple(warnings),

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import torch
 
-from hetertrain.cli.progress import working
+from hetertrain.cli.progress import track, working
 from hetertrain.errors import TaskError
 from hetertrain.task import Node
 from hetertrain_lab.reports.report import (
     by_reason,
 )
 from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to
+from hetertrain_lab.sim.pooling import Pool, pool_data
 from hetertrain_lab.sim.scenario import Learning
 from hetertrain_lab.trial.data import (
     TrialData,
@@ -38,11 +40,20 @@ class Probe:
     """The first vehicle that both trains and evaluates."""
     typical: Node
     """The vehicle with the median number of examples."""
+    examples: dict[str, int] = field(default_factory=dict)
+    """The number of training examples of each vehicle that can train, by id."""
+    has_batch_norm: bool = False
 
     def new_task(self) -> FleetTask:
         """Build the task with the probed parameters."""
         settings = self.settings
         return FleetTask(settings.task, settings.parameters, settings.seed, self.learning.names)
+
+    @working("pools the data")
+    def pool(self) -> Pool:
+        """Load the vehicles' data anew, and mix it into one stream of batches."""
+        task = self.new_task()
+        return pool_data(task, [task.trainer(node) for node in self.nodes], self.settings.seed)
 
     @working("times a step")
     def measure_step(self) -> float:
@@ -54,19 +65,24 @@ class Probe:
         return time_step(trainer.step)
 
 
-@working("checks the task on each vehicle")
 def probe_task(settings: TrialSettings, data: TrialData) -> Probe:
     """Make one step and one evaluation on each vehicle.
 
     Raises:
         TaskError, TrainError: the task fails, no vehicle can train, or none can evaluate.
     """
+    with track("checks the task on each vehicle", data.num_vehicles) as on_progress:
+        return _probe(settings, data, on_progress)
+
+
+def _probe(settings: TrialSettings, data: TrialData, on_progress: Callable[[float], None]) -> Probe:
     learning, names = _learning(settings, data), data.names
     nodes = learning.nodes(data.num_vehicles, settings.seed)
     torch.set_num_threads(1)
     fleet = FleetTask(settings.task, settings.parameters, settings.seed, names)
     left_out, failures, examples = {}, {}, {}
-    for node in nodes:
+    for done, node in enumerate(nodes):
+        on_progress(done)
         try:
             trainer = fleet.trainer(node)
             with attributed_to(fleet.name(node)):
@@ -96,6 +112,8 @@ def probe_task(settings: TrialSettings, data: TrialData) -> Probe:
         left_out=left_out,
         sound=next(node for node in nodes if not failures[node.id]),
         typical=sorted(nodes, key=lambda node: examples[node.id])[len(nodes) // 2],
+        examples={node.id: examples[node.id] for node in nodes},
+        has_batch_norm=fleet.has_batch_norm,
     )
 
 

@@ -2,7 +2,8 @@
 
 A small fleet of unequal vehicles trains a task in virtual time, on the task's own split, on the
 rows of a table or on a folder for each vehicle. Beside it each vehicle trains alone, and one model
-on all data. All are measured on what every vehicle has held out.
+on all data. All are measured on what every vehicle has held out. A forecast then says what the job
+would cost a fleet of any size.
 """
 
 from __future__ import annotations
@@ -12,17 +13,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from time import process_time
 
 from rich.console import Console
 
 from hetertrain.cli.progress import track, working
-from hetertrain.errors import SettingsError, TaskError, TrainError
-from hetertrain.task import Node
+from hetertrain.errors import TaskError, TrainError
 from hetertrain.transport.mosquitto import raise_open_files_limit
+from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 from hetertrain_cloud.privacy_options import STEPS as PRIVATE_STEPS
 from hetertrain_cloud.privacy_options import PrivacyOptions
-from hetertrain_lab.demo.references import References
 from hetertrain_lab.demo.run import listen_for_interrupts
 from hetertrain_lab.page import terminal_table
 from hetertrain_lab.reports.comparison_report import Comparison, Status
@@ -34,13 +33,15 @@ from hetertrain_lab.reports.report import (
     Report,
     by_reason,
     check_report_files,
+    format_number,
     summary_table,
     write_report,
 )
 from hetertrain_lab.sim.dealing import deal_rows
 from hetertrain_lab.sim.folders import Folders, find_folders
-from hetertrain_lab.sim.traffic import measured_traffic, sampled_traffic
-from hetertrain_lab.trial.comparison import check_values, compare_values
+from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.traffic import measured_traffic, projected_traffic
+from hetertrain_lab.trial.comparison import check_values, compare_values, with_compared_option
 from hetertrain_lab.trial.data import (
     VEHICLES,
     TrialData,
@@ -49,7 +50,9 @@ from hetertrain_lab.trial.data import (
     from_table,
     reading_data,
 )
-from hetertrain_lab.trial.fleet import FLEET, FleetRun, fleet_report, run_fleet
+from hetertrain_lab.trial.explanation import explain
+from hetertrain_lab.trial.fleet import FLEET, FleetRun, fleet_report, references_of, run_fleet
+from hetertrain_lab.trial.forecast import forecast
 from hetertrain_lab.trial.private import PrivateTrial, read_privacy
 from hetertrain_lab.trial.probe import Probe, probe_task
 from hetertrain_lab.trial.rehearsal import rehearsal_warnings
@@ -75,7 +78,9 @@ def run_trial(settings: TrialSettings) -> dict[str, object]:
     if settings.privacy:
         privacy = read_privacy(settings.privacy, size)
     check_report_files(settings.directory)
+    _check_schedule(settings, size)
     if settings.compare:
+        settings = with_compared_option(settings)
         check_values(settings)
     with tempfile.TemporaryDirectory(prefix="hetertrain-try-") as links:
         if folders is not None:
@@ -92,13 +97,14 @@ def _find_folders(settings: TrialSettings) -> Folders | None:
     if settings.data is None or not settings.data.is_dir():
         return None
     check_folder(settings.data, settings.by, settings.directory)
-    folders = find_folders(settings.data, settings.num_vehicles, settings.seed)
-    if (settings.num_vehicles or 0) > folders.num_found and not settings.privacy:
-        raise SettingsError(
-            f"--vehicles {settings.num_vehicles}: {settings.data} has only {folders.num_found} "
-            "subfolders with files. Leave it out; only with --epsilon do vehicles repeat data"
-        )
-    return folders
+    return find_folders(settings.data, settings.num_vehicles, settings.seed)
+
+
+def _check_schedule(settings: TrialSettings, num_vehicles: int) -> None:
+    """Refuse trips that do not fit the whole fleet's day, before anything is trained."""
+    if not settings.privacy:
+        group = {"count": num_vehicles, "schedule": settings.schedule}
+        parse_scenario({"name": "trial", "days": MONTH_DAYS, "vehicles": [group]})
 
 
 def _run_on(
@@ -174,13 +180,11 @@ def _conclude(
     console: Console,
     comparison: Comparison | None = None,
 ) -> dict[str, object]:
-    """Add traffic and baselines to a run, write and print its report, and return the summary."""
+    """Add baselines and a forecast to a run, write and print its report, and return the summary."""
     settings, nodes = run.probe.settings, run.probe.nodes
-    if settings.days is None:
-        with track("estimates the traffic", run.scheduled.seconds) as on_progress:
-            traffic = sampled_traffic(run.scheduled, run.num_parameters, settings.seed, on_progress)
-            on_progress(run.scheduled.seconds)
-    else:
+    ahead = forecast(run, _fleet_size(run, data))
+    traffic = projected_traffic(ahead.costs)
+    if settings.days is not None:
         traffic = measured_traffic(run.scheduled, run.result)
     report = fleet_report(run, traffic)
     report = replace(
@@ -188,13 +192,28 @@ def _conclude(
         warnings=tuple(dict.fromkeys((*warnings, *report.warnings))),
         lead=None if comparison is None else comparison.lead(),
     )
-    report = _with_references(report, settings, nodes, run.steps)
+    references = references_of(run, SECONDS)
+    with track("trains the baselines", len(nodes) + 1) as on_progress:
+        found = references.measure(None, listen_for_interrupts(), on_progress)
+    report = references.add_to(report, found)
+    pooled, _ = report.figures(report.metric)[POOLED]
+    is_behind = None if pooled is None else run.scale.is_behind(run.figure, pooled)
+    explanation = None
+    if settings.explains and is_behind and pooled is not None:
+        explanation = explain(run, pooled, references)
+    parts = (*(() if explanation is None else (explanation.part(),)), ahead.part())
+    report = replace(report, advice=_advice(run, is_behind), parts=parts)
     page = write_report(report, settings.directory)
     console.print(summary_table(report))
     console.print(run.updates.text, highlight=False)
-    console.print(traffic.text)
+    if settings.days is not None:
+        console.print(f"In the simulated days, {traffic.text}.")
     console.print(f"report  {page.resolve()}", markup=False)
     return _figures(report) | {
+        "is_behind": is_behind,
+        "is_still_improving": run.scale.late_values is not None,
+        "explanation": None if explanation is None else explanation.results(),
+        "forecast": ahead.results(),
         "megabytes_per_node_month": traffic.megabytes,
         "megabytes_basis": traffic.basis,
         "days": settings.days,
@@ -219,29 +238,38 @@ def _figures(report: Report) -> dict[str, object]:
         "direction": report.goal.direction,
         **{key: found[label][0] for key, label in labels.items()},
         "basis": {key: found[label][1] for key, label in labels.items()},
+        "pooled_not_mixed": report.unmixed,
+        "by_vehicle": {
+            report.names.get(node, node): {
+                "fleet": value,
+                "alone": report.own.get(node, {}).get(report.metric),
+            }
+            for node, value in report.fleet_by_vehicle.items()
+        },
+        "advice": list(report.advice),
         "warnings": list(report.warnings),
     }
 
 
-def _with_references(
-    report: Report, settings: TrialSettings, nodes: tuple[Node, ...], steps: int
-) -> Report:
-    fleet = report.runs[0]
-    references = References(
-        task=settings.task,
-        nodes=nodes,
-        on_nodes=True,
-        seed=settings.seed,
-        alone_steps=steps,
-        pooled_steps=steps * len(nodes),
-        seconds_max=SECONDS,
-        clock=process_time,  # A busy machine must not weaken the baseline.
-        parameters=settings.parameters,
-        names=report.names,
-        headline=report.headline,
-        versions=fleet.versions,
-        evaluations=max(len(fleet.curve) - 1, 1),
-    )
-    with track("trains the baselines", len(nodes) + 1) as on_progress:
-        found = references.measure(None, listen_for_interrupts(), on_progress)
-    return references.add_to(report, found)
+def _fleet_size(run: FleetRun, data: TrialData) -> int:
+    """Return the vehicles to forecast: those asked for, or else those that can train."""
+    asked = run.probe.settings.num_vehicles or 0
+    return asked if asked > data.num_vehicles else len(run.probe.nodes)
+
+
+def _advice(run: FleetRun, is_behind: bool | None) -> tuple[str, ...]:
+    """Say whether the run was long enough, and what follows from the gap to the pooled model."""
+    settings, found = run.probe.settings, []
+    if (late := run.scale.late_values) is not None:
+        longer = f"--steps {2 * run.steps}" if settings.days is None else "more --days"
+        found.append(
+            f"The fleet was still improving: in the last quarter of the run, {run.headline.name} "
+            f"went from {format_number(late[0])} to {format_number(late[1])}. Try {longer}."
+        )
+    if is_behind and not settings.explains and settings.days is None:
+        found.append("The fleet is clearly behind the pooled model. Add --explain to find out why.")
+    elif settings.explains and is_behind is None:
+        found.append("The pooled model has no value, so no gap can be explained.")
+    elif settings.explains and not is_behind:
+        found.append("The fleet is not clearly behind the pooled model, so no control has run.")
+    return tuple(found)

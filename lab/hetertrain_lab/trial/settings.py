@@ -9,10 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from hetertrain.errors import SettingsError
+from hetertrain_lab.trial.options import read_options
 
 STEP_SECONDS_MIN, STEP_SECONDS_MAX = 1e-5, 500.0
 VALUES_MAX = 12
 """One trial compares at most this many values."""
+JOB = "job."
+"""Marks a compared name as a job option."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,13 +24,14 @@ class TrialSettings:
 
     task: str
     num_vehicles: int | None = None
-    """None: one for each subfolder of ``data``, or else eight."""
+    """None: one for each subfolder of ``data``, or else eight. Vehicles beyond those that ``data``
+    has are forecast, but not simulated."""
     steps: int | None = None
     """Of each vehicle on average; None: as many as fit in about two minutes."""
     days: int | None = None
     """Train on the schedule for so long, instead of ``steps``; None: all vehicles at once."""
     schedule: Mapping[str, Any] = field(default_factory=dict)
-    """Keys of a ``Schedule``. Without ``days``, it decides only the month's traffic."""
+    """Keys of a ``Schedule``. Without ``days``, it decides only the forecast."""
     parameters: Mapping[str, Any] = field(default_factory=dict)
     data: Path | None = None
     """A folder with a subfolder for each vehicle, or a table (Parquet or CSV) whose rows are dealt
@@ -44,14 +48,23 @@ class TrialSettings:
     step_seconds: float | None = None
     """The step time of the median vehicle, or None to measure it on this machine."""
     compare: str = ""
-    """The name of the task parameter whose values are compared, or empty for a single run."""
+    """The task parameter or job option whose values are compared, or empty for a single run. With
+    the prefix ``job.``, it is a job option even if the task has a parameter of that name."""
     compare_values: tuple[str, ...] = ()
     """The values to compare, as text."""
+    options: Mapping[str, Any] = field(default_factory=dict)
+    """The job options that the fleet trains with, by name."""
+    equal_hardware: bool = False
+    """All vehicles have the same step time and link."""
+    explains: bool = False
+    """Run the controls that find out why the fleet is behind the pooled model."""
 
     def with_value(self, value: str) -> TrialSettings:
         """Return the settings of a single run with one of the compared values."""
-        parameters = {**self.parameters, self.compare: value}
-        return replace(self, parameters=parameters, compare="", compare_values=())
+        single = replace(self, compare="", compare_values=())
+        if self.compare.startswith(JOB):
+            return replace(single, options={**self.options, self.compare.removeprefix(JOB): value})
+        return replace(single, parameters={**self.parameters, self.compare: value})
 
 
 def read_comparison(given: Sequence[str]) -> tuple[str, tuple[str, ...]]:
@@ -106,6 +119,20 @@ def check_settings(settings: TrialSettings) -> None:
             )
     if settings.compare or settings.compare_values:
         _check_comparison(settings)
+    _check_plain_only(settings)
+    read_options(settings.options)
+
+
+def _check_plain_only(settings: TrialSettings) -> None:
+    given = {
+        "--option": settings.options,
+        "--equal-hardware": settings.equal_hardware,
+        "--explain": settings.explains,
+    }
+    if settings.privacy and (flag := next((name for name in given if given[name]), "")):
+        raise SettingsError(f"--epsilon takes no {flag}, which is for a job without privacy")
+    if settings.explains and settings.days is not None:
+        raise SettingsError("--explain takes no --days: its controls need all data from the start")
 
 
 def _check_comparison(settings: TrialSettings) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 from time import perf_counter
 from typing import Literal
@@ -49,11 +49,14 @@ class Timing:
     """The rounded step time on this machine, or None if the trial did not need it."""
     steps: int | None
     """The steps of an average vehicle, or None if the trial runs over days."""
+    spread: float = SPREAD
+    """How many times as long a step takes on the slowest vehicle as on the fastest."""
 
     @property
     def bounds(self) -> tuple[float, float]:
         """The step times of the fastest and the slowest vehicle."""
-        return self.step_seconds / math.sqrt(SPREAD), self.step_seconds * math.sqrt(SPREAD)
+        factor = math.sqrt(self.spread)
+        return self.step_seconds / factor, self.step_seconds * factor
 
     @property
     def flags(self) -> str:
@@ -69,6 +72,8 @@ class Timing:
             f"A simulated step takes {_duration(self.step_seconds)} on the median vehicle "
             f"({fastest} to {slowest} across the fleet)."
         )
+        if self.spread == 1:
+            text = f"A simulated step takes {_duration(self.step_seconds)} on every vehicle."
         if (measured := self.measured_seconds) is None:
             return text
         text = f"A step takes about {_duration(measured)} on this machine. {text}"
@@ -95,6 +100,13 @@ class Timing:
 
 def plan_timing(settings: TrialSettings, num_vehicles: int, measure: Callable[[], float]) -> Timing:
     """Choose what the settings leave open. ``measure`` times a step, and is called if needed."""
+    timing = _unequal_timing(settings, num_vehicles, measure)
+    return replace(timing, spread=1.0) if settings.equal_hardware else timing
+
+
+def _unequal_timing(
+    settings: TrialSettings, num_vehicles: int, measure: Callable[[], float]
+) -> Timing:
     given, steps = settings.step_seconds, settings.steps
     has_length = steps is not None or settings.days is not None
     if given is not None and has_length:

@@ -1,4 +1,7 @@
-"""How far long work is, on standard error: a bar in a terminal, else a line for each tenth."""
+"""How far long work is, on standard error: a bar in a terminal, else a line for each tenth.
+
+Both say how much time is left, from the pace so far.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,8 @@ from rich.progress import (
     TimeElapsedColumn,
     TimeRemainingColumn,
 )
+
+from hetertrain.text import duration
 
 SILENCE_SECONDS = 10.0
 """Outside a terminal, a line is written at least this often."""
@@ -59,22 +64,26 @@ def working(title: str) -> Iterator[None]:
 
 @contextmanager
 def _lines(title: str, total: float) -> Iterator[Callable[[float], None]]:
-    told, has_ended = 0, threading.Event()
+    told, share, has_ended = 0, 0.0, threading.Event()
     began = told_at = time.monotonic()
 
+    def time_left() -> str:
+        seconds = (time.monotonic() - began) * (1 - share) / share if share > 0 else 0.0
+        return f", about {duration(seconds)} left" if seconds >= SILENCE_SECONDS else ""
+
     def tell(done: float) -> None:
-        nonlocal told, told_at
-        tenths = int(10 * done / total)
+        nonlocal told, told_at, share
+        share, tenths = done / total, int(10 * done / total)
         if tenths > told:
             told, told_at = tenths, time.monotonic()
-            sys.stderr.write(f"{title}: {10 * tenths} %\n")
+            sys.stderr.write(f"{title}: {10 * tenths} %{time_left()}\n")
 
     def break_silence() -> None:
         nonlocal told_at
         while not has_ended.wait(told_at + SILENCE_SECONDS - time.monotonic()):
             if (now := time.monotonic()) >= told_at + SILENCE_SECONDS:
                 told_at = now
-                sys.stderr.write(f"{title}: still running after {now - began:.0f} s\n")
+                sys.stderr.write(f"{title}: still running after {now - began:.0f} s{time_left()}\n")
 
     thread = threading.Thread(target=break_silence, name="progress", daemon=True)
     thread.start()

@@ -11,10 +11,10 @@ from dataclasses import replace
 from statistics import geometric_mean
 
 from hetertrain.core.recipe import RECIPE
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_lab.bench.learning.month_run import TASKS
 from hetertrain_lab.bench.learning.stability_fleets import FLEETS, Fleet
 from hetertrain_lab.bench.learning.stability_run import run_one
-from hetertrain_lab.sim.schedule import DAY_SECONDS
 from tests.support.paths import ROOT
 
 FILE = ROOT / "tests" / "golden" / "learning.json"

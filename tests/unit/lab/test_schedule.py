@@ -7,10 +7,10 @@ import torch
 
 from hetertrain.errors import SettingsError
 from hetertrain.task import Node
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, Schedule, plan_trips
 from hetertrain_lab.built_in import arrived
 from hetertrain_lab.sim.arrival import with_share
 from hetertrain_lab.sim.scenario import parse_scenario
-from hetertrain_lab.sim.schedule import DAY_SECONDS, Schedule, plan_trips
 
 
 def month(seed="1", **keys):

@@ -64,6 +64,11 @@ class Batches:
         self._loader = _with_indices(data) if self._has_position else None
         self._first_pass: Iterator[Batch] = islice(() if self._loader else data, offset, None)
 
+    @property
+    def source(self) -> Iterable[Batch]:
+        """What ``train_batches`` returned."""
+        return self._data
+
     def __iter__(self) -> Iterator[Batch]:
         """Yield without end; call it once.
 

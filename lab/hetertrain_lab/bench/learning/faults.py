@@ -11,6 +11,7 @@ from dataclasses import asdict, replace
 from itertools import product
 from math import inf
 
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_lab.bench.harness import Bench, Results, Target, by_case, missed, worst
 from hetertrain_lab.bench.learning.faults_run import (
     CLEAN,
@@ -23,7 +24,6 @@ from hetertrain_lab.bench.learning.faults_run import (
     Outcome,
     run_one,
 )
-from hetertrain_lab.sim.schedule import DAY_SECONDS
 
 SEEDS = (81, 82, 83)
 """No constant of the rule was chosen on these."""

@@ -12,6 +12,7 @@ from torch import nn
 from hetertrain.core.results.evaluation import summarise
 from hetertrain.task import Node
 from hetertrain_cloud.evaluation.on_nodes import NodeEvaluation
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_lab.driving import (
     CLASS_NAMES,
     CO2_CENTRE,
@@ -23,7 +24,6 @@ from hetertrain_lab.driving import (
 )
 from hetertrain_lab.sim.ignition import Ignition
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
-from hetertrain_lab.sim.schedule import DAY_SECONDS
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 
 FAULTS = ("stuck", "x1000", "flipped")

@@ -16,12 +16,12 @@ from typing import Any
 import numpy as np
 
 from hetertrain.errors import TableError
+from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 from hetertrain_lab.bench.harness import Bench, Results, medians, tables
 from hetertrain_lab.bench.learning import calibration, decay, shadow_cost, verdicts, year
 from hetertrain_lab.bench.learning.month_run import FLEETS, POOLED_STEPS, pooled_quality, run_one
 from hetertrain_lab.bench.learning.month_tasks import read_minutes
 from hetertrain_lab.page import BLUE, ORANGE, draw, image, section, write_page
-from hetertrain_lab.sim.schedule import MONTH_DAYS
 
 SEEDS = (1, 2, 3, 4, 5)
 QUICK_DAYS = {"pilot": 4, "city": 1}

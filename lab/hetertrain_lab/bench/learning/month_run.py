@@ -14,12 +14,12 @@ import torch
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.errors import SettingsError
 from hetertrain.task import build_model, find_task, make_task, measure
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS
 from hetertrain_lab.bench.harness import Results, worst
 from hetertrain_lab.bench.learning.month_tasks import EnergyTask, anneal
 from hetertrain_lab.digits import DigitsTask
 from hetertrain_lab.driving import DrivingTask, shuffled_batches
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
-from hetertrain_lab.sim.schedule import DAY_SECONDS, MONTH_DAYS
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 
 FLEETS = {"pilot": 10, "city": 300}

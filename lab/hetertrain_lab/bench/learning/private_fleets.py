@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from time import process_time
 from typing import Any
 
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_cloud.options import DEADLINE_DAYS
 from hetertrain_lab.bench.harness import Bench, Results, Target
 from hetertrain_lab.driving import CLASS_NAMES
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
-from hetertrain_lab.sim.schedule import DAY_SECONDS
 from hetertrain_lab.sim.simulator import simulate
 
 TASK = "hetertrain_lab.driving:DrivingTask"

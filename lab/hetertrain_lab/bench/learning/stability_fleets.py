@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, Schedule
 from hetertrain_lab.bench.learning.stability_data import SKEW_LABEL
 from hetertrain_lab.bench.learning.stability_run import NEAR_SECONDS, Case
 from hetertrain_lab.bench.learning.stability_tasks import RECIPES, RecipeTask
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
-from hetertrain_lab.sim.schedule import DAY_SECONDS, Schedule
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -17,6 +17,7 @@ from torch import nn
 
 from hetertrain.core.rules.recording import AWAITED
 from hetertrain.task import build_model, make_task, write_tensors
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, Trip
 from hetertrain_cloud.store.comparison_record import STALE_SECONDS, read_comparison
 from hetertrain_cloud.store.released_file import ReleasedVersions
 from hetertrain_lab.bench.harness import Results
@@ -31,7 +32,6 @@ from hetertrain_lab.bench.learning.year_task import (
 from hetertrain_lab.sim.ignition import ScheduledVehicle
 from hetertrain_lab.sim.processes import VehicleProcess
 from hetertrain_lab.sim.scenario import NodePlan, Scenario, parse_scenario
-from hetertrain_lab.sim.schedule import DAY_SECONDS, MONTH_DAYS, Trip
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 
 MARGIN = 0.03

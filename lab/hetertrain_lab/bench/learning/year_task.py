@@ -13,6 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field, PositiveInt, model_validator
 from torch import nn
 
 from hetertrain.task import Node, build_model, make_task
+from hetertrain_cloud.forecast.schedule import DAYS_MAX, MONTH_DAYS
 from hetertrain_lab.bench.learning.month_tasks import INPUTS, TARGET_SCALE, anneal
 from hetertrain_lab.bench.learning.year_data import (
     YEAR_DAYS,
@@ -24,7 +25,6 @@ from hetertrain_lab.bench.learning.year_data import (
 )
 from hetertrain_lab.built_in import BuiltInTask
 from hetertrain_lab.driving import Batch, shuffled_batches
-from hetertrain_lab.sim.schedule import DAYS_MAX, MONTH_DAYS
 from hetertrain_vehicle.settings import VehicleSettings
 
 DAYS = 13 * MONTH_DAYS

@@ -13,13 +13,13 @@ import numpy as np
 from hetertrain.core.algorithm import long_turn_steps
 from hetertrain.core.recipe import RECIPE
 from hetertrain.task import Node
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, Schedule, Trip, plan_trips
 from hetertrain_lab.bench.pretrained.resnet import OWN_SHARE, FashionResNet
 from hetertrain_lab.bench.pretrained.workload import VEHICLES, Workload
 from hetertrain_lab.digits import Images
 from hetertrain_lab.driving import read_share
 from hetertrain_lab.fashion import NUM_LABELS, read_images
 from hetertrain_lab.sim.scenario import Scenario
-from hetertrain_lab.sim.schedule import DAY_SECONDS, Schedule, Trip, plan_trips
 
 NUM_CARS = NUM_LABELS
 SCHEDULE = Schedule(unevenness=3)

@@ -17,12 +17,12 @@ import numpy as np
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.evaluation.evaluator import Average
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, Trip
 from hetertrain_lab.bench.pretrained.baselines import Rounds, turn
 from hetertrain_lab.bench.pretrained.cars import EVALUATION_SECONDS, NUM_CARS, Mark, Race
 from hetertrain_lab.bench.pretrained.workload import accuracy_of
 from hetertrain_lab.sim.network import Clock
 from hetertrain_lab.sim.scenario import plan_vehicles
-from hetertrain_lab.sim.schedule import DAY_SECONDS, Trip
 
 
 @dataclass(frozen=True, slots=True)

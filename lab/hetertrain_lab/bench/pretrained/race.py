@@ -13,12 +13,12 @@ from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.errors import TrainError
 from hetertrain.wire.topics import CLOUD_CELL
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_lab.bench.harness import Results
 from hetertrain_lab.bench.pretrained.baselines import pooled
 from hetertrain_lab.bench.pretrained.cars import NUM_CARS, Mark, Race
 from hetertrain_lab.bench.pretrained.online_rounds import OnlineRounds, Setting
 from hetertrain_lab.sim.scenario import plan_vehicles
-from hetertrain_lab.sim.schedule import DAY_SECONDS
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 from hetertrain_vehicle.training.allocator import keep_freed_memory
 

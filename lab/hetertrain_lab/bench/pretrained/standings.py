@@ -8,6 +8,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 from hetertrain_lab.bench.harness import Results, Target
 from hetertrain_lab.bench.pretrained.cars import SCHEDULE, Race
 from hetertrain_lab.bench.pretrained.race import (
@@ -20,7 +21,6 @@ from hetertrain_lab.bench.pretrained.race import (
     first_mark,
 )
 from hetertrain_lab.page import draw
-from hetertrain_lab.sim.schedule import MONTH_DAYS
 
 SIDES = (OURS, SHORT, ROUNDS)
 A_THIRD = Target(at_most=1 / 3)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from math import isfinite
 
+from hetertrain_cloud.forecast.schedule import Trip
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.sim.fleet import Fleet, PrivacyResult, Tally
 from hetertrain_lab.sim.invariants import ViolationError
@@ -12,7 +13,6 @@ from hetertrain_lab.sim.private.cloud import PrivateCloud
 from hetertrain_lab.sim.private.vehicle import PrivateVehicle, ScheduledPrivateVehicle
 from hetertrain_lab.sim.private.world import PrivateWorld
 from hetertrain_lab.sim.scenario import NodePlan
-from hetertrain_lab.sim.schedule import Trip
 
 CALM_SECONDS = 180.0
 """For an outage to end, the longest pause before the key holder is asked again, and a transfer."""

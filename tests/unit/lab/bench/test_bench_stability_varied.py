@@ -8,6 +8,7 @@ from math import inf, nan
 import pytest
 
 from hetertrain.core.recipe import RECIPE
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_lab.bench.harness import table
 from hetertrain_lab.bench.learning.stability import compared_row, failures
 from hetertrain_lab.bench.learning.stability_fleets import FLEETS
@@ -21,7 +22,6 @@ from hetertrain_lab.bench.learning.stability_varied import (
     run_task,
     summary,
 )
-from hetertrain_lab.sim.schedule import DAY_SECONDS
 
 ERROR, BYTES = "error_over_baseline", "bytes_over_baseline"
 

@@ -1,0 +1,167 @@
+"""What a job's activity costs in traffic and CPU time, with a range.
+
+The sizes of messages follow from the model's size. Their factors were read from simulations of
+models with 5,000 to 11 million values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from hetertrain.codec.planes import MODEL_VALUES_MIN
+from hetertrain.core.pacing.turns import QUIET_SECONDS
+from hetertrain.text import many
+from hetertrain_cloud.forecast.activity import RULES, Day, Learner, Workload, project
+from hetertrain_cloud.forecast.schedule import MONTH_DAYS
+
+MONTHS = 3
+"""The last of this many months stands for the later ones."""
+CASES = (
+    (Learner(windows=4, steps_per_example=16), 1.0),
+    (Learner(windows=3, steps_per_example=0, takes_long_turns=False), 0.7),
+    (Learner(windows=6, steps_per_example=32), 1.4),
+)
+"""The likely, a cheap and a costly task, each with a factor for the projection's own error."""
+FLOAT_BYTES = 4
+HEARTBEAT_BYTES, TRIP_BYTES, TURN_BYTES, PERIOD_BYTES = 490, 1200, 3000, 1800
+"""A heartbeat, and all small messages that come with a trip, a turn and a continuous update."""
+SMALL_UPDATE_BYTES = 4300
+"""The codec does not shrink a payload below about this size."""
+TURN_UP, PERIOD_UP, VERSION = 0.3, 0.13, 0.17
+"""Bytes for each value: of a turn's update, and of an update and a version in a period."""
+REBUILD, REBUILD_CANDIDATE = 0.7, 0.55
+"""Bytes for each value with which a vehicle rebuilds a large model: to train, and to evaluate."""
+CONTINUOUS_SHARE = 0.2
+"""A fleet is told about continuous training if that causes this share of its traffic."""
+
+
+@dataclass(frozen=True, slots=True)
+class Span:
+    """A projected figure, and the range in which it probably lies."""
+
+    likely: float
+    low: float
+    high: float
+
+    def times(self, factor: float) -> Span:
+        """Return the span in another unit, or for several vehicles."""
+        return Span(factor * self.likely, factor * self.low, factor * self.high)
+
+    @property
+    def range_text(self) -> str:
+        """Both bounds, for people."""
+        low, high = rounded(self.low), rounded(self.high)
+        return low if low == high else f"{low} to {high}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Costs:
+    """What a job costs a mean vehicle. Traffic counts both directions."""
+
+    workload: Workload
+    days: Sequence[Day]
+    """The likely activity."""
+    first_megabytes: Span
+    later_megabytes: Span
+    """Of a month, once the job is ``MONTHS`` old."""
+    cpu_minutes: Span
+    """Of training in a day of the first month, at the median vehicle's step time."""
+    continuous_megabytes_per_hour: float
+    trains_continuously: bool
+
+    @property
+    def traffic_text(self) -> str:
+        """A sentence with the traffic of a vehicle and of the whole fleet."""
+        first, later, work = self.first_megabytes, self.later_megabytes, self.workload
+        return (
+            f"If {many(work.vehicles, 'vehicle')} drive{'s' * (work.vehicles == 1)} "
+            f"{work.schedule.minutes_a_day:g} minutes a day, each sends and receives about "
+            f"{rounded(first.likely)} MB in the first month ({first.range_text}), and "
+            f"{rounded(later.likely)} MB in later months ({later.range_text}). That is "
+            f"{rounded(work.vehicles * first.likely)} MB in the cloud's first month."
+        )
+
+    @property
+    def continuous_text(self) -> str:
+        """Sentences that say what continuous training costs, and which options bound it."""
+        work, rate = self.workload, rounded(self.continuous_megabytes_per_hour)
+        crowd = min(work.vehicles // 2 + 1, RULES.cohort_nodes)
+        limit = "The vehicle setting megabytes_per_month is a hard limit"
+        if not work.options.turn_steps():
+            return (
+                f"With these options, a vehicle trains whenever it is on, at {rate} MB an hour. "
+                f"{limit}; without pacing, policy, pace_seconds and max_versions, vehicles rest."
+            )
+        return (
+            f"While {crowd} or more vehicles are online, they train continuously until their loss "
+            f"stops falling, at {rate} MB for each hour of training. {limit}, and the job option "
+            "stop_when ends the job at a target."
+        )
+
+
+def estimate(workload: Workload, seed: int = 1) -> Costs:
+    """Project a job's costs. ``seed`` decides the vehicles' trips."""
+    runs = [
+        (project(workload, learner, MONTHS * MONTH_DAYS, seed + number), factor)
+        for number, (learner, factor) in enumerate(CASES)
+    ]
+    first, later = slice(MONTH_DAYS), slice(-MONTH_DAYS, None)
+
+    def span(figure: Callable[[Day, float], float], month: slice) -> Span:
+        sums = [sum(figure(day, factor) for day in days[month]) for days, factor in runs]
+        return Span(float(sums[0]), float(min(sums)), float(max(sums)))
+
+    def megabytes(day: Day, factor: float) -> float:
+        return factor * _bytes_of(day, workload) / 1e6
+
+    def minutes(day: Day, factor: float) -> float:
+        seconds = day.turn_steps * workload.step_seconds + day.continuous_seconds
+        return factor * seconds / 60 / MONTH_DAYS
+
+    first_megabytes, rate = span(megabytes, first), _continuous_rate(workload) / 1e6
+    continuous = rate * sum(day.continuous_seconds for day in runs[0][0][first])
+    return Costs(
+        workload=workload,
+        days=runs[0][0],
+        first_megabytes=first_megabytes,
+        later_megabytes=span(megabytes, later),
+        cpu_minutes=span(minutes, first),
+        continuous_megabytes_per_hour=3600 * rate,
+        trains_continuously=bool(continuous >= CONTINUOUS_SHARE * first_megabytes.likely),
+    )
+
+
+def _bytes_of(day: Day, work: Workload) -> float:
+    whole = up = down = evaluated = float(FLOAT_BYTES * work.size)
+    if not work.options.sync_policy().is_dense:
+        up = _compressed(work.size, TURN_UP)
+        # A vehicle takes the versions that it has missed, if they are cheaper than a whole model.
+        down = min(whole, work.vehicles * up)
+        if work.size >= MODEL_VALUES_MIN:
+            down, evaluated = REBUILD * work.size, REBUILD_CANDIDATE * work.size
+    return (
+        day.trips * (TRIP_BYTES + (0.0 if work.options.turn_steps() else down))
+        + day.online_seconds / QUIET_SECONDS * HEARTBEAT_BYTES
+        + day.turns * (up + down + TURN_BYTES)
+        + day.evaluations * evaluated
+        + day.continuous_seconds * _continuous_rate(work)
+    )
+
+
+def _continuous_rate(work: Workload) -> float:
+    """Return the bytes a second of a vehicle that trains continuously."""
+    payloads = _compressed(work.size, PERIOD_UP) + _compressed(work.size, VERSION)
+    if work.options.sync_policy().is_dense:
+        payloads = 2 * FLOAT_BYTES * work.size
+    return (work.update_bytes or payloads + PERIOD_BYTES) / work.update_seconds
+
+
+def _compressed(size: int, bytes_per_value: float) -> float:
+    return min(FLOAT_BYTES * size, max(bytes_per_value * size, SMALL_UPDATE_BYTES))
+
+
+def rounded(value: float) -> str:
+    """Write a projected figure with two significant digits, and without an exponent."""
+    value = float(f"{value:.2g}")
+    return f"{value:,.0f}" if value >= 10 else f"{value:.10f}".rstrip("0").rstrip(".")

@@ -1,0 +1,47 @@
+"""The estimate of traffic that ``job create`` prints for the enrolled fleet."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import prod
+from pathlib import Path
+from typing import Any
+
+
+def count_values(initial_model: Path) -> int:
+    """Count the values in a job's initial model, without loading them."""
+    from safetensors import safe_open
+
+    with safe_open(initial_model, framework="numpy") as opened:
+        names = opened.keys()
+        return sum(prod(opened.get_slice(name).get_shape()) for name in names)
+
+
+def traffic_lines(job: Mapping[str, Any], size: int | None) -> list[str]:
+    """Say what a new job's traffic will be, or why that is not known.
+
+    Args:
+        job: as the control plane shows it.
+        size: the number of values that the fleet shares, or None if only the cloud knows it.
+    """
+    # Too slow to import for --help.
+    from hetertrain_cloud.forecast.activity import Workload
+    from hetertrain_cloud.forecast.costs import estimate
+    from hetertrain_cloud.options import JobOptions
+
+    specification, vehicles = job["specification"], job["nodes_eligible"]
+    if specification.get("privacy") is not None:
+        return ["traffic: not estimated for a private job"]
+    if size is None:
+        return ["traffic: not estimated without --task or --initial-model"]
+    if not vehicles:
+        return ["traffic: not estimated until vehicles are enrolled; hetertrain try forecasts it"]
+    # The cloud has checked these options, and may know some that this version does not.
+    known = {name: specification[name] for name in specification.keys() & JobOptions.model_fields}
+    workload = Workload(vehicles=vehicles, size=size, options=JobOptions.model_construct(**known))
+    costs = estimate(workload)
+    return [
+        f"traffic: {costs.traffic_text} Packages and releases come on top.",
+        f"traffic: {costs.continuous_text} These figures assume a second a step; hetertrain try "
+        "forecasts your task, for any fleet.",
+    ]

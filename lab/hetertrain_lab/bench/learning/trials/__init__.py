@@ -1,0 +1,1 @@
+"""The parts of ``bench fidelity`` that hold ``hetertrain try`` against known answers."""

@@ -1,0 +1,98 @@
+"""Does a forecast from six vehicles match the full simulation of a fleet's first month?"""
+
+from __future__ import annotations
+
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+from time import process_time
+from typing import Any
+
+from hetertrain.task import find_task, make_task
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS
+from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.learning.trials import tasks
+from hetertrain_lab.sim.folders import find_folders
+from hetertrain_lab.trial.data import TrialData, from_folders
+from hetertrain_lab.trial.fleet import FleetRun, run_fleet
+from hetertrain_lab.trial.forecast import forecast, time_to_gain
+from hetertrain_lab.trial.probe import probe_task
+from hetertrain_lab.trial.settings import TrialSettings
+from hetertrain_lab.trial.timing import plan_timing
+
+SAMPLE, STEPS, STEP_SECONDS = 6, 600, 1.0
+WIDE = {"width": 243, "rows": 600, "own_share": 0.5, "rate": 3e-4}
+"""A model of 65,000 weights."""
+FLEETS: dict[tuple[int, int], tuple[str, dict[str, Any], bool]] = {
+    (30, 540): ("Surface", {"rows": 150, "own_share": 0.5}, False),
+    (50, 120): ("Clusters", WIDE, True),
+    (100, 40): ("Surface", {"rows": 750, "own_share": 0.5, "rate": 1e-3}, True),
+}
+"""By vehicles and minutes a day: the task, its parameters, and whether its data arrives in trips."""
+QUICK, LARGE = (3, 10), (500, 360)
+OTHERS = {QUICK: ("Surface", {"rows": 150}, True), LARGE: ("Clusters", WIDE, True)}
+
+
+def measure(bench: Bench, seed: int) -> Results:
+    """Return a row for each fleet, and the CPU time of a forecast for 500 vehicles."""
+    rows = bench.run_jobs(compare, bench.choose(list(FLEETS), [QUICK]), seed)
+    run = _run(*LARGE, seed, is_full=False)
+    return {"forecasts": list(rows.values()), "forecast_500_cpu_seconds": run["cpu_seconds"]}
+
+
+def compare(vehicles: int, minutes: int, seed: int) -> Results:
+    """Forecast a fleet from a sample, and simulate all of it."""
+    said, full = (_run(vehicles, minutes, seed, is_full=each) for each in (False, True))
+    row: Results = {"vehicles": vehicles, "minutes_a_day": minutes}
+    for name in ("megabytes", "days", "cpu_minutes"):
+        span, true = said[name], full[name]
+        row |= {f"{name}_forecast": span and span.likely, f"{name}_simulated": true}
+        row[f"{name}_ratio"] = span.likely / true if span and true else None
+        row[f"{name}_in_range"] = bool(span) and span.low <= true <= span.high
+    return row
+
+
+def _run(vehicles: int, minutes: int, seed: int, *, is_full: bool) -> Results:
+    task, parameters, arrives = (FLEETS | OTHERS)[vehicles, minutes]
+    settings = TrialSettings(
+        task=f"{tasks.__name__}:{task}",
+        steps=STEPS,
+        step_seconds=STEP_SECONDS,
+        schedule={"minutes_a_day": minutes},
+        parameters=parameters,
+        seed=seed,
+    )
+    if is_full:
+        settings = replace(settings, steps=None, days=MONTH_DAYS)
+    count = vehicles if is_full else min(SAMPLE, vehicles)
+    with tempfile.TemporaryDirectory(prefix="hetertrain-forecast-") as name:
+        data, root = TrialData(num_vehicles=count), Path(name) / "cars"
+        if arrives:
+            writer = make_task(find_task(settings.task), parameters)
+            assert isinstance(writer, tasks.Generated)
+            writer.write(root, count)
+            data = from_folders(find_folders(root, None, seed), Path(name), arrives=True)
+        probe = probe_task(settings, data)
+        run = run_fleet(probe, plan_timing(settings, count, probe.measure_step))
+        return _simulated(run) if is_full else _forecast(run, vehicles)
+
+
+def _simulated(run: FleetRun) -> Results:
+    result = run.result
+    return {
+        "megabytes": result.monthly_megabytes(result.bytes_up + result.bytes_down),
+        "days": time_to_gain(run.scale)[0] / DAY_SECONDS,
+        "cpu_minutes": sum(each.steps * each.step_seconds for each in run.vehicles)
+        / (60 * MONTH_DAYS * len(run.vehicles)),
+    }
+
+
+def _forecast(run: FleetRun, vehicles: int) -> Results:
+    began = process_time()
+    found = forecast(run, vehicles)
+    return {
+        "megabytes": found.costs.first_megabytes,
+        "days": found.duration.days,
+        "cpu_minutes": found.costs.cpu_minutes,
+        "cpu_seconds": process_time() - began,
+    }

@@ -1,0 +1,223 @@
+"""``hetertrain try --explain``: why is the fleet behind the pooled model?
+
+Each control removes one cause in addition to the earlier ones, and what it gains is that cause's
+share of the gap. The order runs from the narrow causes to the broad ones: with evenly dealt data,
+neither BatchNorm nor a fast vehicle could do harm, and a longer run makes up for a part of each.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from hetertrain.cli.progress import working
+from hetertrain.core.results.evaluation import summarise
+from hetertrain.errors import TaskError, TrainError
+from hetertrain_lab.demo.references import References
+from hetertrain_lab.reports.report import POOLED, Part, format_number
+from hetertrain_lab.trial.fleet import Control, FleetRun, run_fleet
+from hetertrain_lab.trial.gap import Scale
+
+LENGTH_FACTOR = 4
+"""The last control trains up to this many times as long, or until it reaches the pooled model."""
+SHARE_MIN = 0.15
+"""A cause with a smaller share of the gap gets no remedy: another seed may move that much."""
+
+COMPRESSION, HARDWARE, BATCH_NORM, DATA, LENGTH = (
+    "compression",
+    "unequal_hardware",
+    "batch_norm",
+    "unlike_data",
+    "short_run",
+)
+TEXTS = {
+    COMPRESSION: (
+        "compression and slow links",
+        "no compression, fast links",
+        "The links are too slow for this model at this step time. Share fewer tensors with the "
+        "task's 'shared', or send rarer and more precise updates: --compare pace_seconds=2,10,60.",
+    ),
+    HARDWARE: (
+        "unequal hardware",
+        "and equal vehicles",
+        "Fast vehicles pull the model towards their own data. If your vehicles are alike, use "
+        "--equal-hardware. Otherwise slow the fast ones with the vehicle setting "
+        "trainer_cpu_share, or give all the same steps: --compare policy=sap,fedavg.",
+    ),
+    BATCH_NORM: (
+        "BatchNorm's statistics",
+        "pooled, with batches of one vehicle",
+        "Each vehicle normalises by its own data, but the model keeps one set of statistics. Use "
+        "GroupNorm or LayerNorm, or leave a pretrained network's BatchNorm layers in eval mode.",
+    ),
+    DATA: (
+        "unlike data",
+        "and data dealt evenly",
+        "Between updates, each vehicle drifts towards its own data. Send updates sooner (--compare "
+        "pace_steps=2,5,10), or restrain the drift (--compare "
+        "strategy_options.proximal_mu=0,0.1,1). If vehicles differ in a way that the inputs do not "
+        "show, add that as an input, or make the last layer 'local'.",
+    ),
+    LENGTH: (
+        "too short a run",
+        f"and up to {LENGTH_FACTOR} times the steps",
+        "The fleet's steps are parallel, and achieve less than as many in a row. Train longer "
+        "(--steps {steps}), with any learning rate schedule lengthened to match, or compare higher "
+        "learning rates. A real job trains until its loss stops falling.",
+    ),
+}
+"""Each cause's name, its control, and its remedy."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cause:
+    """What one control has shown."""
+
+    name: str
+    figure: float | None = None
+    """The control's best value of the headline metric, or None if it did not run."""
+    share: float | None = None
+    """Of the gap. It is negative if the fleet did worse without this cause."""
+    reason: str = ""
+    """Why the control did not run."""
+    remedy: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Explanation:
+    """The causes of one gap, in the order of their controls."""
+
+    fleet: float
+    pooled: float
+    causes: tuple[Cause, ...]
+
+    @property
+    def ranked(self) -> list[Cause]:
+        """The causes that were tested, the largest first."""
+        tested = (cause for cause in self.causes if cause.share is not None)
+        return sorted(tested, key=lambda cause: -(cause.share or 0.0))
+
+    @property
+    def unexplained(self) -> float:
+        """The share of the gap that remains after all controls."""
+        return 1 - sum(cause.share or 0.0 for cause in self.causes)
+
+    def results(self) -> dict[str, object]:
+        """Return the explanation as ``--json`` has it."""
+        untested = [cause for cause in self.causes if cause.share is None]
+        rows = [
+            {
+                "cause": cause.name,
+                "share": cause.share,
+                "control": cause.figure,
+                "remedy": cause.remedy,
+                "not_tested": cause.reason,
+            }
+            for cause in (*self.ranked, *untested)
+        ]
+        return {"causes": rows, "unexplained": self.unexplained}
+
+    def part(self) -> Part:
+        """Return the table of shares, and a remedy for each large one."""
+        rows = [
+            (*TEXTS[c.name][:2], format_number(c.figure), _percent(c.share)) for c in self.causes
+        ]
+        rows.append(("unexplained", "", "", _percent(self.unexplained)))
+        notes = [f"{_title(c)}, {_percent(c.share)}: {c.remedy}" for c in self.ranked if c.remedy]
+        if not notes:
+            notes.append("No control closed much of the gap. Compare learning rates or strategies.")
+        notes += [
+            f"Not tested: {TEXTS[c.name][0]}, because {c.reason}." for c in self.causes if c.reason
+        ]
+        notes.append("Each control ran once. Confirm a close result with another --seed.")
+        title = f"Why the fleet has {format_number(self.fleet)}, not {format_number(self.pooled)}"
+        return Part((title, ("cause", "control", "its result", "share"), rows), tuple(notes))
+
+
+@working("trains a pooled model")
+def pooled_figure(references: References, *, mixes: bool = True) -> float | None:
+    """Train the pooled model in this process, and return its headline metric if it has one."""
+    assert references.headline is not None, "a fleet has run"
+    results = references.pooled(mixes=mixes)[POOLED].results
+    return summarise(results).metrics.get(references.headline.name)
+
+
+def explain(run: FleetRun, pooled: float, references: References) -> Explanation:
+    """Run the controls for a fleet that is behind the ``pooled`` value of its ``references``."""
+    chain = _Chain(run, pooled)
+    is_dense = run.scheduled.options().sync_policy().is_dense
+    control = Control(is_lossless=True)
+    causes = [chain.remove(COMPRESSION, control, "the job does not compress" * is_dense)]
+    control = replace(chain.control, is_equal=True)
+    is_equal = run.probe.settings.equal_hardware
+    causes.append(chain.remove(HARDWARE, control, "the vehicles are equal" * is_equal))
+    pool = run.probe.pool()
+    data, length = chain.lengthen(replace(chain.control, batches=pool.batches), pool.obstacle)
+    norm = Cause(name=BATCH_NORM, reason=pool.obstacle)
+    if not run.probe.has_batch_norm:
+        norm = replace(norm, reason="the model has no BatchNorm")
+    elif not pool.obstacle and (figure := pooled_figure(references, mixes=False)) is not None:
+        # BatchNorm harms only where the data differs, so its share is a part of the data's.
+        share = min(max(1 - chain.closed(figure), 0.0), max(data.share or 0.0, 0.0))
+        norm = Cause(name=BATCH_NORM, figure=figure, share=share)
+        data = replace(data, share=None if data.share is None else data.share - share)
+    steps = LENGTH_FACTOR * run.steps
+    found = [
+        replace(cause, remedy=TEXTS[cause.name][2].format(steps=steps))
+        if (cause.share or 0.0) >= SHARE_MIN
+        else cause
+        for cause in (*causes, norm, data, length)
+    ]
+    return Explanation(run.figure, pooled, tuple(found))
+
+
+class _Chain:
+    """Removes causes one after the other, and credits each with what its removal gains."""
+
+    def __init__(self, run: FleetRun, pooled: float) -> None:
+        self.control = Control()
+        """The changes of the last control that ran."""
+        self._run, self._pooled = run, pooled
+        self._closed = self.closed(run.scale.best())
+
+    def closed(self, figure: float) -> float:
+        """Return the share of the gap that a value closes, which is at most 1."""
+        lead, fleet = self._run.scale.lead, self._run.figure
+        return min(lead(figure, fleet) / lead(self._pooled, fleet), 1.0)
+
+    def remove(self, name: str, control: Control, obstacle: str) -> Cause:
+        found = obstacle or self._try(name, control)
+        if isinstance(found, str):
+            return Cause(name=name, reason=found)
+        return self._credit(name, found.best())
+
+    def lengthen(self, control: Control, obstacle: str) -> tuple[Cause, Cause]:
+        """Test the data and the length in one run, whose first part has the trial's length."""
+        found = self._try(DATA, replace(control, length=LENGTH_FACTOR, target=self._pooled))
+        if isinstance(found, str):
+            return Cause(name=DATA, reason=found), Cause(name=LENGTH, reason=found)
+        data = Cause(name=DATA, reason=obstacle)
+        if control.batches is not None:
+            data = self._credit(DATA, found.best(self._seconds))
+        return data, self._credit(LENGTH, found.best())
+
+    def _try(self, name: str, control: Control) -> Scale | str:
+        run, label = self._run, f"control for {TEXTS[name][0]}"
+        try:
+            found = run_fleet(run.probe, run.timing, label, control)
+        except (TaskError, TrainError) as error:
+            return f"the control failed ({error})"
+        self.control, self._seconds = control, found.planned_seconds / control.length
+        return found.scale
+
+    def _credit(self, name: str, figure: float) -> Cause:
+        before, self._closed = self._closed, self.closed(figure)
+        return Cause(name=name, figure=figure, share=self._closed - before)
+
+
+def _title(cause: Cause) -> str:
+    name = TEXTS[cause.name][0]
+    return name[0].upper() + name[1:]
+
+
+def _percent(share: float | None) -> str:
+    return "–" if share is None else f"{round(100 * share)} %"

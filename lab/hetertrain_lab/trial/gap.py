@@ -1,0 +1,62 @@
+"""How far a fleet is behind the pooled model, and whether its curve had levelled off."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import isfinite
+from statistics import median
+
+from hetertrain.core.results.evaluation import Headline, perfect_value
+
+CLEAR_SHARE = 0.05
+"""A model is clearly behind if its distance from a perfect value is larger by this share."""
+GAIN_SHARE_MIN = 1e-4
+"""Less than this share of the whole gain is no difference, even between errors near zero."""
+LATE_SHARE, LATE_GAIN_SHARE = 0.25, 0.02
+"""A curve still improves if this last share of the run has cut that distance by this share."""
+NOISE_POINTS = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Scale:
+    """Judges differences in a metric by one run's curve."""
+
+    headline: Headline
+    curve: Sequence[tuple[float, float]]
+    """Seconds and values, from the untrained model on."""
+
+    @property
+    def noise(self) -> float:
+        """How far one of the last evaluations usually lies off the line through its neighbours."""
+        values = [value for _, value in self.curve[1:][-NOISE_POINTS:]]
+        bends = [
+            abs(b - (a + c) / 2) for a, b, c in zip(values, values[1:], values[2:], strict=False)
+        ]
+        return median(bends) if bends else 0.0
+
+    def lead(self, value: float, other: float) -> float:
+        """Return by how much ``value`` is better than ``other``; negative if it is worse."""
+        return self.headline.score(value) - self.headline.score(other)
+
+    def best(self, until: float = float("inf")) -> float:
+        """Return the best value of the curve up to this second."""
+        return max((value for at, value in self.curve if at <= until), key=self.headline.score)
+
+    def is_behind(self, value: float, other: float, share: float = CLEAR_SHARE) -> bool:
+        """Tell whether ``value`` is worse than ``other`` by more than noise, and by this ``share``
+        of the distance that ``other`` has from a perfect value.
+        """
+        is_maximised = self.headline.direction == "max"
+        perfect = perfect_value(self.headline.name, other, is_maximised=is_maximised)
+        gain = abs(other - self.curve[0][1])
+        # A metric without a natural zero, such as a log-likelihood, is judged by its gain.
+        distance = gain if self.lead(other, perfect) > 0 else abs(other - perfect)
+        least = max(share * distance, GAIN_SHARE_MIN * gain, self.noise)
+        return isfinite(other) and self.lead(other, value) > least
+
+    @property
+    def late_values(self) -> tuple[float, float] | None:
+        """The best values before and after the run's last part, or None if that gained little."""
+        before, after = self.best((1 - LATE_SHARE) * self.curve[-1][0]), self.best()
+        return (before, after) if self.is_behind(before, after, LATE_GAIN_SHARE) else None

@@ -1,0 +1,167 @@
+"""What a fleet of any size learns in turns: a plain loop over the sample's vehicles.
+
+The loop has the task's real gradients, and the share and rate of each turn as in a job. It leaves
+out messages, compression and stale updates, which cost far more to simulate than they change.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from statistics import fmean
+from time import process_time
+
+import numpy as np
+
+from hetertrain.core import algorithm
+from hetertrain.core.aggregation.update import Checkpoint
+from hetertrain.core.layout import Vector
+from hetertrain.core.recipe import RECIPE
+from hetertrain.core.results.evaluation import summarise
+from hetertrain_cloud.evaluation.evaluator import Average
+from hetertrain_cloud.forecast.activity import Day, Workload
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS
+from hetertrain_lab.sim.fleet_task import attributed_to
+from hetertrain_lab.sim.trainers import Lesson
+from hetertrain_lab.trial.probe import Probe
+from hetertrain_vehicle.training.schedules import Progress
+from hetertrain_vehicle.training.trainer import Trainer
+
+CPU_SECONDS = 90.0
+"""The loop ends after this much CPU time."""
+RELOAD_FACTOR = 1.25
+"""A sample vehicle loads its data again when that has grown by this factor."""
+
+
+class TurnLoop:
+    """One model, on which vehicles take turns. Each sample vehicle stands for several."""
+
+    def __init__(self, probe: Probe, folder: Path) -> None:
+        """``folder`` takes the data that has arrived."""
+        learning, count = probe.learning, len(probe.nodes) + len(probe.left_out)
+        self._arrives = learning.data_directory is not None
+        learning = learning.model_copy(update={"arrives": self._arrives})
+        self._probe, self._lesson = probe, Lesson(learning, count, probe.settings.seed, folder)
+        ids = [node.id for node in learning.nodes(count, 0)]
+        self._sample = [ids.index(node.id) for node in probe.nodes]
+        self._rng = random.Random(probe.settings.seed)  # noqa: S311  # replayed, not secret
+        self._trainers: dict[int, Trainer] = {}
+        self._share, self._life = 0.0, 1
+        self._model, self._average = self._lesson.initial, Average()
+        self._progress: dict[int, Progress] = {}
+        self._norm = self._early_norm = 0.0
+        self.num_steps = 0
+
+    @property
+    def num_turns(self) -> int:
+        """The number of turns so far."""
+        return self._model.version
+
+    def first_examples(self, share: float) -> int:
+        """Count the examples that a mean vehicle holds when this ``share`` has arrived."""
+        for index in self._sample:
+            self._lesson.reveal(index, share)
+        return round(fmean(map(self._lesson.examples, self._sample)))
+
+    def run(
+        self,
+        work: Workload,
+        days: Sequence[Day],
+        metric: str,
+        steps_max: int,
+        on_progress: Callable[[float], None],
+    ) -> list[tuple[float, float]]:
+        """Take the turns of ``days``, until ``steps_max`` or ``CPU_SECONDS`` are used up.
+
+        Returns:
+            The averaged model's ``metric`` by day, at each midnight and at the loop's end.
+
+        Raises:
+            TaskError, TrainError: the task fails on a vehicle.
+        """
+        began, curve, owed = process_time(), list[tuple[float, float]](), 0.0
+        planned = min(work.vehicles * sum(day.turn_steps for day in days), steps_max) or 1
+        averaged, queue = self._model, list[int]()
+        for number, day in enumerate(days):
+            # Together, the sample holds as much as the whole fleet, until it is used up.
+            self._reveal((number + 0.75) / MONTH_DAYS * work.vehicles / len(self._sample))
+            owed += work.vehicles * day.turns
+            count, done, is_over = int(owed), 0, False
+            while done < count and not is_over:
+                queue = queue or self._rng.sample(range(work.vehicles), work.vehicles)
+                self._take_turn(vehicle := queue.pop(), round(day.turn_steps / day.turns), work)
+                averaged = self._average.add(self._model, [str(vehicle)], number * DAY_SECONDS)
+                done, spent = done + 1, (process_time() - began) / CPU_SECONDS
+                is_over = self.num_steps >= steps_max or spent >= 1
+                on_progress(min(max(self.num_steps / planned, spent), 1.0))
+            owed -= count
+            value = summarise(self._lesson.results(averaged)).metrics.get(metric)
+            if value is not None:
+                curve.append((number + (done / count if count else 1.0), value))
+            if is_over:
+                break
+        return curve
+
+    def _reveal(self, share: float) -> None:
+        share = min(share, 1.0) if self._arrives else 1.0
+        if share < min(RELOAD_FACTOR * self._share, 1.0) or self._share == 1:
+            return
+        self._share, self._life = share, self._life + 1
+        self._trainers.clear()
+
+    def _take_turn(self, vehicle: int, steps: int, work: Workload) -> None:
+        index, model = self._sample[vehicle % len(self._sample)], self._model
+        if index not in self._trainers:
+            self._lesson.reveal(index, self._share)
+            learner = self._lesson.learner(index, self._life)
+            assert isinstance(learner, Trainer), "a trial has a task, and no attackers"
+            self._trainers[index] = learner
+        trainer, short = self._trainers[index], min(work.options.turn_steps(), steps)
+        with attributed_to(self._probe.learning.names.get(trainer.node.id, trainer.node.id)):
+            trainer.load(model.vector, model.integers)
+            trainer.reset_optimizer()
+            trainer.num_steps = 0
+            trainer.progress = replace(
+                self._progress.get(vehicle, Progress()), version=model.version
+            )
+            short_norm = _norm(self._train(trainer, short))
+            self._progress[vehicle] = trainer.progress  # Schedules count no further steps.
+            delta = self._train(trainer, steps - short)
+        share = algorithm.sent_share(steps, _norm(delta), short_norm, RECIPE.schedule)
+        delta *= np.float32(share * self._weight(index, work))
+        delta *= np.float32(self._rate(_norm(delta), work))
+        self._model = Checkpoint(model.version + 1, model.vector + delta, trainer.vector()[1])
+
+    def _train(self, trainer: Trainer, steps: int) -> Vector:
+        """Make steps, and return how far the trainer then is from the model."""
+        for _ in range(steps):
+            trainer.step()
+        self.num_steps += steps
+        return trainer.vector()[0] - self._model.vector
+
+    def _weight(self, index: int, work: Workload) -> float:
+        """Return a turn's examples as a share of the server step's divisor."""
+        fleet, rules = self._heard(work), RECIPE.schedule
+        share = algorithm.turn_share(1, fleet, RECIPE.server_step.fleet_share, rules)
+        mean = fmean(self._probe.examples.values())
+        own = self._probe.examples[self._trainers[index].node.id]
+        return (work.options.server_rate or 1.0) * own / max(own, share * fleet * mean)
+
+    def _rate(self, norm: float, work: Workload) -> float:
+        rules, turns = RECIPE.server_step, self.num_turns + 1
+        self._norm = rules.smoothing * (self._norm or norm) + (1 - rules.smoothing) * norm
+        if turns <= rules.early_turns:
+            self._early_norm = _norm(self._model.vector)
+        if work.options.server_rate is not None:
+            return 1.0
+        return algorithm.turn_rate(turns, self._norm, self._early_norm, self._heard(work), rules)
+
+    def _heard(self, work: Workload) -> int:
+        """Count the vehicles that the server's statistics remember."""
+        return min(work.vehicles, work.options.sync_policy().max_lag, self.num_turns + 1)
+
+
+def _norm(vector: Vector) -> float:
+    return float(np.linalg.norm(vector))
