@@ -1,8 +1,9 @@
 """``hetertrain try --explain``: why is the fleet behind the pooled model?
 
-Each control removes one cause in addition to the earlier ones, and what it gains is that cause's
-share of the gap. The order runs from the narrow causes to the broad ones: with evenly dealt data,
-neither BatchNorm nor a fast vehicle could do harm, and a longer run makes up for a part of each.
+Each control removes one cause in addition to the earlier ones that helped, and what it gains is
+that cause's share of the gap. The order runs from the narrow causes to the broad ones: with evenly
+dealt data, neither BatchNorm nor a fast vehicle could do harm, and a longer run makes up for a part
+of each. Those two therefore share their gain with the data (``_divide``).
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class Cause:
     figure: float | None = None
     """The control's best value of the headline metric, or None if it did not run."""
     share: float | None = None
-    """Of the gap. It is negative if the fleet did worse without this cause."""
+    """Of the gap, from 0 to 1."""
     reason: str = ""
     """Why the control did not run."""
     remedy: str = ""
@@ -146,28 +147,45 @@ def explain(run: FleetRun, pooled: float, references: References) -> Explanation
     chain = _Chain(run, pooled)
     is_dense = run.scheduled.options().sync_policy().is_dense
     control = Control(is_lossless=True)
-    causes = [chain.remove(COMPRESSION, control, "the job does not compress" * is_dense)]
+    compression = chain.remove(COMPRESSION, control, "the job does not compress" * is_dense)
     control = replace(chain.control, is_equal=True)
     is_equal = run.probe.settings.equal_hardware
-    causes.append(chain.remove(HARDWARE, control, "the vehicles are equal" * is_equal))
+    hardware = chain.remove(HARDWARE, control, "the vehicles are equal" * is_equal)
     pool = run.probe.pool()
     data, length = chain.lengthen(replace(chain.control, batches=pool.batches), pool.obstacle)
     norm = Cause(name=BATCH_NORM, reason=pool.obstacle)
     if not run.probe.has_batch_norm:
         norm = replace(norm, reason="the model has no BatchNorm")
     elif not pool.obstacle and (figure := pooled_figure(references, mixes=False)) is not None:
-        # BatchNorm harms only where the data differs, so its share is a part of the data's.
-        share = min(max(1 - chain.closed(figure), 0.0), max(data.share or 0.0, 0.0))
-        norm = Cause(name=BATCH_NORM, figure=figure, share=share)
-        data = replace(data, share=None if data.share is None else data.share - share)
+        norm = Cause(name=BATCH_NORM, figure=figure, share=1 - chain.closed(figure))
     steps = LENGTH_FACTOR * run.steps
     found = [
         replace(cause, remedy=TEXTS[cause.name][2].format(steps=steps))
         if (cause.share or 0.0) >= SHARE_MIN
         else cause
-        for cause in (*causes, norm, data, length)
+        for cause in (compression, *_divide(hardware, data, norm), length)
     ]
     return Explanation(run.figure, pooled, tuple(found))
+
+
+def _divide(hardware: Cause, data: Cause, norm: Cause) -> tuple[Cause, Cause, Cause]:
+    """Divide what equal hardware and even data have gained together among the three causes.
+
+    Even data alone would gain all of it. The hardware therefore keeps its gain only in proportion
+    to how much of the whole that is. BatchNorm gets as large a part of the rest as its harm to the
+    pooled model is of the harm of unlike data to the fleet.
+    """
+    if data.share is None:
+        return hardware, data, norm
+    if not data.share:
+        return hardware, data, norm if norm.share is None else replace(norm, share=0.0)
+    rest = (hardware.share or 0.0) + data.share
+    if hardware.share is not None:
+        hardware = replace(hardware, share=hardware.share**2 / rest)
+        rest -= hardware.share or 0.0
+    if norm.share is not None:
+        norm = replace(norm, share=rest * min(norm.share / data.share, 1.0))
+    return hardware, replace(data, share=rest - (norm.share or 0.0)), norm
 
 
 class _Chain:
@@ -175,9 +193,9 @@ class _Chain:
 
     def __init__(self, run: FleetRun, pooled: float) -> None:
         self.control = Control()
-        """The changes of the last control that ran."""
+        """The changes that have helped so far."""
         self._run, self._pooled = run, pooled
-        self._closed = self.closed(run.scale.best())
+        self._closed, self._seconds = self.closed(run.scale.best()), run.planned_seconds
 
     def closed(self, figure: float) -> float:
         """Return the share of the gap that a value closes, which is at most 1."""
@@ -188,7 +206,9 @@ class _Chain:
         found = obstacle or self._try(name, control)
         if isinstance(found, str):
             return Cause(name=name, reason=found)
-        return self._credit(name, found.best())
+        if (cause := self._credit(name, found.best())).share:
+            self.control = control
+        return cause
 
     def lengthen(self, control: Control, obstacle: str) -> tuple[Cause, Cause]:
         """Test the data and the length in one run, whose first part has the trial's length."""
@@ -206,11 +226,11 @@ class _Chain:
             found = run_fleet(run.probe, run.timing, label, control)
         except (TaskError, TrainError) as error:
             return f"the control failed ({error})"
-        self.control, self._seconds = control, found.planned_seconds / control.length
+        self._seconds = found.planned_seconds / control.length
         return found.scale
 
     def _credit(self, name: str, figure: float) -> Cause:
-        before, self._closed = self._closed, self.closed(figure)
+        before, self._closed = self._closed, max(self._closed, self.closed(figure))
         return Cause(name=name, figure=figure, share=self._closed - before)
 
 

@@ -16,7 +16,7 @@ from hetertrain_lab.trial.settings import TrialSettings
 from hetertrain_lab.trial.timing import plan_timing
 
 VEHICLES, STEPS, STEP_SECONDS = 4, 600, 0.1
-THIN_LINKS = {"step_seconds": 0.001, "options": {"pace_seconds": 0.01}, "steps": 300}
+THIN_LINKS = {"step_seconds": 0.02, "options": {"pace_seconds": 0.1}, "steps": 200}
 """Steps and updates are so frequent that a link carries only a few bytes for each."""
 PLANTS: dict[tuple[str, str], dict[str, Any]] = {
     ("Clusters", causes.LENGTH): {"steps": 60, "parameters": {"rate": 1e-3}},
@@ -25,10 +25,10 @@ PLANTS: dict[tuple[str, str], dict[str, Any]] = {
     ("Surface", causes.DATA): {"parameters": {"own_share": 0.9, "offset": 1, "rate": 0.01}},
     ("Clusters", causes.BATCH_NORM): {"parameters": {"own_share": 1, "batch_norm": True}},
     ("Surface", causes.BATCH_NORM): {"parameters": {"own_share": 0.8, "batch_norm": True}},
-    ("Clusters", causes.HARDWARE): {"parameters": {"offset": 0.5, "rate": 1e-3, "width": 32}},
-    ("Surface", causes.HARDWARE): {"parameters": {"offset": 1.5, "rate": 3e-4, "width": 32}},
-    ("Clusters", causes.COMPRESSION): THIN_LINKS | {"parameters": {"width": 200, "rate": 3e-4}},
-    ("Surface", causes.COMPRESSION): THIN_LINKS | {"parameters": {"width": 200}},
+    ("Clusters", causes.HARDWARE): {"parameters": {"own_share": 1, "rate": 1e-3}},
+    ("Surface", causes.HARDWARE): {"parameters": {"offset": 1, "rate": 2e-3}},
+    ("Clusters", causes.COMPRESSION): THIN_LINKS | {"parameters": {"width": 600, "rate": 3e-4}},
+    ("Surface", causes.COMPRESSION): THIN_LINKS | {"parameters": {"width": 600}},
 }
 """By task and cause, how the trial departs from a usual one."""
 

@@ -28,7 +28,7 @@ FLEETS: dict[tuple[int, int], tuple[str, dict[str, Any], bool]] = {
     (50, 120): ("Clusters", WIDE, True),
     (100, 40): ("Surface", {"rows": 750, "own_share": 0.5, "rate": 1e-3}, True),
 }
-"""By vehicles and minutes a day: the task, its parameters, and whether its data arrives in trips."""
+"""By vehicles and minutes a day: the task, its parameters, and whether its data arrives."""
 QUICK, LARGE = (3, 10), (500, 360)
 OTHERS = {QUICK: ("Surface", {"rows": 150}, True), LARGE: ("Clusters", WIDE, True)}
 
