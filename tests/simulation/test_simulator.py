@@ -111,7 +111,7 @@ def test_progress_that_comes_back_after_a_crash_is_found(monkeypatch: pytest.Mon
     load = SavedProgress.load
 
     def careless(self: SavedProgress, layout: str, run_id: str) -> Progress | None:
-        found = self._file.load()
+        found = self.file.load()
         if found is None:
             return None
         head, _ = found

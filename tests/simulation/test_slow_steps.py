@@ -2,6 +2,8 @@
 
 import pytest
 
+from hetertrain.storage.vector_file import VectorFile
+from hetertrain_lab.sim.deferred_file import DeferredFile
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory, simulate
 
@@ -43,3 +45,16 @@ def test_a_crash_costs_about_one_step_however_long_the_period():
     assert workers[0].policy.pace_seconds > 8
     assert result.crashes > 20
     assert lost <= result.crashes
+
+
+def test_drafts_that_are_written_only_at_a_restart_give_the_same_model(monkeypatch):
+    troubles = {"crash_seconds": 10, "restart_seconds": (1, 2), "disk_loss": 0.3}
+    plan = scenario({"count": 2} | troubles, seconds=60, learning={})
+
+    deferred = simulate(plan, 1, is_checked=False).model_digest
+    monkeypatch.setattr(DeferredFile, "flush", lambda _: None)
+    lost = simulate(plan, 1, is_checked=False).model_digest
+    monkeypatch.setattr(DeferredFile, "save", VectorFile.save)
+    at_once = simulate(plan, 1, is_checked=False).model_digest
+
+    assert deferred == at_once != lost

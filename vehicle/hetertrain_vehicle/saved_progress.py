@@ -16,7 +16,6 @@ the power goes.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 from math import inf
 
@@ -60,7 +59,7 @@ class SavedProgress:
     """A file beside the outbox of one node; one thread owns both."""
 
     def __init__(self, outbox: Outbox, job: str, log: Logger, *, recipe: Recipe = RECIPE) -> None:
-        self._file = VectorFile(outbox.store.path.with_name(FILE), SavedVector, log)
+        self.file = VectorFile(outbox.store.path.with_name(FILE), SavedVector, log)
         self._outbox = outbox
         self._job, self._layout = job, ""
         self._log, self._rules = log, recipe.compression
@@ -79,7 +78,7 @@ class SavedProgress:
         can be used for this job, its model's layout and, if that is given, its run.
         """
         self._layout = layout
-        found = self._file.load()
+        found = self.file.load()
         if found is None:
             return None
         head, delta = found
@@ -164,14 +163,12 @@ class SavedProgress:
     ) -> None:
         enough = self._rules.enough_bytes * progress.delta.size + 2 * self._rules.enough_bytes_min
         budget = round(min(SAVE_BYTES_PER_SECOND * draft.seconds, enough)) if draft else None
-        num_bytes, path = min(budget or inf, progress.delta.nbytes), self._file.path
+        num_bytes, path = min(budget or inf, progress.delta.nbytes), self.file.path
         try:
             left_bytes = room_bytes + (path.stat().st_size if path.exists() else 0)
             if num_bytes > left_bytes:
                 raise StoreError(f"{num_bytes} bytes are over the {left_bytes:.0f} that are left")
-            self._file.save(
-                head, progress.delta, budget, draft.tolerance if draft else 0.0, tensors
-            )
+            self.file.save(head, progress.delta, budget, draft.tolerance if draft else 0.0, tensors)
         except StoreError as error:
             self._log.error("progress_not_kept", steps=progress.steps, error=str(error))
             self._saved = None
@@ -187,5 +184,4 @@ class SavedProgress:
         self._saved, self._is_writing = None, False
 
     def _remove(self) -> None:
-        with suppress(OSError):  # It is void, and only takes room.
-            self._file.path.unlink(missing_ok=True)
+        self.file.remove()

@@ -7,6 +7,7 @@ a disk; what can be lost is written at most every ``SAVE_SECONDS``, and large on
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Generic
 
@@ -64,6 +65,11 @@ class VectorFile(Generic[M]):
         except PayloadError as error:
             raise StoreError(f"cannot write {self.path}: {error}") from error
         write_whole(self.path, (pack_head(head, *parts), *parts))
+
+    def remove(self) -> None:
+        """Delete a file that is void. If that fails, it only takes room."""
+        with suppress(OSError):
+            self.path.unlink(missing_ok=True)
 
 
 def pause_seconds(vector: Vector) -> float:

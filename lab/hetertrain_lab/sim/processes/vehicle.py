@@ -13,6 +13,7 @@ from hetertrain.core.node.worker import Worker
 from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.store import FILE, Store
 from hetertrain.transport import mqtt
+from hetertrain_lab.sim.deferred_file import DeferredFile
 from hetertrain_lab.sim.invariants import Ledger
 from hetertrain_lab.sim.processes.base import Process, first_tier, new_uplink
 from hetertrain_lab.sim.scenario import NodePlan
@@ -21,6 +22,7 @@ from hetertrain_lab.sim.world import PlainWorld, World
 from hetertrain_vehicle.agent import LOG_BYTES, PAGE_BYTES
 from hetertrain_vehicle.driver import VehicleDriver
 from hetertrain_vehicle.interface import Driver
+from hetertrain_vehicle.saved_progress import SavedVector
 
 T = TypeVar("T")
 
@@ -42,6 +44,11 @@ class WatchedVehicleDriver(VehicleDriver):
     """Tells the ledger when an update may leave the vehicle."""
 
     ledger: Ledger
+
+    def defer_progress(self) -> DeferredFile:
+        """Keep the file of unsent progress in memory, until the result is flushed."""
+        self._progress.file = DeferredFile(self._progress.file.path, SavedVector, self._log)
+        return self._progress.file
 
     def _offer(self, seq: int, content: bytes, now: float) -> None:
         self.ledger.update_offered(self.worker.node, seq)
@@ -170,6 +177,7 @@ class VehicleProcess(Vehicle):
     fleet: PlainWorld
     driver: VehicleDriver
     _clamped_earlier = 0
+    _deferred: DeferredFile | None = None
 
     @property
     def num_clamped(self) -> int:
@@ -184,6 +192,8 @@ class VehicleProcess(Vehicle):
         """Recover the vehicle from its directory."""
         fleet, plan = self.fleet, self._plan
         self._clamped_earlier = self.num_clamped
+        if self._deferred is not None:
+            self._deferred.flush()
         outbox = WatchedOutbox(
             Store(self.directory / FILE, page_bytes=PAGE_BYTES, log_bytes=LOG_BYTES), fleet
         )
@@ -216,6 +226,8 @@ class VehicleProcess(Vehicle):
         uplink.evaluation.has_trainer, uplink.evaluation.tensors = True, fleet.layout.tensors()
         driver = WatchedVehicleDriver(worker, uplink, outbox, link, self.trainer, fleet.log)
         driver.ledger, self.driver = fleet.ledger, driver
+        if not fleet.is_checked and fleet.write_meter is None:  # A meter counts every draft.
+            self._deferred = driver.defer_progress()
         self.driver.recover(fleet.clock.now, self.writer)
         if fleet.scenario.installed:
             self.install()
