@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hetertrain.codec.payload import LARGEST, LEAST, NOT_FINITE, Floats, runs
+from hetertrain.codec.payload import LARGEST, LEAST, NOT_FINITE, Floats
 from hetertrain.codec.scales import (
     GRID_MAX,
     LITERAL_BYTES,
@@ -101,7 +101,7 @@ class Balanced:
         """Return a part."""
         start, stop, _ = run.indices(self.size)
         values = np.empty(stop - start, np.float32)
-        bounds = np.clip(np.concatenate(([0], self.scales.ends)), start, stop)
+        bounds = self.scales.bounds(slice(start, stop))
         with np.errstate(over="ignore"):  # Only a literal can overflow.
             for index in np.flatnonzero(np.diff(bounds)):
                 for part in _parts(slice(*bounds[index : index + 2].tolist())):
@@ -195,8 +195,8 @@ def _factors(
 
 
 def _parts(span: slice) -> list[slice]:
-    start = span.start
-    return [slice(start + r.start, start + r.stop) for r in runs(span.stop - start, _RUN_VALUES)]
+    starts = range(span.start, span.stop, _RUN_VALUES)
+    return [slice(start, min(start + _RUN_VALUES, span.stop)) for start in starts]
 
 
 def _survey(delta: Floats, span: slice) -> _Survey:
@@ -210,12 +210,13 @@ def _survey(delta: Floats, span: slice) -> _Survey:
         survey.peak = max(survey.peak, peak)
         samples.append(np.abs(values[::stride]))
     sample = np.sort(np.concatenate(samples)).astype(np.float64)
-    sample = sample[np.searchsorted(sample, LEAST) :]
+    sample = sample[sample.searchsorted(LEAST) :]
     if sample.size:
         survey.limit = OUTLIER_FACTOR * sample[ceil(BULK_SHARE * sample.size) - 1]
-        bulk = sample[sample <= survey.limit]
-        survey.scale = float(np.square(bulk).sum() / bulk.sum())
-        survey.root_mean_square = float(np.square(bulk).sum() / sum(map(len, samples))) ** 0.5
+        bulk = sample[: sample.searchsorted(survey.limit, side="right")]
+        energy = float(np.square(bulk).sum())
+        survey.scale = energy / float(bulk.sum())
+        survey.root_mean_square = (energy / sum(map(len, samples))) ** 0.5
     elif survey.peak >= LEAST:
         survey.scale = survey.peak
     return survey

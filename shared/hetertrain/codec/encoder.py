@@ -157,8 +157,8 @@ def _fit(
     return best
 
 
-def _root_mean_square(values: NDArray[np.float32]) -> float:
-    return float(np.square(values, dtype=np.float64).mean() ** 0.5) if values.size else 0.0
+def _root_mean_square(values: NDArray[np.float64]) -> float:
+    return float(np.square(values).mean() ** 0.5) if values.size else 0.0
 
 
 def _sample(delta: Floats) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
@@ -181,7 +181,9 @@ class _SizeEstimate:
         else:
             self._ascending = self._judged = np.sort(np.abs(_sample(delta)[1]))
         self._size, self._peak = delta.size, peak
-        kept = self._ascending[np.searchsorted(self._ascending, LEAST) :]
+        # Numpy would convert all of the sample for each search of a float64.
+        self._wide = self._ascending.astype(np.float64)
+        kept = self._wide[self._wide.searchsorted(LEAST) :]
         usual = _root_mean_square(kept)
         if peak > OUTLIER_MIN:
             bulk = _root_mean_square(kept[: ceil(BULK_SHARE * kept.size)])
@@ -201,7 +203,7 @@ class _SizeEstimate:
         borders = BORDERS * (steps * 2**doublings)[:, np.newaxis]
         at_least = np.zeros((steps.size, HISTOGRAM_LEVELS + 2))
         at_least[:, 0] = 1
-        at_least[:, 1:-1] = 1 - np.searchsorted(self._ascending, borders) / size
+        at_least[:, 1:-1] = 1 - self._wide.searchsorted(borders) / size
         shares = at_least[:, :-1] - at_least[:, 1:]
         entropies = -(shares * np.log2(np.where(shares > 0, shares, 1))).sum(axis=1)
         bits: NDArray[np.float64] = entropies + at_least[:, 1] * (1 + doublings)
@@ -209,7 +211,7 @@ class _SizeEstimate:
 
     def shift(self, step: float) -> float:
         """Return how much larger the values of a level are than so many steps, on average."""
-        first = np.searchsorted(self._ascending, (1 - float(ROUNDING)) * step)
+        first = self._wide.searchsorted((1 - float(ROUNDING)) * step)
         kept = self._ascending[first:]
         if not kept.size:
             return 0.0

@@ -30,6 +30,7 @@ PLANE_BYTES = GROUP_GAPS // 8
 PARAMETER_MAX = 30
 POWERS_OF_TWO = 1 << np.arange(PARAMETER_MAX, dtype=np.int32)
 _PLANE_SHIFTS = np.arange(8, dtype=np.uint64)[:, np.newaxis]
+_NEIGHBOURS = np.array([[-1], [0], [1]], np.int32)
 _HALF_LIFE = 0.6931
 """ln 2: gaps at random have their best parameter near log2(ln 2 · mean)."""
 
@@ -48,7 +49,7 @@ class GapCode:
     @property
     def num_bytes(self) -> int:
         """How many bytes ``encode_gaps`` takes."""
-        low_bytes = int(_plane_bytes(self.count) @ self.parameters.astype(np.int64))
+        low_bytes = _low_bytes(self.parameters.tolist(), self.count)
         return self.parameters.size + low_bytes + -(-self.unary_bits // 8)
 
 
@@ -63,42 +64,35 @@ def plan_gaps(indices: NDArray[np.int64]) -> GapCode:
     counts = np.full(num_groups, GROUP_GAPS, np.int64)
     counts[-1:] -= num_groups * GROUP_GAPS - indices.size
     means = gaps.sum(axis=1, dtype=np.int64) / counts
-    near = np.log2(np.maximum(means * _HALF_LIFE, 1.0)).astype(np.int64)
-    best_bits = np.full(num_groups, np.iinfo(np.int64).max)
-    best = np.zeros(num_groups, np.int64)
-    for shift in (-1, 0, 1):
-        parameters = np.clip(near + shift, 0, PARAMETER_MAX)
-        quotients = gaps >> parameters.astype(np.int32)[:, np.newaxis]
-        bits = quotients.sum(axis=1, dtype=np.int64) + counts * (1 + parameters)
-        is_better = bits < best_bits
-        best_bits[is_better] = bits[is_better]
-        best[is_better] = parameters[is_better]
-    unary_bits = int((best_bits - counts * best).sum())
-    return GapCode(gaps, indices.size, best.astype(np.uint8), unary_bits)
+    near = np.log2(np.maximum(means * _HALF_LIFE, 1.0)).astype(np.int32)
+    candidates = np.minimum(np.maximum(near + _NEIGHBOURS, 0), PARAMETER_MAX)
+    quotients = np.array(
+        [(gaps >> each[:, np.newaxis]).sum(axis=1, dtype=np.int64) for each in candidates]
+    )
+    best = (quotients + counts * candidates).argmin(axis=0), np.arange(num_groups)
+    unary_bits = int(quotients[best].sum()) + indices.size
+    return GapCode(gaps, indices.size, candidates[best].astype(np.uint8), unary_bits)
 
 
 def encode_gaps(code: GapCode) -> bytes:
     """Write ``code`` in ``code.num_bytes`` bytes."""
-    shifts = code.parameters.astype(np.int32)[:, np.newaxis]
-    quotients = (code.gaps >> shifts).reshape(-1)[: code.count]
+    if not code.count:
+        return b""
+    parameters = code.parameters[:, np.newaxis]
+    quotients = (code.gaps >> parameters).reshape(-1)[: code.count]
     unary = np.zeros(code.unary_bits, np.uint8)
-    unary[np.cumsum(quotients + np.int64(1)) - 1] = 1
-    sizes = _plane_bytes(code.count) * code.parameters
-    low = np.empty(int(sizes.sum()), np.uint8)
-    starts = np.cumsum(sizes) - sizes
-    for groups, parameter, num_gaps in _alike(code.parameters, code.count):
-        width = -(-num_gaps // 8)
-        rows = code.gaps[groups, :num_gaps]
-        packed = np.empty((len(groups), parameter, width), np.uint8)
-        for first in range(0, parameter, 8):
-            octets = (rows >> first).astype(np.uint8)
-            for place in range(first, min(first + 8, parameter)):
-                plane = octets & np.uint8(1 << (place - first))
-                packed[:, place] = np.packbits(plane, axis=1, bitorder="little")
-        places = starts[groups, np.newaxis] + np.arange(parameter * width)
-        low[places] = packed.reshape(len(groups), -1)
-    unary_code = np.packbits(unary, bitorder="little")
-    return code.parameters.tobytes() + low.tobytes() + unary_code.tobytes()
+    unary[(quotients + np.int64(1)).cumsum() - 1] = 1
+    num_planes = int(parameters.max())
+    planes = np.empty((parameters.size, num_planes, PLANE_BYTES), np.uint8)
+    for first in range(0, num_planes, 8):
+        octets = (code.gaps >> first).astype(np.uint8)
+        for place in range(first, min(first + 8, num_planes)):
+            plane = octets & np.uint8(1 << (place - first))
+            planes[:, place] = np.packbits(plane, axis=1, bitorder="little")
+    low = planes[:-1][np.arange(num_planes) < parameters[:-1]]
+    last = planes[-1, : code.parameters[-1], : PLANE_BYTES - _unused_bytes(code.count)]
+    parts = (parameters, low, last, np.packbits(unary, bitorder="little"))
+    return b"".join([part.tobytes() for part in parts])
 
 
 def decode_gaps(code: NDArray[np.uint8], count: int, size: int) -> NDArray[np.int64]:
@@ -115,8 +109,7 @@ def decode_gaps(code: NDArray[np.uint8], count: int, size: int) -> NDArray[np.in
     listed = parameters.tolist()
     if len(listed) < num_groups or max(listed, default=0) > PARAMETER_MAX:
         raise PayloadError(f"expected {num_groups} parameters of at most {PARAMETER_MAX}")
-    unused_bytes = -count % GROUP_GAPS // 8
-    unary_start = num_groups + PLANE_BYTES * sum(listed) - unused_bytes * sum(listed[-1:])
+    unary_start = num_groups + _low_bytes(listed, count)
     if unary_start > code.size:
         raise PayloadError(f"the low bits of {count} gaps are cut off")
     ends = _read_unary(code[unary_start:], count)
@@ -186,23 +179,11 @@ def _join_planes(planes: NDArray[np.uint8]) -> NDArray[np.uint8]:
     return octets
 
 
-def _plane_bytes(count: int) -> NDArray[np.int64]:
-    """Return the bytes of one plane of each group."""
-    num_groups = -(-count // GROUP_GAPS)
-    widths = np.full(num_groups, PLANE_BYTES, np.int64)
-    widths[-1:] = -(-(count - (num_groups - 1) * GROUP_GAPS) // 8)
-    return widths
+def _low_bytes(parameters: list[int], count: int) -> int:
+    """Return the bytes of all planes of ``count`` gaps."""
+    return PLANE_BYTES * sum(parameters) - _unused_bytes(count) * sum(parameters[-1:])
 
 
-def _alike(parameters: NDArray[np.uint8], count: int) -> list[tuple[NDArray[np.int64], int, int]]:
-    """Return the groups that can be coded together: their numbers, parameter, and gaps in each."""
-    last = parameters.size - 1
-    num_last = count - last * GROUP_GAPS
-    whole = last if num_last < GROUP_GAPS else last + 1
-    alike = [
-        (np.flatnonzero(parameters[:whole] == parameter), int(parameter), GROUP_GAPS)
-        for parameter in np.unique(parameters[:whole])
-    ]
-    if whole == last and count:
-        alike.append((np.array([last]), int(parameters[last]), num_last))
-    return [group for group in alike if group[1]]
+def _unused_bytes(count: int) -> int:
+    """Return how much shorter the planes of the last group are."""
+    return -count % GROUP_GAPS // 8

@@ -40,12 +40,16 @@ class Scales:
     """The indices of the literals, strictly increasing."""
     literals: Values
 
+    def bounds(self, run: slice) -> NDArray[np.int64]:
+        """Return where each tensor starts and the last one ends, limited to ``run``."""
+        return np.minimum(np.maximum(np.concatenate(([0], self.ends)), run.start), run.stop)
+
     def _factors_at(self, run: slice, places: Places | None) -> Values:
         """Return the factor of each value in ``run``, or of those at ``places`` within it."""
-        ends = np.clip(self.ends, run.start, run.stop) - run.start
+        bounds = self.bounds(run) - run.start
         if places is not None:
-            ends = np.searchsorted(places, ends.astype(places.dtype))
-        return np.repeat(self.factors, np.diff(ends, prepend=0))
+            bounds = places.searchsorted(bounds.astype(places.dtype))
+        return self.factors.repeat(bounds[1:] - bounds[:-1])
 
     def apply(
         self, run: slice, places: Places | None, values: Values
@@ -55,7 +59,9 @@ class Scales:
         A literal replaces the level at its index. ``places`` is None for a dense block.
         """
         values *= self._factors_at(run, places)
-        inside = slice(*np.searchsorted(self.places, (run.start, run.stop)))
+        if not self.places.size:
+            return places, values
+        inside = slice(*self.places.searchsorted((run.start, run.stop)))
         own, literals = self.places[inside] - np.int32(run.start), self.literals[inside]
         if places is None:
             values[own] = literals
@@ -69,7 +75,7 @@ class Scales:
 
     def round_to_grids(self, vector: Values, run: slice) -> None:
         """Round the tensors that have a grid in place, within one ``run`` of a model."""
-        bounds = np.clip(np.concatenate(([0], self.ends)), run.start, run.stop)
+        bounds = self.bounds(run)
         for index in np.flatnonzero((self.grids != NO_GRID) & (np.diff(bounds) > 0)):
             tensor, offset = vector[bounds[index] : bounds[index + 1]], rounder(self.grids[index])
             for start in range(0, tensor.size, _RUN_VALUES):
