@@ -39,6 +39,9 @@ from hetertrain.errors import PayloadError
 
 ROUNDING = np.float32(0.4)
 """Added before a magnitude is cut down to a level; less than a half, since zeros are cheap."""
+VARIANCE_MAX = 0.26
+"""Rounding errors lie within one step, so their variance is at most a quarter, with a margin for
+float32. Often that bound alone shows that a step is within a tolerance."""
 SPARSE_SHARE = 0.25
 """A block of which fewer values are kept is written by their places."""
 SAMPLE_RUNS, SAMPLE_RUN_VALUES = 1024, 256
@@ -225,11 +228,13 @@ class _SizeEstimate:
         allowed = tolerance * float(squares.sum())
         low, high, step = self.least, largest, largest
         while high > 1.01 * low:
-            first = np.searchsorted(self._judged, np.float32((1 - ROUNDING) * step))
-            steps = self._judged[first:] / np.float32(step)
-            # The shift takes away the mean of the rounding errors, and leaves their variance.
-            rounding = float((steps - np.floor(steps + ROUNDING)).var()) if steps.size else 0.0
-            error = float(squares[:first].sum()) + rounding * steps.size * step**2
+            first = self._judged.searchsorted(np.float32((1 - ROUNDING) * step))
+            error, kept = float(squares[:first].sum()), self._judged[first:]
+            if error <= allowed < error + VARIANCE_MAX * kept.size * step**2:
+                steps = kept / np.float32(step)
+                steps -= np.floor(steps + ROUNDING)
+                # The shift takes away the mean of the rounding errors, and leaves their variance.
+                error += float(steps.var()) * kept.size * step**2
             low, high = (step, high) if error <= allowed else (low, step)
             step = (low * high) ** 0.5
         return low
