@@ -121,7 +121,7 @@ class Store:
         Raises:
             StoreError: it cannot be opened.
         """
-        self.path = path
+        self.path, self._log_path = path, log_of(path)
         self._log_bytes, self._is_shortening = log_bytes, False
         self.writer: Writer | None = None
         self._database, self.damage = open_database(path, ladder, page_bytes, log_bytes)
@@ -309,7 +309,7 @@ class Store:
         while batches in self._syncing:
             for batch in self._syncing.pop(0):
                 self._tell(batch.thens, now)
-        if not self._is_shortening and log_of(self.path).stat().st_size > self._log_bytes:
+        if not self._is_shortening and self._log_path.stat().st_size > self._log_bytes:
             self._is_shortening = True
             self._run("file", self._shorten_log, self._end_shortening, now)
         self._sync(now)
@@ -402,7 +402,7 @@ class Store:
 
     def _sync_log(self) -> None:
         with store_errors(f"sync {self.path}"):
-            sync(log_of(self.path))
+            sync(self._log_path)
 
     def _measure(self) -> Usage:
         with store_errors(f"read {self.path}"):

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from itertools import chain
+from math import isfinite
 
 import numpy as np
 import torch
@@ -470,7 +471,7 @@ class Trainer:
         if loss is None:
             raise TaskError("local_step returned nothing: return the step's loss")
         value = float(loss.detach() if isinstance(loss, torch.Tensor) else loss)
-        if not np.isfinite(value):
+        if not isfinite(value):
             raise TrainError(f"the loss is {value}: lower the learning rate, or check the data")
         remaining = self.step_seconds_min - (time.monotonic() - started)
         if remaining > 0:

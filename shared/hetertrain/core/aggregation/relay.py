@@ -194,4 +194,4 @@ def contributors(frame: bytes) -> tuple[tuple[str, int], ...]:
 
 def plain_integers(integers: Integers | None) -> tuple[int, ...]:
     """Return integer buffers as a message has them."""
-    return () if integers is None else tuple(int(value) for value in integers)
+    return () if integers is None else tuple(integers.tolist())
