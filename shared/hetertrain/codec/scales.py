@@ -42,7 +42,9 @@ class Scales:
 
     def bounds(self, run: slice) -> NDArray[np.int64]:
         """Return where each tensor starts and the last one ends, limited to ``run``."""
-        return np.minimum(np.maximum(np.concatenate(([0], self.ends)), run.start), run.stop)
+        bounds: NDArray[np.int64] = np.maximum(np.concatenate(([0], self.ends)), run.start)
+        np.minimum(bounds, run.stop, out=bounds)
+        return bounds
 
     def _factors_at(self, run: slice, places: Places | None) -> Values:
         """Return the factor of each value in ``run``, or of those at ``places`` within it."""
