@@ -28,7 +28,7 @@ from hetertrain_lab.sim.simulator import memory_directory
 VEHICLES = Vehicles(
     count=6, step_seconds=(10**-0.5, 10**0.5), rate_bits_per_second=(1e6, 100e6), step_jitter=0.1
 )
-SECONDS, QUICK_SECONDS = 150.0, 15.0
+SECONDS, QUICK_SECONDS = 120.0, 15.0
 EVALUATION_SECONDS = 6.0
 BATCH_EXAMPLES, HELD_OUT_EXAMPLES = 32, 64
 SIDE, WIDTH = 14, 60
