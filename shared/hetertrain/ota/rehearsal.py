@@ -36,6 +36,7 @@ class Stage(StrEnum):
     RESTART = "restart"
     EVALUATE = "evaluate"
     EXAMINE = "examine the model for a private job"
+    INSPECT = "inspect the training"
     EXPORT = "export"
     COMPARE = "compare the export"
 

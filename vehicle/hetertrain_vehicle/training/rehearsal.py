@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from math import isfinite
 from pathlib import Path
+from time import monotonic
 
 import torch
 from torch import nn
@@ -42,6 +43,7 @@ from hetertrain.task import (
 from hetertrain.task.device import called_from_processor
 from hetertrain.task.failures import causes, definition_of, describe
 from hetertrain.task.private import SUITABILITY_KEY, examine
+from hetertrain_vehicle.training import inspection
 from hetertrain_vehicle.training.eager_optimizers import defer_compiler
 from hetertrain_vehicle.training.real_calls import RealCalls
 from hetertrain_vehicle.training.trainer import Trainer, start_trainer
@@ -49,6 +51,8 @@ from hetertrain_vehicle.training.trainer_state import TrainerState
 
 STEPS = 2
 """Of each stage that trains."""
+EVALUATION_SECONDS_MAX = 30.0
+"""An evaluation that took longer is not repeated with other weights."""
 CLOUD_TORCH = "2.13"
 """The oldest that the cloud exports with."""
 REMEDIES = {
@@ -75,6 +79,8 @@ class _Rehearsal:
         self._stages, self._asked = stages, stages.asked
         self._scratch = Path(self._asked["scratch"])
         self._metrics: list[str] | None = None
+        self._to_inspect: dict[str, float] = {}
+        """The metrics, if they rest on examples and are quick to compute again."""
         self._warnings: list[str] = []
         self._real = RealCalls()
         self._begin(Stage.BUILD)
@@ -91,6 +97,8 @@ class _Rehearsal:
     def run(self) -> None:
         """Run the stages after the first."""
         node, trainer, metadata = self._node(), None, {}
+        for text in inspection.inspect_frozen(self._cloud.task, self._cloud.model, self._new_task):
+            self._warn(text, self._class.model)
         if node is not None:
             try:
                 trainer = self._live(node)
@@ -106,6 +114,8 @@ class _Rehearsal:
             metadata[SUITABILITY_KEY] = replace(found, origin=origin).to_json()
         # A task that caches its model has had this one trained: the sample must not be sent.
         self._write(INITIAL_MODEL, self._initial, metadata)
+        self._answer()
+        self._inspect(trainer, is_private=origin is not None)
         self._answer()
         if self._asked["exports"]:
             released = self._export(trainer)
@@ -217,9 +227,11 @@ class _Rehearsal:
         return trained, integers
 
     def _evaluate(self, trainer: Trainer) -> None:
-        task, cloud = trainer.task, self._cloud
+        task, cloud, began = trainer.task, self._cloud, monotonic()
         with called_from_processor(trainer.model), self._real.recorded(trainer.model):
-            metrics, _ = evaluate(task, trainer.model, trainer.node)
+            metrics, examples = evaluate(task, trainer.model, trainer.node)
+        if examples != 0 and monotonic() - began < EVALUATION_SECONDS_MAX:
+            self._to_inspect = metrics
         self._metrics, name = list(metrics), task.headline_metric
         if metrics and name is not None and name not in metrics:
             raise TaskError(
@@ -242,6 +254,20 @@ class _Rehearsal:
                 "its data",
                 task.model,
             )
+
+    def _inspect(self, trainer: Trainer | None, *, is_private: bool) -> None:
+        """Warn of training that goes nowhere, as far as the data allows."""
+        self._begin(Stage.INSPECT)
+        if trainer is None:
+            cloud = self._cloud
+            for text in () if is_private else inspection.inspect_optimizer(cloud.task, cloud.model):
+                self._warn(text, self._class.optimizer)
+            return
+        for text in inspection.inspect_evaluation(trainer, self._to_inspect):
+            self._warn(text, self._class.evaluate)
+        has_own_step = self._class.local_step is not Task.local_step
+        for text in inspection.inspect_steps(trainer, is_private=is_private):
+            self._warn(text, self._class.local_step if has_own_step else None)
 
     def _warn(self, text: str, method: object) -> None:
         place = definition_of(method, self._stages.code)

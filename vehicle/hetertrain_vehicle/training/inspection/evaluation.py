@@ -1,0 +1,148 @@
+"""Finds an ``evaluate`` whose headline metric ignores the model that it is given.
+
+It is called with other, random weights. An unchanged value is no proof, because a coarse metric,
+such as the accuracy on five examples, may be the same for all poor models. Such a value counts only
+if ``evaluate`` has read none of the given weights, or has also read a full set of others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext, suppress
+from fractions import Fraction
+from math import isclose
+from time import monotonic
+from types import SimpleNamespace
+from typing import Any, cast
+
+import numpy as np
+import torch
+from torch import nn
+from torch.overrides import TorchFunctionMode
+from torch.utils import _pytree
+
+from hetertrain.core.layout import FLOATS, Integers, ParameterLayout, Role, Vector
+from hetertrain.core.results.evaluation import Result, choose_headline
+from hetertrain.task import Node, Task, evaluate
+from hetertrain.task.device import called_from_processor
+from hetertrain_vehicle.training.inspection.steps import restored
+from hetertrain_vehicle.training.trainer import Trainer
+
+SECONDS_MAX = 60.0
+"""No further evaluation begins after this time."""
+NOISES = (1.0, 1.0, 0.5, 0.5, 2.0, 2.0, 4.0, 4.0)
+"""Of each set of other weights, as a multiple of a tensor's root mean square."""
+SCALE_MIN = 0.1
+"""Stands in for that of a tensor near zero, such as a new adapter's."""
+FEW_EXAMPLES, CLASSES_MAX, MARKED_VALUES = 32, 1000, 8
+
+_Mark = tuple[torch.Size, tuple[float, ...]]
+"""A parameter's shape and its first values."""
+
+
+def inspect_evaluation(trainer: Trainer, metrics: Mapping[str, float]) -> list[str]:
+    """Return the warnings about ``evaluate``, which has just returned ``metrics`` for the trainer's
+    model.
+    """
+    # To fail on other weights is to depend on them.
+    with suppress(Exception, SystemExit), restored(trainer) as version:
+        task, result = trainer.task, Result(node=trainer.node.id, metrics=dict(metrics))
+        headline = choose_headline([result], task.headline_metric, task.headline_direction)
+        value = headline and result.value(headline.name)
+        if headline and value is not None and _is_ignored(trainer, version, headline.name, value):
+            return [
+                f"evaluate returns the same {headline.name} ({value:.4g}) for other weights, so "
+                "that metric cannot choose the best version. Compute it from the argument 'model', "
+                "not from an averaged copy, an attribute, a checkpoint or a cache. If it is a "
+                'baseline, set another headline_metric; without held-out data, return {"examples": '
+                "0}"
+            ]
+    return []
+
+
+def _is_ignored(
+    trainer: Trainer, version: tuple[Vector, Integers], name: str, value: float
+) -> bool:
+    give_up_at, (vector, integers) = monotonic() + SECONDS_MAX, version
+    is_compiled = any(
+        isinstance(each, torch.jit.ScriptModule)
+        or any(getattr(each, key, None) is not None for key in ("_orig_mod", "_compiled_call_impl"))
+        for each in trainer.model.modules()
+    )
+    random, reads, values = np.random.default_rng(0), list[set[_Mark]](), list[float]()
+    for number, noise in enumerate(NOISES):
+        trainer.load(_disturbed(trainer.layout, vector, noise, random), integers)
+        # Most tasks are cleared by the first call, which is therefore a plain one. Watching may
+        # change the last digits, so the other calls are compared with each other.
+        watcher = None if is_compiled or not number else _Reads(trainer)
+        values.append(_evaluate(trainer, watcher)[name])
+        reads += [watcher.marks] if watcher else []
+        if values[0] != value or len(set(values[1:])) > 1:
+            return False
+        if len(reads) > 2 and _has_others(reads):
+            return True
+        if monotonic() > give_up_at:
+            return len(reads) > 1 and _has_others(reads)
+    return not (_is_coarse(value) or _is_coarse(value / 100))
+
+
+def _disturbed(
+    layout: ParameterLayout, vector: Vector, noise: float, random: np.random.Generator
+) -> Vector:
+    result = vector.copy()
+    for place in layout.places:
+        if place.role in FLOATS and place.size and not place.tied_to:
+            values = result[place.start : place.start + place.size]
+            draws = random.random(place.size, np.float32)
+            if place.role is Role.PARAMETER:
+                scale = max(float(np.sqrt(np.square(values).mean())), SCALE_MIN)
+                values += (4 * noise * scale) * (draws - 0.5)
+            else:
+                values *= draws + 0.5  # A variance must stay positive.
+    return result
+
+
+def _evaluate(trainer: Trainer, watcher: _Reads | None) -> dict[str, float]:
+    def watched(model: nn.Module, node: Node | None) -> object:
+        with watcher or nullcontext():
+            return trainer.task.evaluate(model, node)
+
+    stand_in = SimpleNamespace(evaluate=watched, headline_metric=trainer.task.headline_metric)
+    with called_from_processor(trainer.model):
+        return evaluate(cast(Task, stand_in), trainer.model, trainer.node)[0]
+
+
+def _has_others(reads: list[set[_Mark]]) -> bool:
+    """Tell whether each shape of given weights that was read also came with constant values."""
+    constant = set.intersection(*reads)
+    return {shape for shape, _ in reads[-1] - constant} <= {shape for shape, _ in constant}
+
+
+def _is_coarse(value: float) -> bool:
+    """Tell whether a value may be a share of few examples, or that of guessing one class."""
+    share = Fraction(value).limit_denominator(CLASSES_MAX)
+    is_rare = min(abs(share.numerator), abs(share.denominator - share.numerator)) <= 2
+    return isclose(share, value, rel_tol=1e-6) and (share.denominator <= FEW_EXAMPLES or is_rare)
+
+
+class _Reads(TorchFunctionMode):
+    """Notes the parameters that a block computes with, except the model's that no version has.
+    It cannot see into compiled code.
+    """
+
+    def __init__(self, trainer: Trainer) -> None:
+        self.marks: set[_Mark] = set()
+        travelling = {place.name for place in trainer.layout.places if place.role in FLOATS}
+        named = trainer.model.named_parameters()
+        self._unshared = {id(each) for name, each in named if name not in travelling}
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if not isinstance(result, torch.device | torch.dtype | torch.Size | bool):
+            for each in _pytree.tree_leaves((args, kwargs)):
+                if isinstance(each, nn.Parameter) and id(each) not in self._unshared:
+                    first = each.detach().flatten()[:MARKED_VALUES]
+                    self.marks.add((each.shape, tuple(first.tolist())))
+        return result

@@ -1,0 +1,178 @@
+"""Finds training steps that go nowhere.
+
+Steps are made until nothing looks wrong, so that a warm-up, a new adapter or a rarely used branch
+can clear itself. What still looks wrong at the limit of steps or time is reported.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from copy import deepcopy
+from time import monotonic
+
+import torch
+from torch import nn
+
+from hetertrain.core.layout import Integers, Vector
+from hetertrain.task import Task, freeze
+from hetertrain.text import first_of
+from hetertrain_vehicle.training.inspection.watch import Watch, Watched
+from hetertrain_vehicle.training.trainer import Trainer
+
+STEPS_MIN, STEPS_MAX, SECONDS_MAX = 2, 128, 30.0
+"""No further step begins after this time."""
+EVIDENCE_STEPS = 3
+"""Fewer steps give no warning."""
+LOST_SHARE = 1 / 3
+"""Of the steps. A task may skip a few on purpose, as after a spike of the loss."""
+STUCK_SHARE = 1 / 4
+"""Of the 16-bit values. Gains and biases alone stay below it, and cost little accuracy."""
+NAMES_SHOWN = 4
+_OPEN = ""
+"""A suspicion that only further steps can decide, and that is never reported."""
+
+
+def inspect_steps(trainer: Trainer, *, is_private: bool = False) -> list[str]:
+    """Return the warnings about what further steps do; the model gets its values back."""
+
+    def step(watch: Watch) -> float:
+        trainer.version += watch.has_updated  # A warm-up or a rotation may count versions.
+        return trainer.step()
+
+    with restored(trainer):
+        return _inspect(trainer.model, step, STEPS_MAX, is_private=is_private)
+
+
+def inspect_optimizer(task: Task, model: nn.Module) -> list[str]:
+    """Return the warnings that need no data, from steps with a gradient of 1. These change the
+    model. A ``local_step`` of the task's own may update it in any way, and is not judged.
+    """
+    if type(task).local_step is not Task.local_step:
+        return []
+    try:
+        freeze(task, model)
+        optimizer = task.optimizer(model)
+    except (Exception, SystemExit):  # It may need a vehicle's data.
+        return []
+
+    def step(_: Watch) -> float:
+        model.zero_grad()
+        torch.autograd.backward([each.sum() for each in model.parameters() if each.requires_grad])
+        optimizer.step()
+        return 1.0
+
+    return _inspect(model, step, EVIDENCE_STEPS, is_private=False)
+
+
+@contextmanager
+def restored(trainer: Trainer) -> Iterator[tuple[Vector, Integers]]:
+    """Yield the trainer's version, and give its model the same values again after the block."""
+    version, personal = trainer.vector(), deepcopy(trainer.personal())
+    try:
+        yield version
+    finally:
+        trainer.load(*version)
+        trainer.restore(personal)
+
+
+def _inspect(
+    model: nn.Module, step: Callable[[Watch], float], steps_max: int, *, is_private: bool
+) -> list[str]:
+    found, give_up_at = list[str](), monotonic() + SECONDS_MAX
+    # A failure in these further steps must not refuse a task; the steps before it still count.
+    with suppress(Exception, SystemExit), ExitStack() as hooks:
+        watch = Watch(model, hooks)
+        for number in range(1, steps_max + 1):
+            watch.end_step(step(watch))
+            suspicions = list(_judge(watch, is_private=is_private))
+            found = list(filter(None, suspicions)) if number >= EVIDENCE_STEPS else []
+            if (number >= STEPS_MIN and not suspicions) or monotonic() > give_up_at:
+                break
+    return found
+
+
+def _judge(watch: Watch, *, is_private: bool) -> Iterator[str]:
+    """Yield what looks wrong so far, but not its consequences."""
+    tensors = [each for each in watch.tensors.values() if each.parameter.requires_grad]
+    graded, steps = [each for each in tensors if each.has_gradient], watch.steps
+    starved = [e for e in graded if e.rates and not e.is_fed and (e.is_zeroed or not e.is_changed)]
+    # A bias may rightly have no gradient, as before BatchNorm; so may all of a perfect model.
+    dead = [e for e in tensors if e.is_reached and not e.has_gradient and e.parameter.ndim > 1]
+    yield from _unreached(tensors, steps)
+    if (lost := watch.lost_steps + watch.idle_steps) >= LOST_SHARE * steps:
+        yield (
+            f"{lost} of {steps} steps computed gradients for {_listed(graded)} and never applied "
+            "them: the trainer clears all gradients before each local_step. Call optimizer.step() "
+            "in every local_step, and accumulate over several batches inside one call"
+        )
+    elif watch.has_overflowed or watch.idle_steps:
+        yield _OPEN
+    elif starved:
+        yield (
+            f"optimizer.step() found no gradient for {_listed(starved)}, although backward() "
+            "computes one. Call backward() first and optimizer.step() next, without zero_grad() "
+            "between them"
+        )
+    elif stalls := list(_stalls(watch, graded)):
+        yield from () if is_private else stalls  # Such a job replaces the task's optimiser.
+    elif dead and watch.has_loss:
+        text = (
+            f"the gradient of {_listed(dead)} was zero in {steps} steps. Look for two factors that "
+            "both begin at zero, for rounding or a threshold in forward, and for dead activations"
+        )
+        yield _OPEN if any(each.is_warming for each in tensors) else text
+
+
+def _unreached(tensors: list[Watched], steps: int) -> Iterator[str]:
+    unreached = [e for e in tensors if not (e.is_reached or e.is_fed or e.is_changed)]
+    if unreached and any(each.is_reached for each in tensors):
+        yield (
+            f"{_listed(unreached)} got no gradient in {steps} steps: the loss does not use them, "
+            "or detach(), no_grad() or reentrant checkpointing cuts them off. Connect them "
+            "(use_reentrant=False), or freeze them with requires_grad_(False)"
+        )
+    elif unreached and unreached == tensors:  # Else the task trains without a backward pass.
+        yield (
+            f"{_listed(unreached)} got no gradient in {steps} steps. Compute the loss with the "
+            "argument 'model', not with a copy, and call backward()"
+        )
+
+
+def _stalls(watch: Watch, graded: list[Watched]) -> Iterator[str]:
+    """Yield why tensors with a gradient do not change."""
+    steps, unheld = watch.steps, [each for each in graded if not each.rates]
+    rounded = [each for each in graded if each.is_rounded]
+    stuck = [each for each in rounded if each.stuck_share > 1 / 2]
+    is_warming = any(each.is_warming for each in graded)
+    # Updates by hand, or through master weights, may take long to show in some tensors.
+    if _size(unheld) > watch.foreign_values and not any(each.is_written for each in unheld):
+        yield (
+            f"no optimiser updated {_listed(unheld)} in {steps} steps, although they get "
+            "gradients. Build the optimiser from all parameters of the argument 'model', or "
+            "freeze these with requires_grad_(False)"
+        )
+    elif resting := [e for e in graded if e.rates and not any(e.rates) and not e.is_changed]:
+        yield (
+            f"the learning rate of {_listed(resting)} was 0 in {steps} steps. Set a positive rate "
+            "and step its scheduler, or freeze them with requires_grad_(False)"
+        )
+    elif stuck and _size(stuck) >= STUCK_SHARE * _size(rounded):
+        dtype = str(stuck[0].parameter.dtype).removeprefix("torch.")
+        text = (
+            f"most values of {_listed(stuck)} did not change in {steps} steps, because the steps "
+            f"are lost in the rounding of {dtype}. Keep trained weights in float32, with "
+            "model.float(), and use torch.autocast for speed"
+        )
+        yield _OPEN if is_warming else text
+    elif graded and not any(each.is_changed for each in graded):
+        text = f"{_listed(graded)} did not change in {steps} steps. Raise the learning rate"
+        yield _OPEN if is_warming or watch.foreign_values else text
+
+
+def _size(tensors: Iterable[Watched]) -> int:
+    return sum(each.parameter.numel() for each in tensors)
+
+
+def _listed(tensors: Iterable[Watched]) -> str:
+    return first_of([each.name for each in tensors], NAMES_SHOWN)
