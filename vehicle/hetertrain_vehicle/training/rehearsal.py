@@ -113,12 +113,14 @@ class _Rehearsal:
             found = examine(self._new_task(), node)
             metadata[SUITABILITY_KEY] = replace(found, origin=origin).to_json()
         # A task that caches its model has had this one trained: the sample must not be sent.
-        self._write(INITIAL_MODEL, self._initial, metadata)
+        file = self._write(INITIAL_MODEL, self._initial, metadata)
         self._answer()
+        if trainer is not None and self._asked["exports"]:  # Before the inspection's steps.
+            file = self._write("version.safetensors", trainer.vector())
         self._inspect(trainer, is_private=origin is not None)
         self._answer()
         if self._asked["exports"]:
-            released = self._export(trainer)
+            released = self._export(file)
             if trainer is not None and not personal_warning(trainer.task, trainer.model):
                 self._compare(trainer, released)
                 self._answer()
@@ -273,12 +275,9 @@ class _Rehearsal:
         place = definition_of(method, self._stages.code)
         self._warnings.append(f"{text} ({place})" if place else text)
 
-    def _export(self, trainer: Trainer | None) -> nn.Module:
-        """Export the newest version as the cloud does; return the model that it was made from."""
+    def _export(self, file: Path) -> nn.Module:
+        """Export a version as the cloud does; return the model that it was made from."""
         self._begin(Stage.EXPORT, self._class.model)
-        file = self._scratch / INITIAL_MODEL
-        if trainer is not None:
-            file = self._write("version.safetensors", trainer.vector())
         task = self._new_task()
         model = load_model(task, file, {})
         try:

@@ -173,6 +173,14 @@ def in_turns(_self, model, optimizer, step):
     (optimizer if step.number % 6 else torch.optim.SGD(model.body.parameters(), 0.1)).step()
 
 
+def critic(_self, model, optimizer, batches, _step):
+    real = next(batches)[0]
+    for sign, batch in ((1, real + 1), (-1, real)):
+        (loss := sign * model(batch).sum()).backward()
+    optimizer.step()
+    return loss
+
+
 def masters(_self, model):
     return torch.optim.Adam([each.detach().float() for each in model.parameters()], 1e-6)
 
@@ -303,6 +311,7 @@ IDIOMS = {
     "LBFGS": task(
         optimizer(0.1, lambda *given: torch.optim.LBFGS(*given, 2)), local_step=with_closure
     ),
+    "a bias whose gradients cancel": task(local_step=critic),
     "GradScaler": task(local_step=scaled),
     "master weights": task(BFLOAT, after_backward(through_masters), optimizer=masters),
     "bfloat16 with large steps": task(BFLOAT),

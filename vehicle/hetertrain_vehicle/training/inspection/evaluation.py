@@ -48,7 +48,7 @@ def inspect_evaluation(trainer: Trainer, metrics: Mapping[str, float]) -> list[s
     with suppress(Exception, SystemExit), restored(trainer) as version:
         task, result = trainer.task, Result(node=trainer.node.id, metrics=dict(metrics))
         headline = choose_headline([result], task.headline_metric, task.headline_direction)
-        value = headline and result.value(headline.name)
+        value = None if headline is None else result.value(headline.name)
         if headline and value is not None and _is_ignored(trainer, version, headline.name, value):
             return [
                 f"evaluate returns the same {headline.name} ({value:.4g}) for other weights, so "

@@ -97,7 +97,7 @@ def _judge(watch: Watch, *, is_private: bool) -> Iterator[str]:
     tensors = [each for each in watch.tensors.values() if each.parameter.requires_grad]
     graded, steps = [each for each in tensors if each.has_gradient], watch.steps
     starved = [e for e in graded if e.rates and not e.is_fed and (e.is_zeroed or not e.is_changed)]
-    # A bias may rightly have no gradient, as before BatchNorm; so may all of a perfect model.
+    # A bias may rightly have no gradient: before BatchNorm, or in a difference of two outputs.
     dead = [e for e in tensors if e.is_reached and not e.has_gradient and e.parameter.ndim > 1]
     yield from _unreached(tensors, steps)
     if (lost := watch.lost_steps + watch.idle_steps) >= LOST_SHARE * steps:
@@ -108,7 +108,7 @@ def _judge(watch: Watch, *, is_private: bool) -> Iterator[str]:
         )
     elif watch.has_overflowed or watch.idle_steps:
         yield _OPEN
-    elif starved:
+    elif starved and (starved == graded or any(each.parameter.ndim > 1 for each in starved)):
         yield (
             f"optimizer.step() found no gradient for {_listed(starved)}, although backward() "
             "computes one. Call backward() first and optimizer.step() next, without zero_grad() "
@@ -116,7 +116,7 @@ def _judge(watch: Watch, *, is_private: bool) -> Iterator[str]:
         )
     elif stalls := list(_stalls(watch, graded)):
         yield from () if is_private else stalls  # Such a job replaces the task's optimiser.
-    elif dead and watch.has_loss:
+    elif dead and watch.has_loss:  # A perfect model has no gradient.
         text = (
             f"the gradient of {_listed(dead)} was zero in {steps} steps. Look for two factors that "
             "both begin at zero, for rounding or a threshold in forward, and for dead activations"
