@@ -7,10 +7,12 @@ from pathlib import Path
 import pytest
 
 from hetertrain.core.tiers import TIERS
+from hetertrain.task import Node, load_task
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import simulate
 from hetertrain_lab.trial import deal_rows
 from tests.support.paths import ROOT
+from tests.support.tasks.inspected import warnings_of
 
 pytestmark = pytest.mark.slow
 
@@ -40,3 +42,5 @@ def test_adapters_of_a_language_model_learn_over_half_a_megabit(tmp_path: Path) 
     (_, first), *_, (_, last) = result.curve()
     assert last > first + 0.1
     assert result.bytes_up + result.bytes_down < WHOLE_MODEL_BYTES / 10
+    node = Node(id="car", data_directory=tmp_path / "vehicle-000")
+    assert warnings_of(load_task(str(EXAMPLE / "commands.py")), node) == []

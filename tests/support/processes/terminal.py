@@ -1,6 +1,7 @@
 """Runs the manual's command lines as a user does."""
 
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -13,6 +14,8 @@ from tests.support.waiting import WAIT_SECONDS, wait_until
 
 PASSWORD = "correct horse battery"
 PROGRAMS = {"hetertrain": HETERTRAIN, "python": sys.executable}
+INSPECTED = re.compile(r"warning: .*(\d steps|no gradient|for other weights|'shared' leaves out)")
+"""A rehearsal has found training that goes nowhere, as it must not in any task of the manual."""
 
 
 def ask_until(condition, what):
@@ -75,6 +78,7 @@ class Terminal:
         with (self.folder / "terminal.log").open("a") as transcript:
             transcript.write(f"$ {line}\n{said}")
         assert process.returncode in codes, f"{line}: {said}"
+        assert "rehearsal: " not in said or not INSPECTED.search(said), f"{line}: {said}"
         return said
 
     def check(self, command, flags=""):

@@ -9,6 +9,7 @@ import pytest
 
 from hetertrain import Node, read_table
 from tests.support.paths import ROOT
+from tests.support.tasks.inspected import warnings_of
 
 EXAMPLE = ROOT / "examples" / "energy"
 ENERGY = runpy.run_path(str(EXAMPLE / "energy.py"))
@@ -50,6 +51,10 @@ def test_a_car_with_four_rows_trains_on_all_of_them(tmp_path: Path, trips: tuple
     assert task.examples(node) == 4
     assert task.loss(model, next(iter(task.train_batches(node)))).isfinite()
     assert task.evaluate(model, node) == {"examples": 0}
+
+
+def test_the_rehearsal_finds_nothing_wrong_with_the_training(tmp_path: Path) -> None:
+    assert warnings_of(ENERGY["Energy"](), car(tmp_path, "fuel", (4, 5))) == []
 
 
 @pytest.mark.slow

@@ -8,9 +8,10 @@ from types import SimpleNamespace
 import pytest
 from torch import nn
 
-from hetertrain.task import write_tensors
+from hetertrain.task import Node, write_tensors
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet
+from tests.support.tasks.inspected import warnings_of
 from tests.support.tasks.stripes import write_stripes
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "pretrained"
@@ -42,6 +43,7 @@ def test_three_vehicles_train_it_to_an_onnx_file_that_scores_well(tmp_path, monk
     accuracy = runpy.run_path(str(EXAMPLE / "score.py"))["accuracy"]
     assert result.final(1) > 0.85
     assert accuracy(tmp_path / "model.onnx", data / "test.npz") > 0.85
+    assert warnings_of(fleet.lesson.task, Node(id="car", data_directory=data / "vehicle-000")) == []
 
 
 def test_a_folder_without_the_data_set_is_refused(tmp_path, capsys):

@@ -13,6 +13,7 @@ from safetensors.torch import load_file
 from hetertrain import Node
 from hetertrain.errors import TaskError
 from hetertrain_lab.bench.learning import roads
+from tests.support.tasks.inspected import warnings_of
 
 ROADS = runpy.run_path(str(roads.TASK))
 SCRIPT = runpy.run_path(str(roads.TASK.with_name("make_folders.py")))
@@ -52,6 +53,10 @@ def test_a_gateway_gets_its_own_sensors_and_holds_out_later_readings_than_it_tra
     assert torch.cat((past, future), 2)[0, 0].tolist() == pytest.approx(21 + np.arange(24) / 10)
     assert minute.tolist() == [5 * 111]
     assert task.evaluate(model, node)["last_value_mae"] == pytest.approx(0.65, rel=1e-4)
+
+
+def test_the_rehearsal_finds_nothing_wrong_with_the_training(download):
+    assert warnings_of(ROADS["Roads"](), convert(download)) == []
 
 
 def test_missing_readings_are_no_targets_and_no_window_spans_a_gap(download):
