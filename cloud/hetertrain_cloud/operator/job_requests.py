@@ -11,11 +11,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from hetertrain.cli.progress import working
 from hetertrain.config import read_text, read_toml
 from hetertrain.core.rules.eligibility import RULES_MAX
 from hetertrain.errors import SettingsError, TaskError
 from hetertrain.ota.package_outline import FORMAT_NEED
-from hetertrain.text import printable, suggestion
+from hetertrain.text import printable, size, suggestion
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.control.db.json_values import TOO_DEEP, first_unfit
 from hetertrain_cloud.operator.scaling import scaling_parameters
@@ -113,7 +114,7 @@ def _add_code(client: Any, a: argparse.Namespace, specification: Any) -> None:
         raise SettingsError("--hub-files has no effect without --task")
     if a.initial_model is not None and a.task is None:
         _check_initial_model(a.initial_model, has_task=bool(specification.get("task")))
-        specification["initial_model"] = client.upload(a.initial_model)
+        specification["initial_model"] = _upload(client, a.initial_model, "initial model")
     if a.task is not None:
         is_private = specification.get("privacy") is not None
         with prepare(
@@ -132,10 +133,15 @@ def _add_code(client: Any, a: argparse.Namespace, specification: Any) -> None:
             _check_release_metrics(specification, made.metrics, is_private=is_private)
             specification |= {
                 "task": made.task,
-                "package": client.upload(made.package_file),
-                "initial_model": client.upload(made.initial_model),
+                "package": _upload(client, made.package_file, "package"),
+                "initial_model": _upload(client, made.initial_model, "initial model"),
             }
         specification.setdefault("evaluate_on_nodes", specification.get("privacy") is None)
+
+
+def _upload(client: Any, file: Path, what: str) -> Any:
+    with working(f"uploads the {what} ({size(file.stat().st_size)})"):
+        return client.upload(file)
 
 
 def _set_format_need(specification: Any, *, is_needed: bool) -> None:
@@ -231,9 +237,11 @@ def change_job(client: Any, a: argparse.Namespace) -> Any:
 def _wait_for_code(client: Any, job: Any) -> Any:
     """Return a job once its model has its present code, or as it is after ``CODE_SECONDS``."""
     give_up_at = time.monotonic() + CODE_SECONDS
-    while job["waiting_for"]["code"] == "code_changing" and time.monotonic() < give_up_at:
-        time.sleep(POLL_SECONDS)
-        job = client.get(url_path("jobs", job["name"]))
+    if job["waiting_for"]["code"] == "code_changing":
+        with working("waits for the job to take the new code"):
+            while job["waiting_for"]["code"] == "code_changing" and time.monotonic() < give_up_at:
+                time.sleep(POLL_SECONDS)
+                job = client.get(url_path("jobs", job["name"]))
     if job["waiting_for"]["code"] == "code_failed":
         raise TaskError(printable(job["waiting_for"]["text"]))
     return job

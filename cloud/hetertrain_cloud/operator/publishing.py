@@ -8,8 +8,10 @@ import math
 import sys
 import time
 from collections.abc import Collection, Mapping
+from contextlib import nullcontext
 from typing import Any
 
+from hetertrain.cli.progress import working
 from hetertrain.errors import ControlError, CredentialError, SettingsError, TaskError
 from hetertrain.moved import forward_names
 from hetertrain.ota.packages import sign_release as signed_release
@@ -44,11 +46,24 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
     body |= {n: value for n in ("if_better", "model") if (value := getattr(a, n, None)) is not None}
     keys = Keys.here().signer(a.publisher)  # Before anything is made that nobody here can sign.
     give_up_at = time.monotonic() + (a.wait_seconds or 0.0)
-    if a.wait_seconds is not None:
-        _wait_for_end(client, a.job, a.wait_seconds)
-    release = _create_when_evaluated(client, body, give_up_at)
+    with working("waits for the job's result") if a.wait_seconds else nullcontext():
+        if a.wait_seconds is not None:
+            _wait_for_end(client, a.job, a.wait_seconds)
+        release = _create_when_evaluated(client, body, give_up_at)
     sys.stderr.write(f"{release['name']}: version {release['version']} is being exported …\n")
     said = _warn_of(release)
+    release = _wait_for_export(client, release)
+    if release["state"] == "failed":
+        raise TaskError(f"{release['name']} cannot be exported: {release['reason']}")
+    _warn_of(release, said)  # Only the export shows the task's input.
+    asked = {name: body[name] for name in ("version", "watch", "reports")}
+    asked |= _names(a.job, body.get("model") or release.get("model"))
+    asked["watch"] = a.watch and portable_watch(a.watch)  # As the cloud writes it for vehicles.
+    return _sign(client, release, keys, asked, is_shadow="shadow" in body)
+
+
+@working("waits for the export")
+def _wait_for_export(client: Any, release: Any) -> Any:
     give_up_at = time.monotonic() + EXPORT_SECONDS_MAX
     while release["state"] == "exporting":
         if time.monotonic() > give_up_at:
@@ -58,13 +73,7 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
             )
         time.sleep(POLL_SECONDS)
         release = client.get(url_path("releases", release["name"]))
-    if release["state"] == "failed":
-        raise TaskError(f"{release['name']} cannot be exported: {release['reason']}")
-    _warn_of(release, said)  # Only the export shows the task's input.
-    asked = {name: body[name] for name in ("version", "watch", "reports")}
-    asked |= _names(a.job, body.get("model") or release.get("model"))
-    asked["watch"] = a.watch and portable_watch(a.watch)  # As the cloud writes it for vehicles.
-    return _sign(client, release, keys, asked, is_shadow="shadow" in body)
+    return release
 
 
 def _names(job: str, model: str | None) -> dict[str, str]:

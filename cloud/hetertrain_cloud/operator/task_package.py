@@ -92,8 +92,9 @@ def prepare(
             is_own_code=True,
         )
         fetched = _hub_files(plan, source, files) if hub_files else {}
-        write_package(package, files | fetched, libraries, signer)
-        unpack_archive(package, code)
+        with working("packs the task"):
+            write_package(package, files | fetched, libraries, signer)
+            unpack_archive(package, code)
         if is_private:
             plan = replace(plan, private_origin=origin_of(sha256_of(package), parameters))
         _warn_without_sandbox()
@@ -154,7 +155,8 @@ def _hub_files(plan: Rehearsal, source: Path, files: Mapping[str, Path]) -> dict
     """Download a task's hub files, and list them before they are signed."""
     check_no_token(files.values())
     scratch = plan.scratch.with_name("fetching")
-    fetched = fetch_hub_files(replace(plan, code=import_root(source), scratch=scratch))
+    with working("fetches hub files"):
+        fetched = fetch_hub_files(replace(plan, code=import_root(source), scratch=scratch))
     for name, path in fetched.items():
         if (size_bytes := path.stat().st_size) and "/refs/" not in name:
             sys.stderr.write(f"hub file: {printable(name.split('/', 2)[2])}, {size_bytes:,} B\n")

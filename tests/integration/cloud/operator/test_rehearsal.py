@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import io
+import re
 import socket
 import textwrap
 import zipfile
@@ -176,10 +177,12 @@ def test_more_than_a_gibibyte_is_refused_before_any_code_runs(plan, create):
 
 
 @pytest.mark.slow
-def test_inputs_of_the_wrong_width_are_warned_of_without_data(plan, create, capsys):
-    made, place = plan(TOO_WIDE)
+def test_wrong_inputs_and_a_rate_of_zero_are_warned_of_without_data(plan, create, capsys):
+    resting = "def optimizer(self, model):\n    return torch.optim.SGD(model.parameters(), 0)"
+    made, place = plan(TOO_WIDE + resting)
     assert create(Cloud(), made)["specification"]["task"] == "mine:Mine"
     said = capsys.readouterr().err
+    assert "warning: the learning rate of weight, bias was 0" in said
     assert "warning: no release will work" in said
     assert place in said
 
@@ -250,6 +253,37 @@ def model(self, node):  # here
     (warning,) = found.warnings
     assert (found.failure, found.metrics) == ("", ("error",))
     assert warning.endswith(f"have the shapes of model(None) {place}")
+
+
+@slow
+def test_job_create_shows_each_phase_and_only_warns_of_training_that_goes_nowhere(
+    plan, create, capsys
+):
+    made, place = plan("""
+shared = ("1.*",)
+
+def model(self, node):
+    body = torch.nn.Linear(3, 9).requires_grad_(False)
+    return torch.nn.Sequential(body, torch.nn.Linear(9, 2), torch.nn.Linear(2, 1))
+
+def local_step(self, model, optimizer, batches, step):  # here
+    (loss := self.loss(model, next(batches))).backward()
+    if step.number == 9:  # The export must not depend on what the further steps leave.
+        del model[1].bias
+        raise SystemExit
+    return loss
+
+def evaluate(self, model, node):
+    return {"error": 0.3}
+""")
+    assert create(Cloud(), made, sample=made.node.data_directory)["name"] == "job"
+    said = capsys.readouterr().err
+    frozen, ignored, lost = re.findall("warning: (.*)", said)
+    assert "leaves out the trainable tensors 2.weight, 2.bias" in frozen
+    assert "the same error (0.3) for other weights" in ignored
+    assert lost.startswith("7 of 7 steps computed gradients for 1.weight, 1.bias")
+    assert lost.endswith(place)
+    assert re.search("(?s)packs the.*rehearses the.*export.*uploads the package.*initial", said)
 
 
 FAULTS = {

@@ -11,7 +11,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from hetertrain import cli, read_table
-from hetertrain.errors import ControlError, SettingsError
+from hetertrain.errors import ControlError, SettingsError, TaskError
 from hetertrain.identity.enrolment import Enrolled
 from hetertrain_cloud.control.training.job_specification import JobSpecification
 from hetertrain_cloud.operator import job_requests, publishing
@@ -142,3 +142,23 @@ def test_a_release_waits_for_the_jobs_end(answers, seconds, error, said, monkeyp
     with pytest.raises(error, match=said):
         publishing.create_release(client, arguments)
     assert client.get.call_count == len(answers)
+
+
+def test_a_release_shows_that_it_waits_for_the_job_and_for_the_export(monkeypatch, capsys) -> None:
+    monkeypatch.setattr(publishing, "POLL_SECONDS", 0)
+    Keys.here().add("admin")
+    arguments = cli._parse(["release create", "j", "--wait-seconds=9"], cli.installed_commands())
+    release = {"name": "j-1", "version": 1, "state": "exporting", "origin": {}}
+    answers = [job("completed"), release | {"state": "failed", "reason": "no memory"}]
+    client = MagicMock(**{"get.side_effect": answers, "post.return_value": release})
+    with pytest.raises(TaskError, match="no memory"):
+        publishing.create_release(client, arguments)
+    said = capsys.readouterr().err
+    assert said.index("waits for the job's result …") < said.index("waits for the export …")
+
+
+def test_a_change_shows_that_it_waits_for_the_new_code(monkeypatch, capsys) -> None:
+    monkeypatch.setattr(job_requests, "POLL_SECONDS", 0)
+    changing, done = ({"name": "j", "waiting_for": {"code": c}} for c in ("code_changing", "nodes"))
+    assert job_requests._wait_for_code(MagicMock(**{"get.return_value": done}), changing) == done
+    assert "waits for the job to take the new code …" in capsys.readouterr().err
