@@ -312,6 +312,9 @@ IDIOMS = {
         optimizer(0.1, lambda *given: torch.optim.LBFGS(*given, 2)), local_step=with_closure
     ),
     "a bias whose gradients cancel": task(local_step=critic),
+    "fits its sample perfectly": task(
+        optimizer(0.1, torch.optim.SGD), loss=lambda _, m, b: (1 + 1e-20 * m(b[0]).sum()).log()
+    ),
     "GradScaler": task(local_step=scaled),
     "master weights": task(BFLOAT, after_backward(through_masters), optimizer=masters),
     "bfloat16 with large steps": task(BFLOAT),

@@ -165,7 +165,7 @@ def _stalls(watch: Watch, graded: list[Watched]) -> Iterator[str]:
             "model.float(), and use torch.autocast for speed"
         )
         yield _OPEN if is_warming else text
-    elif graded and not any(each.is_changed for each in graded):
+    elif graded and watch.has_loss and not any(each.is_changed for each in graded):
         text = f"{_listed(graded)} did not change in {steps} steps. Raise the learning rate"
         yield _OPEN if is_warming or watch.foreign_values else text
 
