@@ -43,16 +43,20 @@ class Scale:
         """Return the best value of the curve up to this second."""
         return max((value for at, value in self.curve if at <= until), key=self.headline.score)
 
+    def distance(self, value: float) -> float:
+        """Return how far a value is from a perfect one. For a metric without such a bound, such as
+        a log-likelihood, that is taken to be as far as the value is from the untrained model's.
+        """
+        is_maximised = self.headline.direction == "max"
+        perfect = perfect_value(self.headline.name, value, is_maximised=is_maximised)
+        return abs(value - (self.curve[0][1] if self.lead(value, perfect) > 0 else perfect))
+
     def is_behind(self, value: float, other: float, share: float = CLEAR_SHARE) -> bool:
         """Tell whether ``value`` is worse than ``other`` by more than noise, and by this ``share``
         of the distance that ``other`` has from a perfect value.
         """
-        is_maximised = self.headline.direction == "max"
-        perfect = perfect_value(self.headline.name, other, is_maximised=is_maximised)
         gain = abs(other - self.curve[0][1])
-        # A metric without a natural zero, such as a log-likelihood, is judged by its gain.
-        distance = gain if self.lead(other, perfect) > 0 else abs(other - perfect)
-        least = max(share * distance, GAIN_SHARE_MIN * gain, self.noise)
+        least = max(share * self.distance(other), GAIN_SHARE_MIN * gain, self.noise)
         return isfinite(other) and self.lead(other, value) > least
 
     @property

@@ -29,8 +29,6 @@ from hetertrain_lab.trial.probe import Probe
 from hetertrain_vehicle.training.schedules import Progress
 from hetertrain_vehicle.training.trainer import Trainer
 
-CPU_SECONDS = 90.0
-"""The loop ends after this much CPU time."""
 RELOAD_FACTOR = 1.25
 """A sample vehicle loads its data again when that has grown by this factor."""
 
@@ -38,8 +36,9 @@ RELOAD_FACTOR = 1.25
 class TurnLoop:
     """One model, on which vehicles take turns. Each sample vehicle stands for several."""
 
-    def __init__(self, probe: Probe, folder: Path) -> None:
-        """``folder`` takes the data that has arrived."""
+    def __init__(self, probe: Probe, folder: Path, share_max: float = 1.0) -> None:
+        """``folder`` takes the data that arrives, which is at most this share of the sample."""
+        self._share_max = share_max
         learning, count = probe.learning, len(probe.nodes) + len(probe.left_out)
         self._arrives = learning.data_directory is not None
         learning = learning.model_copy(update={"arrives": self._arrives})
@@ -71,9 +70,10 @@ class TurnLoop:
         days: Sequence[Day],
         metric: str,
         steps_max: int,
+        seconds_max: float,
         on_progress: Callable[[float], None],
     ) -> list[tuple[float, float]]:
-        """Take the turns of ``days``, until ``steps_max`` or ``CPU_SECONDS`` are used up.
+        """Take the turns of ``days``, until the steps or the seconds of CPU time are used up.
 
         Returns:
             The averaged model's ``metric`` by day, at each midnight and at the loop's end.
@@ -93,7 +93,7 @@ class TurnLoop:
                 queue = queue or self._rng.sample(range(work.vehicles), work.vehicles)
                 self._take_turn(vehicle := queue.pop(), round(day.turn_steps / day.turns), work)
                 averaged = self._average.add(self._model, [str(vehicle)], number * DAY_SECONDS)
-                done, spent = done + 1, (process_time() - began) / CPU_SECONDS
+                done, spent = done + 1, (process_time() - began) / seconds_max
                 is_over = self.num_steps >= steps_max or spent >= 1
                 on_progress(min(max(self.num_steps / planned, spent), 1.0))
             owed -= count
@@ -105,11 +105,10 @@ class TurnLoop:
         return curve
 
     def _reveal(self, share: float) -> None:
-        share = min(share, 1.0) if self._arrives else 1.0
-        if share < min(RELOAD_FACTOR * self._share, 1.0) or self._share == 1:
-            return
-        self._share, self._life = share, self._life + 1
-        self._trainers.clear()
+        share = min(share, self._share_max) if self._arrives else 1.0
+        if share > self._share and share >= min(RELOAD_FACTOR * self._share, self._share_max):
+            self._share, self._life = share, self._life + 1
+            self._trainers.clear()
 
     def _take_turn(self, vehicle: int, steps: int, work: Workload) -> None:
         index, model = self._sample[vehicle % len(self._sample)], self._model

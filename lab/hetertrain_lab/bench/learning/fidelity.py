@@ -1,7 +1,8 @@
-"""Is the simulator true? The same fleet as real processes over a real broker, and in virtual time.
+"""Are the simulator and ``hetertrain try`` true, and is the simulator fast?
 
-Compared are the time between versions and the bytes that vehicles send and receive, in a window
-after the start: joining takes real processes a moment that the simulator does not model.
+Here, the same fleet runs as real processes over a real broker, and in virtual time. Compared are
+the time between versions and the bytes that vehicles send and receive, in a window after the start:
+joining takes real processes a moment that the simulator does not model. ``trials`` has the rest.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ from contextlib import ExitStack
 from hetertrain.core.tiers import TIERS
 from hetertrain.transport.broker import EmbeddedBroker
 from hetertrain.wire import topics
-from hetertrain_lab.bench.harness import Bench, Results
+from hetertrain_lab.bench.harness import Bench, Results, Target, missed
+from hetertrain_lab.bench.learning import simulator_speed as speed
+from hetertrain_lab.bench.learning.trials import causes, forecasts
 from hetertrain_lab.demo.fleet import Fleet, FleetPlan
 from hetertrain_lab.demo.monitor import Monitor, await_condition
 from hetertrain_lab.sim.scenario import Scenario, parse_scenario
@@ -23,12 +26,39 @@ STEP_SECONDS = 0.05
 WINDOW = (10.0, 50.0)
 SEED = 1
 START_SECONDS_MAX = 60.0
+SEEDS = (2,)
+"""Of the planted causes and the forecasts."""
+TARGETS = {
+    "causes_ranked_first": Target(at_least=0.9),
+    "forecast_500_cpu_seconds": Target(at_most=120),
+}
+SPEED_TARGETS = {"ratio": Target(at_most=2)}
+FORECAST_TARGETS = {
+    "megabytes_ratio": Target(at_least=0.7, at_most=1.3),
+    "days_ratio": Target(at_least=0.5, at_most=2),
+}
 
 Totals = tuple[float, int, int, int]
 """Seconds of training, versions, bytes up and bytes down so far."""
 
 
 def run(bench: Bench) -> Results:
+    """Run all parts. ``failures`` lists each figure that misses its target."""
+    found = compare_with_processes(bench) | speed.measure(bench.part(0.05, 0.1))
+    seeds = bench.choose_seeds(SEEDS)
+    found["causes"] = causes.measure(bench.part(0.1, 0.3), seeds)
+    found |= forecasts.measure(bench.part(0.3, 1.0), seeds)
+    firsts = [row["first"] == row["planted"] for row in found["causes"]]
+    found["causes_ranked_first"] = sum(firsts) / len(firsts)
+    failures = [*missed(found, TARGETS, "try")]
+    for row in found["speed"]:
+        failures += missed(row, SPEED_TARGETS, row["task"])
+    for row in found["forecasts"]:
+        failures += missed(row, FORECAST_TARGETS, f"{row['vehicles']} vehicles")
+    return found | {"failures": failures}
+
+
+def compare_with_processes(bench: Bench) -> Results:
     """Measure both, and the simulator's figures as shares of the real ones."""
     directory = bench.new_directory()
     with ExitStack() as ends:

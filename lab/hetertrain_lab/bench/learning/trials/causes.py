@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from math import inf
 from typing import Any
@@ -33,11 +34,11 @@ PLANTS: dict[tuple[str, str], dict[str, Any]] = {
 """By task and cause, how the trial departs from a usual one."""
 
 
-def measure(bench: Bench, seed: int) -> list[Results]:
-    """Return a row for each planted cause."""
+def measure(bench: Bench, seeds: Sequence[int]) -> list[Results]:
+    """Return a row for each planted cause and seed."""
     plants = list(PLANTS)
-    found = bench.run_jobs(explain_one, bench.choose(plants, plants[:1]), seed)
-    return list(found.values())
+    found = bench.run_cases(explain_one, bench.choose(plants, plants[:1]), seeds)
+    return [row for rows in found.values() for row in rows]
 
 
 def explain_one(task: str, cause: str, seed: int) -> Results:
@@ -50,7 +51,7 @@ def explain_one(task: str, cause: str, seed: int) -> Results:
     run = run_fleet(probe, plan_timing(settings, VEHICLES, probe.measure_step))
     references = references_of(run, inf)
     pooled = causes.pooled_figure(references)
-    row = {"task": task, "planted": cause, "fleet": run.figure, "pooled": pooled}
+    row = {"task": task, "planted": cause, "seed": seed, "fleet": run.figure, "pooled": pooled}
     if pooled is None or not run.scale.is_behind(run.figure, pooled):
         return row | {"first": None, "planted_share": None}
     ranked = causes.explain(run, pooled, references).ranked

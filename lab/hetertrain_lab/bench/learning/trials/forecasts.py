@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tempfile
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from time import process_time
@@ -14,8 +15,9 @@ from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.learning.trials import tasks
 from hetertrain_lab.sim.folders import find_folders
 from hetertrain_lab.trial.data import TrialData, from_folders
+from hetertrain_lab.trial.duration import time_to_gain
 from hetertrain_lab.trial.fleet import FleetRun, run_fleet
-from hetertrain_lab.trial.forecast import forecast, time_to_gain
+from hetertrain_lab.trial.forecast import forecast
 from hetertrain_lab.trial.probe import probe_task
 from hetertrain_lab.trial.settings import TrialSettings
 from hetertrain_lab.trial.timing import plan_timing
@@ -29,21 +31,27 @@ FLEETS: dict[tuple[int, int], tuple[str, dict[str, Any], bool]] = {
     (100, 40): ("Surface", {"rows": 750, "own_share": 0.5, "rate": 1e-3}, True),
 }
 """By vehicles and minutes a day: the task, its parameters, and whether its data arrives."""
-QUICK, LARGE = (3, 10), (500, 360)
-OTHERS = {QUICK: ("Surface", {"rows": 150}, True), LARGE: ("Clusters", WIDE, True)}
+QUICK = (4, 10)
+OTHER = ("Clusters", WIDE, True)
+"""The task of any other fleet."""
 
 
-def measure(bench: Bench, seed: int) -> Results:
-    """Return a row for each fleet, and the CPU time of a forecast for 500 vehicles."""
-    rows = bench.run_jobs(compare, bench.choose(list(FLEETS), [QUICK]), seed)
-    run = _run(*LARGE, seed, is_full=False)
-    return {"forecasts": list(rows.values()), "forecast_500_cpu_seconds": run["cpu_seconds"]}
+def measure(bench: Bench, seeds: Sequence[int]) -> Results:
+    """Return a row for each fleet and seed, and the CPU time of a forecast for 500 vehicles."""
+    found = bench.run_cases(compare, bench.choose(list(FLEETS), [QUICK]), seeds)
+    return {
+        "forecasts": [row for rows in found.values() for row in rows],
+        "forecast_500_cpu_seconds": max(
+            _run(500, minutes, seeds[0], is_full=False)["cpu_seconds"]
+            for minutes in bench.choose((40, 360), (360,))
+        ),
+    }
 
 
 def compare(vehicles: int, minutes: int, seed: int) -> Results:
     """Forecast a fleet from a sample, and simulate all of it."""
     said, full = (_run(vehicles, minutes, seed, is_full=each) for each in (False, True))
-    row: Results = {"vehicles": vehicles, "minutes_a_day": minutes}
+    row: Results = {"vehicles": vehicles, "minutes_a_day": minutes, "seed": seed}
     for name in ("megabytes", "days", "cpu_minutes"):
         span, true = said[name], full[name]
         row |= {f"{name}_forecast": span and span.likely, f"{name}_simulated": true}
@@ -53,7 +61,7 @@ def compare(vehicles: int, minutes: int, seed: int) -> Results:
 
 
 def _run(vehicles: int, minutes: int, seed: int, *, is_full: bool) -> Results:
-    task, parameters, arrives = (FLEETS | OTHERS)[vehicles, minutes]
+    task, parameters, arrives = FLEETS.get((vehicles, minutes), OTHER)
     settings = TrialSettings(
         task=f"{tasks.__name__}:{task}",
         steps=STEPS,
