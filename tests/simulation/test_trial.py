@@ -23,6 +23,7 @@ from hetertrain_lab.sim.scenario import Learning, parse_scenario
 from hetertrain_lab.sim.simulator import simulate
 from hetertrain_lab.sim.trainers import Lesson
 from hetertrain_lab.trial import run as trial
+from tests.support.simulation.trials import no_forecast
 
 CARS = {"anna": (-5, 4), "bert": (5, 4), "carl": (0, 2)}
 """Each car's constant target, and its number of rows."""
@@ -114,6 +115,8 @@ def run(table: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(trial, "rehearsal_warnings", lambda *_, **__: [])
 
     def run(task="Level", vehicles=3, steps=30, days=None, schedule=(), **parameters):
+        if not schedule:
+            monkeypatch.setattr(trial, "forecast", no_forecast)
         settings = trial.TrialSettings(
             task=f"{__name__}:{task}",
             num_vehicles=vehicles,
@@ -253,7 +256,7 @@ def test_a_trial_over_days_takes_its_traffic_from_its_own_run(run) -> None:
     assert found["days"] == 2
     assert 19.99 < found["fleet"] < 50
     assert found["megabytes_per_node_month"] > 0
-    assert "stand-in" not in found["megabytes_basis"]
+    assert "projected" not in found["megabytes_basis"]
 
 
 @pytest.mark.slow

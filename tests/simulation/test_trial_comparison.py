@@ -18,11 +18,11 @@ from hetertrain.errors import SettingsError, TaskError, TrainError
 from hetertrain_lab import cli
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.reports.report import write_report
-from hetertrain_lab.sim.traffic import Traffic
 from hetertrain_lab.trial import probe as trial_probe
 from hetertrain_lab.trial import run as trial
 from hetertrain_lab.trial.comparison import has_diverged
 from hetertrain_lab.trial.timing import time_step
+from tests.support.simulation.trials import no_forecast
 
 SHORT = "--steps 50 --step-seconds 0.2"
 
@@ -76,7 +76,7 @@ def run(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(trial, "listen_for_interrupts", threading.Event)
     monkeypatch.setattr(trial, "write_report", lambda _, directory: directory)
     monkeypatch.setattr(trial, "rehearsal_warnings", lambda *_, **__: [])
-    monkeypatch.setattr(trial, "sampled_traffic", lambda *_: Traffic(None, "not here"))
+    monkeypatch.setattr(trial, "forecast", no_forecast)
 
     def run(flags):
         parser = argparse.ArgumentParser()

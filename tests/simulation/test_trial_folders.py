@@ -14,8 +14,8 @@ from hetertrain.ota.sandbox import weaknesses
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.sim.arrival import series_in
 from hetertrain_lab.sim.fleet_task import FleetTask
-from hetertrain_lab.sim.traffic import Traffic
 from hetertrain_lab.trial import run as trial
+from tests.support.simulation.trials import no_forecast
 
 TASK = """
 import os
@@ -91,7 +91,7 @@ def run(task, fleet, tmp_path, monkeypatch):
     monkeypatch.setattr(trial, "listen_for_interrupts", threading.Event)
     monkeypatch.setattr(trial, "write_report", lambda _, directory: directory)
     monkeypatch.setattr(trial, "write_privacy_report", lambda _, directory: directory)
-    monkeypatch.setattr(trial, "sampled_traffic", lambda *_: Traffic(None, "not here"))
+    monkeypatch.setattr(trial, "forecast", no_forecast)
 
     def run(*, rehearses=False, **given):
         if not rehearses:
@@ -160,7 +160,7 @@ def test_classes_grow_alike_and_trips_arrive_in_the_order_of_their_numbers(tmp_p
 
 def test_options_that_cannot_take_effect_are_refused_before_anything_is_written(run, fleet):
     for given, message in (
-        ({"num_vehicles": 4}, "has only 3 subfolders"),
+        ({"num_vehicles": 500, "schedule": {"never_together": True}}, "fewer minutes a day"),
         ({"by": "car"}, "--by is for a table"),
         ({"directory": fleet / "runs"}, "use another --output"),
         ({"data": fleet / "anna"}, "two or more vehicles, and has 1"),

@@ -239,4 +239,4 @@ class _Job:
         if vehicles <= RULES.turn_nodes:
             others = (worked_at > worked_at[:, None]).sum(1)
             fair[2 * (others + 1) > vehicles] = 0
-        return worked_at + np.maximum(fair, self._pauses)
+        return np.asarray(worked_at + np.maximum(fair, self._pauses))

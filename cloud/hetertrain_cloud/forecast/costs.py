@@ -24,8 +24,9 @@ CASES = (
 )
 """The likely, a cheap and a costly task, each with a factor for the projection's own error."""
 FLOAT_BYTES = 4
-HEARTBEAT_BYTES, TRIP_BYTES, TURN_BYTES, PERIOD_BYTES = 490, 1200, 3000, 1800
-"""A heartbeat, and all small messages that come with a trip, a turn and a continuous update."""
+HEARTBEAT_BYTES = 490
+TRIP_BYTES, TURN_BYTES, EVALUATION_BYTES, PERIOD_BYTES = 1200, 3300, 900, 1800
+"""The small messages that come with a trip, a turn, an evaluation and a continuous update."""
 SMALL_UPDATE_BYTES = 4300
 """The codec does not shrink a payload below about this size."""
 TURN_UP, PERIOD_UP, VERSION = 0.3, 0.13, 0.17
@@ -144,7 +145,7 @@ def _bytes_of(day: Day, work: Workload) -> float:
         day.trips * (TRIP_BYTES + (0.0 if work.options.turn_steps() else down))
         + day.online_seconds / QUIET_SECONDS * HEARTBEAT_BYTES
         + day.turns * (up + down + TURN_BYTES)
-        + day.evaluations * evaluated
+        + day.evaluations * (evaluated + EVALUATION_BYTES)
         + day.continuous_seconds * _continuous_rate(work)
     )
 

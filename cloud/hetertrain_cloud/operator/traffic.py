@@ -25,21 +25,24 @@ def traffic_lines(job: Mapping[str, Any], size: int | None) -> list[str]:
         size: the number of values that the fleet shares, or None if only the cloud knows it.
     """
     # Too slow to import for --help.
+    from pydantic import ValidationError
+
     from hetertrain_cloud.forecast.activity import Workload
     from hetertrain_cloud.forecast.costs import estimate
     from hetertrain_cloud.options import JobOptions
 
-    specification, vehicles = job["specification"], job["nodes_eligible"]
+    specification, vehicles = job.get("specification", {}), job.get("nodes_eligible")
     if specification.get("privacy") is not None:
         return ["traffic: not estimated for a private job"]
     if size is None:
         return ["traffic: not estimated without --task or --initial-model"]
     if not vehicles:
         return ["traffic: not estimated until vehicles are enrolled; hetertrain try forecasts it"]
-    # The cloud has checked these options, and may know some that this version does not.
-    known = {name: specification[name] for name in specification.keys() & JobOptions.model_fields}
-    workload = Workload(vehicles=vehicles, size=size, options=JobOptions.model_construct(**known))
-    costs = estimate(workload)
+    try:
+        options = JobOptions.model_validate(specification)
+    except ValidationError:  # The job exists, so its cloud is newer than this command.
+        return ["traffic: not estimated for options that this version does not know"]
+    costs = estimate(Workload(vehicles=vehicles, size=size, options=options))
     return [
         f"traffic: {costs.traffic_text} Packages and releases come on top.",
         f"traffic: {costs.continuous_text} These figures assume a second a step; hetertrain try "

@@ -159,7 +159,9 @@ def _shuffled(whole: Iterator[Batch], generator: torch.Generator) -> Iterator[Ba
                 continue
             joined = _map(lambda *parts: None if parts[0] is None else torch.cat(parts), *group)
             order = torch.randperm(_num_rows(joined), generator=generator)
-            yield from (_rows(joined, part) for part in order.split(list(map(_num_rows, group))))
+            yield from (
+                _rows(joined, part) for part in torch.split(order, list(map(_num_rows, group)))
+            )
 
 
 def _map(function: Callable[..., Any], *batches: Batch) -> Batch:

@@ -33,6 +33,8 @@ Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 Range = tuple[Positive, Positive]
 """The least and the greatest value of a group."""
 
+GROUP_MAX = 100_000
+"""A group has at most this many nodes."""
 CHUNK_BYTES_MIN, CHUNK_BYTES_MAX = 256, 128 * 1024
 SCALED_CHUNK_BYTES_MIN = 8 * 1024
 CHUNK_SECONDS = 0.25
@@ -76,7 +78,7 @@ class Troubles(_Part):
 class Group(Troubles):
     """Nodes of one kind."""
 
-    count: Annotated[int, Field(ge=0, le=100_000)]
+    count: Annotated[int, Field(ge=0, le=GROUP_MAX)]
     rate_bits_per_second: Range = (5e6, 5e6)
     latency_seconds: Annotated[float, Field(ge=0)] = 0.02
     loss: Share = 0.0

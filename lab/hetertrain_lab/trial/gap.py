@@ -10,11 +10,11 @@ from statistics import median
 from hetertrain.core.results.evaluation import Headline, perfect_value
 
 CLEAR_SHARE = 0.05
-"""A model is clearly behind if its distance from a perfect value is larger by this share."""
+"""A model is clearly behind by this share of the better one's remaining error, or of its gain."""
 GAIN_SHARE_MIN = 1e-4
 """Less than this share of the whole gain is no difference, even between errors near zero."""
 LATE_SHARE, LATE_GAIN_SHARE = 0.25, 0.02
-"""A curve still improves if this last share of the run has cut that distance by this share."""
+"""A curve still improves if this last share of the run has gained that share of either."""
 NOISE_POINTS = 8
 
 
@@ -41,6 +41,7 @@ class Scale:
 
     def best(self, until: float = float("inf")) -> float:
         """Return the best value of the curve up to this second."""
+        until = max(until, self.curve[0][0])
         return max((value for at, value in self.curve if at <= until), key=self.headline.score)
 
     def distance(self, value: float) -> float:
@@ -53,10 +54,10 @@ class Scale:
 
     def is_behind(self, value: float, other: float, share: float = CLEAR_SHARE) -> bool:
         """Tell whether ``value`` is worse than ``other`` by more than noise, and by this ``share``
-        of the distance that ``other`` has from a perfect value.
+        of the distance that ``other`` has from a perfect value, or from the untrained model's.
         """
         gain = abs(other - self.curve[0][1])
-        least = max(share * self.distance(other), GAIN_SHARE_MIN * gain, self.noise)
+        least = max(share * min(self.distance(other), gain), GAIN_SHARE_MIN * gain, self.noise)
         return isfinite(other) and self.lead(other, value) > least
 
     @property

@@ -17,6 +17,7 @@ from hetertrain.ota.packages import files_of, import_root, locate, unpack_archiv
 from hetertrain.ota.rehearsal import Rehearsal, Rehearsed, fetch_hub_files, rehearse
 from hetertrain.ota.sandbox import weaknesses
 from hetertrain.task import Node
+from hetertrain.text import printable
 
 REFUSED = "job create would refuse this task"
 
@@ -53,8 +54,10 @@ def rehearsal_warnings(
                 found = outside
     if found.failure:
         warnings.append(f"{REFUSED}: {found.failure}")
-    sys.stderr.writelines(f"warning: {text}\n" for text in warnings)  # The report takes minutes.
-    return [*warnings, *found.warnings]
+    warnings += found.warnings
+    # The report repeats them, but takes minutes.
+    sys.stderr.writelines(f"warning: {printable(text)}\n" for text in warnings)
+    return warnings
 
 
 def _in_sandbox(plan: Rehearsal, folder: Path, original: Path | None) -> Rehearsed:

@@ -39,7 +39,7 @@ from hetertrain_lab.reports.report import (
 )
 from hetertrain_lab.sim.dealing import deal_rows
 from hetertrain_lab.sim.folders import Folders, find_folders
-from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.scenario import GROUP_MAX, parse_scenario
 from hetertrain_lab.sim.traffic import measured_traffic, projected_traffic
 from hetertrain_lab.trial.comparison import check_values, compare_values, with_compared_option
 from hetertrain_lab.trial.data import (
@@ -103,7 +103,7 @@ def _find_folders(settings: TrialSettings) -> Folders | None:
 def _check_schedule(settings: TrialSettings, num_vehicles: int) -> None:
     """Refuse trips that do not fit the whole fleet's day, before anything is trained."""
     if not settings.privacy:
-        group = {"count": num_vehicles, "schedule": settings.schedule}
+        group = {"count": min(num_vehicles, GROUP_MAX), "schedule": settings.schedule}
         parse_scenario({"name": "trial", "days": MONTH_DAYS, "vehicles": [group]})
 
 

@@ -90,7 +90,9 @@ class TurnLoop:
             owed += work.vehicles * day.turns
             count, done, is_over = int(owed), 0, False
             while done < count and not is_over:
-                queue = queue or self._rng.sample(range(work.vehicles), work.vehicles)
+                queue = queue or self._rng.sample(
+                    range(work.vehicles), min(work.vehicles, steps_max)
+                )
                 self._take_turn(vehicle := queue.pop(), round(day.turn_steps / day.turns), work)
                 averaged = self._average.add(self._model, [str(vehicle)], number * DAY_SECONDS)
                 done, spent = done + 1, (process_time() - began) / seconds_max

@@ -34,7 +34,7 @@ class Generated(Task):
         own_share: float = 0.0
         """This share of a vehicle's rows is of its own classes, or in its own range of inputs."""
         offset: float = 0.0
-        """The spread of the vehicles' errors in their labels, which no input shows."""
+        """In the regression, how much a vehicle's targets lean on one input of its own."""
 
     outputs: int
 
@@ -108,15 +108,14 @@ class Clusters(Generated):
         return torch.randn(CLASSES, CLUSTERS, FEATURES, generator=torch.Generator().manual_seed(0))
 
     def generate(self, index: int) -> Rows:
-        """Give a vehicle mostly two classes; an offset makes it mistake others for one of those."""
+        """Give a vehicle two classes of its own."""
         count, rng = self.parameters.rows, torch.Generator().manual_seed(1 + index)
         classes = torch.randint(CLASSES, (count,), generator=rng)
         is_own = torch.rand(count, generator=rng) < self.parameters.own_share
         classes = torch.where(is_own, (2 * index + classes % 2) % CLASSES, classes)
         centres = self._centres[classes, torch.randint(CLUSTERS, (count,), generator=rng)]
         inputs = centres + torch.randn(count, FEATURES, generator=rng)
-        is_mistaken = torch.rand(count, generator=rng) < self.parameters.offset
-        return torch.column_stack([inputs, torch.where(is_mistaken, 2 * index % CLASSES, classes)])
+        return torch.column_stack([inputs, classes])
 
     def loss(self, model: nn.Module, batch: Rows) -> torch.Tensor:
         """Return the cross-entropy."""
@@ -137,7 +136,7 @@ class Surface(Generated):
     outputs = 1
 
     def generate(self, index: int) -> Rows:
-        """Give a vehicle inputs around a point of its own, and add its offset to the targets."""
+        """Give a vehicle inputs around a point of its own, and targets that lean on one input."""
         teacher, rng = torch.Generator().manual_seed(0), torch.Generator().manual_seed(1 + index)
         inner, outer = (
             torch.randn(FEATURES, 6, generator=teacher),
@@ -147,7 +146,9 @@ class Surface(Generated):
         centre = share * torch.randn(FEATURES, generator=rng)
         inputs = centre + (1 - share**2) ** 0.5 * torch.randn(count, FEATURES, generator=rng)
         targets = torch.tanh(inputs @ inner / 4) @ outer + 0.3 * torch.randn(count, generator=rng)
-        return torch.column_stack([inputs, targets + self.parameters.offset * (-1) ** index])
+        return torch.column_stack(
+            [inputs, targets + self.parameters.offset * inputs[:, index % FEATURES]]
+        )
 
     def loss(self, model: nn.Module, batch: Rows) -> torch.Tensor:
         """Return the mean squared error."""

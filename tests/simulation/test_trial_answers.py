@@ -1,0 +1,257 @@
+"""``try`` says why a fleet is behind, and what a larger fleet will cost."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import shlex
+import threading
+
+import pytest
+import torch
+from pydantic import BaseModel
+from torch import nn
+
+from hetertrain import Task, read_table
+from hetertrain.core.results.evaluation import Headline
+from hetertrain.errors import SettingsError
+from hetertrain_lab import cli
+from hetertrain_lab.demo.references import References
+from hetertrain_lab.trial import explanation
+from hetertrain_lab.trial import run as trial
+from hetertrain_lab.trial.duration import _projected, time_to_gain
+from hetertrain_lab.trial.explanation import Cause
+from hetertrain_lab.trial.forecast import forecast
+from hetertrain_lab.trial.gap import Scale
+from tests.support.simulation.trials import no_forecast
+
+SHORT = "--steps 40 --step-seconds 0.1"
+ERROR, ACCURACY = Headline("error", "min"), Headline("accuracy", "max")
+
+
+class Line(Task):
+    """Each car sees its own range of y = 2x, or with BatchNorm its own step of a staircase."""
+
+    class Parameters(BaseModel):
+        rate: float = 0.05
+        batch_norm: bool = False
+        needs_rows: int = 0
+        policy: str = ""
+
+    headline_metric, headline_direction = "error", "min"
+    cached = None
+
+    def rows(self, node):
+        if self.cached is None:
+            table = read_table(node.data_directory / "rows.csv")
+            self.cached = torch.tensor([[row.number("x")] for row in table])
+        return self.cached
+
+    def model(self, _node):
+        return nn.Sequential(*[nn.BatchNorm1d(1)] * self.parameters.batch_norm, nn.Linear(1, 1))
+
+    def train_batches(self, node):
+        return [self.rows(node)]
+
+    def examples(self, node):
+        return len(self.rows(node))
+
+    def loss(self, model, batch):
+        target = (batch + 0.5).floor() if self.parameters.batch_norm else batch
+        return nn.functional.mse_loss(model(batch), 2 * target) + 0.01
+
+    def local_step(self, model, optimizer, batches, step):
+        if step.version and len(self.cached) < self.parameters.needs_rows:
+            raise ValueError("too few rows")
+        return super().local_step(model, optimizer, batches, step)
+
+    def evaluate(self, model, node):
+        return {"error": self.loss(model, self.rows(node))}
+
+    def optimizer(self, model):
+        return torch.optim.SGD(model.parameters(), self.parameters.rate)
+
+
+@pytest.fixture
+def runs(monkeypatch):
+    """The fleets' runs that were reported."""
+    found, report = [], trial.fleet_report
+    monkeypatch.setattr(trial, "fleet_report", lambda *a: found.append(a[0]) or report(*a))
+    return found
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch, capsys):
+    """Run the command on three folders, in this process; return its JSON results or text."""
+    for car in range(3):
+        (folder := tmp_path / "cars" / f"car-{car}").mkdir(parents=True)
+        rows = "".join(f"{car - 1.5 + row * 7 % 24 / 24}\n" for row in range(24))
+        (folder / "rows.csv").write_text(f"x\n{rows}")
+    monkeypatch.setattr(References, "measure", lambda it, *_: it.pooled() | it.alone(it.nodes))
+    monkeypatch.setattr(trial, "listen_for_interrupts", threading.Event)
+    monkeypatch.setattr(trial, "write_report", lambda _, directory: directory)
+    monkeypatch.setattr(trial, "rehearsal_warnings", lambda *_, **__: [])
+
+    def run(flags, *, forecasts=False):
+        monkeypatch.setattr(trial, "forecast", forecast if forecasts else no_forecast)
+        parser = argparse.ArgumentParser()
+        cli.add_try_arguments(parser)
+        words = [f"{__name__}:Line", f"--data={tmp_path / 'cars'}", f"--o={tmp_path / 'out'}"]
+        cli.run_try(parser.parse_args(words + shlex.split(flags)))
+        text = capsys.readouterr().out
+        return json.loads(text)["results"] if "--json" in flags else " ".join(text.split())
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("flags", "cause", "remedy"),
+    [
+        ("--steps 80 --step-seconds 0.1 --set batch_norm=true", "batch_norm", "GroupNorm"),
+        (f"{SHORT} --set rate=0.005", "short_run", "--steps 160"),
+    ],
+)
+def test_the_planted_cause_ranks_first_and_has_a_remedy(run, flags, cause, remedy):
+    found = run(f"{flags} --explain --json")["explanation"]
+    first = found["causes"][0]
+
+    assert (first["cause"], first["share"] > 0.5) == (cause, True)
+    assert remedy in first["remedy"]
+    shares = [each["share"] for each in found["causes"] if not each["not_tested"]]
+    assert sum(shares) + found["unexplained"] == pytest.approx(1)
+
+
+def test_a_short_run_is_told_so_and_shows_each_vehicle_beside_itself_alone(run):
+    found = run(f"{SHORT} --set rate=0.005 --json")
+    assert (found["is_still_improving"], found["is_behind"]) == (True, True)
+    assert list(found["by_vehicle"]) == ["car-0", "car-1", "car-2"]
+    values = [(each["fleet"], each["alone"]) for each in found["by_vehicle"].values()]
+    means = [sum(column) / 3 for column in zip(*values, strict=True)]
+    assert means == pytest.approx([found["fleet"], found["alone_own"]])
+
+    text = run(f"{SHORT} --set rate=0.005")
+    assert all(part in text for part in ("Try --steps 80", "Add --explain", "of 3 vehicles"))
+
+
+def test_a_fleet_that_is_not_behind_gets_no_controls(run):
+    found = run("--steps 200 --step-seconds 0.1 --set rate=0.2 --equal-hardware --explain --json")
+    assert (found["explanation"], found["is_still_improving"]) == (None, False)
+    assert found["advice"] == [
+        "The fleet is not clearly behind the pooled model, so no control has run."
+    ]
+
+
+@pytest.mark.parametrize(
+    ("gains", "shares"),
+    [
+        ((0.8, 0.0, 0.5), (0.8, 0.0, 0.0)),
+        ((0.5, 0.5, None), (0.25, 0.75, None)),
+        ((0.5, 0.5, 0.9), (0.25, 0.0, 0.75)),
+        ((None, 0.8, 0.2), (None, 0.6, 0.2)),
+    ],
+)
+def test_hardware_and_batch_norm_share_their_gain_with_the_data(gains, shares):
+    divided = explanation._divide(*(Cause(name="", share=each) for each in gains))
+    assert [each.share for each in divided] == pytest.approx(shares)
+
+
+@pytest.mark.parametrize(
+    ("headline", "values", "pooled", "is_behind"),
+    [
+        (ERROR, (420, 0.71), 0.16, True),
+        (ERROR, (420, 0.002), 0.001, False),
+        (ACCURACY, (0.1, 0.97), 0.98, True),
+        (ACCURACY, (0.1, 0.7), 0.705, False),
+        (ACCURACY, (0.1, 0.9, 0.86, 0.9, 0.86, 0.9), 0.92, False),
+        (Headline("likelihood", "max"), (-3, 9), 10, True),
+        (ACCURACY, (0.1, 0.9), float("nan"), False),
+    ],
+)
+def test_a_gap_is_clear_beyond_noise_and_at_any_scale(headline, values, pooled, is_behind):
+    assert Scale(headline, list(enumerate(values))).is_behind(values[-1], pooled) is is_behind
+
+
+def test_the_seed_deals_the_hardware_unless_it_is_equal(run, runs):
+    for flags in ("--seed 1", "--seed 2", "--equal-hardware"):
+        run(f"--steps 2 --step-seconds 0.1 {flags}")
+    first, second, equal = ([(v.step_seconds, v.tier) for v in each.vehicles] for each in runs)
+    assert first != second
+    assert sorted(first) == sorted(second)
+    assert set(equal) == {(0.1, "t2")}
+
+
+@pytest.mark.parametrize(
+    "compared",
+    ["strategy=auto,fedadam", "job.policy=sap,fedavg", "strategy_options.proximal_mu=0,5"],,
+)
+def test_job_options_are_compared(run, compared):
+    found = run(f"{SHORT} --compare {compared} --json")["comparison"]
+    assert found["parameter"] == compared.partition("=")[0].removeprefix("job.")
+    assert len({row["fleet"] for row in found["rows"]}) == 2
+
+
+def test_a_parameter_of_the_task_takes_precedence_over_a_job_option(run):
+    assert "check that the task uses policy" in run(f"{SHORT} --compare policy=a,b")
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--compare strategy=auto,adam", "job option strategy: use one of"),
+        ("--compare strategy=auto,no_such:Class", "strategy no_such:Class: ModuleNotFound"),
+        ("--compare server_rate=1,1.0", "repeats an earlier value"),
+        ("--compare outliers=alert,ignore", "does not take the job option outliers"),
+        ("--compare pacing=fixed,adaptive", "needs --days"),
+        ("--compare strategy=auto,fedavg --option strategy=auto", "both --option and --compare"),
+        ("--option stratgy=fedadam", "did you mean strategy"),
+        ("--explain --days 2", "takes no --days"),
+        ("--equal-hardware --e 4", "takes no --equal-hardware"),
+    ],
+)
+def test_an_option_that_cannot_take_effect_is_refused_before_training(run, runs, flags, message):
+    with pytest.raises(SettingsError, match=message):
+        run(flags)
+    assert not runs
+
+
+@pytest.mark.slow
+def test_three_folders_forecast_500_vehicles_that_train_continuously(run):
+    found = run(f"{SHORT} --vehicles 500 --minutes-a-day 360 --json", forecasts=True)
+    ahead = found["forecast"]
+    first, cloud = ahead["first_month_megabytes"], ahead["cloud_first_month_megabytes"]
+
+    assert (found["vehicles"], ahead["vehicles"], ahead["trains_continuously"]) == (3, 500, True)
+    assert 0 < first["low"] < first["likely"] < first["high"]
+    assert cloud["likely"] == pytest.approx(500 * first["likely"])
+    assert found["megabytes_per_node_month"] == pytest.approx(first["likely"], rel=0.01)
+    assert ahead["days_to_95_percent"]["likely"] == 1
+    assert "megabytes_per_month" in ahead["notes"][0]
+
+
+@pytest.mark.slow
+def test_the_forecast_of_a_fleet_in_turns_matches_its_simulation(run, runs):
+    trips = "--minutes-a-day 4 --never-together --step-seconds 0.2 --set rate=0.01"
+    run(f"{trips} --steps 200")
+    run(f"{trips} --days 30")
+    said, full = forecast(runs[0], 3), runs[1]
+
+    megabytes = full.result.monthly_megabytes(full.result.bytes_up + full.result.bytes_down)
+    assert said.costs.first_megabytes.likely == pytest.approx(megabytes, rel=0.3)
+    assert 0.5 <= said.duration.days.likely / (time_to_gain(full.scale)[0] / 86_400) <= 2
+
+
+def test_a_task_that_fails_as_its_data_grows_loses_only_its_days(run):
+    found = run(f"{SHORT} --never-together --set needs_rows=24 --json", forecasts=True)["forecast"]
+    assert found["days_to_95_percent"] is None
+    assert "too few rows" in found["notes"][-1]
+    assert found["first_month_megabytes"]["likely"] > 0
+
+
+def test_more_steps_and_more_data_move_the_gain_later_but_never_beyond_perfect():
+    simulated = Scale(ACCURACY, [(0, 0.1), (1, 0.6), (2, 0.7), (4, 0.8)])
+    plain, longer, larger = (
+        _projected(simulated, range(31), 50, data_gain, outlook)
+        for data_gain, outlook in ((0.0, 0.0), (0.0, 1.0), (0.3, 2.0))
+    )
+    assert 0.8 == plain.best() < longer.best() < larger.best() < 1
+    assert time_to_gain(plain)[0] == 4 < time_to_gain(longer)[0]

@@ -1,0 +1,94 @@
+"""The forecast follows the rules of pacing, and ``job create`` prints it."""
+
+from __future__ import annotations
+
+import argparse
+from dataclasses import replace
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from hetertrain.arrays import save_initial
+from hetertrain_cloud.forecast.activity import Workload, project
+from hetertrain_cloud.forecast.costs import CASES, estimate, rounded
+from hetertrain_cloud.forecast.schedule import Schedule
+from hetertrain_cloud.operator.job_requests import create_job
+from hetertrain_cloud.operator.traffic import traffic_lines
+from hetertrain_cloud.options import JobOptions
+
+LIKELY = CASES[0][0]
+
+
+def days_of(vehicles, minutes=40, days=4, options=(), **given):
+    schedule, options = Schedule(minutes_a_day=minutes), JobOptions(**dict(options))
+    work = Workload(vehicles=vehicles, size=1000, schedule=schedule, options=options, **given)
+    return project(work, LIKELY, days, 1)
+
+
+@pytest.mark.parametrize(("vehicles", "least", "most"), [(10, 1.3, 2), (300, 0.3, 0.65)])
+def test_a_fleet_that_is_apart_takes_fewer_turns_the_larger_it_is(vehicles, least, most):
+    days = days_of(vehicles, days=8)
+    assert least < np.mean([day.turns for day in days]) < most
+    assert [day.online_seconds for day in days] == pytest.approx([2400] * 8)
+    assert not any(day.continuous_seconds for day in days)
+
+
+def test_a_fleet_that_is_together_rests_until_its_data_has_grown():
+    fixed, growing = (days_of(8, 700, examples=300, first_examples=n) for n in (300, 10))
+    assert [day.continuous_seconds > 0 for day in fixed] == [True, False, False, False]
+    assert all(day.continuous_seconds > 0 for day in growing[:3])
+
+
+def test_only_a_cohort_of_a_large_fleet_trains_at_a_time():
+    (day,) = days_of(100_000, days=1)
+    assert 100_000 * day.continuous_seconds == pytest.approx(64 * 16 * 3600, rel=0.25)
+
+
+@pytest.mark.parametrize("options", [{"pacing": "fixed"}, {"policy": "fedbuff"}])
+def test_without_turns_a_vehicle_trains_whenever_it_is_on(options):
+    assert days_of(10, options=options)[0].continuous_seconds == pytest.approx(2400)
+
+
+def test_a_turn_ends_after_two_minutes():
+    day = days_of(10, step_seconds=30, examples=9000, first_examples=9000)[0]
+    assert day.turn_steps == pytest.approx(4 * day.turns)
+
+
+def test_a_fleet_that_trains_continuously_is_told_the_cost_and_its_bounds():
+    apart = Workload(vehicles=3, size=65_000, schedule=Schedule(never_together=True))
+    turns, fixed = estimate(apart), estimate(replace(apart, options=JobOptions(pacing="fixed")))
+
+    assert (turns.trains_continuously, fixed.trains_continuously) == (False, True)
+    assert fixed.first_megabytes.likely > 20 * fixed.continuous_megabytes_per_hour
+    assert turns.first_megabytes.low < turns.first_megabytes.likely < turns.first_megabytes.high
+    assert "megabytes_per_month" in fixed.continuous_text
+
+
+def test_job_create_prints_the_estimate_for_the_enrolled_fleet(tmp_path, capsys):
+    save_initial({"w": np.zeros((100, 650), np.float32)}, tmp_path / "model")
+    cloud = SimpleNamespace(upload=str, post=lambda _, body: body | {"nodes_eligible": 5})
+    given = dict.fromkeys(("file", "priority", "task", "start")) | {"name": "a", "parameters": {}}
+
+    create_job(cloud, argparse.Namespace(**given, initial_model=tmp_path / "model"))
+
+    assert estimate(Workload(vehicles=5, size=65_000)).traffic_text in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("specification", "vehicles", "size", "reason"),
+    [
+        ({}, 0, 10, "until vehicles are enrolled"),
+        ({}, 5, None, "without --task"),
+        ({"privacy": {}}, 5, 10, "private job"),
+        ({"policy": "of a newer cloud"}, 5, 10, "does not know"),
+    ],
+)
+def test_job_create_says_why_it_has_no_estimate(specification, vehicles, size, reason):
+    (line,) = traffic_lines({"specification": specification, "nodes_eligible": vehicles}, size)
+    assert reason in line
+
+
+def test_projected_figures_have_two_digits():
+    values = (0, 0.000_012_34, 1.04, 9.99, 123_456)
+    assert list(map(rounded, values)) == ["0", "0.000012", "1", "10", "120,000"]
