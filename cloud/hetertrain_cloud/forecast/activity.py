@@ -202,10 +202,10 @@ class _Job:
         """Train until the tick ends or most vehicles are on a plateau; return those seconds."""
         present, duty = online > 0, min(RULES.cohort_nodes / crowd, 1.0)
         whole = self._updates_to_plateau(self._update_steps, self._examples)
-        pace = duty * online / TICK_SECONDS / self._update_seconds / whole
-        left = np.sort((1 - self._done[present]) / pace[present])
+        rate = duty * online / TICK_SECONDS / self._update_seconds
+        left = np.sort((1 - self._done[present]) * whole[present] / rate[present])
         seconds = min(float(left[len(left) // 2]) + 1, TICK_SECONDS)
-        self._done += seconds * pace
+        self._done += seconds * rate / whole
         self._worked_at[present] = now + seconds
         day.continuous_seconds += seconds * duty * online.sum() / TICK_SECONDS / self._count
         return seconds

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from math import inf
 
 from hetertrain.codec.planes import MODEL_VALUES_MIN
 from hetertrain.core.pacing.turns import QUIET_SECONDS
@@ -20,9 +21,10 @@ MONTHS = 3
 CASES = (
     (Learner(windows=4, steps_per_example=16), 1.0),
     (Learner(windows=3, steps_per_example=0, takes_long_turns=False), 0.7),
-    (Learner(windows=6, steps_per_example=32), 1.4),
+    (Learner(windows=inf, steps_per_example=inf), 1.4),
 )
-"""The likely, a cheap and a costly task, each with a factor for the projection's own error."""
+"""The likely, a cheap and a costly task, each with a factor for the projection's own error. The
+loss of the costly one never stops falling, as when a large model memorises its data."""
 FLOAT_BYTES = 4
 HEARTBEAT_BYTES = 490
 TRIP_BYTES, TURN_BYTES, EVALUATION_BYTES, PERIOD_BYTES = 1200, 3300, 900, 1800
@@ -96,8 +98,9 @@ class Costs:
             )
         return (
             f"While {crowd} or more vehicles are online, they train continuously until their loss "
-            f"stops falling, at {rate} MB for each hour of training. {limit}, and the job option "
-            "stop_when ends the job at a target."
+            f"stops falling, at {rate} MB for each hour of training. How long that takes is a rough "
+            f"guess, and the top of each range assumes that it never stops. {limit}, and the job "
+            "option stop_when ends the job at a target."
         )
 
 

@@ -26,7 +26,7 @@ SAMPLE, STEPS, STEP_SECONDS = 6, 600, 1.0
 WIDE = {"width": 243, "rows": 600, "own_share": 0.5, "rate": 3e-4}
 """A model of 65,000 weights."""
 FLEETS: dict[tuple[int, int], tuple[str, dict[str, Any], bool]] = {
-    (30, 540): ("Surface", {"rows": 150, "own_share": 0.5}, False),
+    (30, 540): ("Surface", {"rows": 300, "width": 8, "own_share": 0.5}, False),
     (50, 120): ("Clusters", WIDE, True),
     (100, 40): ("Surface", {"rows": 750, "own_share": 0.5, "rate": 1e-3}, True),
 }
