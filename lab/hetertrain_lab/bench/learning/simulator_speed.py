@@ -30,7 +30,7 @@ VEHICLES = Vehicles(
 )
 SECONDS, QUICK_SECONDS = 120.0, 15.0
 EVALUATION_SECONDS = 6.0
-BATCH_EXAMPLES, HELD_OUT_EXAMPLES = 32, 64
+HELD_OUT_EXAMPLES = 64
 SIDE, WIDTH = 14, 60
 SEED = 1
 
@@ -39,6 +39,8 @@ class Perceptron(Task):
     """An MLP learns small digits with Adam."""
 
     headline_metric, headline_direction = "loss", "min"
+    batch_examples = 448
+    """Chosen so that the three tasks' steps are spread from 1.5 to 4 ms on a quiet machine."""
 
     def model(self, node: Node | None = None) -> nn.Module:
         """Build three hidden layers."""
@@ -47,7 +49,7 @@ class Perceptron(Task):
 
     def train_batches(self, node: Node) -> Iterator[Batch]:
         """Yield (pixels, labels) of the node's own examples without end."""
-        return shuffled_batches(*small_digits().share(node), BATCH_EXAMPLES, node.order_seed)
+        return shuffled_batches(*small_digits().share(node), self.batch_examples, node.order_seed)
 
     def examples(self, node: Node) -> int:
         """Count the node's examples."""
@@ -72,6 +74,8 @@ class Perceptron(Task):
 class BatchNorm(Perceptron):
     """A network with BatchNorm learns the same."""
 
+    batch_examples = 80
+
     def model(self, node: Node | None = None) -> nn.Module:
         """Build a convolution and two hidden layers, each normalised."""
         del node
@@ -85,6 +89,8 @@ class BatchNorm(Perceptron):
 
 class Transformer(Perceptron):
     """A transformer learns the same, with a digit's halves as its tokens."""
+
+    batch_examples = 16
 
     def model(self, node: Node | None = None) -> nn.Module:
         """Build two encoder layers."""
