@@ -51,6 +51,7 @@ class Backlog:
             StoreError: the disk is broken.
         """
         self.store = store
+        store.tracks_usage = True
         self.inbox_bytes_max = inbox_bytes_max
         self.outbox = Outbox(store, first_seq)
         self.inbox = Inbox(store)

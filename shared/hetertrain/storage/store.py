@@ -97,7 +97,7 @@ class Batch:
     wait_until: float = math.inf
     """Then it is due anyway."""
     usage: Usage | None = None
-    """Of the disk, once it is written; None: there was nothing to write."""
+    """As last measured, once it is written; None: there was nothing to write."""
 
     @property
     def is_empty(self) -> bool:
@@ -145,6 +145,9 @@ class Store:
             else:
                 self._notes[name] = text
         self.usage = self._measure()
+        self.tracks_usage = False
+        """Whether ``usage`` is measured again after each batch. That takes as long as a small
+        batch does, so only an owner that reads it asks for it."""
         boot = BOOT_FILE.read_text(encoding="utf-8").strip() if BOOT_FILE.exists() else "unknown"
         # Without a boot id, as on macOS, a kill cannot be told from a power cut.
         is_same_boot = boot != "unknown" and self.noted(_BOOT) == boot
@@ -392,7 +395,7 @@ class Store:
                 self._database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
                 self._write(batch)
         batch.writes.clear()  # The next batch may be long in coming.
-        batch.usage = self._measure()
+        batch.usage = self._measure() if self.tracks_usage else self.usage
 
     def _write(self, batch: Batch) -> None:
         with self._database:

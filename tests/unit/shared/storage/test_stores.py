@@ -449,3 +449,14 @@ def test_a_store_whose_creation_was_interrupted_is_created_again(tmp_path: Path)
     again = Store(tmp_path / FILE)
     assert (again.noted("name"), again.damage) == ("text", "")
     assert not (tmp_path / f"{FILE}.tmp").exists()
+
+
+@pytest.mark.parametrize("tracks_usage", [False, True])
+def test_usage_is_measured_again_only_for_an_owner_that_asks(
+    tmp_path: Path, tracks_usage: bool
+) -> None:
+    store = Store(tmp_path / FILE)
+    store.tracks_usage, before = tracks_usage, store.usage
+    Outbox(store, 1).put(1, bytes(100_000))
+    store.close(0.0)
+    assert (store.usage.used > before.used) is tracks_usage
