@@ -219,6 +219,8 @@ class ParameterLayout:
         """Return where the floats are that training changes, if it leaves these tensors alone. What
         is frozen between others counts as trained.
         """
+        if not frozen:
+            return WHOLE
         trained = [p for p in self.places if p.role in FLOATS and p.name not in frozen]
         start = min((place.start for place in trained), default=0)
         end = max((place.start + place.size for place in trained), default=self.size)
