@@ -9,6 +9,7 @@ of each. Those two therefore share their gain with the data (``_divide``).
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from math import inf
 
 from hetertrain.cli.progress import working
 from hetertrain.core.results.evaluation import summarise
@@ -20,6 +21,9 @@ from hetertrain_lab.trial.gap import Scale
 
 LENGTH_FACTOR = 4
 """The last control trains up to this many times as long, or until it reaches the pooled model."""
+LAG_UPDATES = 4
+"""What compression leaves out comes with the next few updates, on any link. A fleet that lags by
+no more than this many suffers only because its run is short."""
 SHARE_MIN = 0.15
 """A cause with a smaller share of the gap gets no remedy: another seed may move that much."""
 
@@ -34,8 +38,9 @@ TEXTS = {
     COMPRESSION: (
         "compression and slow links",
         "no compression, fast links",
-        "The links are too slow for this model at this step time. Share fewer tensors with the "
-        "task's 'shared', or send rarer and more precise updates: --compare pace_seconds=2,10,60.",
+        "Updates arrive late or in part. Check that --step-seconds is your vehicles' time, because "
+        "slower steps leave the links more time. Share fewer tensors with the task's 'shared', or "
+        "see whether exact updates pay on these links: --compare compression=on,off.",
     ),
     HARDWARE: (
         "unequal hardware",
@@ -129,7 +134,10 @@ class Explanation:
         notes += [
             f"Not tested: {TEXTS[c.name][0]}, because {c.reason}." for c in self.causes if c.reason
         ]
-        notes.append("Each control ran once. Confirm a close result with another --seed.")
+        notes.append(
+            "Causes that act together share a control's gain. Each control ran once: confirm a "
+            "close result with another --seed."
+        )
         title = f"Why the fleet has {format_number(self.fleet)}, not {format_number(self.pooled)}"
         return Part((title, ("cause", "control", "its result", "share"), rows), tuple(notes))
 
@@ -148,6 +156,7 @@ def explain(run: FleetRun, pooled: float, references: References) -> Explanation
     is_dense = run.scheduled.options().sync_policy().is_dense
     control = Control(is_lossless=True)
     compression = chain.remove(COMPRESSION, control, "the job does not compress" * is_dense)
+    passing = (compression.share or 0.0) * _passing_share(run, chain.newest)
     control = replace(chain.control, is_equal=True)
     is_equal = run.probe.settings.equal_hardware
     hardware = chain.remove(HARDWARE, control, "the vehicles are equal" * is_equal)
@@ -158,6 +167,9 @@ def explain(run: FleetRun, pooled: float, references: References) -> Explanation
         norm = replace(norm, reason="the model has no BatchNorm")
     elif not pool.obstacle and (figure := pooled_figure(references, mixes=False)) is not None:
         norm = Cause(name=BATCH_NORM, figure=figure, share=1 - chain.closed(figure))
+    if passing and length.share is not None:
+        compression = replace(compression, share=(compression.share or 0.0) - passing)
+        length = replace(length, share=length.share + passing)
     steps = LENGTH_FACTOR * run.steps
     found = [
         replace(cause, remedy=TEXTS[cause.name][2].format(steps=steps))
@@ -166,6 +178,14 @@ def explain(run: FleetRun, pooled: float, references: References) -> Explanation
         for cause in (compression, *_divide(hardware, data, norm), length)
     ]
     return Explanation(run.figure, pooled, tuple(found))
+
+
+def _passing_share(run: FleetRun, lossless: Scale) -> float:
+    """Return the share of a fleet's lag behind a ``lossless`` one that any compression causes."""
+    best = run.scale.best()
+    at = next((at for at, value in lossless.curve if lossless.lead(value, best) >= 0), inf)
+    lag = (1 - at / run.result.seconds) * run.result.updates / len(run.vehicles)
+    return LAG_UPDATES / max(lag, LAG_UPDATES)
 
 
 def _divide(hardware: Cause, data: Cause, norm: Cause) -> tuple[Cause, Cause, Cause]:
@@ -194,6 +214,8 @@ class _Chain:
     def __init__(self, run: FleetRun, pooled: float) -> None:
         self.control = Control()
         """The changes that have helped so far."""
+        self.newest = run.scale
+        """The curve of the last control that ran."""
         self._run, self._pooled = run, pooled
         self._closed, self._seconds = self.closed(run.scale.best()), run.planned_seconds
 
@@ -227,6 +249,7 @@ class _Chain:
         except (TaskError, TrainError) as error:
             return f"the control failed ({error})"
         self._seconds = found.planned_seconds / control.length
+        self.newest = found.scale
         return found.scale
 
     def _credit(self, name: str, figure: float) -> Cause:

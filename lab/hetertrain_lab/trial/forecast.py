@@ -79,7 +79,7 @@ class Forecast:
             "MB of a vehicle, later months": costs.later_megabytes,
             f"{unit} of the cloud, first month": costs.first_megabytes.times(factor),
             f"{unit} of the cloud, later months": costs.later_megabytes.times(factor),
-            "CPU minutes of training a day": costs.cpu_minutes,
+            "CPU minutes a day, median vehicle": costs.cpu_minutes,
             "days until 95 % of the gain" + level * bool(self.duration.days): self.duration.days,
         }
         rows = [
