@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import shlex
+import signal
 import threading
 from types import SimpleNamespace
 
@@ -18,6 +19,7 @@ from hetertrain.core.results.evaluation import Headline
 from hetertrain.errors import SettingsError
 from hetertrain_lab import cli
 from hetertrain_lab.demo.references import References
+from hetertrain_lab.demo.run import listen_for_interrupts
 from hetertrain_lab.trial import explanation
 from hetertrain_lab.trial import run as trial
 from hetertrain_lab.trial.duration import _projected, time_to_gain
@@ -164,6 +166,7 @@ def test_hardware_and_batch_norm_share_their_gain_with_the_data(gains, shares):
         (ACCURACY, (0.1, 0.97), 0.98, True),
         (ACCURACY, (0.1, 0.7), 0.705, False),
         (ACCURACY, (0.1, 0.9, 0.86, 0.9, 0.86, 0.9), 0.92, False),
+        (ERROR, (1, 0.8, 2.6, 1.4, 3, 0.7), 0.16, True),
         (Headline("likelihood", "max"), (-3, 9), 10, True),
         (ACCURACY, (0.1, 0.9), float("nan"), False),
     ],
@@ -191,7 +194,7 @@ def test_the_seed_deals_the_hardware_unless_it_is_equal(run, runs):
 
 @pytest.mark.parametrize(
     "compared",
-    ["strategy=auto,fedadam", "job.policy=sap,fedavg", "strategy_options.proximal_mu=0,5"],,
+    ["strategy=auto,fedadam", "job.policy=sap,fedavg", "strategy_options.proximal_mu=0,5"],
 )
 def test_job_options_are_compared(run, compared):
     found = run(f"{SHORT} --compare {compared} --json")["comparison"]
@@ -240,13 +243,12 @@ def test_three_folders_forecast_500_vehicles_that_train_continuously(run):
 @pytest.mark.slow
 def test_the_forecast_of_a_fleet_in_turns_matches_its_simulation(run, runs):
     trips = "--minutes-a-day 4 --never-together --step-seconds 0.2 --set rate=0.01"
-    run(f"{trips} --steps 200")
-    run(f"{trips} --days 30")
-    said, full = forecast(runs[0], 3), runs[1]
+    said = run(f"{trips} --steps 200 --json", forecasts=True)["forecast"]
+    megabytes = run(f"{trips} --days 30 --json")["megabytes_per_node_month"]
+    days = time_to_gain(runs[1].scale)[0] / 86_400
 
-    megabytes = full.result.monthly_megabytes(full.result.bytes_up + full.result.bytes_down)
-    assert said.costs.first_megabytes.likely == pytest.approx(megabytes, rel=0.3)
-    assert 0.5 <= said.duration.days.likely / (time_to_gain(full.scale)[0] / 86_400) <= 2
+    assert said["first_month_megabytes"]["likely"] == pytest.approx(megabytes, rel=0.3)
+    assert 0.5 <= said["days_to_95_percent"]["likely"] / days <= 2
 
 
 def test_a_task_that_fails_as_its_data_grows_loses_only_its_days(run):
@@ -254,6 +256,24 @@ def test_a_task_that_fails_as_its_data_grows_loses_only_its_days(run):
     assert found["days_to_95_percent"] is None
     assert "too few rows" in found["notes"][-1]
     assert found["first_month_megabytes"]["likely"] > 0
+
+
+def test_a_server_optimiser_gets_no_days_from_turns_that_lack_it(run):
+    found = run(f"{SHORT} --never-together --option strategy=fedadam --json", forecasts=True)
+    assert found["forecast"]["days_to_95_percent"] is None
+    assert "only --days simulates" in found["forecast"]["notes"][-1]
+
+
+def test_a_baseline_that_was_cut_short_does_not_clear_the_fleet(run, monkeypatch):
+    monkeypatch.setattr(trial, "SECONDS", 0.0)
+    assert run(f"{SHORT} --explain --json")["is_behind"] is None
+
+
+def test_ctrl_c_ends_the_work_after_the_baselines(run, monkeypatch):
+    monkeypatch.setattr(trial, "listen_for_interrupts", listen_for_interrupts)
+    before = signal.getsignal(signal.SIGINT)
+    run("--steps 2 --step-seconds 0.1")
+    assert signal.getsignal(signal.SIGINT) is before
 
 
 def test_more_steps_and_more_data_move_the_gain_later_but_never_beyond_perfect():

@@ -13,6 +13,7 @@ from math import inf
 from hetertrain.codec.planes import MODEL_VALUES_MIN
 from hetertrain.core.pacing.turns import QUIET_SECONDS
 from hetertrain.text import many
+from hetertrain.wire.node.heartbeat import PACED_SECONDS_MAX
 from hetertrain_cloud.forecast.activity import RULES, Day, Learner, Workload, project
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 
@@ -26,8 +27,8 @@ CASES = (
 """The likely, a cheap and a costly task, each with a factor for the projection's own error. The
 loss of the costly one never stops falling, as when a large model memorises its data."""
 FLOAT_BYTES = 4
-HEARTBEAT_BYTES = 490
-TRIP_BYTES, TURN_BYTES, EVALUATION_BYTES, PERIOD_BYTES = 1200, 3300, 900, 1800
+HEARTBEAT_BYTES, HEARTBEAT_SECONDS = 490, 2.0
+TRIP_BYTES, TURN_BYTES, EVALUATION_BYTES, PERIOD_BYTES = 1200, 3300, 900, 800
 """The small messages that come with a trip, a turn, an evaluation and a continuous update."""
 SMALL_UPDATE_BYTES = 4300
 """The codec does not shrink a payload below about this size."""
@@ -94,11 +95,12 @@ class Costs:
         if not work.options.turn_steps():
             return (
                 f"With these options, a vehicle trains whenever it is on, at {rate} MB an hour. "
-                f"{limit}; without pacing, policy, pace_seconds and max_versions, vehicles rest."
+                f"{limit}. Vehicles rest between turns if you leave the job options pacing, "
+                "policy, pace_seconds and max_versions unset."
             )
         return (
-            f"While {crowd} or more vehicles are online, they train continuously until their loss "
-            f"stops falling, at {rate} MB for each hour of training. How long that takes is a rough "
+            f"With at least {many(crowd, 'vehicle')} online, training is continuous until the loss "
+            f"stops falling, and costs a vehicle {rate} MB an hour. How long that takes is a rough "
             f"guess, and the top of each range assumes that it never stops. {limit}, and the job "
             "option stop_when ends the job at a target."
         )
@@ -121,7 +123,7 @@ def estimate(workload: Workload, seed: int = 1) -> Costs:
 
     def minutes(day: Day, factor: float) -> float:
         seconds = day.turn_steps * workload.step_seconds + day.continuous_seconds
-        return factor * seconds / 60 / MONTH_DAYS
+        return min(factor * seconds, day.online_seconds) / 60 / MONTH_DAYS
 
     first_megabytes, rate = span(megabytes, first), _continuous_rate(workload) / 1e6
     continuous = rate * sum(day.continuous_seconds for day in runs[0][0][first])
@@ -155,10 +157,14 @@ def _bytes_of(day: Day, work: Workload) -> float:
 
 def _continuous_rate(work: Workload) -> float:
     """Return the bytes a second of a vehicle that trains continuously."""
+    policy, seconds = work.options.sync_policy(), work.update_seconds
+    if work.update_bytes is not None:
+        return work.update_bytes / seconds
     payloads = _compressed(work.size, PERIOD_UP) + _compressed(work.size, VERSION)
-    if work.options.sync_policy().is_dense:
+    if policy.is_dense:
         payloads = 2 * FLOAT_BYTES * work.size
-    return (work.update_bytes or payloads + PERIOD_BYTES) / work.update_seconds
+    paced = min(seconds / 2, PACED_SECONDS_MAX) if policy.pace_seconds else 0.0
+    return (payloads + PERIOD_BYTES) / seconds + HEARTBEAT_BYTES / max(paced, HEARTBEAT_SECONDS)
 
 
 def _compressed(size: int, bytes_per_value: float) -> float:

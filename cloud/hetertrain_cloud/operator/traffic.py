@@ -43,8 +43,11 @@ def traffic_lines(job: Mapping[str, Any], size: int | None) -> list[str]:
     except ValidationError:  # The job exists, so its cloud is newer than this command.
         return ["traffic: not estimated for options that this version does not know"]
     costs = estimate(Workload(vehicles=vehicles, size=size, options=options))
+    month = costs.traffic_text
+    if options.max_versions is not None:
+        month = f"The job ends at version {options.max_versions:,}, so no month is estimated."
     return [
-        f"traffic: {costs.traffic_text} Packages and releases come on top.",
+        f"traffic: {month} Packages and releases come on top.",
         f"traffic: {costs.continuous_text} These figures assume a second a step; hetertrain try "
         "forecasts your task, for any fleet.",
     ]

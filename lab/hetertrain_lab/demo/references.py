@@ -32,7 +32,7 @@ from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_lab.demo.fleet import fork_server
 from hetertrain_lab.reports.report import ALONE_OWN, POOLED, Report, evaluation_warnings
 from hetertrain_lab.sim.fleet_task import FleetTask, Selection, attributed_to, copy_personal
-from hetertrain_lab.sim.pooling import Pool, pool_data
+from hetertrain_lab.sim.pooling import Pool, feed, pool_data
 from hetertrain_vehicle.training.trainer import Trainer
 
 POLL_SECONDS = 0.5
@@ -252,7 +252,7 @@ class PooledTrainer(Trainer):
         self._rng = random.Random(seed)  # noqa: S311  # replayed, not secret
         self._done, self._is_pooled = 0, pooled is not None
         if pooled is not None:
-            self._batches = pooled
+            feed(self, pooled)
         named = self.model.named_parameters()
         personal = [p for n, p in named if matches(n.replace(COMPILED, ""), self.task.local)]
         self._states: dict[str, dict[torch.Tensor, Any]] = {

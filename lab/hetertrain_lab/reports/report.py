@@ -379,8 +379,8 @@ def _by_vehicle(report: Report, num_shown: int | None = None) -> list[Part]:
     score, rows = report.goal.score, []
     for node, fleet in report.fleet_by_vehicle.items():
         alone = report.own.get(node, {}).get(report.metric)
-        lead = inf if fleet is None or alone is None else score(fleet) - score(alone)
-        better = "–" if lead in (0, inf) else "the fleet" if lead > 0 else "alone"
+        lead = -inf if fleet is None or alone is None else score(fleet) - score(alone)
+        better = "–" if lead in (0, -inf) else "the fleet" if lead > 0 else "alone"
         name = report.names.get(node, node)
         rows.append((lead, (name, format_number(fleet), format_number(alone), better)))
     if not rows:
@@ -388,9 +388,7 @@ def _by_vehicle(report: Report, num_shown: int | None = None) -> list[Part]:
     shown = [row for _, row in sorted(rows)][:num_shown]
     title = f"{report.metric} on each vehicle's own data"
     table = (title, ("vehicle", "the fleet's model", "alone", "better"), shown)
-    note = (
-        f"The fleet's model is better on {sum(0 < lead < inf for lead, _ in rows)} of {len(rows)}"
-    )
+    note = f"The fleet's model is better on {sum(lead > 0 for lead, _ in rows)} of {len(rows)}"
     more = f"; the report also lists the other {len(rows) - len(shown)}" * (len(rows) > len(shown))
     return [Part(table, (f"{note} vehicles{more}.",))]
 

@@ -20,7 +20,7 @@ from torch.utils import data as torch_data
 
 from hetertrain.core.layout import matches
 from hetertrain.task import Batch, read_tensors
-from hetertrain.task.device import forked_rng
+from hetertrain.task.evaluating import seeded
 from hetertrain.task.failures import describe
 from hetertrain_lab.sim.fleet_task import FleetTask
 from hetertrain_vehicle.training.batches import repeated
@@ -32,8 +32,6 @@ WARM_UP_STEPS = 3
 """The checks use a model after these steps, because an output layer of zeros ignores its input."""
 TOLERANCE = 1e-5
 """Two losses are equal within this share, which covers another order of summation."""
-NOISE_FACTOR = 3
-"""A random loss may also differ by this many times what other seeds change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,48 +58,52 @@ def pool_data(fleet: FleetTask, vehicles: Sequence[Trainer], seed: int) -> Pool:
 
 
 def _pool(fleet: FleetTask, vehicles: Sequence[Trainer], seed: int) -> Pool:
-    judge = _Judge(fleet.trainer(vehicles[0].node))
     samples = [next(each._batches) for each in vehicles]
+    judge = _Judge(fleet.trainer(vehicles[0].node), samples[0])
     for vehicle, batch in zip(vehicles, samples, strict=True):
         if not judge.agrees(batch, batch, vehicle):
-            return Pool(None, "the task's loss depends on the vehicle, not only on the batch")
+            return Pool(None, "the task's loss depends on more than its batch and the model")
     whole = _in_proportion(vehicles, [fleet.examples(each) for each in vehicles])
     generator = torch.Generator().manual_seed(seed)
-    for batch in samples[:BUFFER_BATCHES]:
-        order = torch.randperm(_num_rows(batch), generator=generator)
-        if len(order) and not judge.agrees(batch, _rows(batch, order)):
-            return Pool(whole, "the loss depends on the order along a batch's first axis")
-    mixed = _from_loaders(vehicles, judge, generator)
-    if mixed is None and not all(map(_num_rows, samples)):
-        return Pool(whole, "a batch does not consist of tensors with one row for each example")
-    if mixed is None and len({_shape(batch) for batch in samples}) > 1:
-        return Pool(whole, "the examples of different batches have different shapes")
-    mixed = _shuffled(whole, generator) if mixed is None else mixed
+    if (mixed := _from_loaders(vehicles, judge, generator)) is None:
+        if obstacle := _obstacle_to_rows(samples, judge, generator):
+            return Pool(whole, obstacle)
+        mixed = _shuffled(whole, generator)
     judge.loss(first := next(mixed))
     return Pool(chain([first], mixed))
 
 
-class _Judge:
-    """Tells by a task's loss whether two batches mean the same."""
+def feed(trainer: Trainer, batches: Iterator[Batch]) -> None:
+    """Have a trainer that has made no step train on ``batches`` in place of its own."""
+    next(trainer._batches)  # A generator may prepare its task object before the first batch.
+    trainer._batches = batches
 
-    def __init__(self, trainer: Trainer) -> None:
+
+class _Judge:
+    """Tells by a task's loss whether two batches mean the same. Noise would hide a difference, so
+    the model is in eval mode where the loss allows that, and the seed is fixed.
+    """
+
+    def __init__(self, trainer: Trainer, batch: Batch) -> None:
         self._trainer = trainer
         for _ in range(WARM_UP_STEPS):
             trainer.step()
+        trainer.model.eval()
+        try:
+            self.loss(batch)
+        except Exception:  # A detector computes its loss only in training mode.
+            trainer.model.train()
 
-    def loss(self, batch: Batch, vehicle: Trainer | None = None, seed: int = 0) -> float:
+    def loss(self, batch: Batch, vehicle: Trainer | None = None) -> torch.Tensor:
         model = self._trainer.model
-        with forked_rng(model, seed):  # The task may change its batch, so it gets a copy.
-            loss = (vehicle or self._trainer).task.loss(model, _map(_cloned, batch))
-        return float(loss.detach())
+        with seeded(model):  # The task may change its batch, so it gets a copy.
+            return (vehicle or self._trainer).task.loss(model, _map(_cloned, batch)).detach()
 
     def agrees(self, batch: Batch, other: Batch, vehicle: Trainer | None = None) -> bool:
         """Tell whether ``other`` has the loss of ``batch``, also in ``vehicle``'s task object."""
         usual, found = self.loss(batch), self.loss(other, vehicle)
-        if isclose(usual, found, rel_tol=TOLERANCE):
-            return True
-        noise = max(abs(self.loss(batch, seed=seed) - usual) for seed in range(1, 5))
-        return abs(found - usual) <= NOISE_FACTOR * noise
+        tolerance = max(TOLERANCE, 2 * torch.finfo(usual.dtype).eps)
+        return isclose(float(usual), float(found), rel_tol=tolerance)
 
 
 def _in_proportion(vehicles: Sequence[Trainer], examples: Sequence[int]) -> Iterator[Batch]:
@@ -125,6 +127,11 @@ def _from_loaders(
     for loader, item in zip(loaders, items, strict=True):
         if not judge.agrees(loader.collate_fn([item, item]), collate([item, item])):
             return None
+    # A loader that shuffles shows by that alone that the order of its examples means nothing.
+    if type((first := loaders[0]).sampler) is torch_data.SequentialSampler:
+        own = [first.dataset[index] for index in range(min(first.batch_size, len(first.dataset)))]
+        if not judge.agrees(collate(own), collate(own[1::2] + own[::2])):
+            return None
     try:
         collate(items)
     except (RuntimeError, ValueError):  # The vehicles' examples have different shapes.
@@ -145,6 +152,19 @@ def _is_plain_loader(data: object) -> bool:
         and data.batch_size is not None
         and type(data.sampler) in (torch_data.RandomSampler, torch_data.SequentialSampler)
     )
+
+
+def _obstacle_to_rows(samples: Sequence[Batch], judge: _Judge, generator: torch.Generator) -> str:
+    """Say why batches like these cannot exchange their rows; empty if they can."""
+    if not all(map(_num_rows, samples)):
+        return "a batch does not consist of tensors with one row for each example"
+    if len({_shape(batch) for batch in samples}) > 1:
+        return "the examples of different batches have different shapes"
+    for batch in samples[:BUFFER_BATCHES]:
+        order = torch.randperm(_num_rows(batch), generator=generator)
+        if not judge.agrees(batch, _rows(batch, order)):
+            return "the loss changes with the order along a batch's first axis"
+    return ""
 
 
 def _shuffled(whole: Iterator[Batch], generator: torch.Generator) -> Iterator[Batch]:

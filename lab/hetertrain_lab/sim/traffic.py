@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from hetertrain.core.recipe import former_constants
 from hetertrain_cloud.forecast.activity import Workload
 from hetertrain_cloud.forecast.costs import Costs, estimate
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
@@ -86,3 +87,6 @@ def sampled_traffic(
         step_seconds=math.sqrt(math.prod(group.step_seconds)),
     )
     return projected_traffic(estimate(work, seed))
+
+
+__getattr__ = former_constants(__name__, SAMPLE_DAYS=2, PARAMETERS_MAX=20_000, TURNS_A_TRIP_MAX=4)

@@ -16,6 +16,7 @@ from pathlib import Path
 import numpy as np
 
 from hetertrain.cli.progress import track
+from hetertrain.core.strategies import AUTO
 from hetertrain.text import duration, many
 from hetertrain_cloud.forecast.costs import Costs, Span, rounded
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS
@@ -49,7 +50,8 @@ class Duration:
     """The headline metric's value at that point."""
 
 
-NO_GAIN = Duration(None, "The days are not known, because the model did not improve.")
+def _unknown(reason: str) -> Duration:
+    return Duration(None, f"The days are not known, because {reason}.")
 
 
 def project_duration(run: FleetRun, costs: Costs, folder: Path) -> Duration:
@@ -60,13 +62,16 @@ def project_duration(run: FleetRun, costs: Costs, folder: Path) -> Duration:
     """
     scale = run.scale
     if not _has_improved(scale):
-        return NO_GAIN
+        return _unknown("the model did not improve")
     if run.probe.settings.days == MONTH_DAYS and costs.workload.vehicles == len(run.probe.nodes):
         at, level = time_to_gain(scale)
         days = _widened([at / DAY_SECONDS])
         return Duration(days, "The days are those of the simulated month.", level)
     if costs.trains_continuously:
         return _continuously(run, costs)
+    strategy = costs.workload.options.strategy_config()
+    if strategy.has_optimizer and strategy.name != AUTO:
+        return _unknown(f"only --days simulates turns with the strategy {strategy.name}")
     return _in_turns(run, costs, folder)
 
 
@@ -87,7 +92,7 @@ def _continuously(run: FleetRun, costs: Costs) -> Duration:
     totals = accumulate(day.continuous_seconds for day in costs.days)
     by_steps = next((day for day, total in enumerate(totals, 1) if total >= needed), None)
     if by_steps is None:
-        return Duration(None, "The days are not known: vehicles rest before the trial's steps.")
+        return _unknown("vehicles stop training before they have made the steps of the trial")
     basis = (
         "The days are projected from the trial, whose vehicles had 95 % of its gain after "
         f"{duration(needed)} of training."
@@ -115,9 +120,9 @@ def _in_turns(run: FleetRun, costs: Costs, folder: Path) -> Duration:
     loop, scale = simulate("simulates turns", 1.0, STEPS_FACTOR * run.result.steps, seconds)
     end, turns = scale.curve[-1][0], many(loop.num_turns, "turn")
     if end < MONTH_DAYS and loop.num_turns < TURNS_MIN:
-        return Duration(None, f"The days are not known from only {turns}: use more --steps.")
+        return _unknown(f"a trial of this length allows only {turns} to be simulated")
     if not _has_improved(scale):
-        return NO_GAIN
+        return _unknown(f"no better model came of {turns}")
     basis = (
         f"The days refer to the first month's gain. The sample's vehicles took {turns} with real "
         f"gradients, as many as {work.vehicles:,} vehicles take in {rounded(end)} days, and "

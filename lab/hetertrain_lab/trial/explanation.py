@@ -44,9 +44,9 @@ TEXTS = {
     ),
     HARDWARE: (
         "unequal hardware",
-        "and equal vehicles",
-        "Fast vehicles pull the model towards their own data. If your vehicles are alike, use "
-        "--equal-hardware. Otherwise slow the fast ones with the vehicle setting "
+        "equal vehicles",
+        "Fast vehicles count for more than their data, and slow ones for less. If your vehicles "
+        "are alike, use --equal-hardware. Otherwise slow the fast ones with the vehicle setting "
         "trainer_cpu_share, or give all the same steps: --compare policy=sap,fedavg.",
     ),
     BATCH_NORM: (
@@ -57,7 +57,7 @@ TEXTS = {
     ),
     DATA: (
         "unlike data",
-        "and data dealt evenly",
+        "data dealt evenly",
         "Between updates, each vehicle drifts towards its own data. Send updates sooner (--compare "
         "pace_steps=2,5,10), or restrain the drift (--compare "
         "strategy_options.proximal_mu=0,0.1,1). If vehicles differ in a way that the inputs do not "
@@ -65,7 +65,7 @@ TEXTS = {
     ),
     LENGTH: (
         "too short a run",
-        f"and up to {LENGTH_FACTOR} times the steps",
+        f"up to {LENGTH_FACTOR} times the steps",
         "The fleet's steps are parallel, and achieve less than as many in a row. Train longer "
         "(--steps {steps}), with any learning rate schedule lengthened to match, or compare higher "
         "learning rates. A real job trains until its loss stops falling.",
@@ -135,8 +135,8 @@ class Explanation:
             f"Not tested: {TEXTS[c.name][0]}, because {c.reason}." for c in self.causes if c.reason
         ]
         notes.append(
-            "Causes that act together share a control's gain. Each control ran once: confirm a "
-            "close result with another --seed."
+            "A control keeps the changes above it that helped, and causes that act together share "
+            "its gain. Each control ran once: confirm a close result with another --seed."
         )
         title = f"Why the fleet has {format_number(self.fleet)}, not {format_number(self.pooled)}"
         return Part((title, ("cause", "control", "its result", "share"), rows), tuple(notes))
@@ -144,10 +144,10 @@ class Explanation:
 
 @working("trains a pooled model")
 def pooled_figure(references: References, *, mixes: bool = True) -> float | None:
-    """Train the pooled model in this process, and return its headline metric if it has one."""
+    """Train the pooled model in this process, and return its headline metric if it finishes."""
     assert references.headline is not None, "a fleet has run"
-    results = references.pooled(mixes=mixes)[POOLED].results
-    return summarise(results).metrics.get(references.headline.name)
+    found = references.pooled(mixes=mixes)[POOLED]
+    return None if found.stopped else summarise(found.results).metrics.get(references.headline.name)
 
 
 def explain(run: FleetRun, pooled: float, references: References) -> Explanation:
@@ -162,7 +162,7 @@ def explain(run: FleetRun, pooled: float, references: References) -> Explanation
     hardware = chain.remove(HARDWARE, control, "the vehicles are equal" * is_equal)
     pool = run.probe.pool()
     data, length = chain.lengthen(replace(chain.control, batches=pool.batches), pool.obstacle)
-    norm = Cause(name=BATCH_NORM, reason=pool.obstacle)
+    norm = Cause(name=BATCH_NORM, reason=pool.obstacle or "the control did not finish")
     if not run.probe.has_batch_norm:
         norm = replace(norm, reason="the model has no BatchNorm")
     elif not pool.obstacle and (figure := pooled_figure(references, mixes=False)) is not None:

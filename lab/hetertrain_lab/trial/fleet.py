@@ -16,6 +16,7 @@ from hetertrain.task import Batch
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.reports.report import Report, Run, by_reason, evaluation_warnings
+from hetertrain_lab.sim.pooling import feed
 from hetertrain_lab.sim.processes import VehicleProcess
 from hetertrain_lab.sim.refusals import ExplainedFleet
 from hetertrain_lab.sim.scenario import Scenario, Vehicles, parse_scenario, plan_vehicles
@@ -121,7 +122,7 @@ class TrialFleet(ExplainedFleet):
         for vehicle in self.vehicles:
             trainer = self.lesson.learner(vehicle._index, 1)
             assert isinstance(trainer, Trainer), "a trial has a task, and no attackers"
-            trainer._batches = batches
+            feed(trainer, batches)
 
     def _evaluate_last(self) -> None:
         is_short = sum(self._tally().lags.values()) < UPDATES_MIN * len(self.vehicles)

@@ -122,14 +122,14 @@ def _workload(run: FleetRun, vehicles: int) -> Workload:
         step_seconds=run.timing.step_seconds,
         examples=round(fmean(run.probe.examples.values())),
     )
+    # Vehicles that wait for each other in the trial would mostly be alone on their trips.
+    if work.options.sync_policy().hold_after_update:
+        return work
     if run.timing.steps is None or result.updates < UPDATES_MIN * len(run.vehicles):
         return work
-    rate = (result.bytes_up + result.bytes_down) / len(run.vehicles) / result.seconds
     has_plateau = 2 * sum(each.need == Need.LEARNING for each in run.vehicles) < len(run.vehicles)
     return replace(
         work,
-        update_bytes=(result.bytes_up + result.bytes_down) / result.updates
-        if work.options.turn_steps()
-        else rate * work.update_seconds,
+        update_bytes=(result.bytes_up + result.bytes_down) / result.updates,
         plateau_steps=run.steps if has_plateau else inf,
     )

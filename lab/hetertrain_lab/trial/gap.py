@@ -15,7 +15,8 @@ GAIN_SHARE_MIN = 1e-4
 """Less than this share of the whole gain is no difference, even between errors near zero."""
 LATE_SHARE, LATE_GAIN_SHARE = 0.25, 0.02
 """A curve still improves if this last share of the run has gained that share of either."""
-NOISE_POINTS = 8
+NOISE_POINTS, NOISE_SHARE_MAX = 8, 0.1
+"""Swings beyond this share of the gain are instability, which excuses no gap."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +58,8 @@ class Scale:
         of the distance that ``other`` has from a perfect value, or from the untrained model's.
         """
         gain = abs(other - self.curve[0][1])
-        least = max(share * min(self.distance(other), gain), GAIN_SHARE_MIN * gain, self.noise)
+        noise = min(self.noise, NOISE_SHARE_MAX * gain)
+        least = max(share * min(self.distance(other), gain), GAIN_SHARE_MIN * gain, noise)
         return isfinite(other) and self.lead(other, value) > least
 
     @property

@@ -8,8 +8,10 @@ would cost a fleet of any size.
 
 from __future__ import annotations
 
+import signal
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -78,7 +80,7 @@ def run_trial(settings: TrialSettings) -> dict[str, object]:
     if settings.privacy:
         privacy = read_privacy(settings.privacy, size)
     check_report_files(settings.directory)
-    _check_schedule(settings, size)
+    _check_schedule(settings)
     if settings.compare:
         settings = with_compared_option(settings)
         check_values(settings)
@@ -100,10 +102,10 @@ def _find_folders(settings: TrialSettings) -> Folders | None:
     return find_folders(settings.data, settings.num_vehicles, settings.seed)
 
 
-def _check_schedule(settings: TrialSettings, num_vehicles: int) -> None:
+def _check_schedule(settings: TrialSettings) -> None:
     """Refuse trips that do not fit the whole fleet's day, before anything is trained."""
-    if not settings.privacy:
-        group = {"count": min(num_vehicles, GROUP_MAX), "schedule": settings.schedule}
+    if settings.num_vehicles and not settings.privacy:
+        group = {"count": min(settings.num_vehicles, GROUP_MAX), "schedule": settings.schedule}
         parse_scenario({"name": "trial", "days": MONTH_DAYS, "vehicles": [group]})
 
 
@@ -193,11 +195,13 @@ def _conclude(
         lead=None if comparison is None else comparison.lead(),
     )
     references = references_of(run, SECONDS)
-    with track("trains the baselines", len(nodes) + 1) as on_progress:
+    with track("trains the baselines", len(nodes) + 1) as on_progress, _own_signal_handlers():
         found = references.measure(None, listen_for_interrupts(), on_progress)
     report = references.add_to(report, found)
     pooled, _ = report.figures(report.metric)[POOLED]
     is_behind = None if pooled is None else run.scale.is_behind(run.figure, pooled)
+    if not is_behind and POOLED in found and found[POOLED].stopped:
+        is_behind = None  # A baseline that was cut short shows a gap, but not that there is none.
     explanation = None
     if settings.explains and is_behind and pooled is not None:
         explanation = explain(run, pooled, references)
@@ -251,6 +255,18 @@ def _figures(report: Report) -> dict[str, object]:
     }
 
 
+@contextmanager
+def _own_signal_handlers() -> Iterator[None]:
+    """Restore the handlers that a block replaces, so that Ctrl-C ends the work after it."""
+    before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            if signal.getsignal(number) is not handler:
+                signal.signal(number, handler)
+
+
 def _fleet_size(run: FleetRun, data: TrialData) -> int:
     """Return the vehicles to forecast: those asked for, or else those that can train."""
     asked = run.probe.settings.num_vehicles or 0
@@ -269,7 +285,7 @@ def _advice(run: FleetRun, is_behind: bool | None) -> tuple[str, ...]:
     if is_behind and not settings.explains and settings.days is None:
         found.append("The fleet is clearly behind the pooled model. Add --explain to find out why.")
     elif settings.explains and is_behind is None:
-        found.append("The pooled model has no value, so no gap can be explained.")
+        found.append("The pooled model has not finished, so the gap is not known.")
     elif settings.explains and not is_behind:
         found.append("The fleet is not clearly behind the pooled model, so no control has run.")
     return tuple(found)

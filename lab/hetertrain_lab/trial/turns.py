@@ -20,6 +20,7 @@ from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import Vector
 from hetertrain.core.recipe import RECIPE
 from hetertrain.core.results.evaluation import summarise
+from hetertrain.core.strategies import AUTO
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_cloud.forecast.activity import Day, Workload
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS
@@ -122,6 +123,7 @@ class TurnLoop:
         trainer, short = self._trainers[index], min(work.options.turn_steps(), steps)
         with attributed_to(self._probe.learning.names.get(trainer.node.id, trainer.node.id)):
             trainer.load(model.vector, model.integers)
+            trainer.pull_towards(model.vector, work.options.strategy_config().proximal_mu)
             trainer.reset_optimizer()
             trainer.num_steps = 0
             trainer.progress = replace(
@@ -155,7 +157,7 @@ class TurnLoop:
         self._norm = rules.smoothing * (self._norm or norm) + (1 - rules.smoothing) * norm
         if turns <= rules.early_turns:
             self._early_norm = _norm(self._model.vector)
-        if work.options.server_rate is not None:
+        if work.options.strategy_config().name != AUTO:
             return 1.0
         return algorithm.turn_rate(turns, self._norm, self._early_norm, self._heard(work), rules)
 

@@ -44,7 +44,7 @@ def evaluate(
     """
     import torch
 
-    with _preserved(model), _seeded(model):
+    with _preserved(model), seeded(model):
         model.eval()
         returned = task.evaluate(model, node)
         with torch.no_grad():  # Else torch warns when a loss becomes a number.
@@ -84,7 +84,8 @@ def _preserved(model: nn.Module) -> Iterator[None]:
 
 
 @contextmanager
-def _seeded(model: nn.Module) -> Iterator[None]:
+def seeded(model: nn.Module) -> Iterator[None]:
+    """Give Python, NumPy and PyTorch a fixed seed for a block, and restore their generators."""
     from hetertrain.task.device import forked_rng
 
     python, numpy = random.getstate(), np.random.get_state()

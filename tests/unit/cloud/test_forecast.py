@@ -62,6 +62,7 @@ def test_a_fleet_that_trains_continuously_is_told_the_cost_and_its_bounds():
     assert (turns.trains_continuously, fixed.trains_continuously) == (False, True)
     assert fixed.first_megabytes.likely > 20 * fixed.continuous_megabytes_per_hour
     assert turns.first_megabytes.low < turns.first_megabytes.likely < turns.first_megabytes.high
+    assert fixed.cpu_minutes.high == pytest.approx(40)
     assert "megabytes_per_month" in fixed.continuous_text
 
 
@@ -87,6 +88,11 @@ def test_job_create_prints_the_estimate_for_the_enrolled_fleet(tmp_path, capsys)
 def test_job_create_says_why_it_has_no_estimate(specification, vehicles, size, reason):
     (line,) = traffic_lines({"specification": specification, "nodes_eligible": vehicles}, size)
     assert reason in line
+
+
+def test_a_job_that_ends_at_a_version_gets_no_month():
+    month, hour = traffic_lines({"specification": {"max_versions": 20}, "nodes_eligible": 2}, 10)
+    assert ("ends at version 20" in month, "MB an hour" in hour) == (True, True)
 
 
 def test_projected_figures_have_two_digits():

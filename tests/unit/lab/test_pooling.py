@@ -75,16 +75,31 @@ class Noisy(Ranges):
         return super().loss(model, (batch[0] + 0.1 * torch.randn_like(batch[0]), batch[1]))
 
 
+class Dropped(Ranges):
+    def model(self, node):
+        return super().model(node).append(nn.Dropout(0.5))
+
+
+class Lazy(Ranges):
+    def train_batches(self, node):
+        self.factor = 1.0
+        while True:
+            yield from super().train_batches(node)
+
+    def loss(self, model, batch):
+        return self.factor * super().loss(model, batch)
+
+
 class Personal(Ranges):
     local = ("1.bias",)
 
 
-class Calibrated(Ranges):
+class Calibrated(Dropped):
     def loss(self, model, batch):
         return super().loss(model, (batch[0], batch[1] + self.index))
 
 
-class TimeFirst(Ranges):
+class TimeFirst(Dropped):
     def loss(self, model, batch):
         return super().loss(model, (batch[0].cumsum(0) / 16, batch[1]))
 
@@ -109,7 +124,8 @@ def references(task):
 
 
 @pytest.mark.parametrize(
-    ("task", "form"), [*((Ranges, form) for form in list(FORMS)[:5]), (Noisy, "tuples")]
+    ("task", "form"),
+    [*((Ranges, form) for form in list(FORMS)[:5]), (Noisy, "loader"), (Dropped, "tuples")],
 )
 def test_a_batch_has_rows_of_several_vehicles_in_proportion_to_their_examples(task, form):
     found = pool(task, form)
@@ -126,7 +142,7 @@ def test_a_batch_has_rows_of_several_vehicles_in_proportion_to_their_examples(ta
     ("task", "form", "reason", "has_batches"),
     [
         (Personal, "tuples", "local tensors", False),
-        (Calibrated, "tuples", "depends on the vehicle", False),
+        (Calibrated, "tuples", "depends on more than its batch", False),
         (OwnStep, "tuples", "NotImplementedError", False),
         (TimeFirst, "tuples", "order along a batch's first axis", True),
         (Ranges, "constant", "one row for each example", True),
@@ -143,6 +159,11 @@ def test_batch_norm_does_not_harm_the_pooled_model():
     mixed, whole = (references(Ranges).pooled(mixes=each)[POOLED] for each in (True, False))
     assert max(each.metrics["error"] for each in mixed.results) < 0.15
     assert max(each.metrics["error"] for each in whole.results) > 0.6
+
+
+def test_a_generator_still_prepares_the_pooled_models_task():
+    found = references(Lazy).pooled()[POOLED]
+    assert (found.obstacle, found.stopped) == ("", "")
 
 
 def test_the_report_says_beside_the_figure_that_batches_were_not_mixed():
