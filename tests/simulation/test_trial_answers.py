@@ -175,12 +175,10 @@ def test_a_gap_is_clear_beyond_noise_and_at_any_scale(headline, values, pooled, 
     assert Scale(headline, list(enumerate(values))).is_behind(values[-1], pooled) is is_behind
 
 
-@pytest.mark.parametrize(("num_updates", "passing"), [(6, 1.0), (80, 0.1)])
-def test_a_lag_of_a_few_updates_counts_as_too_short_a_run(num_updates, passing):
-    result = SimpleNamespace(seconds=10, updates=num_updates)
-    run = SimpleNamespace(scale=Scale(ERROR, [(0, 9), (10, 3)]), result=result, vehicles=["car"])
-    lossless = Scale(ERROR, [(0, 9), (5, 3), (10, 1)])
-    assert explanation._passing_share(run, lossless) == pytest.approx(passing)
+def test_the_lag_behind_a_lossless_fleet_is_counted_in_updates():
+    result = SimpleNamespace(seconds=10, updates=80)
+    run = SimpleNamespace(scale=Scale(ERROR, [(0, 9), (10, 3)]), result=result, vehicles="ab")
+    assert explanation._lag_updates(run, Scale(ERROR, [(0, 9), (5, 3), (10, 1)])) == 20
 
 
 def test_the_seed_deals_the_hardware_unless_it_is_equal(run, runs):

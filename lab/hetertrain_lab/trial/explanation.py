@@ -72,6 +72,10 @@ TEXTS = {
     ),
 }
 """Each cause's name, its control, and its remedy."""
+PASSING_LAG = (
+    "What compression leaves out arrives a few updates later, and this run has only a few. A "
+    "longer one hardly feels that: use --steps {steps}, and your vehicles' --step-seconds."
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -156,7 +160,9 @@ def explain(run: FleetRun, pooled: float, references: References) -> Explanation
     is_dense = run.scheduled.options().sync_policy().is_dense
     control = Control(is_lossless=True)
     compression = chain.remove(COMPRESSION, control, "the job does not compress" * is_dense)
-    passing = (compression.share or 0.0) * _passing_share(run, chain.newest)
+    remedies = {name: texts[2] for name, texts in TEXTS.items()}
+    if _lag_updates(run, chain.newest) <= LAG_UPDATES:
+        remedies[COMPRESSION] = PASSING_LAG
     control = replace(chain.control, is_equal=True)
     is_equal = run.probe.settings.equal_hardware
     hardware = chain.remove(HARDWARE, control, "the vehicles are equal" * is_equal)
@@ -167,12 +173,9 @@ def explain(run: FleetRun, pooled: float, references: References) -> Explanation
         norm = replace(norm, reason="the model has no BatchNorm")
     elif not pool.obstacle and (figure := pooled_figure(references, mixes=False)) is not None:
         norm = Cause(name=BATCH_NORM, figure=figure, share=1 - chain.closed(figure))
-    if passing and length.share is not None:
-        compression = replace(compression, share=(compression.share or 0.0) - passing)
-        length = replace(length, share=length.share + passing)
     steps = LENGTH_FACTOR * run.steps
     found = [
-        replace(cause, remedy=TEXTS[cause.name][2].format(steps=steps))
+        replace(cause, remedy=remedies[cause.name].format(steps=steps))
         if (cause.share or 0.0) >= SHARE_MIN
         else cause
         for cause in (compression, *_divide(hardware, data, norm), length)
@@ -180,12 +183,11 @@ def explain(run: FleetRun, pooled: float, references: References) -> Explanation
     return Explanation(run.figure, pooled, tuple(found))
 
 
-def _passing_share(run: FleetRun, lossless: Scale) -> float:
-    """Return the share of a fleet's lag behind a ``lossless`` one that any compression causes."""
+def _lag_updates(run: FleetRun, lossless: Scale) -> float:
+    """Return by how many updates of each vehicle a fleet lags behind a ``lossless`` one."""
     best = run.scale.best()
     at = next((at for at, value in lossless.curve if lossless.lead(value, best) >= 0), inf)
-    lag = (1 - at / run.result.seconds) * run.result.updates / len(run.vehicles)
-    return LAG_UPDATES / max(lag, LAG_UPDATES)
+    return (1 - at / run.result.seconds) * run.result.updates / len(run.vehicles)
 
 
 def _divide(hardware: Cause, data: Cause, norm: Cause) -> tuple[Cause, Cause, Cause]:

@@ -26,7 +26,7 @@ STEP_SECONDS = 0.05
 WINDOW = (10.0, 50.0)
 SEED = 1
 START_SECONDS_MAX = 60.0
-SEEDS = (2,)
+SEEDS = (3,)
 """Of the planted causes and the forecasts."""
 TARGETS = {
     "causes_ranked_first": Target(at_least=0.9),
