@@ -133,7 +133,7 @@ def test_a_short_run_is_told_so_and_shows_each_vehicle_beside_itself_alone(run):
     assert means == pytest.approx([found["fleet"], found["alone_own"]])
 
     text = run(f"{SHORT} --set rate=0.005")
-    assert all(part in text for part in ("Try --steps 80", "Add --explain", "of 3 vehicles"))
+    assert all(part in text for part in ("Try --steps 160", "Add --explain", "of 3 vehicles"))
 
 
 def test_a_fleet_that_is_not_behind_gets_no_controls(run):
@@ -254,6 +254,11 @@ def test_a_task_that_fails_as_its_data_grows_loses_only_its_days(run):
     assert found["days_to_95_percent"] is None
     assert "too few rows" in found["notes"][-1]
     assert found["first_month_megabytes"]["likely"] > 0
+
+
+def test_a_loop_that_ends_on_its_first_day_promises_no_more_than_it_has_seen(run):
+    flags = "--steps 30 --step-seconds 0.3 --set rate=0.3 --vehicles 200 --json"
+    assert run(flags, forecasts=True)["forecast"]["level"] > 0.01  # The least possible error.
 
 
 def test_a_server_optimiser_gets_no_days_from_turns_that_lack_it(run):

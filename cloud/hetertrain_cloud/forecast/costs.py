@@ -98,11 +98,12 @@ class Costs:
                 f"{limit}. Vehicles rest between turns if you leave the job options pacing, "
                 "policy, pace_seconds and max_versions unset."
             )
+        cohort = f" At most {crowd} train at a time." * (work.vehicles > 2 * RULES.cohort_nodes)
         return (
             f"With at least {many(crowd, 'vehicle')} online, training is continuous until the loss "
-            f"stops falling, and costs a vehicle {rate} MB an hour. How long that takes is a rough "
-            f"guess, and the top of each range assumes that it never stops. {limit}, and the job "
-            "option stop_when ends the job at a target."
+            f"stops falling, and costs a vehicle {rate} MB an hour.{cohort} When the loss stops is "
+            f"a rough guess, and the top of each range assumes that it never does. {limit}, and "
+            "the job option stop_when ends the job at a target."
         )
 
 

@@ -363,7 +363,7 @@ def summary_table(report: Report) -> RenderableType:
     shown: list[RenderableType] = []
     for part in parts:
         shown += [terminal_table(part.table), *map(Text, part.notes)]
-    return Group(*shown, *(Text(text, "yellow") for text in _warnings(report)))
+    return Group(*shown, *(Text(f"warning: {text}", "yellow") for text in _warnings(report)))
 
 
 def _advice(report: Report) -> tuple[str, ...]:

@@ -27,8 +27,8 @@ from hetertrain_lab.trial.turns import TurnLoop
 
 GAIN_SHARE = 0.95
 STEPS_FACTOR, CPU_SECONDS = 3, 90.0
-"""A simulation of turns has up to this many times the steps of the trial's fleet. All of them
-together take at most this much CPU time."""
+"""A simulation of turns has this many times the steps of the trial's fleet, or else those of
+``TURNS_MIN`` turns. All of them together take about this much CPU time at most."""
 TURNS_MIN = 16
 """Fewer simulated turns do not show how a curve goes on."""
 FADING = 0.85
@@ -88,7 +88,7 @@ def _has_improved(scale: Scale) -> bool:
 
 def _continuously(run: FleetRun, costs: Costs) -> Duration:
     work, (at, level) = costs.workload, time_to_gain(run.scale)
-    needed = run.steps * at / run.result.seconds * work.step_seconds
+    needed = run.steps * min(at / run.planned_seconds, 1.0) * work.step_seconds
     totals = accumulate(day.continuous_seconds for day in costs.days)
     by_steps = next((day for day, total in enumerate(totals, 1) if total >= needed), None)
     if by_steps is None:
@@ -116,11 +116,13 @@ def _in_turns(run: FleetRun, costs: Costs, folder: Path) -> Duration:
             on_progress(1.0)
         return loop, Scale(run.headline, [(0.0, run.scale.curve[0][1]), *curve])
 
+    longest = max((day.turn_steps / day.turns for day in month if day.turns), default=1.0)
+    budget = max(STEPS_FACTOR * run.result.steps, TURNS_MIN * ceil(longest))
     seconds = CPU_SECONDS / (2 if data_factor > 1 else 1)
-    loop, scale = simulate("simulates turns", 1.0, STEPS_FACTOR * run.result.steps, seconds)
+    loop, scale = simulate("simulates turns", 1.0, budget, seconds)
     end, turns = scale.curve[-1][0], many(loop.num_turns, "turn")
     if end < MONTH_DAYS and loop.num_turns < TURNS_MIN:
-        return _unknown(f"a trial of this length allows only {turns} to be simulated")
+        return _unknown(f"this machine simulated only {turns} of training in {duration(seconds)}")
     if not _has_improved(scale):
         return _unknown(f"no better model came of {turns}")
     basis = (
@@ -135,8 +137,8 @@ def _in_turns(run: FleetRun, costs: Costs, folder: Path) -> Duration:
         _, half = simulate("simulates turns on half of the data", 0.5, loop.num_steps, inf)
         data_gain = max(scale.lead(scale.best(), half.best()), 0.0)
         basis += (
-            f" Half of the sample reached {format_number(half.best())}, from which the gain of the "
-            "whole fleet's data is projected."
+            f" With half of their data they reached {format_number(half.best())}. That difference "
+            "is projected to the data of the whole fleet."
         )
     steps = [0.0, *accumulate(day.turn_steps for day in month)]
     curves = (_projected(scale, steps, data_factor, data_gain, each) for each in OUTLOOKS)

@@ -47,7 +47,7 @@ TEXTS = {
         "equal vehicles",
         "Fast vehicles count for more than their data, and slow ones for less. If your vehicles "
         "are alike, use --equal-hardware. Otherwise slow the fast ones with the vehicle setting "
-        "trainer_cpu_share, or give all the same steps: --compare policy=sap,fedavg.",
+        "trainer_cpu_share.",
     ),
     BATCH_NORM: (
         "BatchNorm's statistics",
@@ -58,10 +58,10 @@ TEXTS = {
     DATA: (
         "unlike data",
         "data dealt evenly",
-        "Between updates, each vehicle drifts towards its own data. Send updates sooner (--compare "
-        "pace_steps=2,5,10), or restrain the drift (--compare "
-        "strategy_options.proximal_mu=0,0.1,1). If vehicles differ in a way that the inputs do not "
-        "show, add that as an input, or make the last layer 'local'.",
+        "Between updates, each vehicle drifts towards its own data. That mostly slows the fleet, "
+        "so try --steps {steps} first. Then restrain the drift with a lower learning rate, or with "
+        "--compare strategy_options.proximal_mu=0,0.01,0.1. If vehicles differ in a way that the "
+        "inputs do not show, add that as an input, or make the last layer 'local'.",
     ),
     LENGTH: (
         "too short a run",

@@ -126,7 +126,8 @@ class TrialFleet(ExplainedFleet):
 
     def _evaluate_last(self) -> None:
         is_short = sum(self._tally().lags.values()) < UPDATES_MIN * len(self.vehicles)
-        if is_short and not self.scenario.has_schedule:
+        # Nodes that wait for a version after each update would never send the rest.
+        if is_short and not self.scenario.has_schedule and not self.policy.hold_after_update:
             self._collect_work()
         super()._evaluate_last()
 

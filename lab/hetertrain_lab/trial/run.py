@@ -52,7 +52,7 @@ from hetertrain_lab.trial.data import (
     from_table,
     reading_data,
 )
-from hetertrain_lab.trial.explanation import explain
+from hetertrain_lab.trial.explanation import LENGTH_FACTOR, explain
 from hetertrain_lab.trial.fleet import FLEET, FleetRun, fleet_report, references_of, run_fleet
 from hetertrain_lab.trial.forecast import forecast
 from hetertrain_lab.trial.private import PrivateTrial, read_privacy
@@ -211,7 +211,7 @@ def _conclude(
     console.print(summary_table(report))
     console.print(run.updates.text, highlight=False)
     if settings.days is not None:
-        console.print(f"In the simulated days, {traffic.text}.")
+        console.print(f"In the simulated fleet of {len(nodes)}, {traffic.text}.")
     console.print(f"report  {page.resolve()}", markup=False)
     return _figures(report) | {
         "is_behind": is_behind,
@@ -277,7 +277,7 @@ def _advice(run: FleetRun, is_behind: bool | None) -> tuple[str, ...]:
     """Say whether the run was long enough, and what follows from the gap to the pooled model."""
     settings, found = run.probe.settings, []
     if (late := run.scale.late_values) is not None:
-        longer = f"--steps {2 * run.steps}" if settings.days is None else "more --days"
+        longer = f"--steps {LENGTH_FACTOR * run.steps}" if settings.days is None else "more --days"
         found.append(
             f"The fleet was still improving: in the last quarter of the run, {run.headline.name} "
             f"went from {format_number(late[0])} to {format_number(late[1])}. Try {longer}."

@@ -30,6 +30,8 @@ from hetertrain_lab.trial.probe import Probe
 from hetertrain_vehicle.training.schedules import Progress
 from hetertrain_vehicle.training.trainer import Trainer
 
+EARLY_DAYS = 2
+"""On these first days, the model is also evaluated each time that the turns have doubled."""
 RELOAD_FACTOR = 1.25
 """A sample vehicle loads its data again when that has grown by this factor."""
 
@@ -77,7 +79,7 @@ class TurnLoop:
         """Take the turns of ``days``, until the steps or the seconds of CPU time are used up.
 
         Returns:
-            The averaged model's ``metric`` by day, at each midnight and at the loop's end.
+            The averaged model's ``metric`` by day: at least at each midnight, and at the end.
 
         Raises:
             TaskError, TrainError: the task fails on a vehicle.
@@ -85,6 +87,11 @@ class TurnLoop:
         began, curve, owed = process_time(), list[tuple[float, float]](), 0.0
         planned = min(work.vehicles * sum(day.turn_steps for day in days), steps_max) or 1
         averaged, queue = self._model, list[int]()
+
+        def measure(at: float) -> None:
+            if (value := summarise(self._lesson.results(averaged)).metrics.get(metric)) is not None:
+                curve.append((at, value))
+
         for number, day in enumerate(days):
             # Together, the sample holds as much as the whole fleet, until it is used up.
             self._reveal((number + 0.75) / MONTH_DAYS * work.vehicles / len(self._sample))
@@ -99,10 +106,11 @@ class TurnLoop:
                 done, spent = done + 1, (process_time() - began) / seconds_max
                 is_over = self.num_steps >= steps_max or spent >= 1
                 on_progress(min(max(self.num_steps / planned, spent), 1.0))
+                # A loop that ends early must still show how its curve bends.
+                if number < EARLY_DAYS and done < count and self.num_turns.bit_count() == 1:
+                    measure(number + done / count)
             owed -= count
-            value = summarise(self._lesson.results(averaged)).metrics.get(metric)
-            if value is not None:
-                curve.append((number + (done / count if count else 1.0), value))
+            measure(number + (done / count if count else 1.0))
             if is_over:
                 break
         return curve

@@ -405,3 +405,14 @@ def test_a_new_head_that_shared_leaves_out_is_told_from_a_backbone(is_loaded, is
 def test_a_loaded_head_may_be_left_out_like_its_backbone():
     model = net(lambda: fine_tuned(is_loaded=True, is_frozen=False, is_head_loaded=True))
     assert warnings_of(task(model, shared=("body.up.*", "body.down.*"))) == []
+
+
+@pytest.mark.parametrize(("shape", "is_named"), [((29,), True), ((29, 1), False), ((1,), False)])
+def test_a_loss_that_broadcasts_outputs_against_targets_is_named(shape, is_named):
+    def loss(_self, model, batch):
+        return nn.functional.mse_loss(model(batch[0]).sum(1, keepdim=True), torch.ones(shape))
+
+    found = inspection.inspect_steps(Trainer(task(loss=loss), Node(id="car")))
+    assert ["shape [29, 1] with targets of shape [29]" in text for text in found] == [
+        True
+    ] * is_named

@@ -6,9 +6,12 @@ can clear itself. What still looks wrong at the limit of steps or time is report
 
 from __future__ import annotations
 
+import re
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
+from math import prod
 from time import monotonic
 
 import torch
@@ -29,6 +32,8 @@ LOST_SHARE = 1 / 3
 STUCK_SHARE = 1 / 4
 """Of the 16-bit values. Gains and biases alone stay below it, and cost little accuracy."""
 NAMES_SHOWN = 4
+BROADCAST = r"Using a target size \((.*?)\) that is different to the input size \((.*?)\)\."
+"""How PyTorch's losses warn of unequal shapes."""
 _OPEN = ""
 """A suspicion that only further steps can decide, and that is never reported."""
 
@@ -40,8 +45,19 @@ def inspect_steps(trainer: Trainer, *, is_private: bool = False) -> list[str]:
         trainer.version += watch.has_updated  # A warm-up or a rotation may count versions.
         return trainer.step()
 
-    with restored(trainer):
-        return _inspect(trainer.model, step, STEPS_MAX, is_private=is_private)
+    with restored(trainer), warnings.catch_warnings(record=True) as caught:
+        warnings.filterwarnings("always", BROADCAST)
+        found = _inspect(trainer.model, step, STEPS_MAX, is_private=is_private)
+    for match in filter(None, (re.match(BROADCAST, str(each.message)) for each in caught)):
+        target, output = (list(map(int, re.findall(r"\d+", each))) for each in match.groups())
+        # One target for all outputs, or a batch of one, is broadcast without harm.
+        if prod(torch.broadcast_shapes(target, output)) > max(prod(target), prod(output)):
+            text = (
+                f"the loss compares outputs of shape {output} with targets of shape {target}, and "
+                "so each output with every target. Give both the same shape"
+            )
+            return [text, *found]
+    return found
 
 
 def inspect_optimizer(task: Task, model: nn.Module) -> list[str]:
