@@ -14,6 +14,7 @@ from copy import deepcopy
 from math import prod
 from time import monotonic
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -51,7 +52,7 @@ def inspect_steps(trainer: Trainer, *, is_private: bool = False) -> list[str]:
     for match in filter(None, (re.match(BROADCAST, str(each.message)) for each in caught)):
         target, output = (list(map(int, re.findall(r"\d+", each))) for each in match.groups())
         # One target for all outputs, or a batch of one, is broadcast without harm.
-        if prod(torch.broadcast_shapes(target, output)) > max(prod(target), prod(output)):
+        if prod(np.broadcast_shapes(target, output)) > max(prod(target), prod(output)):
             text = (
                 f"the loss compares outputs of shape {output} with targets of shape {target}, and "
                 "so each output with every target. Give both the same shape"
