@@ -400,7 +400,10 @@ class SimulatedTrainer:
 
 
 def pooled_batches(task: Task, nodes: Sequence[Node], seed: int) -> Iterator[Batch]:
-    """Yield batches of several nodes without end, each as often as it has examples."""
+    """Yield batches of several nodes without end, each as often as it has examples.
+
+    Each batch comes from one node. ``pooling.pool_data`` mixes the nodes within a batch.
+    """
     rng = random.Random(seed)  # noqa: S311  # replayed, not secret
     nodes = [replace(node, parameters=task.parameters) for node in nodes]
     data = [task.train_batches(node) for node in nodes]

@@ -124,7 +124,7 @@ def _in_turns(run: FleetRun, costs: Costs, folder: Path) -> Duration:
     if end < MONTH_DAYS and loop.num_turns < TURNS_MIN:
         return _unknown(f"this machine simulated only {turns} of training in {duration(seconds)}")
     if not _has_improved(scale):
-        return _unknown(f"no better model came of {turns}")
+        return _unknown(f"{turns} did not improve the model")
     basis = (
         f"The days refer to the first month's gain. The sample's vehicles took {turns} with real "
         f"gradients, as many as {work.vehicles:,} vehicles take in {rounded(end)} days, and "
@@ -182,7 +182,7 @@ def _doublings(factor: float, fading: float) -> float:
 
 
 def _widened(days: Sequence[float]) -> Span:
-    """Return whole days: the first is the likely one, and the range spans all."""
+    """Round estimates to whole days. The first is the likely one, and the range covers them all."""
     likely = ceil(days[0])
     low, high = min(*days, likely / ERROR_FACTOR), max(*days, likely * ERROR_FACTOR)
     return Span(likely, max(int(low), 1), max(min(ceil(high), MONTH_DAYS), likely))

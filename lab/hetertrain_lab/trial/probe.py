@@ -51,7 +51,7 @@ class Probe:
 
     @working("pools the data")
     def pool(self) -> Pool:
-        """Load the vehicles' data anew, and mix it into one stream of batches."""
+        """Reload the vehicles' data, and mix it into one stream of batches."""
         task = self.new_task()
         return pool_data(task, [task.trainer(node) for node in self.nodes], self.settings.seed)
 
