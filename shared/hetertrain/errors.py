@@ -235,6 +235,20 @@ class CredentialError(HetertrainError):
     exit_code = 10
 
 
+class TpmError(CredentialError):
+    """The TPM that holds a vehicle's key is missing, fails, or does not know the key.
+
+    ``reason`` says why, and ``advice`` says what to do. ``is_key_lost`` is true if the TPM was
+    cleared or is another one, so that the vehicle must enrol again.
+    """
+
+    code = "tpm_failed"
+
+    def __init__(self, reason: str, advice: str = "", *, is_key_lost: bool = False) -> None:
+        super().__init__(f"{reason}; {advice}" if advice else reason)
+        self.reason, self.advice, self.is_key_lost = reason, advice, is_key_lost
+
+
 class ControlError(HetertrainError):
     """The control plane refused a request, or cannot be reached.
 

@@ -114,3 +114,27 @@ def test_the_units_train_go_on_after_kills_and_end_in_good_order(
 
 def journal(machine: Machine, unit: str) -> str:
     return machine.run("journalctl", "--no-pager", "--output=cat", "--unit", unit)
+
+
+def test_the_drop_in_opens_the_tpm_to_the_unit(machine: Machine) -> None:
+    # The container has a /dev of its own, so this copy of /dev/null hides no real TPM.
+    machine.run("groupadd", "--force", "--system", "tss")
+    machine.run("mknod", "--mode=0660", "/dev/tpmrm0", "c", "1", "3")
+    machine.run("chgrp", "tss", "/dev/tpmrm0")
+    shipped, units = REPOSITORY / "vehicle" / "systemd", machine.root / "etc/systemd/system"
+    shutil.copy(shipped / "hetertrain-vehicle.service", units / "probe.service")
+    (drop_ins := units / "probe.service.d").mkdir()
+    (drop_ins / "probe.conf").write_text(
+        "[Service]\nType=oneshot\nRestart=no\nExecStart=\nExecStart=/bin/sh -c ': <> /dev/tpmrm0'"
+    )
+
+    def opens() -> bool:
+        machine.run("systemctl", "daemon-reload")
+        return machine.run("sh", "-c", "systemctl start probe; echo $?").strip() == "0"
+
+    assert not opens()
+    shutil.copy(shipped / "10-tpm.conf", drop_ins)
+    assert opens()
+    shutil.copy(shipped / "gpu.conf", drop_ins)
+    assert opens()
+    assert machine.property("probe", "DeviceAllow") == "", "a list of devices would hide the GPU"

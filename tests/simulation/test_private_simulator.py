@@ -136,12 +136,13 @@ def test_a_report_without_a_mask_is_found(monkeypatch):
 
 
 def test_content_that_no_budget_has_charged_is_found(monkeypatch):
-    monkeypatch.setattr("hetertrain_vehicle.private.driver.report_frame", unmasked_update)
+    monkeypatch.setattr("hetertrain_vehicle.private.driver.pack", unmasked_update)
     with pytest.raises(ViolationError, match="no charged, masked report"):
         run()
 
 
-def unmasked_update(node, seq, *_):
+def unmasked_update(report):
+    node, seq = report.node, report.seq
     return pack(Update(node=node, seq=seq, base_version=0, examples=1, steps=1, layout=""))
 
 

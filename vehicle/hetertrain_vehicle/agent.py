@@ -44,6 +44,7 @@ from hetertrain.storage.outbox import Outbox
 from hetertrain.storage.store import FILE, Store
 from hetertrain.storage.writer import Done, WriterThreads
 from hetertrain.transport import mqtt
+from hetertrain.transport.endpoint import is_in_tpm
 from hetertrain.transport.rate_limit import LimitedConnection
 from hetertrain.transport.shared_memory import new_memory
 from hetertrain.upgrade import prepare_vehicle
@@ -52,6 +53,7 @@ from hetertrain.wire.node.evaluation_client import EvaluationClient
 from hetertrain.wire.node.log_share import LogShare
 from hetertrain.wire.node.received import Cause
 from hetertrain.wire.node.uplink import Uplink
+from hetertrain.wire.signing import Sign
 from hetertrain_vehicle.driver import VehicleDriver
 from hetertrain_vehicle.interface import Driver
 from hetertrain_vehicle.link import Linked, VehicleLink
@@ -226,11 +228,20 @@ class Agent:
             TIERS[settings.tier],
             follows_link=settings.follow_link and not settings.limit_link,
             keeps_to_tier=settings.limit_link or not settings.follow_link,
-            sign=settings.signer(),
+            sign=self._signer(),
             is_assigned=bool(self._choice or settings.fleet_key or settings.record_signals),
             check=settings.verifier(),
             **more,
         )
+
+    def _signer(self) -> Sign | None:
+        """Return what signs without ever blocking this thread."""
+        sign = self._settings.signer()
+        if sign is None or not is_in_tpm(self._settings.tls_key_file):
+            return sign
+        from hetertrain.identity.background_signer import BackgroundSigner
+
+        return BackgroundSigner(sign, self._log).sign
 
     def _plain_driver(self, store: Store) -> VehicleDriver:
         settings = self._settings

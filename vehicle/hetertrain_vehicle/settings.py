@@ -19,6 +19,7 @@ from hetertrain.privacy.accounting import DELTA, DELTA_MAX, DELTA_MIN
 from hetertrain.service import BrokerSettings, first_state
 from hetertrain.systems import require_linux
 from hetertrain.text import suggestion
+from hetertrain.transport.endpoint import is_in_tpm
 from hetertrain.transport.mqtt import Endpoint
 from hetertrain.wire import topics
 from hetertrain_vehicle.rules.allowance import RESERVE_SHARE
@@ -430,6 +431,7 @@ class VehicleSettings(SignalSettings, BrokerSettings):
             reads=(self.directory / "data", *filter(None, [self.job_recordings])),
             scratch=self.directory / "scratch",
             hidden=(self.job_directory, *key),
+            connects=not is_in_tpm(self.tls_key_file),
         )
 
     @property

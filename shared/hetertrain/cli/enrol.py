@@ -37,6 +37,11 @@ def enrol_command(role: str) -> Command:
             parser.add_argument(
                 "--data", type=Path, metavar="DIR", help="link the data directory to this folder"
             )
+            parser.add_argument(
+                "--tpm",
+                action="store_true",
+                help="create the key in this machine's TPM 2.0, in place of a key file",
+            )
         parser.add_argument("--start", action="store_true", help="then run until stopped")
 
     return Command(
@@ -62,6 +67,7 @@ def run_enrol(arguments: argparse.Namespace) -> int:
         job=arguments.job,
         wait_seconds=arguments.wait_seconds,
         on_waiting=_say_waiting,
+        in_tpm=getattr(arguments, "tpm", False),
     )
     jobs = ", ".join(enrolled.jobs) or "none yet"
     sys.stderr.write(f"enrolled as {enrolled.node}; jobs: {jobs}\n")

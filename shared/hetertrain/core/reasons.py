@@ -22,6 +22,8 @@ class Code(StrEnum):
     REPORTS_SENT = "reports_sent"
     SWITCHING = "switching"
     MODEL_MISMATCH = "model_mismatch"
+    SIGNATURE = "signature"
+    """The TPM does not sign, so nothing that needs a signature is sent; ``failure`` says why."""
     INBOX_FULL = "inbox_full"
     NO_MEMBERS = "no_members"
     TRAINER_STARTING = "trainer_starting"

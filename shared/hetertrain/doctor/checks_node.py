@@ -20,11 +20,12 @@ from cryptography.x509.oid import NameOID
 
 from hetertrain.config import read_text
 from hetertrain.doctor.run import BUSY, SECONDS_MAX, Check, Finding, failed, ok, skipped
-from hetertrain.errors import ControlError, CredentialError, SettingsError
+from hetertrain.errors import ControlError, CredentialError, SettingsError, TpmError
 from hetertrain.identity.control import TIMEOUT_SECONDS, ControlClient
-from hetertrain.identity.security import certified_role, read_certificate, read_key
+from hetertrain.identity.security import Signer, certified_role, read_certificate, read_key
 from hetertrain.service import BrokerSettings
 from hetertrain.storage.database import owner_of
+from hetertrain.transport.endpoint import is_in_tpm
 
 FREE_BYTES_MIN = 64 << 20
 CLOCK_SECONDS_MAX = 60.0
@@ -125,8 +126,9 @@ def check_certificate(settings: BrokerSettings, node: str) -> Finding:
         if settings.authority_file is not None:
             certificate.verify_directly_issued_by(read_certificate(Path(settings.authority_file)))
         is_pair = key.public_key() == certificate.public_key()
+        where = _time_tpm(Path(settings.tls_key_file), file)
     except CredentialError as error:
-        return failed(str(error), f"check the file and its permissions, or {again}")
+        return _unreadable(error, again)
     except (ValueError, TypeError, InvalidSignature):
         return failed(f"{file} was not issued by the CA in {settings.authority_file}", again)
     if not is_pair:
@@ -142,7 +144,22 @@ def check_certificate(settings: BrokerSettings, node: str) -> Finding:
     role = certified_role(certificate)
     if settings.authority_file is not None and role not in (None, settings.section):
         return failed(f"{file} is for the role {role}, not {settings.section}", again)
-    return ok(f"of {', '.join(names)}, for {(ends - now).days} more days, until {ends:%F}")
+    return ok(f"of {', '.join(names)}, for {(ends - now).days} more days, until {ends:%F}{where}")
+
+
+def _unreadable(error: CredentialError, again: str) -> Finding:
+    if isinstance(error, TpmError):
+        return failed(error.reason, error.advice)
+    return failed(str(error), f"check the file and its permissions, or {again}")
+
+
+def _time_tpm(key_file: Path, certificate_file: Path) -> str:
+    """Sign once if the key is in the TPM, and say how long that took."""
+    if not is_in_tpm(key_file):
+        return ""
+    began = time.monotonic()
+    Signer(key_file, certificate_file).sign(b"")
+    return f"; its key is in the TPM, which signs in {1000 * (time.monotonic() - began):.0f} ms"
 
 
 def check_control(settings: BrokerSettings) -> Finding:

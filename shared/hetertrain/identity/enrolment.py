@@ -24,8 +24,16 @@ from pydantic import BaseModel, Field, ValidationError
 from hetertrain.config import PREFIX, read_text
 from hetertrain.core.messages import GATEWAY_ROLE, Name, Text
 from hetertrain.core.retry import retry_seconds
-from hetertrain.errors import ControlError, CredentialError, HetertrainError, SettingsError
+from hetertrain.errors import (
+    ControlError,
+    CredentialError,
+    HetertrainError,
+    SettingsError,
+    StoreError,
+    TpmError,
+)
 from hetertrain.identity.security import (
+    KeyStore,
     fingerprint,
     is_issued_by,
     load_or_make_key,
@@ -37,12 +45,15 @@ from hetertrain.identity.security import (
 )
 from hetertrain.logging import get_logger
 from hetertrain.storage.outputs import set_aside
+from hetertrain.transport.endpoint import is_in_tpm
 from hetertrain.wire.topics import is_name
 
 if TYPE_CHECKING:
     from tomlkit import TOMLDocument
 
 KEY_FILE = "node.key"
+NEXT_KEY_FILE = "node.key.next"
+"""A new key in the TPM waits here until it is certified, so a refusal leaves the old key in use."""
 CERTIFICATE_FILE = "node.crt"
 AUTHORITY_FILE = "authority.crt"
 SETTINGS_FILE = "hetertrain.toml"
@@ -132,18 +143,25 @@ def enrol(
     job: str | None,
     wait_seconds: float,
     on_waiting: Callable[[], None],
+    in_tpm: bool = False,
 ) -> Enrolled:
     """Enrol this machine as ``node`` and write what it needs into ``directory``; to do so again is
     harmless. Wait for approval, where the claim asks for it.
 
+    With ``in_tpm``, a vehicle's key is created in the TPM unless it is there already. It replaces
+    any other key in ``directory``.
+
     Raises:
-        CredentialError: the claim is malformed, or somebody else answers at ``url``.
+        CredentialError: the claim is malformed, somebody else answers at ``url``, or the TPM fails.
+        SettingsError: the key would be replaced while its agent runs, or is for a gateway.
         ControlError: it is refused, not approved in time, or nobody answers.
     """
     from hetertrain.identity.control import ControlClient, fetch_authority
 
     pem = fetch_authority(url, authority_in(claim))
-    request = make_request(load_or_make_key(directory / KEY_FILE), node)
+    key_file = _key_in_tpm(directory) if in_tpm else directory / KEY_FILE
+    store: KeyStore = "tpm" if is_in_tpm(key_file) else "file"
+    request = make_request(load_or_make_key(key_file), node, store=store)
     deadline = time.monotonic() + wait_seconds
     with ControlClient(url, authority_pem=pem) as client:
         while True:
@@ -159,7 +177,47 @@ def enrol(
         raise CredentialError(f"{url} answers with another authority than the claim names")
     # The fleet key's fingerprint is for this machine alone: a server has no say in it.
     fleet_key = (*claim.split("."), None)[4]
-    return write_enrolment(directory, url, answer, job, fleet_key)
+    if store == "tpm" and answer.get("role") == GATEWAY_ROLE:
+        raise SettingsError("the claim is for a gateway, whose key cannot be in a TPM")
+    enrolled = write_enrolment(directory, url, answer, job, fleet_key)
+    if key_file.name == NEXT_KEY_FILE:
+        try:
+            write_private(directory / KEY_FILE, key_file.read_bytes())
+            key_file.unlink()
+        except OSError as error:
+            raise StoreError(f"cannot move {key_file}: {error}; enroll again") from error
+    return enrolled
+
+
+def _key_in_tpm(directory: Path) -> Path:
+    """Return the file of a key that this machine's TPM signs with; create one if there is none."""
+    from hetertrain.tpm.key import create_key, sign
+
+    def works(file: Path) -> bool:
+        try:
+            return is_in_tpm(file) and bool(sign(file, b""))
+        except TpmError as error:
+            if not error.is_key_lost:  # The key may work again once the fault is mended.
+                raise
+            return False
+
+    if works(directory / KEY_FILE):
+        return directory / KEY_FILE
+    _require_stopped_agent(directory)
+    if not works(file := directory / NEXT_KEY_FILE):
+        write_private(file, create_key())
+    return file
+
+
+def _require_stopped_agent(directory: Path) -> None:
+    """Refuse to replace the key of an agent that runs, which would go on signing with the old."""
+    from hetertrain.storage.database import owner_of
+
+    document = _read_document(directory / SETTINGS_FILE)
+    settings = {**document.get("common", {}), **document.get("vehicle", {})}
+    is_enrolled = {"node", "state_directory"} <= settings.keys()
+    if is_enrolled and (process := owner_of(_data_directory(settings).parent)):
+        raise SettingsError(f"stop the agent (process {process}) before its key is replaced")
 
 
 def write_enrolment(

@@ -14,20 +14,25 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import NameOID
+from cryptography.x509.oid import AttributeOID, NameOID
 
 from hetertrain.errors import CredentialError, FrameError, StoreError
 from hetertrain.storage.files import reserved_temporary, write_whole
+from hetertrain.transport.endpoint import is_in_tpm
 
 REQUEST_CHARACTERS_MAX = 8192
 CERTIFICATES_MAX = 4096
 """A verifier remembers this many. Checking one costs more than checking a signature."""
 _ECDSA = ec.ECDSA(hashes.SHA256())
+_IN_TPM = b"key in a TPM"
+"""The unstructured name in the certificate request for such a key."""
+KeyStore = Literal["file", "tpm"]
 
 
 def utc_now() -> datetime.datetime:
@@ -38,10 +43,16 @@ def utc_now() -> datetime.datetime:
 def load_or_make_key(path: Path, passphrase: bytes | None = None) -> ec.EllipticCurvePrivateKey:
     """Return the private key in a PEM file of mode 0600, made where there is none.
 
+    If a TPM has wrapped the key, each use of it blocks and may raise ``TpmError``.
+
     Raises:
         CredentialError: the file holds no P-256 key, or the passphrase is wrong.
         StoreError: it cannot be read or written.
     """
+    if is_in_tpm(path):
+        from hetertrain.tpm.key import TpmKey
+
+        return TpmKey(path)
     try:
         if path.exists():
             return _parse_key(path.read_bytes(), passphrase, path)
@@ -107,10 +118,15 @@ def rewrite(path: Path, text: str) -> bool:
     return True
 
 
-def make_request(key: ec.EllipticCurvePrivateKey, node: str) -> str:
-    """Return a certificate request (PEM) for a node; its signature shows that we hold the key."""
+def make_request(key: ec.EllipticCurvePrivateKey, node: str, *, store: KeyStore = "file") -> str:
+    """Return a certificate request (PEM) for a node; its signature shows that we hold the key.
+
+    The request also tells the cloud the key's ``store``, which it cannot prove.
+    """
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node)])
     request = x509.CertificateSigningRequestBuilder().subject_name(name)
+    if store == "tpm":
+        request = request.add_attribute(AttributeOID.UNSTRUCTURED_NAME, _IN_TPM)
     signed = request.sign(key, hashes.SHA256())
     return signed.public_bytes(serialization.Encoding.PEM).decode()
 
@@ -133,6 +149,15 @@ def read_request(pem: str) -> tuple[str, ec.EllipticCurvePublicKey]:
     if not is_signed or len(names) != 1:
         raise CredentialError("the certificate request must be signed, with one common name")
     return str(names[0].value), key
+
+
+def reported_key_store(request_pem: str) -> KeyStore:
+    """Return where a certificate request says that its key is. This is no attestation."""
+    with suppress(ValueError):
+        attributes = x509.load_pem_x509_csr(request_pem.encode()).attributes
+        if any(each.value == _IN_TPM for each in attributes):
+            return "tpm"
+    return "file"
 
 
 def public_digest(key: ec.EllipticCurvePublicKey) -> str:

@@ -99,6 +99,9 @@ class Sandbox:
     file_bytes_max: int = 1 << 30
     code: Path | None = None
     """A folder that it reads, and imports from before all others."""
+    connects: bool = True
+    """Whether it may connect to local sockets. One of them may lead to a TPM's resource manager,
+    and the kernel cannot tell it from the others."""
 
     def enter(self) -> None:
         """Hold this process to it from now on.
@@ -128,10 +131,14 @@ class Sandbox:
         hub_files.use_packaged(code[0] if code else None)
         resource.setrlimit(resource.RLIMIT_FSIZE, (self.file_bytes_max, self.file_bytes_max))
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        if not self.connects:
+            from hetertrain.ota.copied_files import send_files_as_copies
+
+            send_files_as_copies()
         libc = ctypes.CDLL(None, use_errno=True)
         libc.prctl(_SET_NO_NEW_PRIVILEGES, 1, 0, 0, 0)
         _restrict_files(libc, reads, writes)
-        seccomp.restrict_calls(libc, _landlock_abi())
+        seccomp.restrict_calls(libc, _landlock_abi(), connects=self.connects)
         # Only now: a package's module may have the name of one that is imported above.
         sys.path[:0] = map(str, code)
 
@@ -167,6 +174,7 @@ def main() -> None:
             hidden=tuple(map(Path, described["hidden"])),
             file_bytes_max=described["file_bytes_max"],
             code=described["code"] and Path(described["code"]),
+            connects=described.get("connects", True),
         ).enter()
     except (OSError, PlatformError, TaskError) as error:
         sys.stderr.write(f"the sandbox cannot be entered: {error}\n")

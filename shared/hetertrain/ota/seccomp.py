@@ -12,7 +12,7 @@ import os
 import platform
 import struct
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 Instruction = tuple[int, int, int, int]
 """Code, instructions skipped if true, instructions skipped if false, value."""
@@ -40,6 +40,7 @@ _TRUNCATE_ABI, _DEVICES_ABI = 3, 5
 class _Calls:
     audit: int
     socket: int
+    connect: int
     truncate: int
     ioctl: int
     prlimit: int
@@ -59,6 +60,7 @@ _CALLS = {
     "x86_64": _Calls(
         audit=0xC000003E,
         socket=41,
+        connect=42,
         truncate=76,
         ioctl=16,
         prlimit=302,
@@ -71,6 +73,7 @@ _CALLS = {
     "aarch64": _Calls(
         audit=0xC00000B7,
         socket=198,
+        connect=203,
         truncate=45,
         ioctl=29,
         prlimit=261,
@@ -88,15 +91,19 @@ def is_supported() -> bool:
     return sys.platform == "linux" and platform.machine() in _CALLS
 
 
-def restrict_calls(libc: ctypes.CDLL, landlock_abi: int) -> None:
-    """Filter the calling thread, and all that it starts, if ``is_supported``.
+def restrict_calls(libc: ctypes.CDLL, landlock_abi: int, *, connects: bool = True) -> None:
+    """Filter the calling thread, and all that it starts, if ``is_supported``. Unless it
+    ``connects``, it cannot connect to local sockets either.
 
     Raises:
         OSError: the kernel refuses the filter.
     """
     if not is_supported():
         return
-    steps = _program(_CALLS[platform.machine()], landlock_abi)
+    calls = _CALLS[platform.machine()]
+    if not connects:
+        calls = replace(calls, refused=(*calls.refused, calls.connect))
+    steps = _program(calls, landlock_abi)
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
     program = struct.pack("HxxxxxxQ", len(steps), ctypes.addressof(code))
     if libc.prctl(_SET_SECCOMP, _FILTER_MODE, program, 0, 0) != 0:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ssl
 from dataclasses import dataclass
+from pathlib import Path
 
 SESSION_EXPIRY_SECONDS = 0
 """A session ends with its connection. The protocol requests again what a break has lost, and
@@ -43,10 +44,25 @@ def tls_context(endpoint: Endpoint) -> ssl.SSLContext | None:
     Raises:
         OSError: a file cannot be read, or is not what it should be.
     """
+    ca, certificate, key = endpoint.ca_file, endpoint.certificate_file, endpoint.key_file
+    if ca and certificate and key and is_in_tpm(key):
+        from hetertrain.tpm.tls import TpmContext
+
+        relayed = TpmContext.of(ca, certificate, key)
+        relayed.check_hostname = endpoint.checks_host
+        return relayed
     context = trust_of(endpoint)
-    if context is not None and endpoint.certificate_file is not None:
-        context.load_cert_chain(endpoint.certificate_file, endpoint.key_file)
+    if context is not None and certificate is not None:
+        context.load_cert_chain(certificate, key)
     return context
+
+
+def is_in_tpm(key_file: str | Path | None) -> bool:
+    """Tell whether a file holds a key that a TPM has wrapped; False if it cannot be read."""
+    try:
+        return key_file is not None and b"BEGIN TSS2 PRIVATE KEY" in Path(key_file).read_bytes()
+    except OSError:
+        return False
 
 
 def trust_of(endpoint: Endpoint) -> ssl.SSLContext | None:

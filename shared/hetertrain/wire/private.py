@@ -29,10 +29,15 @@ def report_frame(
     node: str, seq: int, base_version: int, report: bytes, job: str, sign: Sign | None
 ) -> bytes:
     """Wrap and sign an encoded report."""
-    head = MaskedReport(
+    head = report_head(node, seq, base_version, report)
+    return pack(replace(signed(head, job, "", sign), payload=report))
+
+
+def report_head(node: str, seq: int, base_version: int, report: bytes) -> MaskedReport:
+    """Return what a vehicle signs of an encoded report: all but the payload."""
+    return MaskedReport(
         node=node, seq=seq, base_version=base_version, digest=content_digest(report)
     )
-    return pack(replace(signed(head, job, "", sign), payload=report))
 
 
 def read_report(frame: bytes | memoryview, job: str, check: Check | None) -> MaskedReport:

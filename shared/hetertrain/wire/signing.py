@@ -13,8 +13,9 @@ functions.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
-from typing import TypeVar
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Generic, TypeVar
 
 from hetertrain.core.frames import header_bytes, normal
 from hetertrain.core.messages import GATEWAY_ROLE, Assignment, Begin, JobOrder, ModelContent, Sync
@@ -31,7 +32,11 @@ CONTROL_SIGNER = "control"
 RESERVED_NAMES = frozenset({CLOUD_SIGNER, CONTROL_SIGNER, topics.CLOUD_CELL, "state"})
 """No node may have them: the cloud's own parts do, and ``state`` is a level of topics."""
 Sign = Callable[[bytes], tuple[bytes, bytes]]
-"""Returns the signature of some bytes, and the certificate of the key."""
+"""Returns the signature of some bytes, and the certificate of the key. That of a vehicle may raise
+``SignaturePendingError`` instead of blocking."""
+POLL_SECONDS = 0.05
+"""How soon a sender asks again for a signature that is pending."""
+UNSIGNED_MAX = 16
 Check = Callable[[str, str | None, bytes, bytes, bytes], bool]
 """Tells whether a signer, of a role (None: of any), signed bytes, by signature and certificate.
 Raises ``FrameError`` where nothing but our clock is against that certificate."""
@@ -52,6 +57,31 @@ Signable = (
     | MaskedReport
 )
 S = TypeVar("S", bound=Signable)
+
+
+class SignaturePendingError(Exception):
+    """A signature is being made, so ask again. The text says what is wrong; empty: nothing is."""
+
+
+@dataclass(slots=True)
+class Unsigned(Generic[S]):
+    """Messages that wait for their signatures, in order."""
+
+    waiting: list[S] = field(default_factory=list)
+
+    def add(self, message: S) -> None:
+        """Queue a message, unless it is a repeat or the queue is full: senders repeat."""
+        if message not in self.waiting and len(self.waiting) < UNSIGNED_MAX:
+            self.waiting.append(message)
+
+    def take(self, sign: Callable[[S], S]) -> list[S]:
+        """Remove and return the messages whose signatures are ready."""
+        ready = []
+        with suppress(SignaturePendingError):
+            while self.waiting:
+                ready.append(sign(self.waiting[0]))
+                del self.waiting[0]
+        return ready
 
 
 def signed(message: S, job: str, cell: str, sign: Sign | None) -> S:

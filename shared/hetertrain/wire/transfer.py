@@ -134,10 +134,19 @@ class Sender:
         """How many messages the broker has not taken yet."""
         return len(self._unacknowledged)
 
-    def due(self, now: float) -> list[Begin | Chunk]:
-        """Return what the window allows now; each must be reported as ``delivered``."""
+    def announcement(self, now: float) -> Begin | None:
+        """Return the ``Begin`` that ``due`` would start with now, if any, and leave it unsent."""
+        self._ask_again(now)
+        message = self._message(None) if self._todo and self._todo[0] is None else None
+        return message if isinstance(message, Begin) else None
+
+    def _ask_again(self, now: float) -> None:
         if not self._todo and now >= self.ask_at and not self._unacknowledged:
             self._todo.append(None)
+
+    def due(self, now: float) -> list[Begin | Chunk]:
+        """Return what the window allows now; each must be reported as ``delivered``."""
+        self._ask_again(now)
         messages: list[Begin | Chunk] = []
         while self._todo and self.num_unacknowledged < self.window:
             message = self._message(self._todo.popleft())

@@ -15,10 +15,11 @@ from tests.support.processes.over_the_air import write_data
 from tests.support.processes.private_fleet import fleet
 from tests.support.processes.production import Production
 from tests.support.servers.ports import reserve_port
+from tests.support.servers.tpm import tpm
 from tests.support.tasks.exports import EXPORTS
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
-__all__ = ["fleet"]
+__all__ = ["fleet", "tpm"]
 
 pytestmark = [
     pytest.mark.slow,
@@ -42,7 +43,7 @@ evaluation_share = 0
 """
 
 
-def test_a_private_job_survives_kills_and_ends_in_a_release(fleet: Production) -> None:
+def test_a_private_job_survives_kills_and_ends_in_a_release(tpm, fleet: Production) -> None:
     folder, port, commands = fleet.directory, reserve_port(), {}
 
     def start(name: str, *words: str) -> None:
@@ -65,7 +66,9 @@ def test_a_private_job_survives_kills_and_ends_in_a_release(fleet: Production) -
     )
     fleet.run("publisher", "create", "anna")
     secret = fleet.run("claim", "create", "--uses", "2").strip()
-    pinned, own = (("--config", str(fleet.join(car, secret))) for car in ("pinned", "own"))
+    fleet.environment |= tpm.variables
+    pinned = ("--config", str(fleet.join("pinned", secret, "vehicle", "--tpm")))
+    own = ("--config", str(fleet.join("own", secret)))
     pinned += ("--key-holder-fingerprint", fingerprint, "--max-epsilon", "8")
     gateway = fleet.enrol("stop", "edge")
     for path in (

@@ -42,8 +42,10 @@ class Loading(hetertrain.Task):
         return torch.nn.Linear(1, 1)
 
     def train_batches(self, node):
-        rows = torch.ones(4, 1)
-        return list(torch.utils.data.DataLoader(rows, num_workers=1, timeout={WAIT_SECONDS / 2}))
+        rows = torch.arange(4.0)[:, None]
+        batches = list(torch.utils.data.DataLoader(rows, num_workers=1, timeout={WAIT_SECONDS / 2}))
+        assert torch.cat(batches).equal(rows)
+        return batches
 
     def examples(self, node):
         return int((node.data_directory / "count").read_text())
@@ -90,13 +92,18 @@ def test_no_code_runs_beside_a_thread_that_began_earlier(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("abi", [1, 6])
+@pytest.mark.parametrize(("abi", "key"), [(1, "EC"), (6, "EC"), (6, "TSS2")])
 def test_a_trainer_holds_all_threads_and_its_loader_works_under_the_longest_name(
-    code: Path, monkeypatch: pytest.MonkeyPatch, abi: int
+    code: Path, monkeypatch: pytest.MonkeyPatch, abi: int, key: str
 ) -> None:
     cap_landlock(monkeypatch, code.parent, abi)
+    code.with_name("node.key").write_text(f"-----BEGIN {key} PRIVATE KEY-----")
     settings = VehicleSettings(
-        node="n" * 64, job="job", task="loading:", state_directory=code.with_name("state")
+        node="n" * 64,
+        job="job",
+        task="loading:",
+        state_directory=code.with_name("state"),
+        tls_key_file=str(code.with_name("node.key")),
     )
     (settings.directory / "data").mkdir(parents=True)
     (settings.directory / "data" / "count").write_text("4")

@@ -190,12 +190,12 @@ class Production:
         """Enrol a node; return its settings file."""
         return self.join(node, self.run("claim", "create", "--role", role, *claim).strip(), role)
 
-    def join(self, node: str, secret: str, role: str = "vehicle") -> Path:
+    def join(self, node: str, secret: str, role: str = "vehicle", *flags: str) -> Path:
         """Enrol a node with a claim; return its settings file."""
         directory = self.directory / node
         self.run(
             *(role, "enroll", "--url", self.url, "--claim", secret),
-            *("--node", node, "--directory", str(directory)),
+            *("--node", node, "--directory", str(directory), *flags),
         )
         return directory / "hetertrain.toml"
 

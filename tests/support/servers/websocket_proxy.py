@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import ssl
 import threading
 
 from websockets.exceptions import ConnectionClosed
@@ -15,11 +16,13 @@ PIECE_BYTES = 1 << 16
 class WebSocketProxy:
     """Passes the bytes of binary frames on to a broker, and its answers back."""
 
-    def __init__(self, host: str, port: int) -> None:
+    def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
         self._upstream = (host, port)
         self.paths: list[str] = []
         """What clients asked for."""
-        self._server = serve(self._pass_on, "127.0.0.1", 0, subprotocols=[Subprotocol("mqtt")])
+        self._server = serve(
+            self._pass_on, "127.0.0.1", 0, subprotocols=[Subprotocol("mqtt")], ssl=tls
+        )
         self.port: int = self._server.socket.getsockname()[1]
 
     def __enter__(self) -> WebSocketProxy:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, replace
 from math import inf
 
+from hetertrain.core.frames import pack
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import (
     NOT_ELIGIBLE,
@@ -22,7 +23,7 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.core.node.local_model import Memory, array
-from hetertrain.core.private import INTERRUPTED, Call, PrivateState
+from hetertrain.core.private import INTERRUPTED, Call, MaskedReport, PrivateState
 from hetertrain.core.reasons import reasons_in
 from hetertrain.errors import LedgerError, PrivacyError, StoreError
 from hetertrain.link.upstream import Link
@@ -35,7 +36,8 @@ from hetertrain.transport import mqtt
 from hetertrain.transport.pipe import TrainerReady
 from hetertrain.wire import topics
 from hetertrain.wire.node.uplink import Heard
-from hetertrain.wire.private import report_frame
+from hetertrain.wire.private import report_head
+from hetertrain.wire.signing import POLL_SECONDS, SignaturePendingError
 from hetertrain_vehicle.interface import NO_JOB, Driver, TrainerPort
 from hetertrain_vehicle.private.reporter import MISMATCH, Check, LastTurn, Reporter, Stage, Train
 from hetertrain_vehicle.private.turn import Turns
@@ -114,6 +116,9 @@ class PrivateDriver(Driver):
         """Why the task's model is not known yet. Other failures may depend on the data."""
         self._held: tuple[float, Plan, _Answer] | None = None
         """The budget's answer, until its turn's end."""
+        self._unsigned: tuple[MaskedReport, bytes] | None = None
+        """The head and payload of a report that is in the ledger, until the head is signed."""
+        self._sign_at = inf
         self._balance, self._balance_at = Balance(), inf
         self._retry_at = self._advance_at = inf
         self._said: object = None
@@ -167,7 +172,7 @@ class PrivateDriver(Driver):
     def wakes_at(self) -> float:
         """When to call ``tick``, if nothing happens before."""
         held_until = inf if self._held is None else self._held[0]
-        own = min(self._retry_at, self._balance_at, self._advance_at, held_until)
+        own = min(self._retry_at, self._balance_at, self._advance_at, held_until, self._sign_at)
         return 0.0 if self.store.is_due else min(self.upstream.wakes_at, own)
 
     def recover(self, now: float, writer: Writer | None = None) -> None:
@@ -218,6 +223,8 @@ class PrivateDriver(Driver):
         if self._held is not None and now >= self._held[0]:
             (_, plan, answer), self._held = self._held, None
             self._on_answer(plan, answer, now)
+        if now >= self._sign_at:
+            self._offer_signed(now)
         if now >= self._balance_at:
             self.read_balance(now)
         if now >= self.upstream.wakes_at:
@@ -393,11 +400,21 @@ class PrivateDriver(Driver):
         state, last = self.uplink.state, self.machine.last
         self._number, self._seq = report.envelope.number, self._seq + 1
         base_version = last.base_version if last.plan == plan.digest else 0
-        frame = report_frame(
-            state.node, self._seq, base_version, report.encode(), state.job, self.uplink.sign
-        )
+        payload = report.encode()
+        self._unsigned = report_head(state.node, self._seq, base_version, payload), payload
         self._log.info("report_offered", plan=plan.digest[:8], number=self._number)
-        self.upstream.apply(self.uplink.offer(self._seq, frame, now), now)
+        self._offer_signed(now)
+
+    def _offer_signed(self, now: float) -> None:
+        assert self._unsigned is not None, "a report waits"
+        head, payload = self._unsigned
+        try:
+            frame = pack(replace(self.uplink.signed(head), payload=payload))
+        except SignaturePendingError:
+            self._sign_at = now + POLL_SECONDS
+            return
+        self._unsigned, self._sign_at = None, inf
+        self.upstream.apply(self.uplink.offer(head.seq, frame, now), now)
 
     def _activity(self) -> tuple[str, str]:
         """Say what the vehicle does, and what it waits for, in words that quote no data."""

@@ -23,7 +23,7 @@ from hetertrain.logging import Logger
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.questions import Question, Reply, ReplyTaken
-from hetertrain.wire.signing import Check, Sign, check_signature, signed
+from hetertrain.wire.signing import Check, Sign, Unsigned, check_signature, signed
 from hetertrain_vehicle.settings import BUDGET_SETTINGS, VehicleSettings
 from hetertrain_vehicle.statistics.evaluations import Evaluations, Run
 
@@ -121,6 +121,7 @@ class Questions:
         self._sign, self._check = keys
         self._queue: list[Work] = []
         """The first is being worked on."""
+        self._replies: Unsigned[Reply] = Unsigned()
         self._num_unsettled = 0
         """Reports sent without a receipt: no other receipt is worth a process."""
 
@@ -161,7 +162,11 @@ class Questions:
         """Begin an evaluation that is ready, if the vehicle may train and send; return what to
         publish. Call it about once a second.
         """
-        self._now, evaluations = now, self._evaluations
+        self._now = now
+        return (*self._signed_replies(), *self._begin_evaluation(now, may_evaluate=may_evaluate))
+
+    def _begin_evaluation(self, now: float, *, may_evaluate: bool) -> tuple[Outgoing, ...]:
+        evaluations = self._evaluations
         if evaluations is None or self._queue:
             return ()
         evaluations.expire(now)
@@ -228,7 +233,12 @@ class Questions:
     def _send(self, reply: Reply) -> tuple[Outgoing, ...]:
         self._num_unsettled += bool(reply.report)
         self._log.info("question_answered", question=reply.name, refusal=reply.refusal)
-        return (Outgoing(topics.log(reply.node), pack(signed(reply, "", "", self._sign))),)
+        self._replies.add(reply)
+        return self._signed_replies()
+
+    def _signed_replies(self) -> tuple[Outgoing, ...]:
+        ready = self._replies.take(lambda reply: signed(reply, "", "", self._sign))
+        return tuple(Outgoing(topics.log(reply.node), pack(reply)) for reply in ready)
 
 
 def _setting_for(question: Question) -> str:

@@ -183,6 +183,7 @@ def groups(node: Node) -> dict[str, dict[str, Any]]:
             "This month": live["month_bytes"] and words.size(live["month_bytes"]),
             "Budgets": live["budgets"],
         }
+    is_in_tpm = node["key_store"] == "tpm"
     found["Device"] = {
         "Role": "gateway" if node["role"] == GATEWAY_ROLE else node["role"],
         "Labels": lambda: labels(words.label_texts(node["labels"])),
@@ -190,6 +191,7 @@ def groups(node: Node) -> dict[str, dict[str, Any]]:
         "Memory": live and live["rss_mib"] and f"{live['rss_mib']:,} MiB",
         "Enrolled": lambda: moment(node["enrolled_at"], ago=False),
         "Claim": node["claim"],
+        "Private key": "in a TPM, as the node reports" if is_in_tpm else "in a file",
         "Certificate expires": lambda: moment(node["expires_at"], ago=False),
         "Last seen": "now" if live and live["is_online"] else lambda: moment(node["seen_at"]),
     }

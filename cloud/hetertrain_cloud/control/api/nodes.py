@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.orm import load_only
 
 from hetertrain.core.software import UNKNOWN
+from hetertrain.identity.security import KeyStore, reported_key_store
 from hetertrain.wire.node.received import by_cause
 from hetertrain_cloud.control.api.convention import (
     Caller,
@@ -126,6 +127,11 @@ class NodeShown(Body):
     claim: str
     enrolled_at: datetime
     expires_at: datetime | None = Field(description="when its certificate expires")
+    key_store: KeyStore = Field(
+        "file",
+        description="where the node reported its private key to be when it enrolled; this is the "
+        "node's own statement, not an attestation",
+    )
     seen_at: datetime | None
     software: str = Field(
         description="the version that it last ran, as the filter `software` finds it",
@@ -508,6 +514,7 @@ def _shown(plane: ControlPlane, node: Node) -> NodeShown:
         node,
         live=live,
         doing=doing_now(seen, is_online),
+        key_store=reported_key_store(node.request),
         warning=plane.unenforced(node),
         software=node.software or UNKNOWN,
     )

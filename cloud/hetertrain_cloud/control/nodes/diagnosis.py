@@ -98,7 +98,7 @@ class Case:
         """Whether the node trains right now; of a gateway, whether it collects."""
         said = self.said
         is_well = self.node.state == "active" and self.is_online
-        if not is_well or said is None:
+        if not is_well or said is None or Code.SIGNATURE in reasons_of(said):
             return False
         is_reporting = is_private_vehicle(said) and doing_of(said) == "flushing"
         return is_reporting or doing_of(said) in ("training", "collecting")
@@ -386,6 +386,13 @@ def _model(case: Case) -> str | Fault:
 
 def _taking_part(case: Case) -> str | Fault:
     said = _said(case)
+    if Code.SIGNATURE in reasons_of(said):
+        advice = "run `hetertrain vehicle doctor` on it; it keeps its update until it can sign"
+        return Fault(f"The node cannot sign what it sends: {said.failure}", advice)
+    return _activity(said)
+
+
+def _activity(said: NodeState) -> str | Fault:
     doing, waits = doing_of(said), said.waiting_for
     if is_private_vehicle(said) and doing in ("training", "flushing"):
         return f"The node {'makes' if doing == 'training' else 'delivers'} a masked report."

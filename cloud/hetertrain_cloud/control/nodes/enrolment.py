@@ -190,7 +190,10 @@ def enrol_gateway(
 
 
 def _begin(node: Node, claim: Claim, public_key: str, request_pem: str) -> None:
-    node.role, node.labels, node.claim = claim.role, dict(claim.labels), claim.id
+    # An active node that only gets a new key must not drop out of the jobs that its labels select.
+    keeps_labels = (node.state, node.role) == ("active", claim.role) and not claim.labels
+    node.labels = dict(node.labels if keeps_labels else claim.labels)
+    node.role, node.claim = claim.role, claim.id
     node.public_key, node.request = public_key, request_pem
     node.state, node.certificate, node.expires_at = "pending", None, None
 

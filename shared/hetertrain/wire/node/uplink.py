@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from math import inf
 
 from hetertrain.codec import Tensor
 from hetertrain.codec.payload import CODEC_VERSION, SCALED_VERSION
@@ -47,7 +48,7 @@ from hetertrain.core.messages import (
 from hetertrain.core.pacing.turns import QUIET_SECONDS
 from hetertrain.core.policy import RETURN_SECONDS_MAX, RETURNS_PER_SECOND
 from hetertrain.core.private import Call
-from hetertrain.core.reasons import reasons_in
+from hetertrain.core.reasons import Code, reasons_in
 from hetertrain.core.tiers import LARGE_BYTES, TIERS, BandwidthEstimator, Tier
 from hetertrain.errors import FrameError, LayoutError, PayloadError, ProtocolError
 from hetertrain.wire import topics
@@ -70,7 +71,17 @@ from hetertrain.wire.node.upload import Upload
 from hetertrain.wire.outdated import NOTICE
 from hetertrain.wire.planes import CandidatePlanes, Fetch, Planes
 from hetertrain.wire.reports import LogRequest
-from hetertrain.wire.signing import Check, Sign, Signable, check_signature, signed
+from hetertrain.wire.signing import (
+    POLL_SECONDS,
+    Check,
+    S,
+    Sign,
+    Signable,
+    SignaturePendingError,
+    Unsigned,
+    check_signature,
+    signed,
+)
 from hetertrain.wire.transfer import Sender, chunk_bytes_for
 
 HEARTBEAT_SECONDS = 2.0
@@ -130,6 +141,9 @@ class Uplink:
     _events: list[Heard | FrameRefused] = field(default_factory=list)
     _resubscribes: bool = False
     _chain: ModelChain = field(default_factory=ModelChain)
+    _reports: Unsigned[EvaluationReport] = field(default_factory=Unsigned)
+    _sign_failure: str = ""
+    """Why the last signature that was asked for is late; empty: it is not."""
     _upload: Upload = field(init=False)
     _heartbeat: Heartbeat = field(init=False)
     _reassembly: Reassembly = field(init=False)
@@ -386,13 +400,13 @@ class Uplink:
                 self._send_heartbeat(now)
             wake_at = self._heartbeat.due_at
             if (sender := self._upload.sender) is not None:
-                for message in sender.due(now):
-                    self._publish(self._up, message, token=sender.seq)
-                wake_at = min(wake_at, max(sender.ask_at, now + 0.05))
+                wake_at = min(wake_at, self._send_content(sender, now))
             for missing in self._reassembly.due(now):
                 self._publish(self._up, missing)
             wake_at = min(wake_at, max(self._reassembly.wake_at, now + 0.05))
             wake_at = min(wake_at, self._fetch(now))
+            if self._reports.waiting:
+                wake_at = min(wake_at, self._send_reports(now))
         else:
             is_gateway = self.state.role == GATEWAY_ROLE
             wake_at = now + (self.heartbeat_seconds if is_gateway else QUIET_SECONDS)
@@ -401,6 +415,38 @@ class Uplink:
         self._events.clear()
         self._resubscribes = False
         return ready
+
+    def _send_content(self, sender: Sender, now: float) -> float:
+        """Send what is due of a content, once its announcement is signed; return when to go on."""
+        if (begin := sender.announcement(now)) is not None:
+            try:
+                begin = self.signed(begin)
+            except SignaturePendingError:
+                return now + POLL_SECONDS
+        for message in sender.due(now):
+            is_begin = isinstance(message, Begin)
+            self._publish(self._up, begin if begin and is_begin else message, token=sender.seq)
+        return max(sender.ask_at, now + 0.05)
+
+    def _send_reports(self, now: float) -> float:
+        """Send the evaluation reports that are signed; return when to go on."""
+        for report in self._reports.take(self.signed):
+            self._publish(self._up, report)
+        return now + POLL_SECONDS if self._reports.waiting else inf
+
+    def signed(self, message: S) -> S:
+        """Return a message with its signature. Heartbeats say why one is late.
+
+        Raises:
+            SignaturePendingError: ask again after ``POLL_SECONDS``.
+        """
+        try:
+            message = signed(message, self.state.job, self.state.cell, self.sign)
+        except SignaturePendingError as pending:
+            self._sign_failure = str(pending)
+            raise
+        self._sign_failure = ""
+        return message
 
     def _fetch(self, now: float) -> float:
         """Send the requests of a catch-up and of evaluations; return when to go on."""
@@ -411,7 +457,10 @@ class Uplink:
         is_behind = state.follows and (chain.model is None or chain.catch_up is not None)
         held = None if chain.base is None else chain.base.checkpoint
         for due in evaluation.due(state, *link, now, Base(held, has_planes, is_behind)):
-            self._publish(self._up, due)
+            if isinstance(due, EvaluationReport):
+                self._reports.add(due)
+            else:
+                self._publish(self._up, due)
         if evaluation.fetch is not before and self.baseless is not None:
             self._events.append(Fetched())
         if chain.catch_up is None or not state.follows:
@@ -431,7 +480,11 @@ class Uplink:
         )
         seconds = self._heartbeat.send(self.state, asked, now)
         self.state = replace(self.state, heartbeat_seconds=seconds)
-        self._publish(self._state_topic, self._heartbeat.trimmed(self.state, now), retain=True)
+        state = self._heartbeat.trimmed(self.state, now)
+        if self._sign_failure:
+            reasons = {**(state.reasons or {}), Code.SIGNATURE.value: ()}
+            state = replace(state, failure=self._sign_failure[:500], reasons=reasons)
+        self._publish(self._state_topic, state, retain=True)
 
     @property
     def _is_answered(self) -> bool:
@@ -452,8 +505,6 @@ class Uplink:
     def _publish(
         self, topic: str, message: Message, *, retain: bool = False, token: int | None = None
     ) -> None:
-        if isinstance(message, Begin | EvaluationReport):
-            message = signed(message, self.state.job, self.state.cell, self.sign)
         self._send.append(Outgoing(topic, pack(message), retain, token))
 
     def _on_message(self, topic: str, message: Message, now: float) -> None:
