@@ -78,7 +78,16 @@ def differing(
 
 @dataclass(frozen=True, slots=True)
 class ModelDescription:
-    """A layout, and the fingerprints of the tensors that neither travel nor are personal."""
+    """A layout, and the fingerprints of the tensors that neither travel nor are personal.
+
+    As a file, it is a JSON array, compressed with zlib. Item 0 is the layout, with ``[name, shape,
+    role, start in its vector, tied_to, numpy dtype]`` for each tensor. Item 1 has the fingerprints
+    of frozen tensors by name. They serve only ``Result.differing``, and may be ignored.
+
+    Item 2, if present, is a map whose unknown keys are ignored. With ``proximal_mu``, a node adds
+    FedProx's term of that weight to its loss. With ``asks_agreement`` true, it may add its
+    agreement, from -1 to 1, to each ``Result`` as the metric ``~agreement``.
+    """
 
     layout: ParameterLayout
     frozen: Mapping[str, Fingerprint] = field(default_factory=dict)

@@ -76,7 +76,7 @@ TensorNames = Annotated[tuple[ShortText, ...], Field(max_length=TENSORS_NAMED_MA
 
 @message(24)
 class ReleaseState(Message):
-    """How a release is getting on in a vehicle."""
+    """A release's progress in a vehicle."""
 
     release: Digest
     """SHA-256 of its manifest."""
@@ -85,24 +85,30 @@ class ReleaseState(Message):
     ``replaced``, ``taken_back``, ``refused``, ``undisclosed``, ``shadow`` or ``no_shadow``.
     """
     why: ShortText = ""
+    """The reason in words. The cloud recognises the prefixes ``failed: ``, ``no reports lately: ``,
+    ``it lacks a signal: `` and ``its owner accepts ``, the ending ``the control plane took it
+    back``, and anywhere ``there is nothing to compare it with`` or ``asked for is``."""
     is_good: bool | None = None
     """What the vehicle found by the release's rule; None: it is too early to say."""
     reports: Count = 0
-    """Of the vehicle's own program, since it uses the release."""
+    """How many the vehicle's own program has made since it uses the release."""
     metrics: Metrics = field(default_factory=dict)
-    """Their means."""
+    """The means of those reports."""
     recent: Annotated[bytes, Field(max_length=64)] = field(default=b"", metadata=SPARSE)
-    """An ``ota.field_error.Window``, from the release in use once it has passed. In the state
-    ``shadow``, it is an ``ota.shadow.Paired``."""
+    """A ``Window``, from the release in use once it has passed. In the state ``shadow``, it is a
+    ``Paired``. The agent omits a window 35 seconds after it first sent it on a connection, and the
+    cloud keeps the last one."""
 
 
 class Need(StrEnum):
     """What a node has to learn."""
 
     LEARNING = "learning"
+    """Its loss still falls."""
     NEW_DATA = "new_data"
     """Its loss no longer falls, but its data has changed since its last update."""
     SETTLED = "settled"
+    """Its loss has reached a plateau."""
     NOTHING = "nothing"
     """Its rules or its job do not let it train."""
     REPAIR = "repair"
@@ -110,13 +116,19 @@ class Need(StrEnum):
 
 
 class Mode(StrEnum):
-    """How a node takes part (``core.pacing.turns``)."""
+    """How a node takes part. Without an ``Invitation``, it trains at the policy's pace."""
 
     FIXED = "fixed"
-    """At the policy's pace, whatever happens."""
+    """It trains at the policy's pace, whatever happens."""
     CONTINUOUS = "continuous"
+    """It trains at the policy's pace."""
     TURN = "turn"
+    """It follows versions until it has the invitation's ``run_id`` and ``version``, a later one, or
+    any whole model. It trains ``steps`` steps, sends one update, and rests with ``mode`` set to
+    ``done``. It answers ``Sync`` with ``Flushed``."""
     REST = "rest"
+    """It sends what it has, and rests with ``follows`` false, ``active`` 0 and ``doing`` set to
+    ``standby``. If it has no model, a small one may come to its inbox."""
     DONE = "done"
     """A node's word that it has taken its turn."""
 
@@ -133,23 +145,28 @@ class _KeepsPeer(Message):
 
 @message(1, omits_defaults=True)
 class NodeState(_KeepsPeer):
-    """A node's heartbeat (retained, and as its last will): whether it is there and what it does."""
+    """A node's heartbeat, which is retained, and is also its last will. Most fields only inform
+    operators. Programs read ``reasons``, because the wording of ``waiting_for`` and ``failure`` may
+    change."""
 
     node: Name
     job: Name
+    """It is ``none`` while the node has no job."""
     cell: Name
     """The cell whose aggregator it speaks to."""
     tier: Name
     role: Name
+    """It is ``vehicle``, or ``edge`` for a gateway."""
     is_online: bool
     heartbeat_seconds: Seconds = 2.0
-    """How often it says this."""
+    """The time until its next heartbeat."""
     proposed_tier: Annotated[str, Field(max_length=64)] = ""
     """The tier that its link is in by its own measurement, where that is another one."""
     goodput_bits_per_second: Count = 0
     """What it measured on its transfers; 0: nothing yet."""
     active: Count = 1
-    """How many training nodes it stands for (a gateway: those of its cell)."""
+    """How many training nodes it stands for: 1 while a vehicle trains, and for a gateway those of
+    its cell."""
     version: Annotated[int, Field(ge=-1)] = -1
     """The version it holds; -1: none."""
     model: Digest = ""
@@ -157,27 +174,38 @@ class NodeState(_KeepsPeer):
     run_id: Digest = ""
     """The newest run of versions that it knows; empty: none."""
     doing: Text = ""
+    """Its activity, such as ``training``, ``loading``, ``standby``, ``not_eligible``,
+    ``train_failed``, ``no_job`` or ``offline``."""
     waiting_for: Text = ""
+    """What it waits for, in words."""
     label: Text = ""
+    """What is particular about its data."""
     steps: Count = 0
+    """Training steps since its start."""
     step_seconds: Seconds = 0.0
+    """The duration of a step."""
     updates: Count = 0
+    """Updates since its start."""
     bytes_up: Count = 0
+    """Bytes sent since it started or its job changed."""
     bytes_down: Count = 0
+    """Bytes received in the same time."""
     metrics: Metrics = field(default_factory=dict)
-    """Of the newest version that it evaluated on its own held-out data."""
+    """Of the newest version that it evaluated on its own held-out data. If ``plan`` is None, they
+    count as an approximate result."""
     measured: Annotated[int, Field(ge=-1)] = -1
-    """The version that was measured; -1: none."""
+    """The version of ``metrics``; -1: none."""
     follows: bool = True
     """Whether it takes versions now. One that rests has no use for them, nor has one in a turn
     that needs only its first (``Invitation.steps_max``)."""
     budgets: Text = ""
-    """What it has used of what its owner lets it use; for people."""
+    """How much of its owner's budgets it has used, in words."""
     month_bytes: Count = 0
     """Bytes sent and received in this calendar month, over all networks."""
     backlog_updates: Count = 0
     """Updates that it still has to deliver: what waits for a verdict."""
     backlog_bytes: Count = 0
+    """The size of those updates."""
     train_failures: Count = 0
     """How often training has failed since its agent's start."""
     failure: Text = ""
@@ -191,36 +219,41 @@ class NodeState(_KeepsPeer):
     )
     """Jobs that it is wanted for and does not take, and why."""
     releases: Annotated[tuple[ReleaseState, ...], Field(max_length=2 * RELEASES_MAX)] = ()
+    """The progress of its releases, by which rollouts advance."""
     latitude: Latitude | None = None
     """In degrees, rounded to about 100 m; None: it does not say where it is."""
     longitude: Longitude | None = None
+    """In degrees, like ``latitude``."""
     plan: Digest | None = None
-    """Digest of the ``EvaluationPlan`` that it holds; None: it is too old to know such plans."""
+    """Digest of the ``EvaluationPlan`` that it holds; empty: none yet; None: it wants no plans."""
     owes: bool = False
     """Of a gateway: results of its cell are still to come."""
     invitation: Annotated[int, Field(ge=0, lt=1 << 61)] | None = None
-    """Number of the ``Invitation`` that it holds; 0: none; None: it is too old to know them."""
+    """Number of the ``Invitation`` that it holds; 0: none yet; None: it wants none."""
     mode: ShortText = ""
-    """A ``Mode``: that of its invitation."""
+    """A ``Mode``: that of its invitation, or ``done``."""
     need: ShortText | None = None
     """A ``Need``; None: it takes no turns."""
     votes: tuple[Count, Count] | None = None
     """Of a gateway: how many nodes of its cell can train, and how many of them still improve."""
     awaits: Annotated[int, Field(ge=NO_UPDATE, lt=1 << 62)] | None = None
-    """Number of its oldest acknowledged update without a ``Receipt``, or ``NO_UPDATE``; None: it is
-    too old to know receipts."""
+    """The ``seq`` of its oldest acknowledged update without a ``Receipt``; -1: there is none; None:
+    it wants no receipts."""
     older: Count = 0
-    """Of a gateway: how many of its active nodes are too old to know receipts."""
+    """Of a gateway: how many of its active nodes get no receipts. If the gateway's own ``awaits``
+    is None, all of them count."""
     recording: RecordingCodes | None = None
-    """A ``core.rules.recording.Status`` by job; None: it is too old to record, or does not say."""
+    """A ``Status`` for each plain job; None: it cannot record, or works privately."""
     reasons: Reasons | None = None
-    """Each ``core.reasons.Code`` that applies, with its arguments; None: it is too old for them."""
+    """Each ``Code`` that applies, with its arguments; unknown codes are ignored. None: the control
+    plane infers the codes from the wording of 0.2.0 and 0.3.0."""
     codec: Count | None = None
     """The codec version that it writes. None: it reads only version 1, and knows no planes."""
     received: Annotated[tuple[Count, ...], Field(max_length=16)] = ()
-    """Parts of ``bytes_down``, in the order of ``wire.node.received.Cause``; empty: not told."""
+    """The parts of ``bytes_down``, in the order of ``Cause``; further ones are ignored."""
     spans: RecordedSpans | None = None
-    """By job, the days that its recordings span, and the days that the owner's bounds can keep."""
+    """By plain job, the days that its recordings span, and the days that its owner's bounds can
+    keep."""
     wants_short_turns: bool = False
     """Its vote that long turns do not pay."""
 
@@ -260,7 +293,15 @@ class NodeState(_KeepsPeer):
 
 @message(29)
 class Invitation(Message):
-    """Tells a node how to take part, before its first model and whenever that changes."""
+    """Tells a node how to take part, before its first model and whenever that changes.
+
+    To take turns, a vehicle sets ``need`` in its heartbeats, and ``invitation`` to 0. It obeys each
+    invitation with a greater ``number``, and echoes its ``number`` and ``mode`` in heartbeats; the
+    invitation is repeated until it does. It forgets the invitation when it changes cells.
+
+    If ``steps_max`` is above 0, a turn may have that many steps. A vehicle that trains more than
+    ``steps`` must scale its progress down. One that ignores the field takes a short turn.
+    """
 
     number: Annotated[int, Field(ge=0, lt=1 << 61)]
     """A later one has a greater number."""
@@ -269,24 +310,28 @@ class Invitation(Message):
     steps: Count = 0
     """Of a short turn; 0: the job has no turns."""
     steps_max: Count = 0
-    """Of a long turn, during which the node takes no versions. 0: the turn is short, and the node
-    follows versions, because others may make many meanwhile."""
+    """Of a long turn. Once the node has the invitation's version, it may set ``follows`` to false,
+    keep ``active`` at 1, and back off its heartbeat to 240 seconds. 0: the turn is short, and the
+    node follows versions, because others may make many meanwhile."""
     heartbeat_seconds: Annotated[float, Field(ge=0, le=3600)] = 0.0
+    """The shortest period of heartbeats that the aggregator asks for."""
     reason: Text = ""
     """What a node that rests waits for."""
     run_id: Digest = ""
+    """The run of ``version``."""
     version: Count = 0
     """What a node catches up with before it trains."""
     fleet: Count = 0
+    """To a gateway, the fleet's size. To a vehicle that rests, the nodes online in its cell."""
     is_together: bool = False
+    """For gateways: whether the whole fleet is together."""
     is_learning: bool = False
-    """These three are for gateways: how the whole fleet stands. To a vehicle that rests, ``fleet``
-    says how many nodes its cell has online."""
+    """For gateways: whether the whole fleet still improves."""
     left_out: Annotated[tuple[Name, ...], Field(max_length=LEFT_OUT_MAX)] = ()
     """For gateways: vehicles that get no turn, and whose updates are refused."""
     decayed_at: Count = 0
-    """When the job's release decayed, in seconds since 1970; 0: it has not. A vehicle leaves its
-    plateau once for each value."""
+    """When the job's release decayed, in seconds since 1970; 0: it has not. Once for each value, a
+    vehicle says ``learning`` again until its loss has reached another plateau."""
 
 
 @message(2)
@@ -297,8 +342,10 @@ class Begin(Message):
     """Who sends."""
     seq: Count
     size_bytes: Annotated[int, Field(ge=1, lt=1 << 62)]
+    """Of the content, which for an update is at most 5 MiB more than its float32 values."""
     chunk_bytes: Annotated[int, Field(ge=256, le=1 << 20)]
     digest: Digest
+    """BLAKE2b-128 of the content."""
     relays: bool = False
     """The content is of other nodes' work, which is a gateway's right."""
     signature: Signature = b""
@@ -311,38 +358,48 @@ class Chunk(Message):
     """One chunk of a transfer."""
 
     node: Name
+    """Who sends."""
     seq: Count
+    """That of its ``Begin``."""
     index: Count
+    """Counts from 0."""
     payload: Payload
+    """Its part of the content."""
 
 
 @message(4)
 class Missing(Message):
-    """Asks a sender for the chunks whose bits are set in the payload, lowest bit first. Without a
-    payload it asks for nothing, and says how far a broadcast has come.
-    """
+    """Asks a sender for chunks again. Without a payload it asks for nothing, and says how far a
+    broadcast has come."""
 
     seq: Count
+    """That of the ``Begin``."""
     first: Count = 0
     """The chunk that the first bit stands for, or that is expected next."""
     payload: Payload = b""
+    """A bitmap. Bit i, counted from the lowest bit of the first byte, asks for chunk ``first`` +
+    i."""
 
 
 class Outcome(StrEnum):
     """What became of an update, partial or bundle."""
 
     MERGED = "merged"
+    """It is on the aggregator's disk, so the node deletes it."""
     DUPLICATE = "duplicate"
+    """It was merged before, so the node deletes it."""
     REJECTED = "rejected"
-    """Not merged, through no fault in it: too old, or of another model. The node may try again with
-    new work.
-    """
+    """It is too stale, of another run or layout, or too much at once. The node may add it to its
+    next update, on a newer version. It must not if the update's run has ended, or if it also
+    offered the update in another cell, which may have merged it."""
     QUARANTINED = "quarantined"
-    """Not merged, because it is malformed or implausible."""
+    """It is malformed or implausible, so the node deletes it."""
 
 
 class Reason(StrEnum):
-    """Why something was not merged; stable, for programs."""
+    """Why something was not merged; stable, for programs. Only gateways get ``norm``, ``known`` and
+    ``partial``. ``privacy``, ``report``, ``repeated``, ``ended`` and ``batch_norm`` concern private
+    jobs."""
 
     LAYOUT = "layout"
     RUN_ID = "run_id"
@@ -373,18 +430,22 @@ class Verdict(Message):
     node: Name
     seq: Count
     outcome: Outcome
+    """An ``Outcome``."""
     reason: ShortText = ""
-    """Of a refusal: a ``Reason``, or a later release's."""
+    """Of a refusal: a ``Reason``. Later releases may add values, which a node must accept."""
     detail: Text = ""
     """The same in words."""
     known: tuple[tuple[Name, Count], ...] = ()
-    """For a refused partial: the updates in it that were merged before, or are left out."""
+    """For a gateway's refused partial: the updates in it that were merged before, or are left
+    out."""
     base_version: int | None = None
+    """That of what was refused."""
     measured: float | None = None
-    """What was over a limit; None: nothing was."""
+    """The value that exceeded ``limit``; None: nothing did."""
     limit: float | None = None
     has_receipt: bool = False
-    """This aggregator also says which version holds what it accepts."""
+    """This aggregator sends receipts. If an update is accepted without this, the node forgets its
+    unmerged updates, and sends at the policy's pace until a verdict has it again."""
 
     @property
     def is_refusal(self) -> bool:
@@ -396,6 +457,15 @@ class Verdict(Message):
 class Receipt(Message):
     """Tells a node the first version that holds its contents up to ``seq``. It goes out before that
     version, so it cannot wait for the disk as a verdict does, and acknowledges nothing.
+
+    The cloud names its next version as it accepts an update or a gateway's batch. It answers
+    ``NodeState.awaits`` with its next version if the update waits for that, and else with its
+    newest.
+
+    A gateway passes the cloud's receipt on to each node of a batch. It names its own newest version
+    if the cloud acknowledges without a receipt, and for ``awaits`` unless the update still waits
+    there for the cloud. Before a local version with new work of a node, it names that version, with
+    ``local``.
     """
 
     node: Name
@@ -411,6 +481,7 @@ class Flushed(Message):
 
     node: Name
     sync: Count
+    """The number of the ``Sync``."""
 
 
 @message(7)
@@ -418,6 +489,7 @@ class Sync(Message):
     """A synchronisation begins: flush, and hold for at most ``deadline_seconds`` from now."""
 
     sync: Count
+    """Its number."""
     deadline_seconds: Seconds
     signature: Signature = b""
     certificate: Certificate = b""
@@ -437,23 +509,34 @@ class TierConfirmed(Message):
 
 @message(93)
 class CodecAccepted(Message):
-    """The newest codec version that an aggregator accepts, for a node that writes another."""
+    """The newest codec version that an aggregator accepts, for a node that writes another.
+
+    A node that sets ``NodeState.codec`` states that it reads version 3, and can rebuild a model
+    from ``Planes``. Either may arrive from then on. The value is the version that it writes. It
+    starts with 1, and returns to 1 in each new cell and after a verdict with the reason
+    ``payload``.
+
+    This answer comes while the node follows versions or is on standby. The node then writes version
+    3 if the answer names 3 or more, and otherwise 1, which is always accepted. A gateway accepts
+    what its cloud accepts. Private jobs and aggregators before 0.5.0 never answer, and use only
+    version 1.
+    """
 
     codec: Count
 
 
 @message(10)
 class JobOrder(Message):
-    """What an operator wants of a job (retained)."""
+    """What an operator wants of a job (retained). Until there is an order, its nodes train."""
 
     number: Count
     """A later order has a greater one."""
     state: Name
     """``running``: its nodes train; anything else: they rest."""
     train_when: Rules = ()
-    """When a vehicle may train (``core.rules.eligibility``)."""
+    """All must hold for a vehicle to train."""
     send_when: Rules = ()
-    """When a vehicle may use its link."""
+    """All must hold for a vehicle to use its link."""
     signature: Signature = b""
     certificate: Certificate = b""
 
@@ -469,16 +552,17 @@ class WantedJob(Message):
 
     job: Name
     task: Text = ""
-    """As module:Class; empty: its nodes train in loops of their own."""
+    """As ``module:Class``, never a file; empty: its nodes train in loops of their own."""
     package: PackageName = ""
-    """The package that has its code; empty: it is installed on the vehicle."""
+    """The file of its ``TaskPackage``; empty: the code is installed on the vehicle."""
     needs: Rules = ()
-    """What a machine must have (``core.rules.eligibility``)."""
+    """What a machine must have."""
 
 
 @message(14)
 class Assignment(Message):
-    """What the control plane wants of a vehicle (retained)."""
+    """What the control plane wants of a vehicle (retained). Until the vehicle has accepted a job,
+    its heartbeat names the job ``none``, with ``follows`` false."""
 
     node: Name
     number: Count
@@ -488,7 +572,8 @@ class Assignment(Message):
     refuses.
     """
     releases: Annotated[tuple[bytes, ...], Field(max_length=RELEASES_MAX)] = ()
-    """The models that are to be at work in it, one for each job (``ota.release_order``)."""
+    """Frames: a ``Release`` for each model, and perhaps a ``Recall``, ``RecordPlans`` and
+    ``Shadows``. Omitting a model, or offering an older release, changes nothing."""
     signature: Signature = b""
     certificate: Certificate = b""
 
@@ -506,6 +591,7 @@ class Content(Message):
     sync: Count | None = None
     """The synchronisation that this flushes for, if any."""
     payload: Payload = field(default=b"", repr=False)
+    """The content itself, as described above."""
     frame: Payload = field(default=b"", init=False, compare=False, repr=False)
     """How it came, for those who store it or pass it on; a changed copy has none."""
 
@@ -515,14 +601,17 @@ class Update(Content):
     """What a node learnt since it was last heard; the payload is the encoded delta."""
 
     base_version: Count
+    """The version that the node holds."""
     examples: Count
+    """How many it has for training, from 1 to 2^40."""
     steps: Count
+    """The steps in this update, from 1 to 2^32."""
     layout: Digest
-    """Of the parameters that the delta is of."""
+    """The layout digest of the model that the delta is of."""
     integers: tuple[Integer, ...] = ()
-    """The node's integer buffers: absolute values, merged by maximum."""
+    """The whole int64 vector: absolute values, which are merged by maximum."""
     covers: tuple[Count, Count] = WHOLE
-    """Which values the node trains, from the first to before the second."""
+    """The range of values that the node trains, without its end. The delta is zero elsewhere."""
 
 
 @message(17)
@@ -563,12 +652,13 @@ class ModelContent(Message):
     """The synchronisation that it ends."""
     base: Digest
     """Digest of the model that the difference applies to; empty: the payload is the whole model;
-    ``wire.planes.ANY_BASE``: there is no payload."""
+    ``*``: there is no payload, and the model is rebuilt from ``Planes``."""
     model: Digest
     """Digest of the model that results."""
     size: Annotated[int, Field(ge=1, lt=1 << 31)]
-    """Number of parameters."""
+    """The length of the float32 vector."""
     integers: tuple[Integer, ...]
+    """The whole int64 vector."""
     config: JobConfig
     local: Count = 0
     """Counts the models that a gateway without its cloud makes on a version; 0: the cloud's own."""
@@ -577,6 +667,7 @@ class ModelContent(Message):
     certificate: Certificate = b""
     """Of the aggregator's key, DER."""
     payload: Payload = field(default=b"", repr=False)
+    """The model or the difference, as the codec writes it."""
 
 
 @message(48)

@@ -46,9 +46,12 @@ _Count = Annotated[int, Field(ge=0, le=1 << 32)]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncPolicy:
-    """When the aggregator cuts and syncs, and how a node paces its updates."""
+    """When the aggregator makes a version (a cut) and synchronises, and how a node paces its
+    updates. A vehicle can ignore the fields about cuts, and those that time synchronisations and
+    pulls."""
 
     name: _Label = "sap"
+    """The policy."""
     cut_fraction: float = 0.25
     """A cut needs updates from this share of the active nodes (at least one)."""
     cut_gather: _Factor = 0.5
@@ -77,15 +80,16 @@ class SyncPolicy:
     hold_at_sync: bool = True
     """A node that has flushed waits for the sync's model; else it trains on meanwhile."""
     evaluate_on_nodes: bool = False
-    """Nodes evaluate versions on their own held-out data (``wire.evaluation``)."""
+    """Nodes evaluate versions on their own held-out data."""
     is_dense: bool = False
     """Updates and versions travel as float32, whatever the tier (uncompressed baselines)."""
     parameters: str = "{}"
     """What the job sets of its task's ``Parameters``, as JSON. Nodes take it up with the next
     version; older agents only with one that ends a synchronisation."""
     budget_seconds: _Seconds = 1.0
-    """The time whose share of the link an update may fill, in schemes that pace by steps. With
-    ``sap``, it is the period before slow steps have stretched ``pace_seconds``."""
+    """The time whose share of the link an update may fill if ``pace_seconds`` is None. With
+    ``sap``, ``pace_seconds`` divided by it is the period multiplier. In a private job, a value from
+    2 is the time of a turn."""
 
     def __post_init__(self) -> None:
         if self.pace_seconds is None and self.pace_steps is None:
@@ -180,15 +184,12 @@ class SyncPolicy:
 @dataclass(frozen=True, slots=True)
 class Statistics:
     """What is usual in the fleet, frozen at a cut, so that a weight never depends on the order of
-    arrival.
-
-    Travels in the manifest; an update is weighed by the statistics of its *base version*,
-    everywhere alike.
-    """
+    arrival. An update is weighed by the statistics of its base version, everywhere alike."""
 
     examples_cap: Annotated[int, Field(ge=1, le=1 << 42)] = EXAMPLES_CAP_FIRST
+    """C: the most examples that a node counts for."""
     norm_median: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
-    """The running median of the deltas' L2 norm; 0 while unknown."""
+    """M: the running median of the deltas' L2 norm; 0 while unknown."""
 
     @property
     def norm_limit(self) -> float:
@@ -218,8 +219,8 @@ class WeightPolicy:
     server_rate: _Factor = 1.0
     """η: how far a cut moves the checkpoint along the weighted mean."""
     fleet_share: _Factor = RECIPE.server_step.fleet_share
-    """A cut of a smaller share of the fleet moves it less, in proportion: where nodes' data differ,
-    the model must not follow a few of them all the way."""
+    """φ: a cut of a smaller share of the fleet moves it less, in proportion. Where nodes' data
+    differ, the model must not follow a few of them all the way."""
 
     def discount(self, lag: int) -> float:
         """Return s(lag) before it is normalised by its running mean."""
@@ -231,14 +232,14 @@ class JobConfig:
     """What a node must know of a job to work on it; comes with every model."""
 
     layout: _Label
-    """Digest of the model's parameters by name and shape."""
+    """The layout digest of the model."""
     run_id: _Label = ""
-    """Names the run of versions. A job that starts again, or from an older version, starts another
-    run, in which the same numbers mean other models."""
+    """Names the run of versions; a later run has a greater one. A job that starts again, or from an
+    older version, starts another run, in which the same numbers mean other models."""
     policy: SyncPolicy
     weights: WeightPolicy
     statistics: dict[int, Statistics]
-    """By version, of those that updates may start from."""
+    """For gateways: those of each version that updates may start from."""
     num_nodes: _Count = 0
     """How many train."""
 

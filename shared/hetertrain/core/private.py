@@ -44,7 +44,7 @@ Epsilon = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 
 @message(80)
 class PrivateState(NodeState):
-    """The heartbeat of a node that takes part in a private job, or in no other."""
+    """The heartbeat of a node in a private job, and of a pinned vehicle in any job."""
 
     call: Count = 0
     """Number of the ``Call`` that it holds; 0: none."""
@@ -60,22 +60,37 @@ class PrivateState(NodeState):
 
 @message(81)
 class Call(Message):
-    """Tells a node a private job's plan, and how many reports are wanted of it."""
+    """Tells a node a private job's plan, and how many reports are wanted of it.
+
+    An aggregator gives out as many places as its batch lacks reports. They go to the vehicles that
+    have been ready for the most batches, and at random among equals. A place is given to another
+    vehicle after 10 minutes without a report. When a report arrives, the next call goes out before
+    the verdict.
+
+    A gateway reports its cell's ``ready`` and ``busy``, hands its places on, and forwards the
+    frames of reports unchanged. The cloud verifies each vehicle's signature, and counts a vehicle's
+    number once.
+    """
 
     node: Name
+    """Whom it is for."""
     number: Count
     """A later one has a greater number."""
     plan: Annotated[bytes, Field(max_length=2048)] = b""
     """As the key holder has signed it; empty: the job is not private."""
     batch: Count = 0
-    """The one that is being collected, from 1; 0: the plan is over."""
+    """The one that is being collected, from 1, plus a lead; 0: the plan is over. The lead never
+    decreases within a run. While vehicles are held back, it grows by 1 whenever a batch is overdue,
+    and at once by what the planned fleet needs to fill the batch."""
     places: Count = 0
     """How many reports the node may have under way: a vehicle one, a gateway those of its cell."""
     steps: Annotated[int, Field(ge=0, le=STEPS_MAX)] = 0
+    """The steps of SGD for a report."""
     learning_rate: Number = 0.0
     run_id: Digest = ""
+    """The run of ``version``."""
     version: Count = 0
-    """What a vehicle catches up with before it trains."""
+    """The oldest version that a vehicle may train on."""
     online: Count = 0
     """The nodes of the cell, for the backoff after an outage."""
     signature: Signature = b""
@@ -84,18 +99,22 @@ class Call(Message):
 
 @message(82)
 class PrivateModel(ModelContent):
-    """A private job's version."""
+    """A private job's version. Its policy has the name ``private``."""
 
 
 @message(83)
 class MaskedReport(Content):
-    """A vehicle's report; the payload is a ``privacy.reports.Report``. The signature is for the
-    cloud, whichever gateway the report passes.
+    """A vehicle's report, which is the payload. The signature is for the cloud, whichever gateway
+    the report passes.
+
+    ``seq`` is that of the transfer, since the report has a number of its own. ``run_id`` and
+    ``sync`` are unused.
     """
 
     base_version: Count
+    """The version that it trained on."""
     digest: Digest
-    """Of the payload."""
+    """BLAKE2b-128 of the payload."""
     signature: Signature = b""
     certificate: Certificate = b""
 

@@ -10,23 +10,31 @@ Arguments = tuple[str | None, ...]
 
 
 class Code(StrEnum):
-    """A key of ``NodeState.reasons``. Only ``RULE`` and ``BUDGET`` have arguments."""
+    """A key of ``NodeState.reasons``. Only ``rule`` and ``budget`` have arguments."""
 
     RULE = "rule"
-    """The rule that is not met, then each condition's value; None: its signal is not known."""
+    """A rule is not met. The arguments are the rule, then each condition's value, or None if its
+    signal is not known."""
     BUDGET = "budget"
-    """One is used up. Its name is given where the text differs between vehicles."""
+    """A budget is used up. An argument names it where the text differs between vehicles."""
     MONTHLY_BUDGET = "monthly_budget"
-    """Training pauses to spare it."""
+    """Training pauses to spare the monthly budget."""
     RECORDINGS = "recordings"
+    """The node has too few recordings."""
     REPORTS_SENT = "reports_sent"
+    """It has sent all reports of a private job."""
     SWITCHING = "switching"
+    """It reconnects at once, to another cell or job."""
     MODEL_MISMATCH = "model_mismatch"
+    """Its tensors are not the job's, and ``failure`` says how."""
     INBOX_FULL = "inbox_full"
+    """A gateway's inbox is full."""
     NO_MEMBERS = "no_members"
+    """A gateway has no members."""
     TRAINER_STARTING = "trainer_starting"
+    """A gateway's local trainer is starting."""
     TRAINER_ENDED = "trainer_ended"
-    """These two are of a gateway's local trainer."""
+    """A gateway's local trainer has ended."""
 
 
 class Coded(str):

@@ -1,4 +1,14 @@
-"""``hetertrain key-holder``: a ``KeyHolder`` behind HTTPS. It stops when its ledger is damaged."""
+"""``hetertrain key-holder``: a ``KeyHolder`` behind HTTPS. It stops when its ledger is damaged.
+
+``GET /healthz`` returns ``ok``. ``GET /v1/identity`` returns the signing key's ``certificate``, and
+a ``proof``: HMAC-SHA256, by the token, of ``hetertrain key holder 1``, a line feed and the
+certificate. The client checks the certificate by fingerprint or proof.
+
+The other routes need ``Authorization: Bearer TOKEN``. ``POST /v1/plans`` takes terms, and returns
+the plan. ``POST /v1/plans/DIGEST/batches`` takes ``envelopes``, ``seen`` (the last answer's number)
+and ``left_out`` (the refusals removed from it), and returns the answer. ``DELETE /v1/plans/DIGEST``
+deletes the plan's key. A body has at most 5 MiB, and a failure is ``{problem, detail, refusals}``.
+"""
 
 from __future__ import annotations
 

@@ -5,8 +5,16 @@ layers. Of what remains, the first bytes of all numbers of four bytes stand toge
 second ones, and so on: signs and exponents of weights repeat, their last digits do not. Then all of
 it is compressed. Without another file, the same is done with the file alone.
 
-Where the other file has the same content at other places, *spans* say where (``ota.spans``). They
-precede the compressed bytes in a skippable Zstandard frame, and the base is read through them.
+To unpack, decompress with zstd, and take blocks of 4 MiB. A block of n bytes holds four planes of
+⌊n/4⌋ bytes, then the remaining bytes; plane p has the bytes at offsets p, p + 4, and so on.
+Interleave them, XOR the result with the base as far as that reaches, and check the SHA-256.
+
+Where the base has the same content at other places, spans say where. Such a base is a file of a
+package, or another file of this release. ``Release.packed`` names it by the SHA-256 of the word
+``spans``, a space and its SHA-256 in hexadecimal, and an agent may ignore such entries. The packed
+file begins with a skippable zstd frame (``50 2a 4d 18``) of at most 32,768 spans, in ascending
+order. Each is three little-endian 64-bit integers: the start in the file, the start in the base,
+and the length. XOR only within the spans.
 """
 
 from __future__ import annotations

@@ -55,7 +55,12 @@ _FLOAT32_MAX = 3e38
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """One vehicle's recent mean of a release's metric."""
+    """One vehicle's recent mean of a release's metric.
+
+    Its bytes are little-endian: a uint16 that changes with each new window, and three float32. They
+    are the window's mean (NaN if over a tenth of the reports were not finite), its standard error,
+    and the rule's limit in this vehicle (NaN without a rule). A reader ignores further bytes.
+    """
 
     number: int
     """Counts the vehicle's blocks, modulo 65,536; the cloud tells a new window by it."""

@@ -18,47 +18,58 @@ RECALLED_MAX = 32
 @message(20)
 class Publishers(Message):
     """The publishers of a fleet, signed with its owner's key. A new list replaces the old one:
-    whoever is not on it may no longer publish.
-    """
+    whoever is not on it may no longer publish."""
 
     number: Count
-    """A later list has a greater one."""
+    """A later list has a greater one. A vehicle refuses one below the newest that it has seen."""
     keys: dict[Name, Certificate]
-    """Their public keys (DER), by name."""
+    """Their public keys as DER SubjectPublicKeyInfo, by name."""
     fleet_key: Certificate
-    """The public key (DER) that this is signed with."""
+    """The public key that this is signed with. Its SHA-256 must be the vehicle's fingerprint."""
     signature: Signature = b""
+    """Over ``hetertrain publishers``, a line feed, and the canonical header with this field
+    empty."""
 
 
 @message(15)
 class TaskPackage(Message):
-    """A task's code: the payload is an archive, signed by its publisher."""
+    """A task's code, signed by its publisher. An agent with training code of its own needs none."""
 
     publisher: Name
     publishers: bytes
-    """The frame of the list that names it."""
+    """The frame of the ``Publishers`` that has its key."""
     signature: Signature = b""
+    """The publisher's, over ``hetertrain package``, a line feed, and the payload's SHA-256 in
+    hexadecimal."""
     payload: Payload = field(default=b"", repr=False)
+    """An uncompressed ZIP archive of Python code. The first entry may be
+    ``.hetertrain/outline.json``, with ``libraries`` (the modules that the task needs) and
+    ``large_files`` (sizes by SHA-256). ``.hetertrain/huggingface`` and ``.hetertrain/torch`` are
+    the task's ``HF_HUB_CACHE`` and ``TORCH_HOME``."""
     frame: Payload = field(default=b"", init=False, compare=False, repr=False)
     """How it came; its SHA-256 is the package's name."""
 
 
 @message(23)
 class Release(Message):
-    """A model that may go to work in a vehicle."""
+    """A model that may go to work in a vehicle. For each file that it lacks, the vehicle fetches an
+    entry of ``packed`` whose base is a file that it has, or else None. It reports its progress in a
+    ``ReleaseState``."""
 
     manifest: Annotated[bytes, Field(max_length=MANIFEST_BYTES_MAX)]
-    """JSON of a ``ota.release.Manifest``."""
+    """A ``Manifest``. Its SHA-256 names the release."""
     publisher: Name
     publishers: bytes
-    """The frame of the list that names it."""
+    """The frame of the ``Publishers`` that has its key; empty: this is a placeholder for older
+    agents, and is skipped."""
     signature: Signature = b""
-    """The publisher's, over the manifest."""
+    """The publisher's, over ``hetertrain release``, a line feed, and the manifest."""
     packed: Annotated[
         tuple[tuple[FileName, FileName | None, FileName], ...], Field(max_length=2 * FILES_MAX)
     ] = ()
-    """How its files come: a file, the base that it is a difference to (None: none), and what is
-    fetched; see ``ota.ways``. Each must become what the manifest says."""
+    """How its files come: a file, the base that it is a difference to or None, and the packed file
+    to fetch. Of the entries that fit a vehicle, the last is the smallest. Each must become what the
+    manifest says."""
 
 
 @message(62)
@@ -74,8 +85,9 @@ class Recall(Message):
 @message(65)
 class Shadows(Message):
     """The releases that a vehicle is to run beside the active ones, and never to activate. It
-    travels inside a signed ``Assignment``, and agents before 0.6 skip it.
-    """
+    travels inside a signed ``Assignment``, and an agent may skip it. A shadow ends when an
+    assignment leaves it out."""
 
     releases: Annotated[tuple[bytes, ...], Field(max_length=RELEASES_MAX)] = ()
-    """Frames of ``Release``, whose signatures allow a shadow only."""
+    """Frames of ``Release``, whose signed bytes begin with ``hetertrain shadow`` instead of
+    ``hetertrain release``."""

@@ -261,6 +261,15 @@ class NoisyBasis(Basis):
 class Manifest(BaseModel):
     """What a release is, as ``manifest.json`` in its folder says it. The publisher has signed these
     bytes, and with them all files.
+
+    A later release has a greater ``serial`` and ``number``, compared in this order; a missing
+    ``serial`` is 0. ``files`` has the ``sha256`` and ``bytes`` of each file name. If ``trained_by``
+    is empty or missing, the model is from the job that ``job`` names.
+
+    Only a task that declares its input has ``input``, with ``signals``, ``units`` (one for each
+    signal), ``rate``, ``window``, ``hold_seconds`` and ``offsets`` (by signal), and ``target``
+    (null, or ``signal``, ``unit`` and ``horizon_seconds``). If the manifest would exceed 8,192
+    bytes, ``input`` is a string: that JSON, compressed with zlib, in Base64.
     """
 
     model_config = ConfigDict(frozen=True)

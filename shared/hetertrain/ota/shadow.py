@@ -47,7 +47,12 @@ class PairReport(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Paired:
-    """One vehicle's comparison."""
+    """One vehicle's comparison of a shadow with the active release.
+
+    Its bytes are four float32 and a uint32, little-endian. They are the shadow's mean (NaN if it
+    has failed), the active release's mean, the standard error of their difference, the seconds that
+    the pairs cover, and the number of pairs.
+    """
 
     value: float
     """The shadow's mean; NaN if it has failed on too many pairs."""

@@ -1,4 +1,9 @@
-"""A vehicle's report, the key holder's answer to a batch, and the sum that both give."""
+"""A vehicle's report, the key holder's answer to a batch, and the sum that both give.
+
+An answer is signed under the label ``hetertrain privacy answer 1`` and a line feed. It has
+``plan``, ``batch``, ``number``, ``most_reports``, ``vehicles`` and ``values``. ``batch`` is the
+SHA-256 of the sorted lines ``NODE NUMBER SEALED-IN-HEX``, each of which ends with a line feed.
+"""
 
 from __future__ import annotations
 

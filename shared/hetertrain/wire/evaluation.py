@@ -48,20 +48,32 @@ class Candidate:
     """A model to evaluate."""
 
     request: Count
-    """Rises with each request. A model is requested again when its results are old."""
+    """Rises with each request, and is echoed with ``version``. A model is requested again when its
+    results are old, and must then be evaluated again."""
     version: Count
     blob: FileName
+    """The file with the exact model: the float32 vector, then the int64 vector."""
     parameters: str = "{}"
     """The task's, as JSON, with which it was trained."""
 
 
 @message(25)
 class EvaluationPlan(Message):
-    """What a node is to fetch and evaluate."""
+    """What a node is to fetch and evaluate.
+
+    A node that evaluates sets ``NodeState.plan`` to an empty string, and then gets a plan whenever
+    its own is outdated. It echoes the plan's digest there: BLAKE2b-32 of ``description`` and each
+    candidate's ``REQUEST:BLOB``, joined by spaces.
+
+    It fetches the description and each blob with a ``FileRequest`` on the topic of updates, which
+    is answered by ``BlobChunk``. It evaluates all candidates of a plan on the same held-out data,
+    and sends an ``EvaluationReport``.
+    """
 
     description: FileName
     """The blob that has the job's ``ModelDescription``."""
     candidates: Annotated[tuple[Candidate, ...], Field(max_length=4)] = ()
+    """Those that this node has yet to evaluate."""
     signature: Signature = b""
     certificate: Certificate = b""
 
@@ -79,7 +91,11 @@ class BlobChunk(FileChunk):
 
 @message(27)
 class EvaluationReport(Message):
-    """A vehicle's own results, or those of a gateway's cell."""
+    """A vehicle's own results, or those of a gateway's cell.
+
+    The node repeats it with a backoff from 5 to 300 seconds until ``ReportTaken`` names the result.
+    A node that cannot evaluate reports a ``failure``, or the round waits for it.
+    """
 
     node: Name
     results: Annotated[tuple[Result, ...], Field(max_length=RESULTS_MAX)]
@@ -94,9 +110,15 @@ class EvaluationReport(Message):
 
 @message(37)
 class PooledReport(EvaluationReport):
-    """A report with the statistics of each of its results."""
+    """A report with the statistics of each of its results.
+
+    A node first sends an ``EvaluationReport`` without results, and uses this message only if
+    ``StatisticsWanted`` answers. It asks again after a new connection or an unanswered report.
+    """
 
     statistics: Annotated[tuple[EncodedStatistics, ...], Field(max_length=RESULTS_MAX)]
+    """For each result, a ``Statistic`` by metric. One of more than 8,192 bytes in all is
+    ignored."""
 
     def joined(self) -> EvaluationReport:
         """Return it with the statistics validated, and inside the results' metrics.
@@ -127,7 +149,9 @@ def checked(result: Result) -> Result:
 
 @message(38)
 class StatisticsWanted(Message):
-    """The answer to an empty report: this aggregator takes a ``PooledReport``."""
+    """The answer to an ``EvaluationReport`` without results: this aggregator takes a
+    ``PooledReport``. An older one answers with an empty ``ReportTaken``, and gets the numbers
+    alone."""
 
 
 ResultKey = tuple[Name, int, Count | None]
@@ -143,6 +167,7 @@ class ReportTaken(Message):
     """These results need not be sent again."""
 
     keys: Annotated[tuple[ResultKey, ...], Field(max_length=RESULTS_MAX)]
+    """The node, version and request of each result."""
 
 
 @dataclass(slots=True)

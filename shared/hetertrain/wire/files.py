@@ -23,26 +23,36 @@ FileName = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 
 @message(21)
 class FileRequest(Message):
-    """Asks for the next piece of a file."""
+    """Asks for the next piece of a file, which is named by its SHA-256. A node asks for a window of
+    chunks at a time. It takes only the chunk whose ``start`` it expects, asks again after the
+    piece, and checks the SHA-256 at the end. The sender keeps no state, so a download resumes after
+    any interruption.
+
+    After a timeout, a node first asks for one byte: the piece was lost only if that byte is the
+    next to arrive.
+    """
 
     node: Name
     file: FileName
     start: Count
     """Where it begins, in bytes."""
     num_bytes: Annotated[int, Field(ge=1, le=PIECE_BYTES_MAX)]
+    """The size of the piece."""
     chunk_bytes: Annotated[int, Field(ge=256, le=1 << 20)]
     """It comes in chunks of this size."""
 
 
 @message(22)
 class FileChunk(Message):
-    """A part of the piece that was asked for; chunks come in their order."""
+    """A part of the piece that was asked for. Chunks come to the inbox in their order."""
 
     file: FileName
     start: Count
+    """Where the payload begins in the file, in bytes."""
     size_bytes: Count
     """Of the whole file."""
     payload: Payload
+    """The bytes from ``start``."""
 
 
 @dataclass(slots=True)

@@ -56,13 +56,23 @@ Part = tuple[
 
 @message(90)
 class PlaneRequest(Message):
-    """Asks for parts of a model; each is answered by one frame."""
+    """Asks for parts of a model, on the topic of updates. One frame in the inbox answers each part.
+
+    A node keeps one request open, each answer within its tier's chunk size, and all answers within
+    its window. It asks again after the last answer, or after a timeout with backoff.
+
+    A request gets no answer if its model is not on offer, or if the aggregator does not count the
+    node as online. Nor does it if a part selects no segment or one beyond the model, if a part's
+    payload would exceed 1 MiB, or if all together would exceed 4 MiB.
+    """
 
     node: Name
     model: Digest
     """The digest of a tier's model, or the name of a candidate's blob."""
     is_candidate: bool
     parts: Annotated[tuple[Part, ...], Field(max_length=PARTS_MAX)]
+    """Each is ``[stage, first, mask]``. Bit i of the mask, from the lowest bit of the first byte,
+    selects segment ``first`` + i."""
 
 
 @message(91)
@@ -70,8 +80,11 @@ class Planes(Message):
     """One part of a tier's model."""
 
     model: Digest
+    """As requested."""
     part: Part
+    """As requested."""
     payload: Payload
+    """That stage of each selected segment, in ascending order."""
 
 
 @message(92)

@@ -20,11 +20,18 @@ EVALUATION_REPEAT_SECONDS = 3600.0
 
 @message(70)
 class Question(Message):
-    """Asks a vehicle about a table or a model; the control plane signs it."""
+    """Asks a vehicle about a table or a model, whatever its job; the control plane signs it.
+
+    The vehicle stores its report, and sends the same ``Reply`` on the log topic whenever the
+    question is repeated. It never makes a second report. An agent that ignores questions gets each
+    a few times per connection, and counts as silent.
+    """
 
     node: Name
     name: Name
+    """The question's."""
     definition: Annotated[bytes, Field(max_length=32768)]
+    """What is asked. A vehicle refuses a definition that it does not know."""
     plan: Annotated[bytes, Field(max_length=2048)]
     """As the key holder has signed it."""
     signature: Signature = b""
@@ -39,7 +46,9 @@ class Reply(Message):
     name: Name
     """The question's."""
     report: Annotated[bytes, Field(max_length=8192)] = b""
+    """The masked report, or empty."""
     refusal: Text = ""
+    """Why there is no report. It must not depend on any data."""
     signature: Signature = b""
     certificate: Certificate = b""
 
@@ -50,3 +59,4 @@ class ReplyTaken(Message):
 
     node: Name
     plan: Digest
+    """Digest of the plan whose report is stored, or no longer needed."""

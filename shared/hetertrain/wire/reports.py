@@ -43,12 +43,13 @@ class LogRequest(Message):
 
 @message(12)
 class LogLines(Message):
-    """A node's answer: the end of its log, where its owner shares that."""
+    """A node's answer to a ``LogRequest``, at most every 2 seconds: the end of its log."""
 
     node: Name
     number: Count
     """The request's."""
     is_shared: bool
+    """False: its owner keeps the log private."""
     lines: Annotated[
         tuple[Annotated[str, Field(max_length=LOG_LINE_CHARACTERS_MAX)], ...],
         Field(max_length=LOG_LINES_MAX),

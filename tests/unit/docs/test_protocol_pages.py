@@ -7,12 +7,9 @@ import dataclasses
 import hashlib
 import json
 import re
-import types
 import typing
 import zlib
 from datetime import datetime, timedelta
-from enum import StrEnum
-from importlib import import_module
 from pathlib import Path
 
 import msgpack
@@ -39,35 +36,17 @@ from hetertrain.errors import FrameError, PayloadError
 from hetertrain.identity.security import Signer, Verifier, load_or_make_key
 from hetertrain.ota import difference, packages
 from hetertrain.wire import signing, topics
-from hetertrain.wire.files import FileName
 from hetertrain.wire.planes import segments_of
 from hetertrain.wire.server.downlink import Downlink
+from hetertrain_tools.reference.messages import SPOKEN
 from tests.support.cloud.control import Bench, control_plane
 from tests.support.nodes import independent_agent as independent
 from tests.support.paths import ROOT
 
 PROTOCOL = (ROOT / "docs/reference/protocol.md").read_text(encoding="utf-8")
-MESSAGES = (ROOT / "docs/reference/protocol/messages.md").read_text(encoding="utf-8")
 VECTORS = json.loads((ROOT / "docs/reference/protocol/vectors.json").read_text(encoding="utf-8"))
 FRAMES = {vector["message"]: vector for vector in VECTORS["frames"]}
 VALID_AT = datetime.fromisoformat(VECTORS["valid_at"])
-ALIASES = {
-    "name": messages.Name,
-    "count": messages.Count,
-    "int": messages.Integer,
-    "text": messages.Text,
-    "short text": messages.ShortText,
-    "digest": messages.Digest,
-    "sha256": FileName,
-    "sha256 or empty": messages.PackageName,
-    "seconds": messages.Seconds,
-    "finite": messages.Number,
-    "rules": messages.Rules,
-    "metrics": messages.Metrics,
-    "raw metrics": messages.RawMetrics,
-    "statistics": messages.EncodedStatistics,
-}
-SIGNS = {"ge": "≥", "le": "≤", "lt": "<", "max_length": "≤"}
 unhex = bytes.fromhex
 
 
@@ -83,57 +62,6 @@ def rows(page: str, heading: str) -> list[list[str]]:
     return [[cell.strip(" `") for cell in line.split("|")[1:-1]] for line in lines]
 
 
-def kinds() -> dict[int, type]:
-    """Return all messages, whichever part defines them."""
-    for path in ROOT.glob("*/hetertrain*/**/*.py"):
-        if "\n@message(" in path.read_text(encoding="utf-8"):
-            import_module(".".join(path.relative_to(ROOT).with_suffix("").parts[1:]))
-    return {n: kind for n, kind in frames.KINDS.items() if kind.__module__.startswith("hetertrain")}
-
-
-def number_text(number: int) -> str:
-    is_power = number >= 1 << 20 and number.bit_count() == 1
-    return f"2^{number.bit_length() - 1}" if is_power else str(number)
-
-
-def type_text(hint: object, nested: list[type]) -> str:
-    """Write a type as the page does, and note the structures in it."""
-    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
-    if alias := next((name for name, known in ALIASES.items() if hint == known), None):
-        return alias
-    if origin is typing.Annotated:
-        limits = [
-            f"{sign} {number_text(getattr(limit, key))}"
-            for limit in arguments[1].metadata
-            for key, sign in SIGNS.items()
-            if hasattr(limit, key)
-        ]
-        return f"{type_text(arguments[0], nested)} {', '.join(limits)}"
-    inner = [type_text(argument, nested) for argument in arguments]
-    if origin in (typing.Union, types.UnionType):
-        return " or ".join(inner)
-    if origin in (tuple, dict):
-        return f"[{', '.join(inner)}]" if origin is tuple else f"{{{': '.join(inner)}}}"
-    if dataclasses.is_dataclass(hint):
-        nested.append(hint)
-    plain = {bytes: "bin", types.NoneType: "nil", ...: "…"}
-    return plain.get(hint) or ("str" if issubclass(hint, StrEnum) else hint.__name__)
-
-
-def table_of(kind: type, nested: list[type]) -> list[list[str]]:
-    """Return name, type and default of each field, as the page has them."""
-    hints, found = typing.get_type_hints(kind, include_extras=True), []
-    for field in dataclasses.fields(kind):
-        if field.init and field.name != "payload":
-            default = field.default
-            if field.default_factory is not dataclasses.MISSING:
-                default = field.default_factory()
-            text = "" if default is dataclasses.MISSING else json.dumps(default, default=bytes.hex)
-            text = "nil" if default is None else text
-            found.append([field.name, type_text(hints[field.name], nested), text])
-    return [*found, ["payload", "", ""]] if "payload" in hints else found
-
-
 def from_json(value: object) -> object:
     if isinstance(value, dict):
         if list(value) == ["bin"]:
@@ -142,30 +70,8 @@ def from_json(value: object) -> object:
     return [from_json(item) for item in value] if isinstance(value, list) else value
 
 
-def test_the_page_has_every_messages_number() -> None:
-    listed = {
-        int(number): name
-        for numbers, names, _ in rows(MESSAGES, "Numbers")
-        for number, name in zip(numbers.split(", "), re.findall(r"[A-Z]\w+", names), strict=True)
-    }
-    assert listed == {number: kind.__name__ for number, kind in kinds().items()}
-
-
-def test_the_page_has_the_fields_and_a_vector_of_all_that_a_vehicle_speaks() -> None:
-    known = kinds()
-    spoken = [known[int(row[0])] for row in rows(MESSAGES, "Numbers") if row[0].isdigit()]
-    assert {kind.__name__ for kind in spoken} == FRAMES.keys()
-    for kind in spoken:  # It grows by the nested structures.
-        table = table_of(kind, spoken)
-        if f"# {kind.__name__}\n\nThe fields of `{kind.__base__.__name__}`" in MESSAGES:
-            table = [row for row in table if row not in table_of(kind.__base__, [])]
-        assert [row[:3] for row in rows(MESSAGES, kind.__name__)] == table, kind
-    assert set(re.findall(r"^### (\w+)", MESSAGES, re.MULTILINE)) == {k.__name__ for k in spoken}
-
-
-def test_the_pages_have_every_value_of_an_enumeration() -> None:
-    for values in (messages.Mode, messages.Need, messages.Outcome, messages.Reason):
-        assert [v for v in values if f"`{v}`" not in PROTOCOL + MESSAGES] == []
+def test_each_message_that_a_vehicle_speaks_has_a_vector() -> None:
+    assert FRAMES.keys() == SPOKEN.keys()
 
 
 def test_the_page_has_the_topics_and_tiers() -> None:

@@ -14,13 +14,14 @@ from urllib.parse import unquote, urlsplit
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from hetertrain_tools.reference import NOTICE, errors, markdown, metrics, pages
+from hetertrain_tools.reference import NOTICE, errors, markdown, messages, metrics, pages
 from tests.support.cloud.control import control_plane
 from tests.support.paths import ROOT
 
 
 def test_the_reference_is_up_to_date() -> None:
-    texts = {p.name: p.read_text(encoding="utf-8") for p in ROOT.glob("docs/reference/*.md")}
+    folder = ROOT / "docs/reference"
+    texts = {p.relative_to(folder).as_posix(): p.read_text("utf-8") for p in folder.rglob("*.md")}
     committed = {name: text for name, text in texts.items() if text.startswith(NOTICE)}
     generated = pages()
     stale = sorted(n for n in committed | generated if committed.get(n) != generated.get(n))
@@ -59,6 +60,25 @@ def test_a_problem_code_that_cannot_be_read_is_not_left_out_silently() -> None:
     tree = ast.parse("def refuse(code): raise ProblemError(400, code, 'no')")
     with pytest.raises(ValueError, match="refuse"):
         list(errors.problems_in(tree))
+
+
+def test_a_new_message_is_not_left_out_silently(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(messages.SPOKEN, "Receipt")
+    with pytest.raises(ValueError, match="Receipt"):
+        list(messages.page())
+
+
+def test_a_message_is_listed_with_its_types_limits_defaults_and_meanings() -> None:
+    page = "\n\n".join(messages.page())
+    update = page.partition("### Update\n")[2].partition("\n#")[0]
+    assert re.findall(r"^\| `?([a-z_]+)`? \|", update, re.MULTILINE) == [
+        *("node", "seq", "run_id", "sync", "base_version", "examples", "steps", "layout"),
+        *("integers", "covers", "payload"),
+    ]
+    assert "| `sync` | `count or nil` | `nil` | The synchronisation that this flushes" in update
+    assert "| `count` | `int ≥ 0, < 2^62` |" in page
+    assert "| `cut_seconds` | `float > 0, ≤ 2^40` | `2.0` |" in page
+    assert "| `mode` | `short text` |  | A [`Mode`](#mode). |" in page
 
 
 def test_texts_from_the_source_are_not_read_as_markup() -> None:

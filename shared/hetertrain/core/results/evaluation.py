@@ -38,16 +38,18 @@ class Result:
     """One model's metrics on one node's held-out data."""
 
     node: Name
-    metrics: RawMetrics = field(default_factory=dict)
-    """In the task's order, NaN and infinity included. A value may be a ``Reading``."""
+    metrics: RawMetrics = field(default_factory=dict)  # A value may be a ``Reading``.
+    """In the task's order, which is signed, and with NaN and infinity."""
     examples: Count = 0
     """The node's weight in a mean."""
     is_held_out: bool = False
     """``examples`` counts those that were evaluated; else the node's training examples."""
     failure: Text = ""
+    """Why there are no metrics."""
     differing: TensorNames = ()
     """Frozen tensors whose values on this node are not the job's."""
     version: Annotated[int, Field(ge=-1, lt=1 << 62)] = -1
+    """That of the ``Candidate``."""
     request: Count | None = 0
     """The ``Candidate.request`` that it answers. None: an older agent evaluated its own copy of
     the version, which is compressed and includes unsent progress."""

@@ -2,8 +2,8 @@
 
 RMSE, R² and F1 are functions of sums. AUC and quantiles depend on ranks: a node sorts its scores,
 cuts them into groups, and sends each group's median. The groups' sizes follow from the count. So
-the error is bounded in rank, whatever the scores' scale and offset.
-``docs/reference/protocol/messages.md`` gives the bytes.
+the error is bounded in rank, whatever the scores' scale and offset. ``Statistic`` and ``Kind`` give
+the bytes.
 """
 
 from __future__ import annotations
@@ -36,19 +36,40 @@ _NOBODY = -1
 
 
 class Kind(IntEnum):
-    """A metric that can be pooled; the numbers are the protocol."""
+    """A metric that can be pooled, with the argument and the numbers of its ``Statistic``."""
 
     RMSE = 1
+    """RMSE. The argument is 0, and one float64 is the sum of the examples' mean squared errors."""
     R2 = 2
+    """R². The argument is the number of columns, up to 64. Each has three float64: the targets'
+    mean, the sum of their squared deviations from it, and the sum of squared errors."""
     F1 = 3
+    """Binary F1. The argument is 0, and two uint32 are the true positives, and the false positives
+    plus false negatives."""
     MACRO_F1 = 4
+    """Macro F1. It has the same two numbers for each class from 0, up to 256 classes."""
     AUC = 5
+    """AUC. The argument is the count of positives. The negatives' scores precede the positives',
+    each with the edges 0, 1/200, … 1."""
     QUANTILE = 6
+    """A quantile. The argument is the level q, and the numbers are scores. From 0, each edge e is
+    followed by e + min(0.025 × max(e, min(q, 1 - q)), 0.01), and the last is 1. If q ≥ 0.5, each is
+    replaced by 1 - e."""
 
 
 @dataclass(frozen=True, slots=True)
 class Statistic:
-    """What one node knows of one metric."""
+    """What one node knows of one metric.
+
+    Its bytes are little-endian: the ``Kind`` as uint8, the count of examples as uint32 (1 to 2^31 -
+    1), an argument as float64, and then numbers. The metric's value in the result must fit it, and
+    is NaN where one node's examples do not define it.
+
+    Scores are all float32 or all float64, and at most 1e100 in magnitude. A node sorts its n
+    scores, and cuts them at n times each edge, rounded half to even. For the positives of an AUC,
+    it adds the count of negatives before rounding. It sends the lower median of each group that is
+    not empty.
+    """
 
     kind: Kind
     count: int

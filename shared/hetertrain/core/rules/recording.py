@@ -45,24 +45,25 @@ class Status(StrEnum):
 
 @message(63)
 class RecordPlan(Message):
-    """A job's ``[record]``."""
+    """A job's ``[record]``, with the same keys and limits."""
 
     signals: Annotated[tuple[SignalName, ...], Field(min_length=1, max_length=SIGNALS_MAX)]
     rate: Rate
     """Rows a second."""
     when: Rules = ()
+    """A vehicle refuses a plan whose rules use a signal that the plan does not list."""
     before_seconds: Margin = 0.0
     after_seconds: Margin = 0.0
     gap_seconds: Gap = 30.0
     min_seconds: Amount = 600.0
     min_trips: Trips = 2
     is_active: bool = True
-    """False: the job is stopped or completed, and keeps what was recorded."""
+    """False: the vehicle records no more, and keeps the recordings for the task."""
     instance: Count = 0
     """Tells the job from an earlier one of its name."""
     hold_seconds: Holds | None = field(default=None, hash=False)
-    """Hold times by signal. If it is given, the other signals expire as they do in a log, also with
-    a file or MQTT as the source."""
+    """How long a value stays valid, by signal. Unless this is None, the other signals expire as
+    they do in a log, from any source."""
     thin: bool = False
     """When the owner's space is full, thin the old trips evenly instead of deleting the oldest."""
 
@@ -86,8 +87,11 @@ class RecordPlan(Message):
 
 @message(64)
 class RecordPlans(Message):
-    """What a vehicle's jobs want recorded. It travels inside a signed ``Assignment``."""
+    """What a vehicle's jobs want recorded. It travels inside a signed ``Assignment``, and one
+    without it asks for no recordings. An agent that does not record skips it, and leaves
+    ``NodeState.recording`` None."""
 
     plans: Annotated[dict[Name, RecordPlan], Field(max_length=RECORDING_JOBS_MAX)] = field(
         default_factory=dict
     )
+    """By job."""
