@@ -3,7 +3,7 @@
 Four unequal vehicles fine-tune ResNet-18, and LoRA adapters of DistilGPT2. Accuracy and time come
 from virtual time, and a vehicle's costs from real processes. Ten cars that are rarely online
 together then fine-tune ResNet-18 in turns. The parts are in ``bench.pretrained``, and the method is
-in ``docs/experiments/models.md``.
+in ``docs/experiments/learning.md``.
 """
 
 from __future__ import annotations

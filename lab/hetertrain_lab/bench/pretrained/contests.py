@@ -1,6 +1,8 @@
 """Each model's target and the tuned settings of its baselines, all fixed with seed 1.
 
-``docs/experiments/models.md`` lists every setting that was tried, with its result.
+Each setting was run once, mostly for a higher target. For ResNet-18, six of FedAvg had deadlines of
+80 to 410 s and local rates of 0.001 to 0.004, and one was FedAdam. For LoRA, three of FedAvg had
+deadlines of 8 and 14 s and rates of 0.002 to 0.006, and two were FedAdam.
 """
 
 from __future__ import annotations
