@@ -32,6 +32,7 @@ _SCRIPTS = re.compile(rf"{MOUNT}/_nicegui/[^/]+/(components|esm)/")
 _POLICY = "; ".join(
     (
         "default-src 'self'",
+        # NiceGUI's inputs and tables would need unsafe-eval, so the console has its own.
         "script-src 'self' 'nonce-{nonce}'",
         # Vue sets styles of elements, and NiceGUI's page has style blocks without a nonce.
         "style-src 'self' 'unsafe-inline'",

@@ -291,6 +291,7 @@ def run_trainer(
     os.nice(nice)
     if memory_mib is not None:
         limit = memory_mib << 20
+        # A limit on address space would count what PyTorch only maps.
         resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
     reserve(cache[0])  # Not in the agent, whose timing must not depend on the data.
     rest = (step_seconds_min, cpu_share, threads, folder, is_pinned)
