@@ -1,7 +1,53 @@
 """Counts the traffic of each connection of a simulated fleet.
 
-``python -m tests.support.simulation.connections`` prints the measurements in
-docs/reference/broker-limits.md.
+``python -m tests.support.simulation.connections`` takes about five minutes, and prints these rates
+a second. The computed rates, which docs/how-to/brokers.md relies on, are in brackets::
+
+    10 vehicles, 0.1 MB
+      vehicle
+        sends 2.5 messages, 5.8 kB (2.6 messages, 17 kB)
+        receives 4.1 messages, 6.6 kB (11 messages, 69 kB)
+      aggregator
+        sends 22 messages, 9.1 kB (31 messages, 90 kB)
+        receives 25 messages, 54 kB (26 messages, 170 kB)
+      control plane
+        receives 5 messages, 3.6 kB (7 messages, 7.2 kB)
+    100 vehicles, 0.1 MB
+      vehicle
+        sends 2 messages, 3.7 kB (2.7 messages, 17 kB)
+        receives 3.9 messages, 8.4 kB (11 messages, 72 kB)
+      aggregator
+        sends 120 messages, 93 kB (150 messages, 410 kB)
+        receives 150 messages, 320 kB (170 messages, 1.1 MB)
+      control plane
+        receives 35 messages, 25 kB (38 messages, 39 kB)
+    24 vehicles, 3 gateways, 0.1 MB
+      vehicle
+        sends 2.3 messages, 5.3 kB (2.6 messages, 17 kB)
+        receives 3.7 messages, 5.8 kB (11 messages, 69 kB)
+      gateway, to its vehicles
+        sends 17 messages, 7.6 kB (25 messages, 84 kB)
+        receives 19 messages, 42 kB (21 messages, 140 kB)
+      gateway, to the cloud
+        sends 4 messages, 38 kB (9.9 messages, 140 kB)
+        receives 5.5 messages, 15 kB (17 messages, 75 kB)
+      aggregator
+        sends 13 messages, 16 kB (36 messages, 94 kB)
+        receives 12 messages, 110 kB (27 messages, 430 kB)
+      control plane
+        receives 14 messages, 9.7 kB (18 messages, 19 kB)
+    3 vehicles, 45 MB, a second for a step and for a round trip
+      vehicle
+        sends 1.2 messages, 61 kB (5.2 messages, 320 kB)
+        receives 1.8 messages, 110 kB (5.7 messages, 360 kB)
+      aggregator
+        sends 2 messages, 110 kB (7.4 messages, 320 kB)
+        receives 3.2 messages, 160 kB (15 messages, 950 kB)
+      control plane
+        receives 0.62 messages, 0.44 kB (2.6 messages, 2.7 kB)
+
+The simulator sends no signatures, status messages or releases. The rates of a fleet that takes
+turns, and those that the control plane publishes, are not measured.
 """
 
 from __future__ import annotations

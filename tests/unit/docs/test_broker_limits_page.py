@@ -18,9 +18,9 @@ from hetertrain.wire.bursts import AHEAD_BYTES, BURST_BYTES
 from hetertrain_cloud.control.nodes import node_logs
 from hetertrain_edge.relay.cell_report import PART_BYTES_MAX
 from tests.support.paths import ROOT
-from tests.support.simulation.connections import RUNS
+from tests.support.simulation import connections
 
-PAGE = (ROOT / "docs/reference/broker-limits.md").read_text()
+PAGE = (ROOT / "docs/how-to/brokers.md").read_text()
 
 
 def table(flags: str) -> str:
@@ -60,7 +60,8 @@ def test_the_page_has_the_codes_limits(text: str) -> None:
 
 
 def test_measurements_stand_beside_the_current_formula() -> None:
-    for fleet, *_ in RUNS:
+    measured = connections.__doc__
+    for fleet, *_ in connections.RUNS:
         for kind, need in demands(fleet).items():
-            assert kind == "file server" or f"({need.receives})" in PAGE
-            assert kind in ("file server", "control plane") or f"({need.sends})" in PAGE
+            assert kind == "file server" or f"({need.receives})" in measured
+            assert kind in ("file server", "control plane") or f"({need.sends})" in measured
