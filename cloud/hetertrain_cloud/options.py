@@ -28,7 +28,7 @@ from hetertrain.core.rules.comparison import Comparison, holds, split_ending
 from hetertrain.core.strategies import AUTO, BUILT_IN, FEDAVG, StrategyConfig
 from hetertrain.errors import SettingsError
 from hetertrain_cloud.option_kinds import Applies, Section, names_of, option
-from hetertrain_cloud.privacy_options import PrivacyOptions
+from hetertrain_cloud.privacy_options import STEPS, PrivacyOptions
 
 TASK_PATTERN = r"[A-Za-z_][\w.]{0,127}:[A-Za-z_]\w{0,63}"
 TaskReference = Annotated[
@@ -128,14 +128,16 @@ class JobOptions(BaseModel):
         Section.MORE,
         ge=1,
         le=1 << 31,
-        description="local steps per update, and per turn (unset: 8 to 120)",
+        description="local steps per update, and per turn; unset: the scheme's, 8 to 120 in a "
+        f"turn, and {STEPS} in a private job",
     )
     pace_seconds: Seconds = option(
         None,
         Section.MORE,
         description="time between a node's updates; replaces the scheme's count of steps. Unset "
         "with sap: ten steps of the median node, and the other unset times grow with it. In a "
-        "private job: the fixed time of a pinned vehicle's turn",
+        "private job: the fixed time of a pinned vehicle's turn, by default 30 s and 0.25 s for "
+        "each step after the first",
     )
     pacing: Literal["auto", "adaptive", "fixed"] = option(
         "auto",
@@ -155,7 +157,8 @@ class JobOptions(BaseModel):
         Section.MORE,
         gt=0,
         le=100,
-        description="server learning rate: the factor on the weighted mean of the updates",
+        description="server learning rate: the factor on the weighted mean of the updates; unset: "
+        "the scheme's, or in a private job one that suits the noise",
     )
     strategy: str = option(
         AUTO,
@@ -211,7 +214,8 @@ class JobOptions(BaseModel):
         False,
         Section.EVALUATION,
         jobs="plain",
-        description="nodes evaluate versions on their own held-out data",
+        description="nodes evaluate versions on their own held-out data; job create --task turns "
+        "it on unless the job's file sets it",
     )
     evaluation_seconds: Seconds = option(
         None,

@@ -10,12 +10,17 @@ from pydantic import BaseModel
 
 from hetertrain import config
 from hetertrain.cli import installed_commands
+from hetertrain.core.pacing.period import FIRST_SECONDS
+from hetertrain.core.recipe import RECIPE
+from hetertrain.core.strategies import AUTO
 from hetertrain.service import ConnectionSettings
+from hetertrain.text import many
 from hetertrain_cloud.aggregator.service import AggregatorSettings
 from hetertrain_cloud.console.specification import SHOWN_BOUND_MAX
 from hetertrain_cloud.control.training.jobs import JobSpecification, presets
 from hetertrain_cloud.option_kinds import declarations
 from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.privacy_options import PrivacyOptions
 from hetertrain_tools.reference.markdown import code, codes, sentence, table
 
 INTRODUCTION = f"""# Settings and job options
@@ -92,20 +97,54 @@ def _job_options() -> Iterator[str]:
     rows = [(f"**{code(name)}**", described[name]) for name in own]
     rows += [(_names(AggregatorSettings, n), described[n]) for n in JobOptions.model_fields]
     yield table(("Option", "Description"), rows)
+    yield from _policy_defaults()
+    yield "### Privacy options"
+    yield "The keys of the table `[privacy]`, which makes a job private."
+    private = _descriptions(PrivacyOptions)
+    yield table(("Key", "Description"), ((f"**{code(n)}**", d) for n, d in private.items()))
+
+
+def _policy_defaults() -> Iterator[str]:
+    sending = RECIPE.sending
     yield "### Defaults of each policy"
-    yield "These apply where the option is unset. A dash means that the policy does not use it."
-    schemes = presets()
+    yield (
+        "A plain job uses these values where an option is unset or `auto`. With `sap`, the "
+        "*period* is the time between a node's updates. It follows the step time of the median "
+        f"node, lies between {sending.period_seconds_min:g} and {sending.period_seconds_max:g} "
+        f"seconds, and holds more steps if the model has over {sending.large_values:,.0f} values."
+    )
+    columns = {name: _defaults(name, values) for name, values in presets().items()}
     yield table(
-        ("Option", *map(code, schemes)),
-        (
-            (code(name), *(_number(values[name]) for values in schemes.values()))
-            for name in next(iter(schemes.values()))
-        ),
+        ("Option", *map(code, columns)),
+        ((code(name), *(each[name] for each in columns.values())) for name in columns["sap"]),
+    )
+    yield (
+        "**Setting `pace_seconds` or `max_versions` changes the default `pacing` to `fixed`,** so "
+        "vehicles train all the time. With `pace_seconds`, the other times keep their least "
+        "values. Setting `server_rate` changes the default `strategy` to `fedavg`."
     )
 
 
-def _number(value: float | None) -> str:
-    return "–" if value is None else f"{value:g}"
+def _defaults(policy: str, preset: dict[str, float | None]) -> dict[str, str]:
+    """Return what a job with only this policy uses. A number is shown only if it is constant."""
+    job = JobOptions.model_validate({"policy": policy})
+    cells = {name: "none" if value is None else f"{value:g}" for name, value in preset.items()}
+    for name in job.adaptive_timings() - {"pace_seconds"}:
+        seconds = getattr(job.sync_policy(), name)
+        cells[name] = f"{many(round(seconds / FIRST_SECONDS), 'period')}, at least {seconds:g} s"
+    if "pace_seconds" in job.adaptive_timings():
+        cells["pace_seconds"] = f"one period: {RECIPE.sending.period_steps} steps"
+    if job.turn_steps():
+        cells["pace_steps"] = f"{job.turn_steps()} to {job.turn_steps_max()} in a turn"
+    if job.sync_policy().nodes_for_cut(1_000_000) == 1:
+        cells["cut_fraction"] = "one node"
+    if job.strategy_config().name == AUTO:
+        cells["server_rate"] = "chosen by the strategy"
+    return cells | {
+        "strategy": code(job.strategy_config().name),
+        "pacing": code("adaptive" if job.turn_steps() else "fixed"),
+        "compression": code("off" if job.sync_policy().is_dense else "on"),
+    }
 
 
 def _settings(part: type[config.Settings], names: Iterable[str]) -> str:
