@@ -123,7 +123,7 @@ def test_a_job_stalls_trains_is_changed_and_ends_as_the_guide_says(fleet):
 @pytest.mark.slow
 @pytest.mark.broker
 def test_a_bad_release_reaches_one_car_and_is_rolled_back_as_the_guide_says(fleet):
-    report, release, show, vehicles, _larger_fleet = fleet.open("how-to/rollout.md")
+    report, release, show, vehicles, *_later = fleet.open("how-to/rollout.md")
     good = fleet.models()[0].version
     application = fleet.start(report, "report", "car-3 runs")
     fleet.check(release)
