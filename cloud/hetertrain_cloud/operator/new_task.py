@@ -15,8 +15,9 @@ TEMPLATE = Path(__file__).with_name("template")
 FILES = ("task.py", "job.toml", "predict.py")
 SIGNAL_FILES = ("task.py", "job.toml", "detect.py")
 HEADER = "vehicle,trip,speed_kmh,slope_percent,load_kg,litres_per_100_km\n"
-VEHICLES = {"car-1": (30, 3), "car-2": (70, 6), "car-3": (120, 3)}
-"""The most frequent speed and the steepest slope: in town, in the hills, and on the motorway."""
+VEHICLES = {"car-1": (20, 55, 2), "car-2": (45, 95, 7), "car-3": (85, 130, 2)}
+"""The range of speeds and the steepest slope: in town, in the hills, and on the motorway. No
+vehicle's data covers the others' roads, so only the fleet learns the whole formula."""
 ROWS, ROWS_PER_TRIP, SEED = 400, 20, 1
 
 
@@ -24,8 +25,8 @@ def sample_rows() -> dict[str, str]:
     """Return each vehicle's CSV rows, from a made-up formula with noise; always the same."""
     chance = random.Random(SEED)  # noqa: S311  # sample data
 
-    def row(vehicle: str, number: int, usual: float, steepest: float) -> str:
-        speed, slope = chance.triangular(20, 130, usual), chance.uniform(-steepest, steepest)
+    def row(vehicle: str, number: int, slowest: float, fastest: float, steepest: float) -> str:
+        speed, slope = chance.uniform(slowest, fastest), chance.uniform(-steepest, steepest)
         load = chance.uniform(0, 500)
         litres = 3 + 80 / speed + speed**2 / 3000 + load / 300 + 0.5 * slope * (1 + load / 1500)
         trip, litres = f"2026-03-{1 + number // ROWS_PER_TRIP:02}", litres + chance.gauss(0, 0.2)
