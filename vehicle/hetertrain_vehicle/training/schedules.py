@@ -3,6 +3,10 @@
 ``Task.optimizer`` runs at each synchronisation and each start, and builds new schedulers. Their
 state is carried over as plain data: the attributes that stepping has changed. A scheduler that was
 built differently, for example with another base rate, is stepped to the same position instead.
+
+Beyond ``REPLAY_STEPS_MAX``, or if ``step()`` takes an argument, its present rate is scaled to the
+new base rate. A job that is created again or restored begins its schedule again if the version
+number has fallen to half or less.
 """
 
 from __future__ import annotations
