@@ -1,4 +1,10 @@
-"""The rows below a header, without those that a logger did not finish."""
+"""The rows below a header, without those that a logger did not finish.
+
+A last row without a line end is kept, unless it has too few cells, an open quotation mark or half a
+character, the file's size is a multiple of 4,096 bytes, or its last cell looks cut. A row that NUL
+bytes interrupt is skipped. A row that ends early is filled with empty cells, unless it was cut. A
+row with too many cells is skipped; two in a row, or more than one in ten, are an error.
+"""
 
 from __future__ import annotations
 

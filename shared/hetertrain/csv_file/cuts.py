@@ -1,6 +1,11 @@
 """Evidence that a row with plausible cells was cut: how the rows above it are written.
 
 In rows of random order, a whole cell is shorter than ``n`` others once in ``n + 1`` times at most.
+
+A cell looks cut if none of the 200 cells above it has its format, and it could be the start of a
+cell in their format, such as ``9.7`` below ``7.02`` and ``7.90``. That normally takes 100 rows
+above it. Two are enough if a trailing zero shows that the number of decimals is fixed, and one if
+the cell ends in a dangling sign or decimal mark.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Evidence that an unquoted separator has shifted a row's later cells.
 
 If the last column is empty, such a row looks like one that merely ends in a separator.
+
+It is noticed if other rows are shorter, or if every row has what looks like a split number with
+thousands or a split text. It stays unnoticed if every row has one unquoted decimal comma, or if the
+rows leave out the empty column's separator.
 """
 
 from __future__ import annotations

@@ -6,6 +6,12 @@ Each part has a key of its own, from ``trip_key``. Two rules replace that key:
 2. Different drives that would share a key add a digest of their first samples to it.
 
 Nothing is stored, so the keys depend only on the files that are read together.
+
+The *next* file is the next by name in the same folder, with a name that differs only in numbers. A
+dated file continues a drive after at most five minutes if it is the next, and otherwise after 2.5
+s. An undated one does so after 30 s if it is the next, and after 2.5 s if it is another neighbour
+by name. For signals below 1 Hz, 2.5 periods replace 2.5 s. Files that continue for over 24 hours
+are split by day.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Recognises and decodes a table that has a row for each raw CAN frame."""
+"""Recognises and decodes a table that has a row for each raw CAN frame.
+
+In an unknown layout, ``0x``, a letter or a leading zero means hexadecimal, and a byte of three
+digits or a Parquet integer means decimal.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decides what each row of a CSV file's header holds: names, units, or the vehicle's parts."""
+"""Decides what each row of a CSV file's header holds: names, units, or the vehicle's parts.
+
+Two rows give names such as ``Motor.Temp`` if the first has repeated or empty cells, and the second
+has no known unit. Units may follow in a third row. A row below the units names the parts.
+"""
 
 from __future__ import annotations
 

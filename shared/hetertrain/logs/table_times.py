@@ -1,4 +1,10 @@
-"""Converts a table's time column to seconds, and notes what that assumes."""
+"""Converts a table's time column to seconds, and notes what that assumes.
+
+Numbers without a unit count from 1970 if they fit the years 2000 to 2099, in steps of up to 15
+minutes or of a usual period up to a day. Whole numbers in steps of 1, and fractions in steps below
+5, are seconds. Numbers that spell no time either, such as 0, 100, 200, are an error. The order of
+day and month must follow from a day above 12, or from a drive over midnight.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Turns a table's columns of text into numbers, with one decimal mark and in one unit."""
+"""Turns a table's columns of text into numbers, with one decimal mark and in one unit.
+
+A cell's unit is converted to the column's, or else to the most common one. Whole numbers with a
+letter, such as ``12 A``, may be labels, so they need a unit in the header or a name such as
+``Current``. ``1,234`` takes the decimal mark of its column; if only other columns show a decimal
+point, it is 1234 with a warning.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Decides which column of a table is its time, and which one has the date for a time of day."""
+"""Decides which column of a table is its time, and which one has the date for a time of day.
+
+The first of these wins: a name such as ``time`` or ``timestamp``; a short name such as ``t``,
+unless a column of dates contradicts it; dates or times of day under any name; rising numbers under
+a name such as ``uptime``.
+"""
 
 from __future__ import annotations
 

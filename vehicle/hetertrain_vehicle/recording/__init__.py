@@ -1,4 +1,4 @@
-"""Records the signals that jobs ask for and the owner allows (docs/reference/recording.md).
+"""Records the signals that jobs ask for and the owner allows (docs/how-to/recording.md).
 
 ``orders`` is the agent's side, and loads the rest only in a vehicle that records.
 """

@@ -1,4 +1,7 @@
-"""Reads what ``candump`` writes: its log format (``-l``), and the columns that it prints."""
+"""Reads what ``candump`` writes: its log format (``-l``), and the columns that it prints.
+
+The times of ``-tz`` and ``-td`` look alike, so ``-tz`` is assumed if the first 200 keep rising.
+"""
 
 from __future__ import annotations
 
