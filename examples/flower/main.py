@@ -1,4 +1,4 @@
-"""Train the Flower client of ``client.py`` in a Heter-Train fleet; see docs/how-to/flower.md."""
+"""Train the Flower client of ``client.py`` in a Heter-Train fleet; see docs/how-to/client.md."""
 
 import argparse
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""The example of docs/how-to/flower.md, with the real Flower."""
+"""The Flower example of docs/how-to/client.md, with the real Flower."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_SECONDS
 
 EXAMPLE = ROOT / "examples" / "flower"
-PAGE = (ROOT / "docs/how-to/flower.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/how-to/client.md").read_text(encoding="utf-8")
 FLOWER = (
     f"flwr=={FLOWER_VERSION}",
     "grpcio-health-checking==1.81.1",
