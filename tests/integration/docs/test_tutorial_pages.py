@@ -1,7 +1,9 @@
 """What can be checked of the tutorials and the first guides without a fleet."""
 
+import re
 import runpy
 import shlex
+from contextlib import ExitStack
 
 import pytest
 
@@ -11,18 +13,12 @@ from hetertrain_cloud.control.ota.releases import LATER_SHARES
 from hetertrain_cloud.operator.new_task import TEMPLATE
 from tests.support.paths import ROOT
 from tests.support.processes.page import Command, Page
+from tests.support.processes.terminal import Terminal
 
 LISTED = {
-    "tutorials/quickstart.md": (TEMPLATE, "task.py"),
     "tutorials/pretrained.md": (ROOT / "examples/pretrained", "perception.py", "job.toml"),
     "tutorials/signals.md": (TEMPLATE / "signals", "task.py", "job.toml", "detect.py"),
-    "tutorials/retraining.md": (
-        ROOT / "examples/battery",
-        "task.py",
-        "job.toml",
-        "app.py",
-        "int8.py",
-    ),
+    "tutorials/retraining.md": (ROOT / "examples/battery", "task.py", "job.toml"),
 }
 FLEET = {f"car-{number}": {} for number in range(100)}
 
@@ -36,7 +32,14 @@ def test_a_tutorial_lists_the_real_files(page):
 
 
 @pytest.mark.parametrize(
-    "page", [*LISTED, "tutorials/table.md", "how-to/jobs.md", "how-to/rollout.md"]
+    "page",
+    [
+        *LISTED,
+        "tutorials/quickstart.md",
+        "tutorials/table.md",
+        "how-to/jobs.md",
+        "how-to/rollout.md",
+    ],
 )
 def test_each_command_exists_with_its_flags(page):
     commands = cli.installed_commands()
@@ -62,6 +65,23 @@ def test_the_complete_task_of_the_guide_learns_the_sample_data(tmp_path, monkeyp
         trainer.step()
     assert task.evaluate(trainer.model, node)["mae"] < before / 2
     assert trainer.model(task.inputs()).shape == (2, 1)
+
+
+@pytest.mark.slow
+def test_the_fleet_beats_a_vehicle_alone_as_the_readme_shows(tmp_path):
+    _activate, new, simulate = Page("../README.md").commands
+    with ExitStack() as ends:
+        terminal = Terminal(tmp_path, ends)
+        terminal.check(new)
+        said = terminal.check(simulate, "--skip-export")
+    fleet, _pooled, _own, alone = re.findall(r"[\d.]+", re.search(r"│ mae .*", said)[0])
+    assert float(fleet) < float(alone) / 2
+
+
+def test_the_readme_quotes_the_generated_task():
+    (quoted,) = re.findall(r"```python\n(.*?)```", Page("../README.md").text, re.DOTALL)
+    lines = iter((TEMPLATE / "task.py").read_text("utf-8").splitlines())
+    assert [line for line in quoted.splitlines() if line not in lines] == []
 
 
 def test_shown_output_may_differ_in_numbers_and_layout_but_not_in_words():
