@@ -25,7 +25,7 @@ one prints `error[CODE]: message` to standard error and exits with the class's e
 `--log-level debug` adds the traceback. Success exits with 0, invalid arguments with 2, a
 command that Ctrl-C interrupts with {INTERRUPTED}, and one whose output nobody reads any more
 with {OUTPUT_CLOSED}. `release create --if-better` exits with {NOTHING_TO_RELEASE_EXIT_CODE}
-if there is [nothing to release](evaluation.md#conditional-releases)."""
+if there is [nothing to release](../how-to/evaluation.md#conditional-releases)."""
 PROBLEMS = """## API problem codes
 
 The API refuses a request with `application/problem+json` (RFC 9457). Programs should act on its
@@ -42,7 +42,7 @@ def page() -> Iterator[str]:
     yield "## Exit codes of the doctor"
     yield (
         "A `doctor` command exits with the code of the first layer that failed, or with 0. "
-        "See [what it checks](vehicle.md#the-doctor) in each."
+        "[It prints](../how-to/vehicle.md#the-doctor) a remedy for each."
     )
     yield table(("Exit code", "Layer"), ((str(n), code(name)) for name, n in EXIT_CODES.items()))
     yield "## Refused updates"

@@ -42,7 +42,7 @@ TYPES = """## Types
 `bool`, `int`, `float`, `str`, `bin` and `nil` are MessagePack's. `[a, b]` is an array of two,
 `[a, …]` one of any length, and `{a: b}` a map. A limit applies to a number's value, and to the
 length of anything else. A value beyond its limit makes the whole frame invalid. `rules` are written
-as [the vehicle's](../vehicle.md#when-it-trains-and-sends)."""
+as [the vehicle's](../../how-to/vehicle.md#when-it-trains-and-sends)."""
 UP, DOWN, BOTH = "from the vehicle", "to the vehicle", "both ways"
 SECTIONS = {
     "Presence": (
@@ -94,14 +94,14 @@ SECTIONS = {
     "Packages and releases": (
         "Code and released models are signed by *publishers*, not by the cloud. The owner's *fleet "
         "key* signs the list of publishers, and a vehicle knows that key by its fingerprint. See "
-        "also [packed files](#packed-files), and the manifest's [rule](../release.md) `watch`.",
+        "also [packed files](#packed-files), and the manifest's [rule](../../how-to/rollout.md) `watch`.",
         {"Publishers": "inside `TaskPackage` and `Release`", "TaskPackage": f"{DOWN}, as a file"}
         | dict.fromkeys(("Release", "Recall", "Shadows"), "inside `Assignment`")
         | {"ReleaseState": "inside `NodeState`"},
     ),
     "Recordings": (
-        "See [what a job asks for](../recording.md#what-a-job-asks-for), and the meaning of each "
-        "[status](../recording.md#recording-status).",
+        "See [what a job asks for](../../how-to/recording.md#2-ask-for-the-signals-in-the-job), and the meaning of each "
+        "[status](../../how-to/recording.md#3-check-that-vehicles-record).",
         {"RecordPlans": "inside `Assignment`", "RecordPlan": "inside `RecordPlans`"},
     ),
 }

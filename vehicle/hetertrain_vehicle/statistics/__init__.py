@@ -1,5 +1,5 @@
 """Answers questions about the vehicle's tables (docs/how-to/statistics.md), and about a private
-job's model (docs/reference/evaluation.md).
+job's model (docs/how-to/evaluation.md).
 
 The agent holds only ``questions`` and ``evaluations``. It starts ``answering`` as a short-lived
 process, which in turn starts ``reading`` or ``measuring``: a table or a task that exhausts time or

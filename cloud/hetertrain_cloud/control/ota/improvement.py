@@ -76,7 +76,7 @@ def check_better(
         A sentence that says why the version is released.
 
     Raises:
-        ProblemError: 409, with one of the codes that ``docs/reference/evaluation.md`` lists.
+        ProblemError: 409, with one of the codes that ``docs/how-to/evaluation.md`` lists.
     """
     history = JobResults(plane, job)
     with plane.database.read() as transaction:
