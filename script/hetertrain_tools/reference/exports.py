@@ -14,8 +14,9 @@ INTRODUCTION = """# Python API
 
 Import these names from `hetertrain`, unless a section names another module. The
 [error classes](errors.md#error-classes), such as `TaskError`, are in `hetertrain.errors`.
-The guides show the API in use: [tasks](../how-to/task.md), [your own training loop](../how-to/client.md),
-[strategies](../how-to/strategies.md), [tables](../how-to/data.md#tables) and [releases](../how-to/rollout.md)."""
+The guides show the API in use: [tasks](../how-to/task.md),
+[your own training loop](../how-to/client.md), [strategies](../how-to/strategies.md),
+[tables](../how-to/data.md#tables) and [releases](../how-to/rollout.md)."""
 
 
 def page() -> Iterator[str]:

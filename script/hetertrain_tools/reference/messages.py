@@ -94,13 +94,15 @@ SECTIONS = {
     "Packages and releases": (
         "Code and released models are signed by *publishers*, not by the cloud. The owner's *fleet "
         "key* signs the list of publishers, and a vehicle knows that key by its fingerprint. See "
-        "also [packed files](#packed-files), and the manifest's [rule](../../how-to/rollout.md) `watch`.",
+        "also [packed files](#packed-files), and the manifest's "
+        "[rule](../../how-to/rollout.md) `watch`.",
         {"Publishers": "inside `TaskPackage` and `Release`", "TaskPackage": f"{DOWN}, as a file"}
         | dict.fromkeys(("Release", "Recall", "Shadows"), "inside `Assignment`")
         | {"ReleaseState": "inside `NodeState`"},
     ),
     "Recordings": (
-        "See [what a job asks for](../../how-to/recording.md#2-ask-for-the-signals-in-the-job), and the meaning of each "
+        "See [what a job asks for](../../how-to/recording.md#2-ask-for-the-signals-in-the-job), "
+        "and the meaning of each "
         "[status](../../how-to/recording.md#3-check-that-vehicles-record).",
         {"RecordPlans": "inside `Assignment`", "RecordPlan": "inside `RecordPlans`"},
     ),

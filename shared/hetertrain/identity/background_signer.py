@@ -5,9 +5,9 @@ from __future__ import annotations
 import hashlib
 import threading
 import time
+from contextlib import suppress
 
 from hetertrain.core.retry import retry_seconds
-from hetertrain.errors import CredentialError
 from hetertrain.logging import Logger
 from hetertrain.wire.signing import Sign, SignaturePendingError
 
@@ -22,7 +22,7 @@ class BackgroundSigner:
     """Makes one signature at a time. One thread calls ``sign``, and polls until it succeeds."""
 
     def __init__(self, sign: Sign, log: Logger) -> None:
-        """``sign`` blocks, ends by a deadline of its own, and may raise ``CredentialError``."""
+        """``sign`` blocks, and returns or raises by a deadline of its own."""
         self._sign, self._log = sign, log
         self._lock = threading.Lock()
         self._made: dict[bytes, tuple[float, tuple[bytes, bytes]]] = {}
@@ -43,16 +43,17 @@ class BackgroundSigner:
             if digest in self._made and now < self._made[digest][0] + KEPT_SECONDS:
                 return self._made[digest][1]
             if not self._is_busy and now >= self._begins_at:
-                self._is_busy, self._begins_at = True, now
-                threading.Thread(target=self._make, args=(data, digest), daemon=True).start()
+                with suppress(RuntimeError):  # No thread is to be had now; the caller asks again.
+                    threading.Thread(target=self._make, args=(data, digest), daemon=True).start()
+                    self._is_busy, self._begins_at = True, now
             is_late = now > self._begins_at + LATE_SECONDS
             raise SignaturePendingError(self._failure or ("its TPM is slow" if is_late else ""))
 
     def _make(self, data: bytes, digest: bytes) -> None:
         try:
             made = self._sign(data)
-        except CredentialError as error:
-            self._fail(str(error))
+        except Exception as error:  # The top of a thread: the next attempt must be able to begin.
+            self._fail(str(error) or type(error).__name__)
             return
         if self._num_failed:
             self._log.info("signing_recovered", failures=self._num_failed)

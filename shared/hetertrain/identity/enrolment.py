@@ -153,7 +153,7 @@ def enrol(
 
     Raises:
         CredentialError: the claim is malformed, somebody else answers at ``url``, or the TPM fails.
-        SettingsError: the key would be replaced while its agent runs, or is for a gateway.
+        SettingsError: the key would be replaced while its agent runs.
         ControlError: it is refused, not approved in time, or nobody answers.
     """
     from hetertrain.identity.control import ControlClient, fetch_authority
@@ -177,8 +177,6 @@ def enrol(
         raise CredentialError(f"{url} answers with another authority than the claim names")
     # The fleet key's fingerprint is for this machine alone: a server has no say in it.
     fleet_key = (*claim.split("."), None)[4]
-    if store == "tpm" and answer.get("role") == GATEWAY_ROLE:
-        raise SettingsError("the claim is for a gateway, whose key cannot be in a TPM")
     enrolled = write_enrolment(directory, url, answer, job, fleet_key)
     if key_file.name == NEXT_KEY_FILE:
         try:

@@ -132,9 +132,9 @@ class Sandbox:
         resource.setrlimit(resource.RLIMIT_FSIZE, (self.file_bytes_max, self.file_bytes_max))
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         if not self.connects:
-            from hetertrain.ota.copied_files import send_files_as_copies
+            from hetertrain.ota.shared_files import share_without_connecting
 
-            send_files_as_copies()
+            share_without_connecting()
         libc = ctypes.CDLL(None, use_errno=True)
         libc.prctl(_SET_NO_NEW_PRIVILEGES, 1, 0, 0, 0)
         _restrict_files(libc, reads, writes)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from hetertrain.errors import TpmError
 
-COMMAND_SECONDS = 20.0
+COMMAND_SECONDS = 15.0
 """A discrete TPM needs about a second, but it may be busy with another program's command."""
 DEVICE = "device:/dev/tpmrm0"
 TCTI_VARIABLE = "TPM2OPENSSL_TCTI"

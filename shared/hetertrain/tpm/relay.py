@@ -19,7 +19,8 @@ import sys
 from contextlib import suppress
 from typing import Any
 
-BUFFER_BYTES = 1 << 16
+BUFFER_BYTES = 1 << 14
+"""A TLS record has at most so many."""
 LINGER_SECONDS = 1
 """How long the last bytes may wait for the network, once the agent has closed its end."""
 ERROR_FIELDS = ("errno", "reason", "library", "verify_code", "verify_message")
@@ -82,8 +83,8 @@ def copy(agent: socket.socket, server: ssl.SSLSocket) -> None:
     while is_open or down:
         poll = select.poll()
         poll.register(agent, select.POLLIN * (not up) | select.POLLOUT * bool(down))
-        if is_open:
-            poll.register(server, select.POLLIN * (not down) | select.POLLOUT * bool(up))
+        if is_open and (wanted := select.POLLIN * (not down) | select.POLLOUT * bool(up)):
+            poll.register(server, wanted)  # Otherwise a reset would end each poll at once.
         events = dict(poll.poll(0 if server.pending() and not down else None))
         if events.get(agent.fileno(), 0) & select.POLLHUP:
             return _deliver_rest(agent, server, up)

@@ -23,6 +23,7 @@ SYSTEM_PYTHON = "/usr/bin/python3"
 NETWORK_SECONDS = 10.0
 """For the handshake of a socket that has no timeout."""
 END_SECONDS = 2.0
+UNREAD_BYTES = 1 << 13
 _ERRORS: dict[str, type[OSError]] = {
     "SSLCertVerificationError": ssl.SSLCertVerificationError,
     "TimeoutError": TimeoutError,
@@ -65,8 +66,10 @@ class RelayedSocket(socket.socket):
         self._key_file = Path(order["key_file"])
         self._seconds_max = math.ceil(seconds + commands.COMMAND_SECONDS)
         python = SYSTEM_PYTHON if Path(SYSTEM_PYTHON).exists() else sys.executable
-        with network, theirs:
-            network.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._network = network
+        with theirs:
+            # An agent that limits its link stops reading, which must soon stop the server too.
+            theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, UNREAD_BYTES)
             ends = {"network": network.fileno(), "agent": theirs.fileno()}
             order = order | ends | {"seconds": seconds, "seconds_max": self._seconds_max}
             self._relay = subprocess.Popen(  # noqa: S603  # our own program
@@ -132,14 +135,14 @@ class RelayedSocket(socket.socket):
         """Return 0: unlike an ``ssl.SSLSocket``, this one buffers nothing that a poll misses."""
         return 0
 
-    def setsockopt(self, level: int, *option: Any) -> None:
-        """Set an option, except those of TCP, whose socket the relay has."""
-        if level != socket.IPPROTO_TCP:
-            super().setsockopt(level, *option)
+    def setsockopt(self, *option: Any) -> None:
+        """Set an option of the TCP socket."""
+        self._network.setsockopt(*option)
 
     def close(self) -> None:
         """Close the socket, and let the relay deliver what was sent."""
         super().close()
+        self._network.close()
         try:
             self._relay.wait(END_SECONDS)
         except subprocess.TimeoutExpired:

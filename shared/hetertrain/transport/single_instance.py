@@ -16,10 +16,13 @@ from dataclasses import dataclass, field, replace
 
 from hetertrain.errors import LinkError
 from hetertrain.transport import mqtt
+from hetertrain.transport.endpoint import is_in_tpm
 from hetertrain.transport.link_error import RIGHTS_ADVICE
 from hetertrain.wire.events import Outgoing
 
 CONNECT_SECONDS = 10.0
+TPM_SECONDS = 30.0
+"""More for a key in a TPM, so that the connection itself can say that the TPM hangs."""
 SETTLE_SECONDS = 0.3
 """A broker sends what is retained at once; where nothing came in this time, there is nothing."""
 POLL_SECONDS = 0.1
@@ -73,7 +76,8 @@ class SingleInstance:
         stopping: threading.Event,
     ) -> bool:
         began = time.monotonic()
-        ends_at, is_connected = began + CONNECT_SECONDS, False
+        patience = CONNECT_SECONDS + TPM_SECONDS * is_in_tpm(self.endpoint.key_file)
+        ends_at, is_connected = began + patience, False
         probes = (Outgoing(self.probe, b""),) if self.probe else ()
         while not stopping.is_set() and (left := ends_at - time.monotonic()) > 0:
             try:

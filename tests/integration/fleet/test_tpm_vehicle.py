@@ -69,6 +69,7 @@ def move_key(fleet):
     assert "stop the agent" in enroll(fleet, "--node", "car").stderr
     stop(fleet)
     assert "create a claim for it" in enroll(fleet).stderr
+    assert "is for a gateway" in enroll(fleet, "--node", "car", "--role", "edge").stderr
     assert key.read_bytes() == (old / "node.key").read_bytes()
     assert enroll(fleet, "--node", "car").returncode == 0
     after = shown(fleet)
@@ -137,6 +138,7 @@ def test_a_vehicle_moves_to_a_tpm_trains_renews_and_survives_faults(fleet, tpm):
 
     tpm.clear()
     wait_until(lambda: "enroll again" in shown(fleet)["live"]["failure"], "the advice")
+    assert fleet.json("job", "status", "fleet")["nodes_by_doing"] == {"train_failed": 1}
     stop(fleet)
     assert enroll(fleet, "--node", "car").returncode == 0
     fleet.loop("car")

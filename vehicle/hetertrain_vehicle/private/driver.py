@@ -450,6 +450,7 @@ class PrivateDriver(Driver):
         machine, uplink, own = self.machine, self.uplink, self.circumstances
         first = machine.next_batch if self._may_take_turn else None
         doing, waiting_for = self._activity()
+        backlog_bytes = len(self._unsigned[1]) if self._unsigned else uplink.offered_bytes
         is_refused = self._is_plain and bool(self._plain_refusal)
         state = replace(
             self._state,
@@ -463,8 +464,8 @@ class PrivateDriver(Driver):
             reasons=dict.fromkeys(reasons_in(waiting_for), ()),  # An argument could be data.
             failure=MISMATCH if machine.refusal == MISMATCH else self._failure,
             updates=self.num_updates,
-            backlog_updates=int(uplink.offered_bytes > 0),
-            backlog_bytes=uplink.offered_bytes,
+            backlog_updates=int(backlog_bytes > 0),
+            backlog_bytes=backlog_bytes,
             bytes_up=self.upstream.link.bytes_up,
             bytes_down=self.upstream.link.bytes_down,
             refused_jobs={machine.job: self._plain_refusal} if is_refused else own.refused_jobs,

@@ -98,7 +98,7 @@ class Case:
         """Whether the node trains right now; of a gateway, whether it collects."""
         said = self.said
         is_well = self.node.state == "active" and self.is_online
-        if not is_well or said is None or Code.SIGNATURE in reasons_of(said):
+        if not is_well or said is None:
             return False
         is_reporting = is_private_vehicle(said) and doing_of(said) == "flushing"
         return is_reporting or doing_of(said) in ("training", "collecting")
@@ -357,8 +357,7 @@ def _trainer(case: Case) -> str | Fault:
         text = "The trainer is loading the task"
         return Fault(text, "wait; if this takes too long, the node's log says so", None, "waiting")
     if doing == TRAIN_FAILED:
-        why = said.waiting_for.removeprefix(TRAIN_FAILED_PREFIX)
-        return Fault(f"The trainer failed: {why}", "fix the task or its data; the trainer restarts")
+        return _failure(said)
     if Code.MODEL_MISMATCH in reasons_of(said) and said.failure:
         advice = "make the node's task build the same tensors as the job's, frozen ones included"
         return Fault(f"Its model does not match the job's: {said.failure}", advice)
@@ -368,6 +367,14 @@ def _trainer(case: Case) -> str | Fault:
     if Code.TRAINER_STARTING in reasons_of(said):
         return Fault("The gateway's own training is starting", "wait a moment", None, "waiting")
     return own
+
+
+def _failure(said: NodeState) -> Fault:
+    if Code.SIGNATURE in reasons_of(said):
+        advice = "run `hetertrain vehicle doctor` on it; it keeps its update until it can sign"
+        return Fault(f"The node cannot sign what it sends: {said.failure}", advice)
+    why = said.waiting_for.removeprefix(TRAIN_FAILED_PREFIX)
+    return Fault(f"The trainer failed: {why}", "fix the task or its data; the trainer restarts")
 
 
 def _model(case: Case) -> str | Fault:
@@ -386,13 +393,6 @@ def _model(case: Case) -> str | Fault:
 
 def _taking_part(case: Case) -> str | Fault:
     said = _said(case)
-    if Code.SIGNATURE in reasons_of(said):
-        advice = "run `hetertrain vehicle doctor` on it; it keeps its update until it can sign"
-        return Fault(f"The node cannot sign what it sends: {said.failure}", advice)
-    return _activity(said)
-
-
-def _activity(said: NodeState) -> str | Fault:
     doing, waits = doing_of(said), said.waiting_for
     if is_private_vehicle(said) and doing in ("training", "flushing"):
         return f"The node {'makes' if doing == 'training' else 'delivers'} a masked report."

@@ -31,7 +31,7 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain.core.messages import GATEWAY_ROLE, NAME_PATTERN
 from hetertrain.errors import CredentialError
 from hetertrain.identity.enrolment import CLAIM_PREFIX
-from hetertrain.identity.security import public_digest, read_request
+from hetertrain.identity.security import public_digest, read_request, reported_key_store
 from hetertrain.wire.signing import RESERVED_NAMES
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.fields import Body, CellHost, Labels, Name, Role
@@ -139,6 +139,9 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
             _certify(change, authority, node)
         return Enrolled(node, is_expired)
     _check_claim(claim, name, change.now)
+    if claim.role == GATEWAY_ROLE and reported_key_store(request_pem) == "tpm":
+        text = "the claim is for a gateway, whose key cannot be in a TPM"
+        raise ProblemError(422, "request_invalid", text)
     if node is None and change.transaction.get(ForgottenNode, name) is not None:
         raise conflict("name_forgotten", f"{name} was forgotten: enrol under another name")
     if node is not None and claim.node != name and not _is_cell_again(change, node, claim):

@@ -481,9 +481,14 @@ class Uplink:
         seconds = self._heartbeat.send(self.state, asked, now)
         self.state = replace(self.state, heartbeat_seconds=seconds)
         state = self._heartbeat.trimmed(self.state, now)
-        if self._sign_failure:
-            reasons = {**(state.reasons or {}), Code.SIGNATURE.value: ()}
-            state = replace(state, failure=self._sign_failure[:500], reasons=reasons)
+        if failure := self._sign_failure[:400]:  # No work of it arrives, as if its trainer failed.
+            state = replace(
+                state,
+                doing="train_failed",
+                waiting_for=f"a signature: {failure}",
+                failure=failure,
+                reasons={Code.SIGNATURE.value: ()},
+            )
         self._publish(self._state_topic, state, retain=True)
 
     @property

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from hetertrain.ota.sandbox import python_command
+from hetertrain.ota.sandbox import Sandbox, python_command
 from hetertrain.tpm.key import create_key
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.kernels import needs_sandbox
@@ -52,3 +52,35 @@ def test_a_task_reaches_neither_the_key_file_nor_the_tpm(tpm, tmp_path):
 
     assert reached(None) == {True}
     assert reached(settings.sandbox(code)) == {False}
+
+
+SHARING = """
+import multiprocessing, os, sys
+from multiprocessing.reduction import DupFd
+
+def lend(pipe):
+    descriptor = os.memfd_create("batch")
+    os.write(descriptor, b"old")
+    pipe.send(DupFd(descriptor))
+    pipe.recv()
+    sys.exit(os.pread(descriptor, 3, 0) != b"new")
+
+if __name__ == "__main__":
+    from sharing import lend
+    for method in ("fork", "spawn"):
+        ours, theirs = multiprocessing.Pipe()
+        worker = multiprocessing.get_context(method).Process(target=lend, args=(theirs,))
+        worker.start()
+        os.pwrite(ours.recv().detach(), b"new", 0)
+        ours.send(None)
+        worker.join()
+        print(worker.exitcode)
+"""
+
+
+def test_workers_share_memory_files_without_connecting_and_without_a_copy(tmp_path):
+    (code := tmp_path / "code").mkdir()
+    (code / "sharing.py").write_text(SHARING)
+    sandbox = Sandbox(code=code, reads=(), scratch=tmp_path / "scratch", connects=False)
+    command = python_command(sandbox, "sharing")
+    assert subprocess.check_output(command, timeout=WAIT_SECONDS).split() == [b"0", b"0"]

@@ -2,10 +2,12 @@
 
 import queue
 import random
+import socket
 import ssl
+import struct
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -16,7 +18,7 @@ from hetertrain.identity.security import load_or_make_key, utc_now
 from hetertrain.tpm import commands, tls
 from hetertrain.tpm.key import create_key
 from hetertrain.transport import mqtt
-from hetertrain.transport.endpoint import Endpoint
+from hetertrain.transport.endpoint import Endpoint, tls_context
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.pki.authority import Authority, write_server
 from tests.support.processes.sandbox import run
@@ -187,3 +189,23 @@ VehicleSettings(node="car", **keys).signer()(b"")
 print([name for name in sys.modules if "tpm" in name or "background_signer" in name])
 """
     assert run(program).strip() == "[]"
+
+
+def test_a_reader_that_pauses_stops_the_server_and_its_relay_sleeps(endpoint, tmp_path):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "broker.crt", tmp_path / "broker.key")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        network = socket.create_connection(listener.getsockname(), WAIT_SECONDS)
+        client = tls_context(endpoint).wrap_socket(network, "localhost", False)
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        assert network.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 2 * 4096
+        with context.wrap_socket(listener.accept()[0], server_side=True) as server:
+            client.do_handshake()
+            server.settimeout(0.5)
+            with pytest.raises(TimeoutError):
+                server.sendall(bytes(1 << 25))
+            server.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    with closing(client):
+        status = Path(f"/proc/{client._relay.pid}/status")
+        wait_until(lambda: all("sleeping" in status.read_text() for _ in range(200)), "its sleep")
+        assert len(client.recv(1 << 20)) <= 1 << 15

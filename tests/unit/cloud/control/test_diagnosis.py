@@ -38,8 +38,8 @@ OTHER = {"region": "south", "model": "x"}
 REASONS: dict[str, tuple[Case, str, str, str]] = {
     "pending": (well(state="pending"), "enrolled", "waiting", "waits for approval"),
     "cannot sign": (
-        says("training", failure="the TPM was cleared", reasons={"signature": ()}),
-        *("taking_part", "failing", "cannot sign what it sends: the TPM was cleared"),
+        says("train_failed", failure="the TPM was cleared", reasons={"signature": ()}),
+        *("trainer", "failing", "cannot sign what it sends: the TPM was cleared"),
     ),
     "revoked": (well(state="revoked"), "enrolled", "failing", "The node was revoked"),
     "gone": (well(state="decommissioned"), "enrolled", "failing", "was decommissioned"),
