@@ -388,6 +388,9 @@ def add_bench_arguments(parser: argparse.ArgumentParser) -> None:
         "--seeds", type=_seeds, metavar="K,L,M", help="run these seeds instead of the benchmark's"
     )
     parser.add_argument(
+        "--tune", action="store_true", help="rivals: search for the baselines' settings again"
+    )
+    parser.add_argument(
         "--output", type=Path, metavar="DIR", help="output directory for plots (runs/bench/NAME)"
     )
     _add_json(parser)
@@ -405,6 +408,8 @@ def run_bench(arguments: argparse.Namespace) -> int:
         raise SettingsError("only 'bench month' and 'bench site' take --table")
     if (logs := getattr(arguments, "logs", None)) is not None and name != "month":
         raise SettingsError("only 'bench month' takes --logs")
+    if (is_tuning := getattr(arguments, "tune", False)) and name != "rivals":
+        raise SettingsError("only 'bench rivals' takes --tune")
     try:
         module = importlib.import_module(f"hetertrain_lab.bench.{BENCHES[name]}")
     except ModuleNotFoundError as error:
@@ -414,7 +419,9 @@ def run_bench(arguments: argparse.Namespace) -> int:
         raise SettingsError(f"'bench {name}' has no seeds to choose: leave out --seeds")
     bench = Bench(directory=directory, is_quick=arguments.quick, table=table_file, seeds=seeds)
     with track(name, 1.0) as on_progress:
-        results = module.run(replace(bench, logs=logs, on_progress=on_progress))
+        results = module.run(
+            replace(bench, logs=logs, is_tuning=is_tuning, on_progress=on_progress)
+        )
     if arguments.json:
         _print_json(name, {"quick": arguments.quick} | ({"seeds": seeds} if seeds else {}), results)
         return 0

@@ -120,6 +120,7 @@ MOVED = {
     "hetertrain_vehicle.training.device": "hetertrain.task.device",
     "hetertrain_vehicle.training.proximal": "hetertrain.task.proximal",
     "hetertrain_lab.bench.secured_cloud": "hetertrain_lab.bench.launcher",
+    "hetertrain_lab.rivals.flower_environment": "hetertrain_lab.rivals.environment",
     "hetertrain.logs.units": "hetertrain.signals.units",
     "hetertrain_vehicle.signals": "hetertrain.live.table",
     "hetertrain_vehicle.rules.signals": "hetertrain.live.table",

@@ -51,6 +51,8 @@ class Bench:
     """The seeds that the user has asked for, in place of the benchmark's own."""
     is_parallel: bool = True
     """Whether jobs run two at a time in processes of their own, or in turn in this one."""
+    is_tuning: bool = False
+    """Whether a benchmark that stores the settings of its baselines searches for them again."""
 
     def choose(self, whole: T, quick: T) -> T:
         """Return how much of something is measured."""

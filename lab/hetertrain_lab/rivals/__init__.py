@@ -1,1 +1,1 @@
-"""The race against Flower that ``hetertrain bench rivals`` runs."""
+"""The race against Flower and NVIDIA FLARE that ``hetertrain bench rivals`` runs."""

@@ -16,6 +16,11 @@ from hetertrain_lab.rivals.learner import Examples, Floats, Learner, initial_wei
 
 SCORED_IMAGES = 500
 """The referee scores so many test images at a time."""
+FLARE_SCHEMES = ("FedOptAdam", "FedOptSGD", "Scaffold", "EdgeFedBuff")
+"""FLARE's recipes; FedOpt is there with two of PyTorch's optimisers."""
+FILTERED_SHARES: dict[float, float] = {8: 0.15, 16: 0.5, 32: 1.0}
+"""The share of a model's bytes that each of ``FLARE_FILTERS`` leaves. The first is typical, and
+includes FLARE's own headers and requests."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,9 +55,10 @@ class Setting:
     """One way to run a race."""
 
     scheme: str
-    """A Flower strategy (``FedAvg``, ``FedAvgM``, ``FedAdam``), or one of our policies."""
+    """A Flower strategy (``FedAvg``, ``FedAvgM``, ``FedAdam``), one of ``FLARE_SCHEMES``, or
+    one of our policies."""
     values: Mapping[str, float] = field(default_factory=dict)
-    """``learning_rate`` of the nodes; for Flower either ``round_steps`` or ``deadline_seconds``;
+    """``learning_rate`` of the nodes; for a peer either ``round_steps`` or ``deadline_seconds``;
     and options of the strategy or policy, by the names that its server takes."""
 
     def __str__(self) -> str:
@@ -65,6 +71,16 @@ class Setting:
     def is_flower(self) -> bool:
         """Whether Flower runs it."""
         return self.scheme in ("FedAvg", "FedAvgM", "FedAdam")
+
+    @property
+    def is_flare(self) -> bool:
+        """Whether FLARE runs it."""
+        return self.scheme in FLARE_SCHEMES
+
+    @property
+    def is_peer(self) -> bool:
+        """Whether Flower or FLARE runs it."""
+        return self.is_flower or self.is_flare
 
     @property
     def learning_rate(self) -> float:
@@ -81,26 +97,37 @@ class Setting:
         """Return the setting with some values replaced."""
         return Setting(self.scheme, {**self.values, **values})
 
+    def message_bytes(self, model_bytes: int) -> tuple[int, int]:
+        """Return the expected sizes of a node's download and upload in a round."""
+        down, up = (FILTERED_SHARES[self.values.get(n, 32)] for n in ("bits_down", "bits_up"))
+        if self.scheme == "Scaffold":  # Its controls are metadata, which filters do not touch.
+            down, up = down + 1, up + 1
+        elif self.scheme == "EdgeFedBuff":
+            # No filter applies. Models are lists of nine bytes a value; a device can send float16.
+            down, up = 9 / 4, 1 / 2
+        return round(down * model_bytes), round(up * model_bytes)
+
     def round_steps(self, node: Node, model_bytes: int) -> int:
-        """Count a node's steps in a round of Flower; with a deadline, those that fit beside the
+        """Count a node's steps in a peer's round; with a deadline, those that fit beside the
         download and the upload.
         """
         if "round_steps" in self.values:
             return int(self.values["round_steps"])
-        seconds = self.values["deadline_seconds"] - 2 * node.transfer_seconds(model_bytes)
-        return max(1, round(seconds / node.step_seconds))
+        transfers = sum(map(node.transfer_seconds, self.message_bytes(model_bytes)))
+        return max(1, round((self.values["deadline_seconds"] - transfers) / node.step_seconds))
 
     def planned_seconds(self, nodes: tuple[Node, ...], model_bytes: int, rounds: int) -> float:
-        """Return how long ``rounds`` of Flower take if each waits only for the steps and the link
+        """Return how long ``rounds`` of a peer take if each waits only for the steps and the link
         of its slowest node. The clock starts after the first download.
         """
+        down, up = self.message_bytes(model_bytes)
         first, later = (
             max(
                 self.round_steps(node, model_bytes) * node.step_seconds
-                + transfers * node.transfer_seconds(model_bytes)
+                + sum(map(node.transfer_seconds, messages))
                 for node in nodes
             )
-            for transfers in (1, 2)
+            for messages in ((up,), (down, up))
         )
         return first + (rounds - 1) * later
 
@@ -116,7 +143,7 @@ class Finish:
     training_share: float | None = None
     """The share of the nodes' time that went into steps."""
     round_slowdown: float | None = None
-    """The time that Flower's rounds took, over what their steps and links allow."""
+    """The time that a peer's rounds took, over what their steps and links allow."""
 
 
 @dataclass(frozen=True)

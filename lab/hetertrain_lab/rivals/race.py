@@ -32,6 +32,7 @@ ENVIRONMENT = {
     "FLWR_TELEMETRY_ENABLED": "0",
     "FLWR_DISABLE_UPDATE_CHECK": "1",
     "FLWR_HOME": "flwr",
+    "FL_LOG_LEVEL": "ERROR",  # FLARE's; it has no telemetry to turn off.
     "no_grpc_proxy": HOST,
     "OMP_NUM_THREADS": "1",
     "OPENBLAS_NUM_THREADS": "1",
@@ -66,18 +67,18 @@ class Race:
             HetertrainError: a process ended or did not start.
         """
         with self._stack:
-            self._prepare(python, "flower_app")
-            # A copy, so that none of our other packages gets onto Flower's path.
-            shutil.copytree(Path(__file__).parent, self._folder / "hetertrain_lab" / "rivals")
-            self._environment.pop("PYTHONPATH", None)
-            with _STARTING:
-                with socket.create_server((HOST, 0)) as free:
-                    port = free.getsockname()[1]
-                self._start_server(port)
-                self._await(lambda: _listens(port), "Flower's server")
-                self._start_nodes(port)
-                self._await(lambda: all(p.bytes_up for p in self._proxies), "Flower's clients")
+            self._start_peer(python, "Flower")
             return self._watch(seconds_max, await_start)
+
+    def flare(self, python: Path, seconds_max: float) -> Finish:
+        """Run FLARE's FedOpt recipe with the interpreter of its environment.
+
+        Raises:
+            HetertrainError: a process ended or did not start.
+        """
+        with self._stack:
+            self._start_peer(python, "FLARE")
+            return self._watch(seconds_max)
 
     def hetertrain(self, seconds_max: float) -> Finish:
         """Run Heter-Train.
@@ -93,6 +94,19 @@ class Race:
                 self._await(lambda: len(monitor.nodes()) == num_nodes, "all agents")
             self._start_server(broker.port)
             return self._watch(seconds_max)
+
+    def _start_peer(self, python: Path, name: str) -> None:
+        self._prepare(python, f"{name.lower()}_app")
+        # A copy, so that none of our other packages gets onto the peer's path.
+        shutil.copytree(Path(__file__).parent, self._folder / "hetertrain_lab" / "rivals")
+        self._environment["PYTHONPATH"] = str(self._folder.absolute())
+        with _STARTING:
+            with socket.create_server((HOST, 0)) as free:
+                port = free.getsockname()[1]
+            self._start_server(port)
+            self._await(lambda: _listens(port), f"{name}'s server")
+            self._start_nodes(port)
+            self._await(lambda: all(p.bytes_up for p in self._proxies), f"{name}'s clients")
 
     def _prepare(self, python: Path, module: str) -> None:
         self._command = (str(python), "-m", f"{__package__}.{module}")
@@ -127,7 +141,7 @@ class Race:
                 seed=self._seed,
                 learning_rate=setting.learning_rate,
                 step_seconds=node.step_seconds,
-                round_steps=setting.round_steps(node, model_bytes) if setting.is_flower else 0,
+                round_steps=setting.round_steps(node, model_bytes) if setting.is_peer else 0,
             )
             self._start(f"node-{index}", "node", json.dumps(asdict(order)))
 
@@ -201,7 +215,7 @@ class Race:
 
     def _round_slowdown(self, seconds: float, rounds: int) -> float | None:
         setting, nodes = self._setting, self._course.nodes
-        if not setting.is_flower:
+        if not setting.is_peer:
             return None
         return seconds / setting.planned_seconds(nodes, self._initial.nbytes, rounds)
 

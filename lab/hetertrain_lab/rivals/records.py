@@ -1,4 +1,4 @@
-"""Finished runs of the baselines, kept for the next benchmark."""
+"""Finished runs in virtual time, kept for the next benchmark. Real runs are never kept."""
 
 from __future__ import annotations
 

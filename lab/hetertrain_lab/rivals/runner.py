@@ -1,4 +1,4 @@
-"""What a process of either side does for the race. It speaks to ``race`` through files in its
+"""What a process of any side does for the race. It speaks to ``race`` through files in its
 working directory, and imports only numpy.
 """
 
@@ -20,6 +20,9 @@ from hetertrain_lab.rivals.learner import Floats, Learner
 
 JOB = "rivals"
 START_SECONDS_MAX = 300.0
+FLARE_FILTERS: dict[float, str | None] = {8: "adaquant", 16: "float16", 32: None}
+"""FLARE's quantisers that need no GPU, by the bits that a value has at most in practice."""
+_HERE = Path()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,7 +35,7 @@ class NodeOrder:
     learning_rate: float
     step_seconds: float
     round_steps: int
-    """For Flower only."""
+    """For the peers only."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,20 +45,20 @@ class ServerOrder:
     port: int
     num_nodes: int
     scheme: str
-    """Flower's strategy, or our policy."""
+    """Flower's strategy, FLARE's recipe, or our policy."""
     options: dict[str, float]
 
 
 class PacedLearner:
     """Sleeps to be as slow as its node, and logs how long its steps took."""
 
-    def __init__(self, order: NodeOrder) -> None:
-        with np.load(f"data-{order.index}.npz") as data:
+    def __init__(self, order: NodeOrder, folder: Path = _HERE) -> None:
+        with np.load(folder / f"data-{order.index}.npz") as data:
             examples = data["pixels"], data["labels"]
         self.learner = Learner(examples, order.learning_rate, (order.seed, order.index))
         self._step_seconds = order.step_seconds
-        self._ready = Path(f"ready-{order.index}")
-        self._log = Path(f"steps-{order.index}.jsonl")
+        self._ready, self._go = folder / f"ready-{order.index}", folder / "go"
+        self._log = folder / f"steps-{order.index}.jsonl"
 
     def train(self, weights: Floats, steps: int, is_due: Callable[[], bool] | None = None) -> int:
         """Train in place for ``steps``, or until something ``is_due``; return the steps made.
@@ -76,20 +79,29 @@ class PacedLearner:
 
     def _await_start(self) -> None:
         """Make no step before all nodes hold the first model, which starts the clock."""
-        deadline = time.monotonic() + START_SECONDS_MAX
-        while not Path("go").exists():
-            if not self._ready.exists():
-                self._ready.touch()
-            if time.monotonic() > deadline:
-                raise TimeoutError("the race did not start")
-            time.sleep(0.02)
+        if not self._go.exists():
+            self._ready.touch()
+            await_start(self._go.exists, 0.02)
 
 
-def hand_in(weights: Floats) -> None:
+def await_start(is_ready: Callable[[], bool], pause_seconds: float) -> None:
+    """Wait for something that the race needs to start.
+
+    Raises:
+        TimeoutError: it did not come.
+    """
+    deadline = time.monotonic() + START_SECONDS_MAX
+    while not is_ready():
+        if time.monotonic() > deadline:
+            raise TimeoutError("the race did not start")
+        time.sleep(pause_seconds)
+
+
+def hand_in(weights: Floats, folder: Path = _HERE) -> None:
     """Leave a global model for the referee, named by the machine's monotonic clock."""
     name = f"model-{time.monotonic_ns():020d}.npy"
-    np.save("next.npy", weights)
-    Path("next.npy").rename(name)
+    np.save(folder / "next.npy", weights)
+    (folder / "next.npy").rename(folder / name)
 
 
 def main(serve: Callable[[ServerOrder], None], train: Callable[[NodeOrder], None]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from math import inf, isfinite
+from math import inf, isfinite, nan
 
 from hetertrain_lab.rivals.course import Setting
 
@@ -26,15 +26,16 @@ class Found:
 
     setting: Setting
     totals: tuple[float, ...]
-    """The running sums of its costs over the seeds; infinite: no candidate finished on all."""
+    """The running sums of its costs over the seeds; infinite: no candidate finished on all.
+    Empty: the setting is a stored one."""
     candidates: int
     edges: tuple[str, ...]
     """The values that ended at an end of their grid, so that a better one may lie beyond."""
 
     @property
     def cost(self) -> float:
-        """The mean over the seeds."""
-        return self.totals[-1] / len(self.totals)
+        """The mean over the seeds; NaN for a stored setting."""
+        return self.totals[-1] / len(self.totals) if self.totals else nan
 
 
 def search(
@@ -62,8 +63,13 @@ def search(
                     if (better := _challenge(candidate, totals, seeds, cost)) is None:
                         break
                     best, totals = candidate, better
-    edges = [name for name, grid in ladders.items() if best.values[name] in (grid[0], grid[-1])]
-    return Found(best, tuple(totals), len(tried), tuple(edges))
+    return Found(best, tuple(totals), len(tried), edges(best, ladders))
+
+
+def edges(setting: Setting, ladders: Ladders) -> tuple[str, ...]:
+    """Name the setting's values that are at an end of their ladder."""
+    values = setting.values
+    return tuple(name for name, grid in ladders.items() if values.get(name) in (grid[0], grid[-1]))
 
 
 def _challenge(

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
-from hetertrain_lab.rivals import simulated, virtual
+from hetertrain_lab.rivals import simulated, virtual, virtual_flare
 from hetertrain_lab.rivals.course import Course, Finish, Setting
 from hetertrain_lab.rivals.records import recorded
 from hetertrain_lab.rivals.search import Cost, Found, search
@@ -29,6 +29,13 @@ LADDERS: dict[str, Sequence[float]] = {
     "cut_fraction": (0.125, 0.25, 0.5, 0.75, 1.0),
     "server_rate": (0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 3.0),
 }
+FLARE_LADDERS = LADDERS | {
+    "deadline_seconds": (1, 1.25, 1.5, 2, 2.5, 3, 4, 5, 6, 7, 8, 10, 12, 15, 20, 30),
+    "server_decay": (0.8, 0.9, 0.95, 0.98, 1.0),
+    "buffer_updates": (1, 2, 3, 4, 6, 8),
+    **dict.fromkeys(("bits_down", "bits_up"), (8, 16, 32)),
+    **dict.fromkeys(("by_steps", "staleness_weight"), (0, 1)),
+}
 OUR_RATES = (0.02, 0.05, 0.1, 0.15, 0.2, 0.3, 0.4)
 STRATEGIES = ("FedAvg", "FedAvgM", "FedAdam")
 _MOMENTUM = {"learning_rate": 0.1, "server_momentum": 0.7, "server_learning_rate": 1.0}
@@ -46,6 +53,21 @@ STARTS: dict[str, dict[str, dict[str, float]]] = {
     },
 }
 """Where the searches for time begin. Values are searched in this order."""
+_SITES = {"by_steps": 0, "bits_down": 8, "bits_up": 8}
+_FEDOPT = {"deadline_seconds": 2.5, "server_decay": 1.0} | _SITES
+FLARE_STARTS: dict[str, dict[str, float]] = {
+    "FedOptAdam": _ADAM | {"eta": 0.02} | _FEDOPT,
+    "FedOptSGD": _MOMENTUM | _FEDOPT | {"server_learning_rate": 2.0, "deadline_seconds": 1.5},
+    "Scaffold": {"learning_rate": 0.2, "deadline_seconds": 12} | _SITES,
+    "EdgeFedBuff": {
+        "round_steps": 40,
+        "buffer_updates": 4,
+        "server_rate": 1.0,
+        "staleness_weight": 0,
+        "learning_rate": 0.2,
+    },
+}
+"""The same for FLARE, which runs on ``mixed`` only."""
 LEAN_STRATEGIES: dict[str, dict[str, float]] = {
     "FedAvgM": {"learning_rate": 0.2, "server_momentum": 0.3, "server_learning_rate": 1.4},
     "FedAdam": {"eta": 0.1, "tau": 1e-2, "beta_1": 0.3, "beta_2": 0.99},
@@ -91,6 +113,12 @@ class Tuner:
         both = [self.soonest(fleet, name) for name in ("FedAvgM", "FedAdam")]
         num_seeds = min(len(found.totals) for found in both)
         return min(both, key=lambda found: found.totals[num_seeds - 1])
+
+    def flare(self, scheme: str) -> Found:
+        """Tune one of FLARE's recipes for time on ``mixed``, as far as Flower's FedAdam."""
+        start = Setting(scheme, FLARE_STARTS[scheme])
+        cost = self._seconds("mixed", virtual_flare.flare)
+        return self._search(start, tuple(start.values), SEEDS[:2], cost, passes=2)
 
     def leanest(self, fleet: str) -> Found:
         """Tune Flower for bytes, over its strategies."""
@@ -151,7 +179,8 @@ class Tuner:
     ) -> Found:
         if self.is_quick:
             return search(start, {}, seeds[:1], cost)
-        return search(start, {name: LADDERS[name] for name in names}, seeds, cost, passes)
+        ladders = FLARE_LADDERS if start.is_flare else LADDERS
+        return search(start, {name: ladders[name] for name in names}, seeds, cost, passes)
 
     def _seconds(self, fleet: str, run: Run) -> Cost:
         def cost(setting: Setting, seed: int, limit: float) -> float:

@@ -19,7 +19,7 @@ from safetensors.numpy import load_file
 
 import hetertrain
 from hetertrain.transport.broker import EmbeddedBroker
-from hetertrain_lab.rivals.flower_environment import FLOWER_VERSION
+from hetertrain_lab.rivals.environment import FLOWER_VERSION
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_SECONDS
 

@@ -1,20 +1,30 @@
-"""The race against Flower, on made-up images and without Flower."""
+"""The race against Flower and FLARE, on made-up images and without either."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import islice
 from math import inf, isfinite
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from hetertrain import cli
 from hetertrain.errors import HetertrainError, StoreError
 from hetertrain_lab.bench.harness import Bench, tables
 from hetertrain_lab.bench.learning import rivals
 from hetertrain_lab.bench.learning.rivals import Contest, compare
-from hetertrain_lab.rivals import simulated, tuning, virtual
-from hetertrain_lab.rivals.course import FLEETS, Course, Finish, Node, Referee, Setting
+from hetertrain_lab.rivals import environment, simulated, tuned, tuning, virtual, virtual_flare
+from hetertrain_lab.rivals.course import (
+    FLARE_SCHEMES,
+    FLEETS,
+    Course,
+    Finish,
+    Node,
+    Referee,
+    Setting,
+)
 from hetertrain_lab.rivals.learner import initial_weights, is_right
 from hetertrain_lab.rivals.race import Race
 from hetertrain_lab.rivals.records import recorded
@@ -55,6 +65,9 @@ def test_far_is_mixed_with_round_trips_that_follow_neither_processors_nor_links(
 
 def test_each_ratio_is_against_the_baseline_that_it_names() -> None:
     assert ratios() == {
+        "times_sooner_than_fastest_peer": 3,
+        "times_sooner_than_fastest_planned": 2.5,
+        "times_fewer_bytes_than_fastest_peer": 50,
         "times_sooner": 3,
         "times_sooner_than_planned": 2.5,
         "times_sooner_than_fedavg": 6,
@@ -62,6 +75,21 @@ def test_each_ratio_is_against_the_baseline_that_it_names() -> None:
         "times_fewer_bytes": 4,
         "times_fewer_bytes_than_soonest": 50,
     }
+
+
+@pytest.mark.parametrize(
+    ("flare", "expected"),
+    [
+        (Finish(24, 6, round_slowdown=1.5), ["flare", 2.4, 1.6, 3]),
+        (Finish(40, 6, round_slowdown=2.0), ["flower", 3, 2, 50]),
+        (Finish(), ["flower", 3, 2.5, 50]),
+    ],
+)
+def test_the_fastest_peer_is_flare_or_flower_and_flowers_figures_stay(flare, expected) -> None:
+    found, without = compare(SIDES | {"flare": [flare]}), compare(SIDES)
+    assert [value for name, value in found.items() if "fastest" in name] == expected
+    changed = {name for name in found if found[name] != without[name] and "fastest" not in name}
+    assert changed <= {"flare_seconds", "flare_megabytes", "unfinished_runs"}
 
 
 def test_our_unfinished_runs_count_against_us() -> None:
@@ -136,6 +164,94 @@ def test_a_virtual_server_computes_what_flower_does(setting, expected) -> None:
     assert models[-1] == pytest.approx(expected, abs=1e-5)
 
 
+@pytest.mark.parametrize(
+    ("scheme", "values", "expected"),
+    [
+        (
+            "FedOptAdam",
+            {"eta": 0.02, "tau": 1e-4, "beta_1": 0.7, "beta_2": 0.99},
+            [0.957326, -0.96127],
+        ),
+        ("FedOptSGD", {"server_learning_rate": 2.0, "server_momentum": 0.7}, [0.16982, 1.3815]),
+    ],
+)
+def test_a_virtual_optimizer_computes_what_flare_does(scheme, values, expected) -> None:
+    """The expected values are from ``server_update`` of FLARE 2.9.0."""
+    setting = Setting(scheme, values | {"server_decay": 0.9})
+    optimizer = virtual_flare.Optimizer(setting, np.float32([1.0, -1.0]))
+    models = [optimizer.step(np.float32(d)) for d in ([-0.1, 0.5], [-0.2, -0.1], [0.1, 0.4])]
+    assert models[-1].dtype == np.float32
+    assert models[-1] == pytest.approx(expected, abs=1e-5)
+
+
+def test_a_virtual_filter_delivers_what_flares_does() -> None:
+    """The expected values are from the quantiser and dequantiser of FLARE 2.9.0."""
+    vector = np.linspace(-1, 1, initial_weights(1, 0).size, dtype=np.float32) ** 3
+    arrived, num_bytes = virtual_flare.filtered(vector, 8)
+    assert arrived[[5, 200, 700]] == pytest.approx([-0.980164, -0.407336, -0.001123], abs=1e-6)
+    assert num_bytes == pytest.approx(703, abs=10)
+    assert virtual_flare.filtered(vector, 16)[1] == vector.nbytes / 2
+
+
+@pytest.mark.parametrize(
+    ("scheme", "values", "expected"),
+    [
+        (
+            "Scaffold",
+            {"by_steps": 0, "bits_down": 32, "bits_up": 32},
+            [0.00018, -0.07386, -0.06003],
+        ),
+        (
+            "EdgeFedBuff",
+            {"buffer_updates": 2, "server_rate": 1.4, "staleness_weight": 1},
+            [0.08952, -0.01763, -0.1164],
+        ),
+    ],
+)
+def test_a_virtual_recipe_makes_the_third_model_that_flare_does(scheme, values, expected) -> None:
+    """The expected values are from FLARE 2.9.0's SCAFFOLD helper and ``BuffModelManager``."""
+    setting = Setting(scheme, values | {"learning_rate": 0.2, "round_steps": 5})
+    *_, (_, weights) = islice(virtual_flare.models(COURSE, setting, 1), 3)
+    assert weights[-3:] == pytest.approx(expected, abs=1e-4)
+
+
+@pytest.mark.parametrize("scheme", FLARE_SCHEMES)
+def test_each_of_flares_recipes_trains_until_the_target_or_the_limit(scheme) -> None:
+    setting = Setting(scheme, tuning.FLARE_STARTS[scheme])
+    finish = virtual_flare.flare(COURSE, setting, 1, 60)
+    assert finish.seconds < 60
+    assert virtual_flare.flare(COURSE, setting, 1, finish.seconds / 2) == Finish()
+
+
+def test_a_filter_leaves_time_for_more_steps() -> None:
+    def steps(scheme: str, bits: int) -> int:
+        setting = Setting(scheme, {"deadline_seconds": 5, "bits_down": bits, "bits_up": bits})
+        return setting.round_steps(Node(0.1, 8e6), 1_000_000)
+
+    assert [steps("FedOptAdam", 32), steps("FedOptAdam", 16), steps("Scaffold", 16)] == [30, 40, 20]
+
+
+def test_each_stored_value_is_one_that_a_search_can_find() -> None:
+    for setting in (each for sides in tuned.SETTINGS.values() for each in sides.values()):
+        ladders = tuning.FLARE_LADDERS if setting.is_flare else tuning.LADDERS
+        assert all(value in ladders[name] for name, value in setting.values.items()), setting
+
+
+def test_only_this_benchmark_takes_the_flag_to_tune(capsys, monkeypatch) -> None:
+    monkeypatch.setattr(rivals, "run", lambda bench: {"is_tuning": bench.is_tuning})
+    assert cli.main(["bench", "rivals", "--tune", "--json"]) == 0
+    assert '"is_tuning": true' in capsys.readouterr().out
+    assert cli.main(["bench", "tables", "--tune"]) != 0
+    assert "only 'bench rivals' takes --tune" in capsys.readouterr().err
+
+
+def test_a_peer_that_cannot_be_installed_is_named_with_its_log(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("sys.executable", "false")
+    with pytest.raises(HetertrainError, match=r"FLARE could not be installed: see .*install\.log"):
+        environment.flare_python(tmp_path)
+    assert not list(tmp_path.glob("*/installed"))
+
+
 def test_a_search_climbs_each_ladder_and_names_an_edge() -> None:
     def cost(setting: Setting, _seed: int, _limit: float) -> float:
         return 10 + (setting.values["a"] - 2) ** 2 - setting.values["b"]
@@ -171,16 +287,18 @@ def test_the_simulator_trains_the_learner_until_the_target_or_the_limit(setting)
     assert simulated.policy(COURSE, setting, 1, finish.seconds / 2) == Finish()
 
 
-@pytest.mark.slow
-def test_a_second_benchmark_repeats_only_our_side(tmp_path, monkeypatch) -> None:
-    ran: list[tuple[str, int]] = []
+@pytest.fixture
+def ran(monkeypatch) -> dict[str, set[str]]:
+    """Replace all trials and races, and collect the schemes that ran in each kind of time."""
+    schemes: dict[str, set[str]] = {"virtual": set(), "real": set()}
 
-    def trial(_course: Course, setting: Setting, seed: int, *_limits: float) -> Finish:
-        ran.append((setting.scheme, seed))
+    def trial(_course: Course, setting: Setting, *_: float) -> Finish:
+        schemes["virtual"].add(setting.scheme)
         return Finish(10.0, 5.0)
 
     def race(self: Race, *_: object) -> Finish:
-        return trial(COURSE, self._setting, self._seed)
+        schemes["real"].add(self._setting.scheme)
+        return Finish(5.0 if self._setting.is_flare else 10.0, 5.0)
 
     def flower(self: Race, _python: Path, _seconds: float, await_start) -> Finish:
         await_start()
@@ -188,24 +306,53 @@ def test_a_second_benchmark_repeats_only_our_side(tmp_path, monkeypatch) -> None
 
     for name in ("flower", "flower_bytes", "shared_model"):
         monkeypatch.setattr(virtual, name, trial)
+    monkeypatch.setattr(virtual_flare, "flare", trial)
     monkeypatch.setattr(simulated, "policy", trial)
     monkeypatch.setattr(Race, "flower", flower)
-    monkeypatch.setattr(rivals, "STAGGER_SECONDS", 0.0)
+    monkeypatch.setattr(Race, "flare", race)
     monkeypatch.setattr(Race, "hetertrain", race)
+    monkeypatch.setattr(rivals, "STAGGER_SECONDS", 0.0)
     monkeypatch.setattr(rivals, "flower_python", Path)
+    monkeypatch.setattr(rivals, "flare_python", Path)
     monkeypatch.setattr(rivals, "fashion", lambda _part: DATA)
-    bench = Bench(directory=tmp_path)
+    return schemes
 
+
+def test_each_benchmark_races_every_side_again_and_tunes_no_baseline(tmp_path, ran) -> None:
+    bench = Bench(directory=tmp_path)
     assert rivals.baselines(bench)["mixed"]["times_sooner"] is None
-    assert {scheme for scheme, _ in ran} == {*tuning.STRATEGIES, "fedbuff", "shared"}
-    ran.clear()
+    assert "sap" not in ran["real"]
+    ran["real"].clear()
     results = rivals.run(bench)
 
-    assert {scheme for scheme, _ in ran} == {"sap"}
+    assert ran["real"] == {*tuning.STRATEGIES, "FedOptAdam", "fedbuff", "sap"}
+    assert ran["virtual"] == {"sap", "shared"}
     assert {row["seed"] for row in results["runs"]}.isdisjoint(tuning.SEEDS)
-    assert all(row["reused"] == (row["side"] != "hetertrain") for row in results["runs"])
+    assert not any(row["reused"] for row in results["runs"])
     assert [results[fleet]["times_sooner"] for fleet in FLEETS] == [1, 1, 1]
+    assert [results[fleet]["times_sooner_than_fastest_peer"] for fleet in FLEETS] == [0.5, 1, 1]
     assert tables("rivals", results)
+
+
+@pytest.mark.slow
+def test_tuning_tries_every_baseline_and_its_trials_are_reused(tmp_path, ran) -> None:
+    bench = Bench(directory=tmp_path, is_tuning=True, seeds=(21,))
+    results = rivals.baselines(bench, ["mixed"])
+    assert ran["virtual"] == {*tuning.STRATEGIES, *FLARE_SCHEMES, "fedbuff", "shared"}
+    assert [row["virtual_seconds"] for row in results["flare_tuning"]] == [10] * len(FLARE_SCHEMES)
+    ran["virtual"].clear()
+    assert rivals.baselines(bench, ["mixed"]) == results
+    assert not ran["virtual"]
+
+
+@pytest.mark.usefixtures("ran")
+def test_a_slower_recipe_never_races_in_place_of_flares_soonest(tmp_path, monkeypatch) -> None:
+    def trial(_course: Course, setting: Setting, *_: float) -> Finish:
+        return Finish(1.0 if setting.scheme == "Scaffold" else 2.0)
+
+    monkeypatch.setattr(virtual_flare, "flare", trial)
+    with pytest.raises(HetertrainError, match="soonest with Scaffold"):
+        rivals.run(Bench(directory=tmp_path, is_quick=True))
 
 
 def test_a_race_that_fails_ends_those_that_wait_for_it(tmp_path, monkeypatch) -> None:
@@ -219,8 +366,8 @@ def test_a_race_that_fails_ends_those_that_wait_for_it(tmp_path, monkeypatch) ->
     monkeypatch.setattr(rivals, "flower_python", Path)
     side = rivals.Side("mixed", "FedAvg", Found(FEDAVG.changed(round_steps=500), (1.0,), 1, ()))
     with pytest.raises(HetertrainError, match="server ended"):
-        Contest(Bench(directory=tmp_path), {"mixed": COURSE}).race_baselines([side])
-    assert not list(tmp_path.rglob("*.json"))
+        Contest(Bench(directory=tmp_path), {"mixed": COURSE}).race_sides([side])
+    assert not side.finishes
 
 
 def test_a_shared_model_reaches_the_target(tmp_path) -> None:
@@ -242,9 +389,10 @@ def test_a_damaged_record_is_named(tmp_path) -> None:
         recorded(tmp_path, "a", Finish)
 
 
-def test_a_rival_that_crashes_is_an_error_and_no_defeat(tmp_path) -> None:
+@pytest.mark.parametrize("peer", [Race.flower, Race.flare])
+def test_a_rival_that_crashes_is_an_error_and_no_defeat(tmp_path, peer) -> None:
     with pytest.raises(HetertrainError, match="server ended"):
-        Race(COURSE, FEDAVG, 1, tmp_path).flower(Path("false"), 60.0)
+        peer(Race(COURSE, FEDAVG, 1, tmp_path), Path("false"), 60.0)
 
 
 @pytest.mark.slow
