@@ -133,7 +133,7 @@ def _trainers(settings: VehicleSettings, code: Path | None = None) -> TrainerSou
 
     from hetertrain_vehicle.training.trainer_process import TrainerProcess
 
-    if importlib.util.find_spec("torch") is None:
+    if settings.task and importlib.util.find_spec("torch") is None:
         raise SettingsError(f"a task needs torch: {install_advice('vehicle')}")
     return TrainerProcess(multiprocessing.get_context("spawn"), settings, code)
 

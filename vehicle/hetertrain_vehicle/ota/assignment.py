@@ -309,6 +309,8 @@ def job_refusal(settings: VehicleSettings, wanted: WantedJob) -> str:
     task = settings.task or wanted.task
     if not task:
         return "its nodes train in loops of their own: hetertrain.join"
+    if find_spec("torch") is None:  # Such a vehicle still receives releases, and predicts.
+        return "task_unsupported: torch is missing"
     if not settings.task and (reason := _against_task(wanted, settings.directory)):
         return f"task_unsupported: {reason}"
     if wanted.package and not settings.task:

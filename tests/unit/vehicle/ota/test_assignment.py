@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
 
+from hetertrain.errors import SettingsError
 from hetertrain.ota.packages import archive, digest_of, name_publishers, public_bytes, publish
 from hetertrain.ota.sandbox import weaknesses
+from hetertrain_vehicle import cli
 from tests.support.nodes.assignments import choice, order, taken
 from tests.support.nodes.publishers import ANNA, FINGERPRINT, FLEET, LIST
 
@@ -34,6 +37,17 @@ def test_a_job_whose_model_is_behind_its_code_is_tried_again_a_few_times(tmp_pat
             made.postpone("the job's layout is not this task's", 60.0 * minute)
     assert tries == [0, 2, 12, 72]
     assert made.refused == {"fuel": "the job's layout is not this task's"}
+
+
+def test_a_vehicle_without_torch_declines_tasks_and_runs_on(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setitem(sys.modules, "torch", None)
+    made = choice(tmp_path, fleet_key=FINGERPRINT, allow_weak_sandbox=True)
+    made.take(order(1, "air", package="0" * 64))
+    assert (taken(made), made.refused) == (None, {"air": "task_unsupported: torch is missing"})
+    assert cli._trainers(made.settings(), made.code)
+
+    with pytest.raises(SettingsError, match="needs torch"):  # Its owner wants it to train.
+        cli._trainers(choice(tmp_path, task="acme:Task").settings())
 
 
 def test_an_old_order_that_is_sent_again_changes_nothing(tmp_path: Path) -> None:
