@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,21 +17,16 @@ PROGRAM = "/opt/hetertrain/bin/hetertrain"
 
 
 @pytest.fixture(scope="module")
-def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
+def machine() -> Iterator[Machine]:
     """A machine with the software in /opt/hetertrain."""
-    wheels = tmp_path_factory.mktemp("wheels")
-    pip = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps"]
-    subprocess.run([*pip, "--wheel-dir", str(wheels), str(REPOSITORY)], check=True, timeout=300)
-    (wheel,) = wheels.iterdir()
     made = Machine()
     try:
         made.start()
-        put = made.root / "opt" / wheel.name
-        shutil.copy(wheel, put)
-        shutil.copy(REPOSITORY / "constraints.txt", made.root / "opt")
-        made.run("/usr/bin/python3", "-m", "venv", "/opt/hetertrain")
-        install = ["/opt/hetertrain/bin/pip", "install", "--quiet", "--constraint"]
-        made.run(*install, "/opt/constraints.txt", f"/opt/{wheel.name}[vehicle,edge]")
+        # The machine has a /tmp of its own, so it may not see the checkout where that is.
+        ignored = shutil.ignore_patterns(".*", "build", "__pycache__")
+        shutil.copytree(REPOSITORY, made.root / "opt" / "checkout", ignore=ignored)
+        installer = "/opt/checkout/script/install-vehicle"
+        made.run("env", "PYTHON=/usr/bin/python3", installer, "--extras", "edge")
         made.run("useradd", "--system", "--shell", "/usr/sbin/nologin", "hetertrain")
         yield made
     finally:
