@@ -1,4 +1,4 @@
-"""What docs/how-to/laptops.md promises, in real processes under stand-ins for macOS and Windows."""
+"""What docs/how-to/platforms.md promises for laptops, in real processes under stand-ins."""
 
 import subprocess
 import sys
