@@ -152,6 +152,8 @@ def _check_gpu(settings: VehicleSettings, sandbox: Sandbox | None, seconds: floa
     """Train a step where a task would, and name the cause of a failure."""
     is_optional = settings.trainer_device == "auto"
     device = "cuda" if is_optional else settings.trainer_device
+    if (is_optional or device == "cpu") and (idle := obstacles.check_idle_cuda()):
+        return idle
     if device == "cpu":
         return skipped("not used: trainer_device is cpu")
     if is_optional and not hardware.has_gpu():

@@ -8,6 +8,7 @@ import os
 import platform
 import subprocess
 import sys
+from importlib import metadata
 from pathlib import Path
 
 from hetertrain import hardware
@@ -15,6 +16,9 @@ from hetertrain.doctor.run import Finding, ok, skipped, warning
 from hetertrain.ota import seccomp
 
 SYSTEMCTL_SECONDS = 10.0
+CUDA_BYTES_MIN = 100_000_000
+"""Less than this is a small tool, such as NVIDIA's bindings for monitoring."""
+_CUDA_PACKAGES = ("nvidia-", "cuda-", "triton")
 _CREATE_RULESET, _ASK_VERSION = 444, 1
 _REQUIRED_DEVICES = ("nvidiactl", "nvidia[0-9]*", "nvidia-uvm", "nvmap", "nvgpu/igpu0/ctrl")
 """Other GPU devices, such as the profiler's, are closed to users even where CUDA works."""
@@ -59,7 +63,26 @@ def torch_remedy() -> str:
         return "install a CUDA build of PyTorch that matches the GPU and its driver"
     return (
         f"install a PyTorch that was built for this Jetson and Python {platform.python_version()}; "
-        "the wheels for JetPack 6 need Python 3.10, so build one there (docs/how-to/boards.md)"
+        "the wheels for JetPack 6 need Python 3.10, so build one there (docs/how-to/platforms.md)"
+    )
+
+
+def check_idle_cuda() -> Finding | None:
+    """Warn of CUDA libraries on a machine without a GPU; None: there are none, or it has one."""
+    if hardware.has_gpu():
+        return None
+    size_bytes = sum(
+        file.size or 0
+        for package in metadata.distributions()
+        if (package.name or "").lower().replace("_", "-").startswith(_CUDA_PACKAGES)
+        for file in package.files or ()
+    )
+    if size_bytes < CUDA_BYTES_MIN:
+        return None
+    return warning(
+        f"CUDA libraries take {size_bytes / 1e9:.1f} GB, but there is no NVIDIA device in /dev",
+        f"replace {sys.prefix} with a new environment from script/install-vehicle, which takes "
+        "PyTorch's build for CPUs",
     )
 
 

@@ -5,7 +5,11 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import shutil
+from functools import partial
+from importlib import metadata
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -116,6 +120,31 @@ def test_a_torch_that_cannot_use_the_gpu_is_named(board, torch, device, status) 
     found = board.finding("gpu", trainer_device=device)
     assert found.status is status
     assert "built for this Jetson" in found.advice
+
+
+def install(board, **megabytes):
+    """Write the metadata of packages of these sizes."""
+    for name, size in megabytes.items():
+        board.write(f"lib/{name}-1.dist-info/METADATA", f"Name: {name}\nVersion: 1\n")
+        board.write(f"lib/{name}-1.dist-info/RECORD", f"{name}.so,,{size}000000\n{name}.pyc,,\n")
+        board.write(f"lib/{name}.so", "")
+
+
+@pytest.mark.parametrize("device", ["auto", "cpu"])
+def test_cuda_libraries_without_a_gpu_are_named_with_their_size(board, monkeypatch, device) -> None:
+    packages = partial(metadata.Distribution.discover, path=[str(board.root / "lib")])
+    monkeypatch.setattr(obstacles, "metadata", SimpleNamespace(distributions=packages))
+    install(board, nvidia_cublas=2000, cuda_bindings=100, triton=600, torch=900)
+    assert board.finding("gpu", trainer_device="cpu").status is Status.SKIPPED  # It has a GPU.
+
+    shutil.rmtree(board.root / "dev")
+    found = board.finding("gpu", trainer_device=device)
+    assert found.status is Status.WARNING
+    assert "2.7 GB" in found.found
+    assert "script/install-vehicle" in found.advice
+
+    install(board, nvidia_cublas=0, cuda_bindings=0, triton=0, nvidia_ml_py=1)
+    assert board.finding("gpu", trainer_device=device).status is Status.SKIPPED
 
 
 def test_a_loop_without_torch_gets_no_warning(board) -> None:
