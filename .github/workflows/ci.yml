@@ -36,6 +36,26 @@ jobs:
         env:
           SUDO: sudo
 
+  arm:
+    # Real ARM processors must reproduce the digests in tests/golden, which come from x86-64.
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - name: Install a vehicle as the manual says
+        run: script/install-vehicle "$RUNNER_TEMP/vehicle" && "$RUNNER_TEMP/vehicle/bin/hetertrain" --version
+      - run: script/setup dev && script/mosquitto
+        env:
+          SUDO: sudo
+      - run: >-
+          .venv/bin/pytest --numprocesses auto --dist loadgroup
+          tests/unit/shared tests/unit/vehicle tests/integration/vehicle tests/simulation/test_pinned.py
+
   laptop:
     strategy:
       fail-fast: false
