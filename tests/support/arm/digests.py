@@ -97,7 +97,7 @@ def server_steps() -> Results:
 
 
 def models(folder: Path) -> Results:
-    """docs/reference/protocol/codec.md and planes.md: a node holds its server's model exactly."""
+    """docs/reference/protocol/codec.md: a node holds its server's model exactly."""
     start = truth = held = noise("model") * SCALES
     for number in range(12):
         truth = truth + noise(f"step {number}", 2e-3) * SCALES
@@ -124,7 +124,7 @@ def models(folder: Path) -> Results:
 
 
 def releases() -> Results:
-    """docs/reference/release.md: a delta reproduces the signed file."""
+    """docs/how-to/rollout.md: a delta reproduces the signed file."""
     with tempfile.TemporaryDirectory() as folder:
         old, new, delta, rebuilt = (Path(folder, name) for name in ("old", "new", "delta", "made"))
         old.write_bytes(noise("model").tobytes())

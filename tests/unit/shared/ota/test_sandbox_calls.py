@@ -17,13 +17,13 @@ NUMBERS = {  # From the kernel's asm/unistd_64.h and asm-generic/unistd.h.
     "kcmp": (312, 272), "pidfd_getfd": (438, 438), "io_uring_setup": (425, 425),
     "add_key": (248, 217), "request_key": (249, 218), "keyctl": (250, 219),
     "unshare": (272, 97), "setns": (308, 268), "bpf": (321, 280),
-    "perf_event_open": (298, 241), "userfaultfd": (323, 282),
+    "perf_event_open": (298, 241), "userfaultfd": (323, 282), "connect": (42, 203),
 }
 
 def is_refused(result):
     return result < 0 and ctypes.get_errno() == errno.EPERM
 
-Sandbox(reads=(), scratch=Path(sys.argv[1])).enter()
+Sandbox(reads=(), scratch=Path(sys.argv[1]), connects=False).enter()
 invalid = [ctypes.c_long(-1)] * 6
 passed = [n for n, each in NUMBERS.items() if not is_refused(libc.syscall(each[column], *invalid))]
 families = (socket.AF_INET, socket.AF_INET6, socket.AF_CAN, socket.AF_PACKET)
