@@ -100,7 +100,10 @@ def call(
             (prints or show)(a, answer)
             return
         lines = answer[shows]
-        sys.stderr.write("keep this secret: it is not shown again\n" if shows == "secret" else "")
+        if shows == "secret":  # A token can expire sooner than was asked: with its creator's login.
+            at = (answer.get("token") or answer.get("claim") or {}).get("expires_at")
+            ends = f"; it expires on {at[:10]}" if at else ""
+            sys.stderr.write(f"keep this secret: it is not shown again{ends}\n")
         for line in [lines] if isinstance(lines, str) else lines:
             sys.stdout.write(f"{printable(line)}\n")
 

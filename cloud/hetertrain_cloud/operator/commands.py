@@ -10,7 +10,7 @@ from typing import Any
 from hetertrain.cli import PARAMETERS, Command, KeyValues
 from hetertrain.core.messages import Reason
 from hetertrain.storage.outputs import check_file
-from hetertrain.text import many
+from hetertrain.text import many, printable
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator.broker_definitions import BROKER_DEFINITIONS
 from hetertrain_cloud.operator.calls import (
@@ -99,10 +99,16 @@ def _list_alerts(client: Any, a: argparse.Namespace) -> None:
     if a.json:
         print_json(found)
     else:
-        columns = ("severity", "code", "text", "advice", "since")
-        print_table(found["items"], columns, "all is well")
+        sys.stdout.write("\n".join(map(_alert_text, found["items"])) or "all is well\n")
     if (more := sum(found.get("by_code", {}).values()) - len(found["items"])) > 0:
         sys.stderr.write(f"not listed: {many(more, 'more alert')}; by_code in --json counts all\n")
+
+
+def _alert_text(alert: Row) -> str:
+    """Return an alert as lines that are not wrapped, so that its commands can be copied."""
+    since = f", since {alert['since'][:16].replace('T', ' ')} UTC" if alert.get("since") else ""
+    lines = [f"{alert['severity']}: {alert['code']}{since}", alert["text"], alert.get("advice")]
+    return "\n  ".join(map(printable, filter(None, lines))) + "\n"
 
 
 def _count_software(client: Any, a: argparse.Namespace) -> None:
@@ -331,7 +337,7 @@ COMMANDS = (
         "claim revoke",
         "revoke a claim, so that no more nodes enrol with it",
         "DELETE /claims/{name}",
-        NAME,
+        argument("name", help="its id, from claim list"),
     ),
     listing(
         "job list",

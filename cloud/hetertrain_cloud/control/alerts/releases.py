@@ -16,7 +16,7 @@ from hetertrain.ota.release import FAILED, RECALLED, SILENT
 from hetertrain.ota.rollout import OFFERED
 from hetertrain_cloud.control.alerts.catalogue import Alert, first_sentence, raised
 from hetertrain_cloud.control.db.problems import many
-from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
+from hetertrain_cloud.control.db.tables import Job, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import field, releases, verdicts
 from hetertrain_cloud.control.ota.fallback import aftermath, stranded
 from hetertrain_cloud.text import field_text
@@ -34,13 +34,20 @@ def check(transaction: Transaction, states: Iterable[NodeState], now: datetime) 
         yield raised(code, text, name=name)
 
 
+def _retraining(transaction: Transaction, name: str) -> str:
+    job = transaction.get(Job, name)
+    if job is None or (job.wanted == "running" and job.state != "completed"):
+        return "Let its job train on the new data"
+    return f"Its job is not running: run `hetertrain job start {name}`, wait for a better version"
+
+
 def _in_the_field(transaction: Transaction) -> Iterator[Alert]:
     for name, job, status in field.watched(transaction):
         plain, row = status.model_dump(), transaction.get_one(Release, name)
         if status.decayed_at is not None:
             what = field_text.figure(plain) if status.vehicles else "it has no recent reports"
             command = field_text.successor_command(job, row.labels, row.shares[0], row.watch)
-            advice = f"Vehicles keep it. Let its job train on the new data, then run `{command}`"
+            advice = f"Vehicles keep it. {_retraining(transaction, job)}, then run `{command}`"
             advice += f". {field_text.IF_RETRAINING_FAILS}"
             text = f"{name} has decayed: {what}."
             yield raised("release_decayed", text, name=name, since=status.decayed_at, advice=advice)

@@ -105,3 +105,19 @@ def test_a_comparison_counts_the_jobs_that_it_lacks(bench, monkeypatch):
         assert page.field("Add a job").props["options"][-1][1] == "1 more is not listed"
 
     assert "more job" not in visit(bench, compare.SCREEN, look, query={"jobs": "job-0"})
+
+
+def test_an_alert_is_printed_whole_so_that_its_command_can_be_copied(bench, operator):
+    bench.claim(operator.api, hours=48)
+    bench.clock.move(hours=47.5)
+    alerts, lines = json.loads(operator.run("alerts", "--json").out), operator.run("alerts").out
+    (alert,) = (each for each in alerts["items"] if each["code"] == "claim_expiring")
+    assert f"{alert['severity']}: claim_expiring" in lines
+    assert f"\n  {alert['text']}\n  {alert['advice']}\n" in lines
+
+
+def test_a_token_says_when_it_really_expires(operator):
+    said = operator.run("token create", "long", "--scope", "jobs:read", "--days", "366").err
+    tokens = json.loads(operator.run("token list", "--json").out)
+    (token,) = (each for each in tokens if each["label"] == "long")
+    assert f"it expires on {token['expires_at'][:10]}" in said

@@ -76,6 +76,14 @@ def test_decay_raises_an_alert_that_outlasts_a_restart_and_clears(any_bench):
     assert history == [(0.1, "holds"), (0.31, "decayed"), (0.15, "holds")]
 
 
+def test_the_decay_of_a_job_that_is_not_running_says_to_start_it(cloud):
+    assert cloud.client.post("/api/v1/jobs", json=JOB | {"name": "slope"}).is_success
+    report(cloud, 1, 0.3, 0.3, 0.3)
+    cloud.alerts()
+    (alert,) = (each for each in alerts.alerts(cloud.bench.plane) if each.kind == "release")
+    assert "run `hetertrain job start slope`, wait for a better version, then" in alert.advice
+
+
 def test_a_decay_gives_a_resting_job_its_cars_back_and_reaches_its_aggregator(cloud, monkeypatch):
     monkeypatch.setattr(exclusions, "CORE_SHARE", math.inf)
     plane, folder = cloud.bench.plane, cloud.bench.directory / "jobs"
