@@ -291,7 +291,11 @@ class Contest:
         if setting.is_flower:
             side.finishes[seed] = race.flower(flower_python(directory), limit, await_start)
         elif setting.is_flare:
-            side.finishes[seed] = race.flare(flare_python(directory), limit)
+            try:
+                side.finishes[seed] = race.flare(flare_python(directory), limit)
+            except HetertrainError:  # One crash of a peer must not void the hour's other races.
+                race = Race(self._courses[side.fleet], setting, seed, self._bench.new_directory())
+                side.finishes[seed] = race.flare(flare_python(directory), limit)
         else:
             side.finishes[seed] = race.hetertrain(limit)
 
