@@ -58,6 +58,14 @@ def _forked_tasks(request: pytest.FixtureRequest) -> Iterator[None]:
         yield
 
 
+@pytest.fixture(autouse=True)
+def _onnx_operators() -> None:
+    """Speed up the exports in this process."""
+    from tests.support.processes import fork_server
+
+    fork_server.list_onnx_operators_once()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Keep the libraries that test modules import out of every later garbage collection."""

@@ -22,7 +22,12 @@ from tests.support.processes import fork_server
 from tests.support.waiting import WAIT_SECONDS
 
 HETERTRAIN = Path(sys.executable).with_name("hetertrain")
-EXPORTER = ("torch.onnx._internal.exporter._compat", "onnxscript.function_libs.torch_lib.ops")
+EXPORTER = (
+    "torch.onnx._internal.exporter._compat",
+    "onnxscript.function_libs.torch_lib.ops",
+    "torch.export._trace",
+    "torch.export._unlift",
+)
 _ENVIRONMENT = dict(os.environ)
 
 

@@ -26,7 +26,7 @@ import threading
 import types
 import warnings
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 # Released import paths stay valid, so the oldest name of a module works for every release.
@@ -82,6 +82,18 @@ def forking_tasks(find_server):
         )
 
     return fork_exec
+
+
+def list_onnx_operators_once():
+    """Spare each export half a second, in which it parses the source of 500 operators again.
+
+    Does nothing until the exporter is imported.
+    """
+    if registration := sys.modules.get("torch.onnx._internal.exporter._registration"):
+        library = registration.onnxscript_apis
+        if not hasattr(library.get_torchlib_ops, "cache_info"):
+            library.get_torchlib_ops = cache(library.get_torchlib_ops)
+            library.get_torchlib_ops()
 
 
 def streams(*descriptors):
@@ -235,6 +247,7 @@ if __name__ == "__main__":
     importlib.import_module("hetertrain.cli").installed_commands()
     for name in (*PRELOADED.split(), *sys.argv[1:]):
         importlib.import_module(name)
+    list_onnx_operators_once()
     warnings.filterwarnings("ignore", ".* found in sys.modules", RuntimeWarning, "runpy")
     gc.freeze()
     gc.enable()
