@@ -34,7 +34,7 @@ HEARTBEAT_SECONDS = 5.0
 @pytest.fixture(scope="package")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]:
     """Two vehicles at work, one node that calls itself by markup, and an operator of each role."""
-    made = Production(tmp_path_factory.mktemp("console"), cold=("cloud",))
+    made = Production(tmp_path_factory.mktemp("console"))
     hostile: Hostile | None = None
     try:
         made.start()

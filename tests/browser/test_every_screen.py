@@ -32,16 +32,19 @@ REACHABLE = f"""() => {{
     visibilityProperty: true }}));
   return open.map(name);
 }}"""
-FOCUSED = f"() => ({NAME})(document.activeElement)"
+NOTE_FOCUS = f"""() => {{
+  const name = {NAME};
+  window.reached = [];
+  addEventListener("keyup", () => reached.push(name(document.activeElement)), true);
+}}"""
 
 
 def tabs_through(page: Page, num_max: int) -> list[str]:
     """Return what Tab reaches, in order."""
-    reached = []
+    page.evaluate(NOTE_FOCUS)
     for _ in range(num_max):
         page.keyboard.press("Tab")
-        reached.append(page.evaluate(FOCUSED))
-    return reached
+    return page.evaluate("window.reached")
 
 
 def severe_violations(page: Page) -> list[tuple[str, list[str]]]:
