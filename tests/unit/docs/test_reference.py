@@ -94,7 +94,9 @@ def test_the_manual_builds_as_a_searchable_site_without_dead_links(tmp_path: Pat
     late = "# Late\n\n$a \\lt b$, [a folder](../examples/range/) and [a file](../script/docs)\n"
     (source / "docs" / "late.md").write_text(late)
 
-    command = [sys.executable, "-m", "sphinx", "-q", "-W", "-c", source / "docs", source, site]
+    # Sphinx keeps most of its objects, so frequent garbage collections only take time.
+    sphinx = "import gc; gc.set_threshold(200_000); import sphinx.__main__"
+    command = [sys.executable, "-c", sphinx, "-q", "-W", "-c", source / "docs", source, site]
     done = subprocess.run(command, capture_output=True, text=True, timeout=900, check=False)
     assert done.returncode == 0, done.stderr
 
