@@ -11,7 +11,7 @@ import torch
 from hetertrain.errors import SettingsError, TableError
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_lab.bench.harness import Bench
-from hetertrain_lab.bench.learning import month, month_run, verdicts, year
+from hetertrain_lab.bench.learning import decay, month, month_run, verdicts, year
 from hetertrain_lab.bench.learning.month_tasks import INPUTS, CityDrivingTask, WideDrivingTask
 from hetertrain_lab.driving import DrivingTask
 from hetertrain_lab.reports.simulation_report import result_rows
@@ -169,6 +169,7 @@ def test_the_benchmark_reports_its_figures_and_keeps_each_run(tmp_path, monkeypa
     monkeypatch.setattr(month, "QUICK_POOLED_STEPS", 20)
     monkeypatch.setattr(year, "QUICK_POOLED_STEPS", 20)
     monkeypatch.setattr(year, "QUICK", {"cars": 4, "year_days": 6, "days": 6})
+    monkeypatch.setattr(decay, "QUICK_FLEETS", 1)
     monkeypatch.setattr(verdicts, "QUICK_SIZE", (1, 1))
     monkeypatch.setattr(Bench, "run_all", lambda _, do, jobs: (do(*job) for job in jobs))
     found = month.run(Bench(directory=tmp_path, is_quick=True, table=table))

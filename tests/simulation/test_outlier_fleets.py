@@ -10,7 +10,7 @@ from hetertrain.core.results.outliers import AGREEMENT
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain_cloud.control.training.models import kept, order_rollback
-from hetertrain_lab.bench.learning import faults
+from hetertrain_lab.bench.learning import faults, faults_run
 from hetertrain_lab.bench.learning.faults_run import CLEAN, LATE_BUS, Case, Outcome, run_one
 from hetertrain_lab.sim.processes import JOB, CloudProcess
 from hetertrain_lab.sim.simulator import memory_directory
@@ -154,7 +154,9 @@ def test_a_job_that_ignores_outliers_asks_for_no_agreement_and_names_nobody(dire
 
 
 @pytest.mark.slow
-def test_cars_in_turns_with_a_stuck_sensor_are_suspended_and_the_job_learns():
+@pytest.mark.parametrize("days", [10.0, pytest.param(faults_run.DAYS[10], marks=pytest.mark.soak)])
+def test_cars_in_turns_with_a_stuck_sensor_are_suspended_and_the_job_learns(monkeypatch, days):
+    monkeypatch.setitem(faults_run.DAYS, 10, days)
     case = Case(False, 10, "stuck")
     assert not list(faults.failures(faults.row(case, [run_one(case, 1)])))
 

@@ -11,7 +11,8 @@ from schemathesis.specs.openapi.checks import negative_data_rejection, positive_
 
 from tests.support.cloud.control import JOB, Bench
 
-EXAMPLES = 10
+EXAMPLES = [4, pytest.param(10, marks=pytest.mark.soak)]
+"""For each operation."""
 TOO_LARGE = 413
 """A body of any size may be tried, and is refused before it is read."""
 
@@ -39,7 +40,10 @@ def test_what_is_read_from_the_api_has_the_described_form(bench: Bench) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", [GenerationMode.POSITIVE, GenerationMode.NEGATIVE])
-def test_the_api_answers_as_its_description_says(bench: Bench, mode: GenerationMode) -> None:
+@pytest.mark.parametrize("examples", EXAMPLES)
+def test_the_api_answers_as_its_description_says(
+    bench: Bench, mode: GenerationMode, examples: int
+) -> None:
     client = bench.client()
     bench.enrol(client, "car-1")
     client.post("/api/v1/jobs", json=JOB)
@@ -49,7 +53,7 @@ def test_the_api_answers_as_its_description_says(bench: Bench, mode: GenerationM
 
     for operation in operations:
         if mode is GenerationMode.POSITIVE or operation.body or operation.query:
-            converse(operation.as_strategy(generation_mode=mode), dict(client.headers))
+            converse(operation.as_strategy(generation_mode=mode), dict(client.headers), examples)
     assert len(operations) > 35
 
 
@@ -60,11 +64,11 @@ def vanishes(value: object) -> bool:
     return value is None or (isinstance(value, list) and all(map(vanishes, value)))
 
 
-def converse(cases: SearchStrategy[Case], headers: dict[str, str]) -> None:
+def converse(cases: SearchStrategy[Case], headers: dict[str, str], examples: int) -> None:
     authorization = {"Authorization": headers["authorization"]}
 
     @settings(
-        max_examples=EXAMPLES,
+        max_examples=examples,
         deadline=None,
         derandomize=True,
         database=None,

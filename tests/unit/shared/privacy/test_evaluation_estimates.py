@@ -1,6 +1,7 @@
 """A private evaluation's vector, its interval, and the job's reserve for it."""
 
 import math
+from itertools import islice
 
 import numpy as np
 import pytest
@@ -93,7 +94,11 @@ def test_a_mean_at_its_bound_and_a_swamped_one_are_called_so():
 
 
 @pytest.mark.slow
-def test_the_interval_covers_the_fleets_true_metric_in_at_least_90_of_100_runs(record_property):
+@pytest.mark.parametrize("versions", [15, pytest.param(None, marks=pytest.mark.soak)])
+def test_the_interval_covers_the_fleets_true_metric_in_at_least_90_of_100_runs(
+    record_property, versions
+):
+    """The job's first ``versions`` suffice to give the vehicles realistic, differing values."""
     from hetertrain_lab.sim.fleet_task import FleetTask
     from hetertrain_lab.sim.private_fleet import PrivateFleet
     from hetertrain_lab.sim.scenario import Learning
@@ -101,9 +106,10 @@ def test_the_interval_covers_the_fleets_true_metric_in_at_least_90_of_100_runs(r
     name, options = "hetertrain_lab.driving:DrivingTask", PrivacyOptions(epsilon=4, vehicles=1000)
     task, options = FleetTask(name, {}, 1, {}), options.for_new_job()
     trainers = [task.trainer(node) for node in Learning(task=name).nodes(1000, 1)]
-    *_, last = PrivateFleet(task, trainers, options, simulated_noise(1), 1).run()
+    *_, last = islice(PrivateFleet(task, trainers, options, simulated_noise(1), 1).run(), versions)
     values = [task.on_vehicle(last, each).value("r2") for each in trainers]
     true = np.mean([min(max(each, 0), 1) for each in values if each is not None])
+    assert 0.1 < true < 0.99, "an interval at a bound would cover it too easily"
 
     terms = evaluation_terms(options)
 
