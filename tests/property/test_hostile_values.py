@@ -42,7 +42,13 @@ def test_no_text_of_any_message_leads_a_node_to_its_owners_files(role):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("role", ROLES)
+@pytest.mark.parametrize(
+    "role",
+    [
+        pytest.param(role, marks=pytest.mark.soak) if role == "private gateway" else role
+        for role in ROLES
+    ],
+)
 def test_no_value_of_any_field_ends_a_node_or_touches_its_owners_files(role):
     share = 1.0 if role in ("cell", "enrolment") else 0.1
 

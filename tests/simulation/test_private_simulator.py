@@ -44,7 +44,7 @@ def run(seed=1, **changes):
     return simulate(parse_scenario(CALM | {"vehicles": [CARS]} | changes), seed)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.soak) for n in (1, 2))])
 @pytest.mark.parametrize("gateways", [0, 2])
 @pytest.mark.slow
 def test_a_job_completes_within_its_budget_through_kills_of_all_parts(seed, gateways):

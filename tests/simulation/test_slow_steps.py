@@ -23,7 +23,7 @@ def scenario(cars=None, **more):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("gateways", [0, 1])
+@pytest.mark.parametrize("gateways", [0, pytest.param(1, marks=pytest.mark.soak)])
 def test_it_sends_a_quarter_of_the_bytes_of_an_update_each_second(gateways):
     ours, fixed = (
         simulate(scenario(gateways={"count": gateways}, pace_seconds=pace), 0, is_checked=not pace)
