@@ -134,7 +134,8 @@ def _trainers(settings: VehicleSettings, code: Path | None = None) -> TrainerSou
     from hetertrain_vehicle.training.trainer_process import TrainerProcess
 
     if settings.task and importlib.util.find_spec("torch") is None:
-        raise SettingsError(f"a task needs torch: {install_advice('vehicle')}")
+        without_cuda = "without a GPU, script/install-vehicle takes a much smaller build"
+        raise SettingsError(f"a task needs torch: {install_advice('vehicle')}; {without_cuda}")
     return TrainerProcess(multiprocessing.get_context("spawn"), settings, code)
 
 
