@@ -7,7 +7,7 @@ All are signed and numbered, and the broker retains them. Only what has changed 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import cache
 
@@ -97,9 +97,13 @@ class Orders:
             self._connection.publish((Outgoing(topics.CELLS, frame, retain=True),))
             self._listed = cells
 
-    def assign(self) -> None:
+    def assign(self, grant_rights: Callable[[], None] | None = None) -> None:
         """Tell each vehicle for which jobs it is wanted, and which models it is to use, if that has
-        changed. It needs its rights at the broker before.
+        changed.
+
+        Args:
+            grant_rights: updates the rights at the broker. It is called before vehicles hear of a
+                new job, which can be in the database before its replica has reported the change.
         """
         self._rollouts.hear()
         if self._live.broker_error:
@@ -117,6 +121,8 @@ class Orders:
                 moved = {name for name, _ in gateways.items() ^ before[1].items()}
                 concerned = moved | _changed_nodes(transaction, self._change, change)
             self._splitter.read(transaction, jobs, concerned)
+        if grant_rights is not None and before is not None and numbers.keys() - before[0].keys():
+            grant_rights()
         found = [(name, self._splitter.vehicles[name]) for name in sorted(self._splitter.settle())]
         newest = [job.name for job in sorted(jobs, key=lambda job: job.created_at, reverse=True)]
         labels_of = cache(json.loads)  # Many vehicles have the same.

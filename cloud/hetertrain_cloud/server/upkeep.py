@@ -138,7 +138,7 @@ class Reconciler:
             self._plane.forget_expired()
             self._plane.forget_files()
             history.record(self._plane)
-        self.orders.assign()
+        self.orders.assign(self._reconcile)
         self._retention.tick()
         self._eraser.lead()
 

@@ -76,5 +76,7 @@ def test_a_packaged_private_job_ends_in_a_release_with_its_metric(fleet) -> None
     assert [each["purpose"] for each in spent["plans"]] == ["training", "statistics"]
     shown = fleet.json("job", "status", "slope")["privacy"]
     assert shown["epsilon"] == pytest.approx(spent["epsilon_spent"], 1e-4)
-    for state in states.values():
-        assert not list((state / "evaluation").rglob("*"))
+    wait_until(
+        lambda: not any(any((state / "evaluation").glob("*")) for state in states.values()),
+        "the deletion of the evaluations' files",
+    )

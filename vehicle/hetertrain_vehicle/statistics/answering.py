@@ -14,7 +14,6 @@ from __future__ import annotations
 import json
 import os
 import select
-import shutil
 import signal
 import subprocess
 import sys
@@ -38,14 +37,13 @@ from hetertrain.privacy.statistics import Definition, read_definition
 from hetertrain.service import end_with_process
 from hetertrain.wire.questions import Question, Reply, ReplyTaken
 from hetertrain_vehicle.settings import VehicleSettings
-from hetertrain_vehicle.statistics import consent, evaluations, reading
+from hetertrain_vehicle.statistics import consent, reading
+from hetertrain_vehicle.statistics.questions import TEMPORARY_FOLDER
 
 Read = Callable[[VehicleSettings, Definition], Sequence[float]]
 Measure = Callable[[VehicleSettings, Evaluation], float | None]
 LAST_FAILURE_FILE = "evaluation/last-failure.txt"
 """Says why the last evaluation gave zeros. The log does not, since it may be shared."""
-TEMPORARY_FOLDER = "statistics"
-"""For the reader's libraries: one that is killed must leave no copy of a log behind."""
 LOAD_SECONDS = 120.0
 """For the reader's interpreter and imports. It is part of ``questions.OVERHEAD_SECONDS``."""
 RESERVE_SECONDS = 2.0
@@ -70,7 +68,6 @@ def read_apart(settings: VehicleSettings, definition: Definition) -> Sequence[fl
         vector: list[float] = json.loads(_ask_reader(reader, request, ends_at, seconds))
     except (subprocess.SubprocessError, OSError, ValueError):
         vector = [0.0] * definition.size
-    threading.Thread(target=shutil.rmtree, args=(folder, True), daemon=True).start()
     time.sleep(max(0.0, ends_at - time.monotonic()))
     return vector
 
@@ -154,7 +151,7 @@ def measure_apart(
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         value, failure = _outcome(output, evaluation)
-    # In a thread: a task with much memory or many files may be slow to go.
+    # In a thread, because a task with much memory may be slow to exit.
     threading.Thread(target=_tidy, args=(process, settings, failure), daemon=True).start()
     time.sleep(max(0.0, ends_at - time.monotonic()))
     if interrupt.is_set():
@@ -173,7 +170,6 @@ def _outcome(output: IO[bytes], evaluation: Evaluation) -> tuple[float | None, s
 def _tidy(process: subprocess.Popen[bytes], settings: VehicleSettings, failure: str) -> None:
     process.wait()
     kill_orphans()
-    shutil.rmtree(settings.directory / evaluations.FOLDER, ignore_errors=True)
     with suppress(OSError):
         path = settings.directory / LAST_FAILURE_FILE
         path.unlink(missing_ok=True)

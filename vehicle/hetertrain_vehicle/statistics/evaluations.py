@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 FOLDER = "evaluation/run"
 """Has the code and the scratch folder of the one that runs, and is deleted afterwards."""
+ENDED_FOLDER = "evaluation/ended"
+"""Holds an ended run's files during their deletion, so that the next run need not wait."""
 HELD_MAX, HELD_SECONDS = 8, 1.1 * EVALUATION_REPEAT_SECONDS
 
 
@@ -154,7 +156,8 @@ class Evaluations:
 
     def _tidy(self) -> None:
         """Delete what a run has left that was killed."""
-        shutil.rmtree(self._folder, ignore_errors=True)
+        for name in (FOLDER, ENDED_FOLDER):
+            shutil.rmtree(self._settings.directory / name, ignore_errors=True)
 
     def _installed(self, evaluation: Evaluation) -> InstalledPackage:
         return InstalledPackage(self._settings.directory / "packages" / evaluation.package)

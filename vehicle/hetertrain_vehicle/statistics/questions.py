@@ -8,6 +8,7 @@ comes back as a ``Run``.
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 import subprocess
 import sys
@@ -25,7 +26,7 @@ from hetertrain.wire.events import Outgoing
 from hetertrain.wire.questions import Question, Reply, ReplyTaken
 from hetertrain.wire.signing import Check, Sign, Unsigned, check_signature, signed
 from hetertrain_vehicle.settings import BUDGET_SETTINGS, VehicleSettings
-from hetertrain_vehicle.statistics.evaluations import Evaluations, Run
+from hetertrain_vehicle.statistics.evaluations import ENDED_FOLDER, FOLDER, Evaluations, Run
 
 if TYPE_CHECKING:
     from hetertrain.privacy.evaluation import Evaluation
@@ -39,6 +40,8 @@ _NEEDED = {
     *("statistics_files", "statistics_dbc", "statistics_signals", "statistics_seconds"),
     "record_signals",
 }
+TEMPORARY_FOLDER = "statistics"
+"""For the reader's libraries: one that is killed must leave no copy of a log behind."""
 Work = Question | ReplyTaken | Run
 
 
@@ -75,6 +78,19 @@ class AnsweringProcess:
                 self._process.terminate()
 
     def _run(self, work: Work) -> None:
+        answered, directory = self._answer(work), self._settings.directory
+        # The deletion follows the reply, whose time must not depend on the files that are left.
+        left = directory / (FOLDER if isinstance(work, Run) else TEMPORARY_FOLDER)
+        with suppress(OSError):
+            if left.exists():
+                (directory / ENDED_FOLDER).parent.mkdir(exist_ok=True)
+                left.rename(directory / ENDED_FOLDER)
+        if answered is not None:
+            self._put(answered)
+        shutil.rmtree(directory / ENDED_FOLDER, ignore_errors=True)
+
+    def _answer(self, work: Work) -> Answered | None:
+        """Run the process to its end; return None if ``stop`` came first."""
         settings, pipe = self._settings, subprocess.PIPE
         given = json.dumps(settings.model_dump(mode="json", include=_NEEDED)).encode()
         command = [sys.executable, "-P", "-m", f"{__package__}.answering"]
@@ -84,7 +100,7 @@ class AnsweringProcess:
         try:
             with self._lock:
                 if self._is_stopped:
-                    return
+                    return None
                 process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe)  # noqa: S603
                 self._process = process
             with process:
@@ -94,12 +110,11 @@ class AnsweringProcess:
                 finally:
                     process.kill()
         except (OSError, subprocess.TimeoutExpired) as error:
-            self._put(Answered(b"", str(error)))
-            return
+            return Answered(b"", str(error))
         last_words = errors.decode(errors="replace").strip().rpartition("\n")[2]
         has_failed = process.returncode not in (0, -signal.SIGTERM)
         failure = f"exit code {process.returncode}: {last_words}" if has_failed else ""
-        self._put(Answered(output, failure))
+        return Answered(output, failure)
 
 
 class Questions:

@@ -83,19 +83,26 @@ def test_the_other_replica_takes_over_from_a_leader_that_is_paused_killed_or_end
             counts = select(NodeEvent.count).where(NodeEvent.kind == "tier_changed")
             return sum(transaction.scalars(counts))
 
-    def say(tier: str) -> None:
+    def say(tier: str, *listeners: str) -> None:
+        """Repeat a heartbeat as a vehicle does, since a change of rights can end a session."""
         state = NodeState(
             node="car-1", job="fleet", cell="cloud", tier=tier, role="vehicle", is_online=True
         )
-        car.publish((Outgoing(topics.state("car-1", "fleet", "cloud"), pack(state)),))
+
+        def is_heard() -> bool:
+            car.publish((Outgoing(topics.state("car-1", "fleet", "cloud"), pack(state)),))
+            shown = (cloud.get(name, "/nodes/car-1")["live"] for name in listeners)
+            return all(live and live["tier"] == tier for live in shown)
+
+        wait_until(is_heard, f"the heartbeat with tier {tier}")
 
     try:
         assert isinstance(events.get(timeout=WAIT_SECONDS), mqtt.Connected)
         cloud.post(second, "/jobs", JOB)
         cloud.post(second, "/jobs/fleet/start")
         number = heard(events, "fleet")
-        say("t1")
-        say("t2")
+        say("t1", first, second)
+        say("t2", first, second)
         wait_until(tiers_changed, "the event that both have heard")
 
         paused = cloud.child(first)
@@ -103,7 +110,7 @@ def test_the_other_replica_takes_over_from_a_leader_that_is_paused_killed_or_end
         try:
             number = heard(events, "fleet", after=number)  # The new leader sends all again.
             wait_until(lambda: cloud.leads(second), "the takeover")
-            say("t1")  # It waits in the paused one's socket, too.
+            say("t1", second)  # It waits in the paused one's socket, too.
             wait_until(lambda: tiers_changed() > 1, "the new leader's event")
         finally:
             os.kill(paused, signal.SIGCONT)

@@ -319,3 +319,21 @@ def test_the_released_model_is_measured_in_the_sandbox_with_the_jobs_parameters(
     else:
         assert found[0] is None
         assert "outside the data directory" in found[1]
+
+
+@pytest.mark.slow
+def test_a_tasks_files_are_deleted_even_if_the_answering_process_is_killed(cloud):
+    vehicle, ended = cloud.vehicle(), queue.Queue()
+    folder = vehicle.settings.directory / "evaluation"
+    (folder / "run" / "scratch").mkdir(parents=True)
+    (folder / "run" / "scratch" / "rows").write_text("private")
+    question = unpack_as(Question, cloud.question(seconds=540))
+    program = "import os, signal; os.kill(os.getppid(), signal.SIGKILL)"
+
+    AnsweringProcess(vehicle.settings, ended.put).start(
+        Run(question, (sys.executable, "-c", program), 540)
+    )
+
+    assert ended.get(timeout=WAIT_SECONDS).failure.startswith("exit code -9")
+    assert not (folder / "run").exists()
+    wait_until(lambda: not any(folder.iterdir()), "the deletion")

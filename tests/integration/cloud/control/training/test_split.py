@@ -206,3 +206,14 @@ def test_a_vehicle_behind_a_roadside_gateways_own_broker_stays_with_its_job(flee
     fleet.orders.assign()
     others = Counter(job for name, job in fleet.jobs().items() if name != car)
     assert others == {"a": 1, "b": 2}
+
+
+def test_vehicles_get_the_rights_for_a_new_job_once_and_before_they_hear_of_it(fleet):
+    heard_before = []
+    fleet.start("b")
+
+    for _ in range(2):
+        fleet.orders.assign(lambda: heard_before.append(set().union(*fleet.lists.values())))
+
+    assert heard_before == [{"a"}]
+    assert all("b" in jobs for jobs in fleet.lists.values())
