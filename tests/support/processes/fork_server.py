@@ -25,6 +25,7 @@ import tempfile
 import threading
 import types
 import warnings
+import weakref
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
@@ -41,6 +42,7 @@ _WITH_CHILDREN = {"cloud", "cell", "edge", "vehicle", "try", "--task"}
 _TASK_PROGRAMS = ("hetertrain.startup", "hetertrain.ota.task_process", "from hetertrain.startup ")
 _fork_exec, _execv = subprocess._fork_exec, os.execv
 _SET_CHILD_SUBREAPER, _GET_CHILD_SUBREAPER = 36, 37
+_MADV_COLLAPSE = 25
 _DESCRIPTORS_MAX = 64
 _lock = threading.Lock()
 
@@ -130,6 +132,16 @@ def _serve(requests, *, is_for_cloud=False):
         os.waitpid(between, 0)
         for descriptor in (*descriptors, adopted, waiting):
             os.close(descriptor)
+
+
+def _use_huge_pages():
+    """Make forks cheaper: a huge page is one entry to copy instead of 512. Linux may decline."""
+    madvise = ctypes.CDLL(None).madvise
+    for line in Path("/proc/self/maps").read_text().splitlines():
+        span, rights, _, _, inode, *_ = line.split()
+        if (rights, inode) == ("rw-p", "0"):
+            start, end = (int(address, 16) for address in span.split("-"))
+            madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), _MADV_COLLAPSE)
 
 
 def _become(request, descriptors, requests, is_for_cloud):
@@ -249,6 +261,10 @@ if __name__ == "__main__":
         importlib.import_module(name)
     list_onnx_operators_once()
     warnings.filterwarnings("ignore", ".* found in sys.modules", RuntimeWarning, "runpy")
+    # Otherwise each program would unregister PyTorch's operators at its exit, one by one.
+    for finalizer in [*weakref.finalize._registry]:
+        finalizer.atexit = False
     gc.freeze()
     gc.enable()
+    _use_huge_pages()
     _serve(socket.socket(fileno=os.dup(0)))
