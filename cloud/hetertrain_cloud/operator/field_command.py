@@ -26,6 +26,8 @@ def _show_field(client: Any, a: argparse.Namespace) -> None:
         lines.append(f"Outliers, which do not count: {field_text.outliers(field, ROWS_MAX)}.")
     if ungrouped := field_text.ungrouped(field):
         lines.append(ungrouped)
+    if note := decay_note({"name": a.name, "field": field}):
+        lines.append(note)
     sys.stdout.writelines(f"{printable(line)}\n" for line in lines)
     if groups := [_row(each, label=label) for label, each in field["groups"].items()]:
         print_table(groups, ["label", "value", "limit?", "vehicles", "breaking"])
@@ -56,10 +58,22 @@ def _row(group: Row, **more: str) -> Row:
 
 
 def release_row(release: Row) -> Row:
-    """Add a release's passes and its field error, which an older cloud lacks, to its row."""
+    """Write a release's stage, verdicts and field error as ``release show`` does."""
     field = release.get("field")
     text = field and field["vehicles"] and f"{field_text.brief(field)}, {field['state']}"
-    return release | {"in_field": text or None, "passed": release_text.num_passed(release)}
+    return release | {
+        "stage": release_text.stage(release),
+        "passed": release_text.num_passed(release),
+        "failed": release["worse"],
+        "in_field": text or None,
+    }
+
+
+def decay_note(release: Row) -> str:
+    """Point to the remedy if a release has decayed; otherwise return an empty string."""
+    if (release.get("field") or {}).get("state") != "decayed":
+        return ""
+    return f"{release['name']} has decayed. `hetertrain alerts` says how to replace it."
 
 
 def vehicle_row(vehicle: Row) -> Row:

@@ -13,7 +13,12 @@ from hetertrain.text import printable
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator.calls import argument, call, command, listing, print_json
 from hetertrain_cloud.operator.card_command import CARD_COMMAND
-from hetertrain_cloud.operator.field_command import FIELD_COMMAND, release_row, vehicle_row
+from hetertrain_cloud.operator.field_command import (
+    FIELD_COMMAND,
+    decay_note,
+    release_row,
+    vehicle_row,
+)
 from hetertrain_cloud.operator.publishing import create_release, promote_release, sign_release
 from hetertrain_cloud.operator.summaries import show_release
 
@@ -185,9 +190,10 @@ RELEASE_COMMANDS = (
         "release list",
         "list releases, newest first",
         "/releases",
-        "name version state shares stage vehicles passed unchecked? worse in_field? reason",
+        "name version state stage vehicles passed unchecked? failed in_field? reason",
         argument("--job", help="filter by job"),
         readable=release_row,
+        note=decay_note,
     ),
     command("release show", "show a release and its history", _release, NAME),
     listing(

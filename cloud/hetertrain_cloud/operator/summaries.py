@@ -254,12 +254,12 @@ def _release_lines(release: Row) -> Iterator[Line]:
         yield "Download", figure_text.download(download)
     yield "For", _pairs(release["labels"]) or "all vehicles"
     if release["watch"]:
-        least = f"reports: {release['reports_min']}, vehicles: {release['vehicles_min']}"
+        vehicles = f"half of a stage, at least {release['vehicles_min']}"
+        least = f"reports: {release['reports_min']}; vehicles: {vehicles}"
         yield "Rule", f"{release['watch']} (minimum {least})"
     if (fallback := release.get("fallback", "")) not in release.get("warnings", ()):
         yield "Fallback", fallback
-    shares = [f"{100 * share:g}%" for share in release["shares"]]
-    yield "Stage", f"{release['stage'] + 1} of {len(shares)} ({', '.join(shares)})"
+    yield "Stage", release_text.stage(release)
     for stage in release["stages"]:
         ended = f"{100 * stage['share']:g}% at {stage['ended_at']}"
         yield "Stage ended", f"{ended}: {release_text.verdicts(stage)}"

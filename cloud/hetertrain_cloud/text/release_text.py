@@ -31,6 +31,12 @@ def verdicts(counts: Row) -> str:
     return f"{num_passed(counts):,} passed, {counts['worse']:,} failed{unchecked}"
 
 
+def stage(release: Row) -> str:
+    """Write a release's current stage and all of its shares, as in ``1 of 2 (30%, 100%)``."""
+    shares = [f"{100 * share:g}%" for share in release["shares"]]
+    return f"{release['stage'] + 1} of {len(shares)} ({', '.join(shares)})"
+
+
 def verdict(vehicle: Row) -> str:
     """Write one vehicle's verdict; empty if it has none yet."""
     if vehicle["is_good"] and vehicle.get("is_unchecked"):

@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
+from concurrent.futures.process import BrokenProcessPool
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from importlib import import_module
@@ -119,6 +120,9 @@ class References:
         """Train all references; return them by node, and as ``POOLED``. Empty: interrupted.
         The number of finished ones is shown on ``console``. ``on_progress`` hears the share of all
         steps that is made, times the number of references.
+
+        Raises:
+            TrainError: a worker process was killed.
         """
         doing = "trains each vehicle alone, and one model on all data"
         results: dict[str, Reference] = {}
@@ -136,8 +140,14 @@ class References:
             waiting |= {pool.submit(self.alone, self.nodes[i::count]) for i in range(count)}
             while waiting:
                 done, waiting = wait(waiting, timeout=POLL_SECONDS, return_when=FIRST_COMPLETED)
-                for job in done:
-                    results |= job.result()
+                try:
+                    for job in done:
+                        results |= job.result()
+                except BrokenProcessPool as error:
+                    # A signal to the whole process group may end a worker before we hear it.
+                    if not interrupted.wait(POLL_SECONDS):
+                        text = "a process that trains the baselines was killed, perhaps for memory"
+                        raise TrainError(text) from error
                 on_progress(total * steps_made.value / steps if waiting else total)
                 if status is not None:
                     status.update(f"{doing}: {len(results)}/{total}")

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import signal
+import threading
 from collections import Counter, UserDict, namedtuple
 from itertools import islice
 
@@ -12,6 +15,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from hetertrain import Node, Task
+from hetertrain.errors import TrainError
 from hetertrain_lab.demo.references import References
 from hetertrain_lab.reports.report import POOLED, Report, Run, summary_table
 from hetertrain_lab.sim.fleet_task import FleetTask
@@ -174,3 +178,14 @@ def test_the_report_says_beside_the_figure_that_batches_were_not_mixed():
 
     assert report.figures("error")[POOLED][1].endswith("batches not mixed")
     assert "the task has local tensors" in str(summary_table(report).renderables[1])
+
+
+class Killed(Ranges):
+    def model(self, _node):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+@pytest.mark.slow
+def test_a_killed_baseline_is_a_typed_error():
+    with pytest.raises(TrainError, match="baselines was killed"):
+        references(Killed).measure(None, threading.Event())

@@ -378,11 +378,12 @@ class Uplink:
             self._resubscribes = True
 
     def received(self, topic: str, frame: bytes, now: float) -> UplinkReady:
-        """A frame arrived; a bad one becomes a ``FrameRefused``."""
+        """Handle a frame. A bad one becomes a ``FrameRefused``, and an empty one is ignored."""
         if topic == topics.probe(self.state.node, self.state.cell):
             return self.beat(now)
         try:
-            if frame != NOTICE:  # Queued for this node before its upgrade.
+            # A gateway's `doctor` sends empty frames. A notice was queued before our upgrade.
+            if frame and frame != NOTICE:
                 self._on_message(topic, unpack(frame), now)
         except ProtocolError as error:
             cell = self.state.cell

@@ -278,7 +278,9 @@ class Downlink:
         self._publish(topics.inbox(verdict.node), replace(verdict, has_receipt=True))
 
     def received(self, topic: str, frame: bytes, now: float) -> DownlinkReady:
-        """A frame arrived; a bad one becomes a ``FrameRefused``."""
+        """Handle a frame. A bad one becomes a ``FrameRefused``, and an empty one is ignored."""
+        if not frame:  # `doctor` probes its rights in this way, and retained frames end like this.
+            return self.tick(now)
         try:
             if (chunk := self._awaited_chunk(topic, frame)) is not None:
                 self._on_message(topic, chunk, now, frame[: -len(chunk.payload)])

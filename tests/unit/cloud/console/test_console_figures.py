@@ -160,6 +160,9 @@ def test_job_status_ends_with_the_next_step_even_for_an_older_cloud(printed, cha
     assert text.endswith(f"Next: hetertrain {step}\n")
 
 
+LISTED = {"name": "r-1", "stage": 0, "shares": [0.3, 1], "good": 0, "worse": 0}
+
+
 @pytest.mark.parametrize(
     ("name", "arguments", "answer", "text"),
     [
@@ -175,6 +178,8 @@ def test_job_status_ends_with_the_next_step_even_for_an_older_cloud(printed, cha
         ("version results", "j 4", [{"metrics": {"wh": None}}], "│ no value │"),
         ("version results", "j 4", [{"metrics": {MARKUP: 1}}], AS_TEXT),
         ("version groups", "j 4", [{"metrics": {"min_ADE": 1}, "nodes": 1}], "┃ min_ADE ┃"),
+        ("release list", "", [LISTED], "│ 1 of 2 (30%, 100%) │"),
+        ("release list", "", [LISTED | {"field": {"state": "decayed", "vehicles": 0}}], "alerts`"),
         ("node list", "", [{"labels": {"owner": MARKUP}}], AS_TEXT),
         ("node show", "car", {"doing": MARKUP}, AS_TEXT),
         ("node show", "car", {"live": {"doing": MARKUP, "down": {}}}, f"doing: {AS_TEXT}"),

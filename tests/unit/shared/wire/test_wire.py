@@ -312,13 +312,20 @@ def test_a_silent_node_counts_as_gone() -> None:
     assert [event.node for event in talk.of(NodeGone)] == ["n0"]
 
 
-@pytest.mark.parametrize("frame", [b"", b"garbage", pack(STATE), pack(Flushed(node="n1", sync=1))])
+@pytest.mark.parametrize("frame", [b"x", b"garbage", pack(STATE), pack(Flushed(node="n1", sync=1))])
 def test_garbage_and_messages_in_anothers_name_are_counted_and_never_dispatched(
     frame: bytes,
 ) -> None:
     aggregator = Downlink("job", "cloud")
     ready = aggregator.received(topics.up("job", "cloud", "t1", "n9"), frame, 0.0)
     assert [type(event).__name__ for event in ready.events] == ["FrameRefused"]
+
+
+def test_the_empty_probes_of_doctor_are_not_counted_as_refusals() -> None:
+    up = Downlink("job", "cloud").received(topics.up("job", "cloud", "t1", "n0"), b"", 0.0)
+    down = Uplink(STATE, TIERS["t1"]).received(topics.down("job", "cloud", "t1"), b"", 0.0)
+
+    assert "FrameRefused" not in [type(event).__name__ for event in (*up.events, *down.events)]
 
 
 def test_an_announced_size_over_the_limit_is_refused_before_memory_is_taken() -> None:
