@@ -74,6 +74,13 @@ def test_random_fleets_break_no_promise(seeds: range) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("drops", ["", "autonomy forms broker rules crashes tiers joins roaming"])
+def test_a_gateways_work_on_a_version_that_a_power_cut_took_counts_exactly(drops: str) -> None:
+    """The cloud announces versions 1 and 2, loses them, and then gets a sum that is based on 2."""
+    assert fuzz_one(668, tuple(drops.split())) is None
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", sorted(SYNC_PRESETS))
 def test_every_policy_makes_versions_and_keeps_every_promise(policy: str) -> None:
     result = simulate(parse_scenario(FLEET | {"policy": policy}), 4)

@@ -246,7 +246,7 @@ def minimise(failure: Failure) -> Failure:
     """Take away what the failure does not need."""
     if failure.message.startswith(HOSTILE):
         return failure  # It names its one value, and needs nothing of the scenario.
-    for name in DROPS:
+    for name in [each for each in DROPS if each not in failure.drops]:
         smaller = fuzz_one(failure.seed, (*failure.drops, name))
         if smaller is not None:
             failure = smaller

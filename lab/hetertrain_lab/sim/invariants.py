@@ -63,6 +63,8 @@ class Ledger:
     weights_of: dict[int, WeightPolicy] = field(default_factory=dict)
     attendance_of: dict[int, Attendance | None] = field(default_factory=dict)
     """By version, what the cloud cut it with."""
+    announced: dict[int, Statistics] = field(default_factory=dict)
+    """The statistics of the versions that the cloud has cut, and that are not repeated yet."""
     steps: Counter[Key] = field(default_factory=Counter)
     steps_unsent: Counter[str] = field(default_factory=Counter)
     """By node: steps that it has trained and that no update has counted."""
@@ -84,6 +86,7 @@ class Ledger:
         start = start or self.initial
         self.forgiven |= self.stored.keys() | self.counted
         self.counted.clear()
+        self.announced.clear()
         self.checkpoint, self.digest = start, start.digest()
         self.statistics = {start.version: Statistics()}
         self.fleet = FleetStatistics()
@@ -120,6 +123,7 @@ class Ledger:
             statistics = self.statistics.get(update.base_version, Statistics())
             partial.add(update, delta, statistics, self.recipe)
         self.weights = self.weights_of.pop(version, self.weights)
+        self.announced.pop(version, None)
         before = self.checkpoint
         cap, attendance = (
             self.statistics[before.version].examples_cap,
@@ -153,6 +157,9 @@ class Ledger:
 
     def skip_to(self, version: int) -> None:
         """Note that a power cut took versions, whose numbers are not used again."""
+        # Gateways may have heard those versions, and weigh the work on them as they were told.
+        self.statistics |= self.announced
+        self.announced.clear()
         self.statistics[version] = self.statistics[self.checkpoint.version]
         self.checkpoint = replace(self.checkpoint, version=version)
         self.fleet.skip_to(version)

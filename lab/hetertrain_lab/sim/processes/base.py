@@ -53,12 +53,14 @@ class SlowDisk:
         self._process, self._seconds = process, seconds
         self._jobs: dict[Job, None] = {}
         self._log = process.directory / f"{FILE}-wal"
-        self._synced_bytes = 0
-        """How much of the write-ahead log no power cut can take."""
+        self._synced_bytes: int | None = None
+        """How much of the write-ahead log no power cut can take; None: all of it."""
 
     def run(self, job: Job) -> None:
         """Take a job."""
         process, fleet = self._process, self._process.fleet
+        if self._synced_bytes is None:  # A store syncs what its start writes, before any job.
+            self._synced_bytes = self._log.stat().st_size
         self._jobs[job], life = None, process.life
         is_slow = job.lane != "write" and not fleet.is_calm
         seconds = between(fleet.rng, self._seconds) if is_slow else 0.0
@@ -68,7 +70,7 @@ class SlowDisk:
             if process.life == life and job in self._jobs:
                 del self._jobs[job]
                 done = process.metered(job.perform)
-                self._synced_bytes = max(log_bytes, self._synced_bytes)
+                self._synced_bytes = max(log_bytes, self._synced_bytes or 0)
                 process.act(lambda: process.driver.written(done, fleet.clock.now))
 
         fleet.clock.at(fleet.clock.now + seconds, answer)

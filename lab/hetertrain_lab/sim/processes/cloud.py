@@ -61,8 +61,10 @@ class WatchedJobDriver(JobDriver):
 
     def _release_version(self, new_version: NewVersion, now: float) -> None:
         if new_version.contributions:
-            self.ledger.weights_of[new_version.model.version] = new_version.model.config.weights
-            self.ledger.attendance_of[new_version.model.version] = new_version.attendance
+            version, config = new_version.model.version, new_version.model.config
+            self.ledger.weights_of[version] = config.weights
+            self.ledger.attendance_of[version] = new_version.attendance
+            self.ledger.announced[version] = config.statistics[version]
         super()._release_version(new_version, now)
 
 
