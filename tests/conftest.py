@@ -24,7 +24,7 @@ settings.load_profile("any speed")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # Vehicles that trained without a pause would keep the processor from all that tests wait for.
-os.environ["HETERTRAIN_VEHICLE_STEP_SECONDS_MIN"] = "0.02"
+os.environ["HETERTRAIN_VEHICLE_STEP_SECONDS_MIN"] = "0.04"
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"
 # Thread pools that spin for each other take hundreds of times as long on a busy machine.
 os.environ["OMP_NUM_THREADS"] = "1"

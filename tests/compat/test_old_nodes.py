@@ -68,7 +68,13 @@ def wait_for_release(directory: Path, cars: dict[str, Release], number: int) -> 
 
 @needs_sandbox
 @pytest.mark.parametrize(
-    ("commit", "has_upgraded_vehicle"), [("9600e20", False), *((c, True) for c in RELEASES[2:])]
+    ("commit", "has_upgraded_vehicle"),
+    [
+        ("9600e20", False),
+        ("2f97f46", True),
+        *(pytest.param(commit, True, marks=pytest.mark.soak) for commit in RELEASES[3:-1]),
+        (RELEASES[-1], True),
+    ],
 )
 def test_old_nodes_train_and_take_releases_and_their_take_backs(
     commit: str,

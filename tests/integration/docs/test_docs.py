@@ -21,7 +21,8 @@ import pytest
 from hetertrain import cli
 from hetertrain_cloud.store.history import JobHistory
 from tests.support.paths import ROOT
-from tests.support.processes.commands import HETERTRAIN, Forked
+from tests.support.processes.commands import Forked
+from tests.support.processes.terminal import PROGRAMS
 from tests.support.servers.ports import reserve_port
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -31,13 +32,15 @@ PAGES = (
     *sorted(page for folder in FOLDERS for page in folder.rglob("*.md")),
 )
 SHORTENED = {
-    "--steps 150": "--steps 3",
+    "--steps 150": "--steps 3 --vehicles 2",
     "--vehicles 40 --steps 100": "--vehicles 40 --steps 3 --skip-export",
     "--fuzz 20": "--fuzz 2",
 }
 """Other tests train and search at length, and a smaller fleet checks that task's export."""
 FORKED = re.compile(
-    r"(?P<variables>(\w+=[\w=,]+ )*)hetertrain (?=try |.* --task )(?P<arguments>[\w ./:=-]+)"
+    r"(?P<variables>(\w+=[\w=,]+ )*)"
+    r"(?P<program>hetertrain(?= try |.* --task )|python(?= examples/commands/)) "
+    r"(?P<arguments>[\w ./:=-]+)"
 )
 """Commands that import PyTorch and need no shell. ``test_try.py`` and the production set-up below
 start such commands as new interpreters."""
@@ -74,7 +77,8 @@ def start(line: str, variables: dict[str, str], **options) -> subprocess.Popen:
     if not (found := FORKED.fullmatch(line)):
         return subprocess.Popen(["bash", "-c", in_place(line)], env=variables, **options)
     variables = variables | dict(each.split("=", 1) for each in found["variables"].split())
-    return Forked([HETERTRAIN, *in_place(found["arguments"]).split()], env=variables, **options)
+    command = [PROGRAMS[found["program"]], *in_place(found["arguments"]).split()]
+    return Forked(command, env=variables, **options)
 
 
 BACKGROUND = [block for block in blocks() if "&" in block]

@@ -27,7 +27,7 @@ pytestmark = [
     pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support"),
 ]
 
-CARS = tuple(f"car-{i:02d}" for i in range(20))
+CARS = tuple(f"car-{i:02d}" for i in range(10))
 TRAINING = CARS[:2]
 PARKED, DRIVING = ({"Vehicle.Speed": speed} for speed in (0, 50))
 
@@ -136,7 +136,7 @@ def test_a_good_release_reaches_all_in_stages_and_a_bad_one_is_gone_without_hand
     wait_until(lambda: state_of(fleet, "slope-2") == "complete", "the end of the second")
     wait_until(lambda: programs.numbers() == [2] * len(CARS), "the second release")
     stages = fleet.json("release", "show", "slope-2")["stages"]
-    assert [stage["num_vehicles"] for stage in stages] == [1, 5, 20]
+    assert [stage["num_vehicles"] for stage in stages] == [1, 3, 10]
 
     spoil(fleet, int(best))
     fleet.run("release", "create", "slope", "--version", best, *watched)

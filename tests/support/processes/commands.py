@@ -27,6 +27,10 @@ EXPORTER = (
     "onnxscript.function_libs.torch_lib.ops",
     "torch.export._trace",
     "torch.export._unlift",
+    "torch.export._patches",
+    "torch.fx.experimental.validator",
+    "torch._inductor.sizevars",
+    "sympy.tensor.tensor",
 )
 _ENVIRONMENT = dict(os.environ)
 

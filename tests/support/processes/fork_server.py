@@ -36,6 +36,8 @@ PRELOADED = """
     hetertrain_cloud.control.supervisor hetertrain_cloud.control.service hetertrain_cloud.service
     hetertrain_edge.service hetertrain_vehicle.agent hetertrain_vehicle.trainer_process
     hetertrain_vehicle.trainer hetertrain_lab.driving sqlalchemy.dialects.sqlite torch._dynamo
+    safetensors.torch torch.profiler uvicorn.loops.auto uvicorn.protocols.websockets.auto
+    anyio._backends._asyncio
 """
 _WITH_CHILDREN = {"cloud", "cell", "edge", "vehicle", "try", "--task"}
 """A command with one of these arguments gets a server for its own children."""
