@@ -296,13 +296,13 @@ COMMANDS = (
     ),
     listing(
         "claim list",
-        "list claims",
+        "list enrolment tokens",
         "/claims",
         "id role node labels uses uses_max expires_at revoked_at",
     ),
     call(
         "claim create",
-        "create a claim, with which nodes enrol",
+        "create an enrolment token (a claim)",
         "POST /claims",
         argument(
             "--role",
@@ -335,7 +335,7 @@ COMMANDS = (
     ),
     call(
         "claim revoke",
-        "revoke a claim, so that no more nodes enrol with it",
+        "revoke an enrolment token",
         "DELETE /claims/{name}",
         argument("name", help="its id, from claim list"),
     ),
