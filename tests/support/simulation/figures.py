@@ -19,6 +19,8 @@ from tests.support.paths import ROOT
 
 FILE = ROOT / "tests" / "golden" / "learning.json"
 SEEDS, TOLERANCE = (1, 2, 3), 0.05
+MORE_SEEDS = {"404 kB": range(1, 21)}
+"""Other kernels on one processor move the error of a single such run by up to a fifth."""
 TURNS = replace(FLEETS["turns_10"], seconds=DAY_SECONDS)
 WIDE = {"learning": {"task": TASKS["404kb"], "averages": True}}
 """The varied tasks are so small that the codec leaves out little of them. This one has 404 kB."""
@@ -44,7 +46,7 @@ def measure(name, recipe=RECIPE):
     fleet, task, changes = CASES[name]
     runs = [
         run_one(fleet.scenario(task, seed, changes), seed, early_versions=0, recipe=recipe)
-        for seed in SEEDS
+        for seed in MORE_SEEDS.get(name, SEEDS)
     ]
     errors = [run.final if task else 1 - run.final for run in runs]  # The wide task has an R².
     figures = {"error": errors, "megabytes": [run.megabytes for run in runs]}
