@@ -126,6 +126,8 @@ def test_a_bad_release_reaches_one_car_and_is_rolled_back_as_the_guide_says(flee
     report, release, show, vehicles, *_later = fleet.open("how-to/rollout.md")
     good = fleet.models()[0].version
     application = fleet.start(report, "report", "car-3 runs")
+    first = "hetertrain release show fuel-1"
+    ask_until(lambda: "fuel-1: complete" in fleet.run(first), "the end of the first rollout")
     fleet.check(release)
     said = fleet.repeat(show, varying=("Reason", "Metrics"))
     assert re.search(r"1 of 1 vehicle failed its rule; car-3: mae is .* <= 0.6", said)
