@@ -81,13 +81,17 @@ class AnsweringProcess:
         answered, directory = self._answer(work), self._settings.directory
         # The deletion follows the reply, whose time must not depend on the files that are left.
         left = directory / (FOLDER if isinstance(work, Run) else TEMPORARY_FOLDER)
-        with suppress(OSError):
+        doomed = [ended := directory / ENDED_FOLDER]
+        try:
             if left.exists():
-                (directory / ENDED_FOLDER).parent.mkdir(exist_ok=True)
-                left.rename(directory / ENDED_FOLDER)
+                ended.parent.mkdir(exist_ok=True)
+                left.rename(ended)
+        except OSError:  # The disk is full, or an earlier run's files are still there.
+            doomed.append(left)
         if answered is not None:
             self._put(answered)
-        shutil.rmtree(directory / ENDED_FOLDER, ignore_errors=True)
+        for folder in reversed(doomed):
+            shutil.rmtree(folder, ignore_errors=True)
 
     def _answer(self, work: Work) -> Answered | None:
         """Run the process to its end; return None if ``stop`` came first."""

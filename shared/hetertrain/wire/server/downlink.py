@@ -279,7 +279,7 @@ class Downlink:
 
     def received(self, topic: str, frame: bytes, now: float) -> DownlinkReady:
         """Handle a frame. A bad one becomes a ``FrameRefused``, and an empty one is ignored."""
-        if not frame:  # `doctor` probes its rights in this way, and retained frames end like this.
+        if not frame:  # It is a probe of `doctor`, or it clears a retained message.
             return self.tick(now)
         try:
             if (chunk := self._awaited_chunk(topic, frame)) is not None:

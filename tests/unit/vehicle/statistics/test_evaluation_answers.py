@@ -322,11 +322,16 @@ def test_the_released_model_is_measured_in_the_sandbox_with_the_jobs_parameters(
 
 
 @pytest.mark.slow
-def test_a_tasks_files_are_deleted_even_if_the_answering_process_is_killed(cloud):
+@pytest.mark.parametrize("is_rename_blocked", [False, True])
+def test_a_tasks_files_are_deleted_even_if_the_answering_process_is_killed(
+    cloud, is_rename_blocked
+):
     vehicle, ended = cloud.vehicle(), queue.Queue()
     folder = vehicle.settings.directory / "evaluation"
     (folder / "run" / "scratch").mkdir(parents=True)
     (folder / "run" / "scratch" / "rows").write_text("private")
+    if is_rename_blocked:
+        (folder / "ended" / "earlier").mkdir(parents=True)
     question = unpack_as(Question, cloud.question(seconds=540))
     program = "import os, signal; os.kill(os.getppid(), signal.SIGKILL)"
 
@@ -335,5 +340,5 @@ def test_a_tasks_files_are_deleted_even_if_the_answering_process_is_killed(cloud
     )
 
     assert ended.get(timeout=WAIT_SECONDS).failure.startswith("exit code -9")
-    assert not (folder / "run").exists()
+    assert is_rename_blocked or not (folder / "run").exists()
     wait_until(lambda: not any(folder.iterdir()), "the deletion")
