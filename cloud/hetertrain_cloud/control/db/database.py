@@ -83,6 +83,7 @@ class Database:
                 "sqlite:///FILE or postgresql://USER@HOST/NAME"
             ) from None
         self._transactions = sessionmaker(self.engine, expire_on_commit=False)
+        self._reader = self.engine.execution_options(**{READ_ONLY: True})
         self._password_file = password_file
         self._local = threading.local()
         self._private: list[Database] = []
@@ -124,8 +125,7 @@ class Database:
     @contextmanager
     def read(self) -> Iterator[Transaction]:
         """Read one moment of the database; waits for no writer."""
-        bind = self.engine.execution_options(**{READ_ONLY: True})
-        with self._transactions(bind=bind) as transaction:
+        with self._transactions(bind=self._reader) as transaction:
             yield transaction
 
     def migrate(self) -> None:
