@@ -11,7 +11,8 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
@@ -22,16 +23,20 @@ from tests.support.processes import fork_server
 from tests.support.waiting import WAIT_SECONDS
 
 HETERTRAIN = Path(sys.executable).with_name("hetertrain")
-EXPORTER = (
-    "torch.onnx._internal.exporter._compat",
-    "onnxscript.function_libs.torch_lib.ops",
-    "torch.export._trace",
-    "torch.export._unlift",
-    "torch.export._patches",
-    "torch.fx.experimental.validator",
-    "torch._inductor.sizevars",
-    "sympy.tensor.tensor",
-)
+LIBRARIES = """
+    anyio._backends._asyncio alembic.command fastapi httpx2 httpcore2 psycopg rich.table tomlkit
+    sqlalchemy.orm sqlalchemy.dialects.sqlite uvicorn.loops.auto uvicorn.protocols.websockets.auto
+    safetensors.torch sympy.tensor.tensor torch._dynamo torch._inductor.sizevars torch.profiler
+    torch.export._trace torch.export._unlift torch.export._patches torch.fx.experimental.validator
+    torch.onnx._internal.exporter._compat onnxscript.function_libs.torch_lib.ops
+"""
+# Released import paths stay valid, so the oldest name of a module works for every release.
+OWN_MODULES = """
+    hetertrain.cli hetertrain.logging hetertrain.enrolment hetertrain.client hetertrain_lab.driving
+    hetertrain_cloud.control.supervisor hetertrain_cloud.control.service hetertrain_cloud.service
+    hetertrain_edge.service hetertrain_vehicle.agent hetertrain_vehicle.trainer_process
+    hetertrain_vehicle.trainer
+"""
 _ENVIRONMENT = dict(os.environ)
 
 
@@ -88,17 +93,35 @@ def server_for(environment: Mapping[str, str] = os.environ) -> socket.socket | N
 @cache
 def _server(tree: Path) -> socket.socket:
     """Start the server for today's code or a release's; it ends when its socket closes."""
-    command, environment = [sys.executable, "-P", fork_server.__file__], _ENVIRONMENT
-    if tree == ROOT:
-        command += EXPORTER
-    else:
+    environment = _ENVIRONMENT
+    if tree != ROOT:
         path = os.pathsep.join(map(str, (*(tree / part for part in PARTS), SITE)))
-        environment = environment | {"PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": ""}
-    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    with theirs:
+        environment = environment | {"PYTHONPATH": path}
+    arguments = ["-P", fork_server.__file__, *OWN_MODULES.split()]
+    with _connected() as (ours, theirs), Path(os.devnull).open("wb") as nowhere:
+        streams = fork_server.streams(theirs.fileno(), nowhere.fileno(), -1)
+        fork_server.start(_library_server(), arguments, environment, ROOT, streams)
+    return ours
+
+
+@cache
+def _library_server() -> socket.socket:
+    """Start the server that forks the other servers, so that libraries are imported only once."""
+    command = [sys.executable, "-P", fork_server.__file__, *LIBRARIES.split()]
+    # Without cached bytecode, each process of a release would compile its late imports again.
+    environment = _ENVIRONMENT | {"PYTHONDONTWRITEBYTECODE": ""}
+    with _connected() as (ours, theirs):
         # Python takes the buffering of its streams from these first descriptors.
         process = subprocess.Popen(command, stdin=theirs, stdout=DEVNULL, env=environment, cwd=ROOT)
-    ours.settimeout(WAIT_SECONDS)
-    atexit.register(process.wait, WAIT_SECONDS)
-    atexit.register(ours.shutdown, socket.SHUT_RDWR)
+        atexit.register(process.wait, WAIT_SECONDS)
     return ours
+
+
+@contextmanager
+def _connected() -> Iterator[tuple[socket.socket, socket.socket]]:
+    """Yield our socket and that of a new server, which ends when this process does."""
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with theirs:
+        yield ours, theirs
+    ours.settimeout(WAIT_SECONDS)
+    atexit.register(ours.shutdown, socket.SHUT_RDWR)

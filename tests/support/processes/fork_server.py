@@ -5,7 +5,8 @@ with ``multiprocessing`` is forked in the same way, and so are the processes tha
 export a task. These processes and the trainers enter the real sandbox, but with PyTorch already
 imported. Any other child is a new interpreter.
 
-This file is also the server's program. It may serve an earlier release, so it imports no tests.
+This file is also the server's program, and its arguments are the modules to import. It may serve an
+earlier release, so it imports no tests.
 """
 
 import atexit
@@ -16,6 +17,7 @@ import importlib
 import json
 import multiprocessing.util
 import os
+import posix
 import runpy
 import signal
 import socket
@@ -24,27 +26,20 @@ import sys
 import tempfile
 import threading
 import types
+import typing
 import warnings
 import weakref
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
 
-# Released import paths stay valid, so the oldest name of a module works for every release.
-PRELOADED = """
-    hetertrain.logging hetertrain.enrolment hetertrain.client httpx2 httpcore2 rich.table tomlkit
-    hetertrain_cloud.control.supervisor hetertrain_cloud.control.service hetertrain_cloud.service
-    hetertrain_edge.service hetertrain_vehicle.agent hetertrain_vehicle.trainer_process
-    hetertrain_vehicle.trainer hetertrain_lab.driving sqlalchemy.dialects.sqlite torch._dynamo
-    safetensors.torch torch.profiler uvicorn.loops.auto uvicorn.protocols.websockets.auto
-    anyio._backends._asyncio
-"""
-_WITH_CHILDREN = {"cloud", "cell", "edge", "vehicle", "try", "--task"}
+_WITH_CHILDREN = {"cloud", "cell", "demo", "edge", "vehicle", "try", "--task"}
 """A command with one of these arguments gets a server for its own children."""
+_WITH_GRANDCHILDREN = {"cloud", "edge"}
+"""Their children get one too: the control plane, the aggregators, and a gateway's own node."""
 _TASK_PROGRAMS = ("hetertrain.startup", "hetertrain.ota.task_process", "from hetertrain.startup ")
-_fork_exec, _execv = subprocess._fork_exec, os.execv
+_fork_exec, _execv = subprocess._fork_exec, posix.execv
 _SET_CHILD_SUBREAPER, _GET_CHILD_SUBREAPER = 36, 37
-_MADV_COLLAPSE = 25
 _DESCRIPTORS_MAX = 64
 _lock = threading.Lock()
 
@@ -116,7 +111,7 @@ def _adopting_orphans():
         prctl(_SET_CHILD_SUBREAPER, before.value, 0, 0, 0)
 
 
-def _serve(requests, *, is_for_cloud=False):
+def _serve(requests, *, has_grandchildren=False):
     """Fork twice for each request, so that the caller adopts the program. End with the caller."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     while True:
@@ -130,23 +125,13 @@ def _serve(requests, *, is_for_cloud=False):
             os.close(waiting)
             os.read(adopted, 1)
             os.close(adopted)
-            _become(json.loads(text), descriptors, requests, is_for_cloud)
+            _become(json.loads(text), descriptors, requests, has_grandchildren)
         os.waitpid(between, 0)
         for descriptor in (*descriptors, adopted, waiting):
             os.close(descriptor)
 
 
-def _use_huge_pages():
-    """Make forks cheaper: a huge page is one entry to copy instead of 512. Linux may decline."""
-    madvise = ctypes.CDLL(None).madvise
-    for line in Path("/proc/self/maps").read_text().splitlines():
-        span, rights, _, _, inode, *_ = line.split()
-        if (rights, inode) == ("rw-p", "0"):
-            start, end = (int(address, 16) for address in span.split("-"))
-            madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), _MADV_COLLAPSE)
-
-
-def _become(request, descriptors, requests, is_for_cloud):
+def _become(request, descriptors, requests, has_grandchildren):
     """Be the requested program, and never return."""
     with _exiting():
         if request["has_own_group"]:
@@ -164,8 +149,7 @@ def _become(request, descriptors, requests, is_for_cloud):
         is_spawned = "--multiprocessing-fork" in request["arguments"]
         # The command line stays the server's, so tests find a trainer by this name.
         Path("/proc/self/comm").write_text("spawn_main" if is_spawned else "forked")
-        # A cloud's control plane and aggregators start the processes of tasks.
-        if _WITH_CHILDREN & {*request["arguments"]} or (is_for_cloud and is_spawned):
+        if _WITH_CHILDREN & {*request["arguments"]} or (has_grandchildren and is_spawned):
             _serve_own_children(request)
         os.execv = partial(_replace_program, [*sys.path])
         _run(request["arguments"])
@@ -223,7 +207,9 @@ def _serve_own_children(request):
             _place([os.open(os.devnull, os.O_RDWR) for _ in range(3)], range(3))
             for number in {*request["numbers"]} - {0, 1, 2}:
                 os.close(number)
-            _serve(theirs, is_for_cloud="cloud" in request["arguments"][:3])
+            _serve(
+                theirs, has_grandchildren=bool(_WITH_GRANDCHILDREN & {*request["arguments"][:3]})
+            )
         finally:
             os._exit(1)
     theirs.close()
@@ -258,15 +244,19 @@ def _run(arguments):
 
 if __name__ == "__main__":
     gc.disable()
-    importlib.import_module("hetertrain.cli").installed_commands()
-    for name in (*PRELOADED.split(), *sys.argv[1:]):
+    for name in sys.argv[1:]:
         importlib.import_module(name)
+    if cli := sys.modules.get("hetertrain.cli"):
+        cli.installed_commands()
     list_onnx_operators_once()
     warnings.filterwarnings("ignore", ".* found in sys.modules", RuntimeWarning, "runpy")
     # Otherwise each program would unregister PyTorch's operators at its exit, one by one.
     for finalizer in [*weakref.finalize._registry]:
         finalizer.atexit = False
+    # ONNX's bindings call these at exit to empty the caches of typing, which copies their pages.
+    getattr(typing, "_cleanups", []).clear()
     gc.freeze()
     gc.enable()
-    _use_huge_pages()
+    # Huge pages would make forks cheaper, but cost far more where the kernel monitors memory
+    # accesses (DAMON): it then walks 512 entries in every fork for each page that it samples.
     _serve(socket.socket(fileno=os.dup(0)))
