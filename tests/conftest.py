@@ -12,7 +12,12 @@ from hypothesis import settings
 from hetertrain.startup import large_imports
 from tests.support.marks import SLOW_FILE
 
-pytest_plugins = ["tests.support.costs.plugin", "tests.support.hangs", "tests.support.skips"]
+pytest_plugins = [
+    "tests.support.costs.plugin",
+    "tests.support.hangs",
+    "tests.support.scheduling",
+    "tests.support.skips",
+]
 QUICK = "not slow and not soak"
 """The selection of script/test."""
 
@@ -46,24 +51,20 @@ def _signal_handlers() -> Iterator[None]:
         signal.signal(number, handler)
 
 
-@pytest.fixture(autouse=True)
-def _forked_tasks(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Fork the processes that build, rehearse or export a task, unless the test is ``cold``."""
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Fork the processes that build, rehearse or export a task, unless the test is ``cold``.
+
+    Unlike a fixture, this hook also covers the fixtures that a module's tests share.
+    """
     # Imported late, because it copies the environment that this file and the plugins set up.
     from tests.support.processes import commands, fork_server
 
-    with pytest.MonkeyPatch.context() as patch:
-        if not request.node.get_closest_marker("cold"):
-            patch.setattr(subprocess, "_fork_exec", fork_server.forking_tasks(commands.server_for))
-        yield
-
-
-@pytest.fixture(autouse=True)
-def _onnx_operators() -> None:
-    """Speed up the exports in this process."""
-    from tests.support.processes import fork_server
-
     fork_server.list_onnx_operators_once()
+    with pytest.MonkeyPatch.context() as patch:
+        if not item.get_closest_marker("cold"):
+            patch.setattr(subprocess, "_fork_exec", fork_server.forking_tasks(commands.server_for))
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True)
