@@ -16,7 +16,7 @@ from hetertrain.core.node.worker import Progress
 from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.errors import SettingsError
 from hetertrain.wire.server.downlink import Downlink
-from hetertrain_lab.sim.fuzz import fuzz_one, minimise, random_scenario
+from hetertrain_lab.sim.fuzz import fuzz_one, random_scenario
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.scenario import load_scenario, parse_scenario
 from hetertrain_lab.sim.simulator import Result, simulate
@@ -153,18 +153,6 @@ def test_an_acknowledgement_before_the_journal_is_found(monkeypatch: pytest.Monk
 
 
 @pytest.mark.slow
-def test_a_failure_is_made_smaller_and_replays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Seen, "add", forgetful)
-    found = next(f for f in map(fuzz_one, range(100, 140)) if f is not None)
-    small = minimise(found)
-    assert small.drops
-    assert f"--seed {small.seed}" in small.replay
-    again = fuzz_one(small.seed, small.drops)
-    assert again is not None
-    assert again.message == small.message
-
-
-@pytest.mark.slow
 def test_real_gradients_learn_in_virtual_time() -> None:
     task = "hetertrain_lab.digits:SmallDigitsTask"
     learning = {"task": task, "labels": {"alpha": "1000"}, "learning_rate": 0.3, "target": 0.6}
@@ -220,7 +208,11 @@ def test_the_command_prints_one_json_object_and_writes_a_page(tmp_path, capsys) 
 
 
 @pytest.mark.slow
-def test_a_failed_search_says_how_to_replay_and_fails(monkeypatch, capsys) -> None:
+def test_a_failed_search_gives_a_smaller_scenario_that_replays(monkeypatch, capsys) -> None:
     monkeypatch.setattr(Seen, "add", forgetful)
-    assert main(["simulate", "--fuzz", "40", "--seed", "100"]) == 1
-    assert "hetertrain simulate --fuzz 1 --seed" in capsys.readouterr().err
+    assert main(["simulate", "--fuzz", "40", "--seed", "100", "--json"]) == 1
+    printed = capsys.readouterr()
+    small = json.loads(printed.out)["results"]["failure"]
+    assert small["drops"]
+    assert f"hetertrain simulate --fuzz 1 --seed {small['seed']}" in printed.err
+    assert fuzz_one(small["seed"], tuple(small["drops"])).message == small["message"]

@@ -33,17 +33,17 @@ PAGES = (
 )
 SHORTENED = {
     "--steps 150": "--steps 3 --vehicles 2",
-    "--vehicles 40 --steps 100": "--vehicles 40 --steps 3 --skip-export",
+    "--vehicles 40 --steps 100": "--vehicles 8 --steps 3 --skip-export",
     "--fuzz 20": "--fuzz 2",
 }
 """Other tests train and search at length, and a smaller fleet checks that task's export."""
 FORKED = re.compile(
     r"(?P<variables>(\w+=[\w=,]+ )*)"
-    r"(?P<program>hetertrain(?= try |.* --task )|python(?= examples/commands/)) "
+    r"(?P<program>hetertrain(?= (demo|simulate|try) |.* --task )|python(?= examples/commands/)) "
     r"(?P<arguments>[\w ./:=-]+)"
 )
-"""Commands that import PyTorch and need no shell. ``test_try.py`` and the production set-up below
-start such commands as new interpreters."""
+"""Commands that import PyTorch and need no shell. The README's demo, ``test_try.py`` and the
+production set-up below start such commands as new interpreters."""
 
 
 def blocks() -> list[str]:
@@ -61,6 +61,7 @@ def environment() -> dict[str, str]:
 def shortened(line: str) -> str:
     # A short run stands for the demo's minute; what it prints and writes is the same.
     if line.startswith("script/demo"):
+        line = line.replace("script/demo --", "hetertrain demo --")
         return f"{line} --seconds 5 --vehicles 4 --edges 1 --no-baseline"
     for full, short in SHORTENED.items():
         line = line.replace(full, short)

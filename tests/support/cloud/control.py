@@ -13,6 +13,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from anyio.from_thread import BlockingPortal, start_blocking_portal
 from argon2 import PasswordHasher
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
@@ -66,10 +67,13 @@ class Bench:
     plane: ControlPlane
     clock: Clock
     directory: Path
+    portal: BlockingPortal | None = None
+    """The event loop of all requests. Without it, each request starts a loop and its threads."""
 
     def client(self, role: str | None = "admin", address: str = "192.0.2.1") -> TestClient:
         """Return a client with a token of a user of a role; None: of nobody."""
         client = TestClient(self.app, base_url="https://testserver", client=(address, 50_000))
+        client.portal = self.portal
         if role is None:
             return client
         name = f"a-{role}"
@@ -129,6 +133,19 @@ class Unlimited(Limiter):
         return 0
 
 
+class _Statements(dict):
+    """Shares compiled SQL between SQLite engines, whose cache keys begin with their own dialect."""
+
+    def get(self, key):
+        return super().get(key[1:])
+
+    def __setitem__(self, key, statement):
+        super().__setitem__(key[1:], statement)
+
+
+_STATEMENTS = _Statements()
+
+
 @cache
 def _new_database() -> bytes:
     """Return the file of a SQLite database that has just been created."""
@@ -146,6 +163,9 @@ def control_plane(directory: Path, url: str | None = None) -> Iterator[Bench]:
     file = directory / "control.db"
     is_new = url is None and not file.exists()
     database = Database(url or f"sqlite:///{file}")
+    if url is None:
+        for engine in (database.engine, database._reader):
+            engine.update_execution_options(compiled_cache=_STATEMENTS)
     if is_new:
         file.write_bytes(_new_database())
     else:
@@ -166,7 +186,8 @@ def control_plane(directory: Path, url: str | None = None) -> Iterator[Bench]:
     )
     bench = Bench(plane, clock, directory)
     try:
-        yield bench
+        with start_blocking_portal() as bench.portal:
+            yield bench
     finally:
         _IDLE_APPS.append(bench.app)
         database.close()

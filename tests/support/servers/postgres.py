@@ -25,6 +25,9 @@ SOCKET = ".s.PGSQL.5432"
 class Postgres:
     """One server, as user ``postgres`` where we are root, which it refuses to run as."""
 
+    _empty_cluster = b""
+    """An archive of what ``initdb`` wrote for the first server. Later servers unpack it."""
+
     def __init__(self, primary: Postgres | None = None) -> None:
         """Make an empty cluster, or a streaming standby of ``primary``."""
         programs = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
@@ -38,10 +41,13 @@ class Postgres:
             owner = pwd.getpwnam(self._user)
             os.chown(directory, owner.pw_uid, owner.pw_gid)
         own = ("--no-sync", "-U", "hetertrain", "-D", str(directory / "data"))
-        if primary is None:
-            self._run("initdb", "--encoding=UTF8", "--locale=C.UTF-8", "-A", "trust", *own)
-        else:
+        if primary is not None:
             self._run("pg_basebackup", "-h", str(primary.directory), "-R", "-c", "fast", *own)
+        elif Postgres._empty_cluster:
+            subprocess.run(["tar", "-xpC", directory], input=Postgres._empty_cluster, check=True)
+        else:
+            self._run("initdb", "--encoding=UTF8", "--locale=C.UTF-8", "-A", "trust", *own)
+            Postgres._empty_cluster = subprocess.check_output(["tar", "-cC", directory, "data"])
         self._start()
 
     def _start(self) -> None:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
 import hetertrain
 from hetertrain.ota.released import find_release
-from tests.support.processes.commands import ROOT
+from tests.support.processes.commands import ROOT, Forked
 from tests.support.processes.production import Production
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -24,9 +23,7 @@ def start_machine(fleet, rank, config):
     command = [sys.executable, "-m", "torch.distributed.run", f"--nnodes={RANKS}"]
     command += [f"--node-rank={rank}", "--master-addr=127.0.0.1", "--max-restarts=100"]
     with (fleet.directory / f"rank-{rank}.log").open("ab") as log:
-        return subprocess.Popen(
-            [*command, EXAMPLE / "depot.py", "stops", config], stdout=log, stderr=log
-        )
+        return Forked([*command, EXAMPLE / "depot.py", "stops", config], stdout=log, stderr=log)
 
 
 def updates(fleet):
