@@ -39,11 +39,12 @@ SHORTENED = {
 """Other tests train and search at length, and a smaller fleet checks that task's export."""
 FORKED = re.compile(
     r"(?P<variables>(\w+=[\w=,]+ )*)"
-    r"(?P<program>hetertrain(?= (demo|simulate|try) |.* --task )|python(?= examples/commands/)) "
+    r"(?P<program>hetertrain(?= demo | try | simulate scenarios/|.* --task )"
+    r"|python(?= examples/commands/)) "
     r"(?P<arguments>[\w ./:=-]+)"
 )
-"""Commands that import PyTorch and need no shell. The README's demo, ``test_try.py`` and the
-production set-up below start such commands as new interpreters."""
+"""Commands that import PyTorch and need no shell. The README's demo, ``simulate --fuzz``,
+``test_try.py`` and the production set-up below start such commands as new interpreters."""
 
 
 def blocks() -> list[str]:

@@ -42,7 +42,7 @@ def production(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Production]
         server.database("production"),
         broker="mosquitto-acl",
         task=IMPROVING,
-        cold=("edge-1",),  # The production set-up in test_docs.py starts the cloud cold.
+        cold=("cloud", "edge-1"),
     )
     try:
         made.start()

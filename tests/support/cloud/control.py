@@ -189,6 +189,7 @@ def control_plane(directory: Path, url: str | None = None) -> Iterator[Bench]:
         with start_blocking_portal() as bench.portal:
             yield bench
     finally:
+        bench.portal = None
         _IDLE_APPS.append(bench.app)
         database.close()
 

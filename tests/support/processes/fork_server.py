@@ -243,6 +243,8 @@ def _run(arguments):
 
 
 if __name__ == "__main__":
+    # A release's server that inherited today's code would let tests compare that code with itself.
+    assert not [name for name in sys.modules if name.startswith("hetertrain")]
     gc.disable()
     for name in sys.argv[1:]:
         importlib.import_module(name)
