@@ -40,7 +40,7 @@ def add_restore_arguments(parser: argparse.ArgumentParser) -> None:
         help="a node that was revoked after the backup; may be repeated",
     )
     parser.add_argument(
-        "--revoke-credentials", action="store_true", help="revoke all API tokens and claims"
+        "--revoke-credentials", action="store_true", help="revoke all API and enrolment tokens"
     )
 
 

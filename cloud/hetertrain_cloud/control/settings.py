@@ -166,7 +166,8 @@ class CloudSettings(SsoSettings, StoreSettings, ConnectionSettings):
         None,
         ge=1,
         le=36_500,
-        description="delete API tokens and unused claims this long after they expire; unset: never",
+        description="delete API tokens and unused enrolment tokens this long after they expire; "
+        "unset: never",
     )
 
     @model_validator(mode="before")

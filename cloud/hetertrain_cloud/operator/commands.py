@@ -311,7 +311,7 @@ COMMANDS = (
             help="the nodes' role (vehicle)",
         ),
         argument(
-            "--node", help="restrict the claim to this node, which may have been enrolled before"
+            "--node", help="restrict the token to this node, which may have been enrolled before"
         ),
         LABELS,
         argument("--uses", type=int, default=1, help="how many nodes may enrol with it (1)"),

@@ -24,14 +24,15 @@ class CellSettings(Settings):
     )
     control_url: str = Field(description="URL of the control plane, https://HOST:PORT")
     claim_file: Path | None = Field(
-        None, description="file with a claim for cells; read only when the cell must enrol"
+        None,
+        description="file with an enrolment token for cells; read only when the cell must enrol",
     )
     state_directory: Path = Field(
         Path("state"), description="directory for the cell's key, broker and gateways"
     )
     advertised_host: str = Field(
         pattern=f"^{HOST_PATTERN}$",
-        description="this cell's host as vehicles reach it; the claim must allow it",
+        description="this cell's host as vehicles reach it; the enrolment token must allow it",
     )
     advertised_port: int | None = Field(
         None, ge=1, le=65535, description="its port as vehicles reach it; unset: listen_port"

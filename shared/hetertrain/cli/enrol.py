@@ -19,9 +19,11 @@ def enrol_command(role: str) -> Command:
         parser.add_argument("--url", required=True, help="the control plane, https://HOST:PORT")
         claim = parser.add_mutually_exclusive_group(required=True)
         claim.add_argument(
-            "--claim", help="the claim (enrolment token); worthless once its uses are spent"
+            "--claim", help="the enrolment token, which is invalid after its last use"
         )
-        claim.add_argument("--claim-file", type=Path, help="read the claim from this file")
+        claim.add_argument(
+            "--claim-file", type=Path, help="read the enrolment token from this file"
+        )
         parser.add_argument("--node", required=True, help="this node's name")
         default = "by default, the cloud assigns jobs"
         if role != "vehicle":

@@ -77,7 +77,7 @@ class Recall(Message):
     """The releases that a vehicle is to leave. It travels inside a signed ``Assignment``."""
 
     releases: Annotated[tuple[tuple[Name, FileName], ...], Field(max_length=RECALLED_MAX)] = ()
-    """Taken back for good: the job, and the SHA-256 of the manifest."""
+    """The releases that were rolled back for good, each as its job and its manifest's SHA-256."""
     unfit: Annotated[tuple[FileName, ...], Field(max_length=RECALLED_MAX)] = ()
     """Meant for other labels: the release on offer replaces them even if it is older."""
 

@@ -127,7 +127,7 @@ class Released:
 
         A candidate comes from ``release create --shadow``. Run it on the same inputs as this
         model, report both errors with ``Shadow.report``, and use its outputs for nothing else.
-        Its files may be deleted as soon as it is taken back. ``hetertrain.predictions`` does all
+        Its files may be deleted as soon as it is rolled back. ``hetertrain.predictions`` does all
         of this by itself.
 
         Raises:

@@ -181,7 +181,7 @@ CATALOGUE = {
     "release_taken_back": Entry(
         "release",
         "warning",
-        "A release was taken back in the last 24 hours, automatically or after its first stage, "
+        "A release was rolled back in the last 24 hours, automatically or after its first stage, "
         "and no later release for its vehicles is complete.",
         "Compare what vehicles measured with the release's held-out metrics. If both are bad, "
         "train further. If only the vehicles' values are bad, check the application's inputs, and "
@@ -230,8 +230,8 @@ CATALOGUE = {
     "release_returned": Entry(
         "release",
         "critical",
-        "A restored cloud offers a release that vehicles know was taken back.",
-        "It was taken back after the backup was made. Run `hetertrain release take-back` again.",
+        "A restored cloud offers a release that vehicles know was rolled back.",
+        "It was rolled back after the backup was made. Run `hetertrain release take-back` again.",
     ),
     "release_unknown": Entry(
         "release",
@@ -292,10 +292,10 @@ CATALOGUE = {
     "claim_expiring": Entry(
         "claim",
         "info",
-        "An unused claim expires within 24 hours and is in the last quarter of its lifetime. Or a "
-        "claim that is in use, and was made for over 30 days, expires within 14 days without a "
-        "successor.",
-        "Enrol the node, create another claim, or revoke this one.",
+        "An unused enrolment token expires within 24 hours and is in the last quarter of its "
+        "lifetime. Or a token that is in use, and was made for over 30 days, expires within 14 "
+        "days without a successor.",
+        "Enrol the node, create another enrolment token, or revoke this one.",
         page="/claims",
     ),
     "authority_expiring": Entry(

@@ -51,7 +51,7 @@ class NewClaim(Body):
 
     role: Role
     node: Name | None = Field(
-        None, description="restrict the claim to this node, which may have been enrolled before"
+        None, description="restrict the token to this node, which may have been enrolled before"
     )
     labels: Labels = Field({}, examples=[{"region": "north"}])
     uses: int = Field(1, ge=1, le=100_000, description="how many nodes may enrol with it")
