@@ -36,8 +36,9 @@ from pathlib import Path
 _WITH_CHILDREN = {"cloud", "cell", "demo", "edge", "vehicle", "try", "--task"}
 """A command with one of these arguments gets a server for its own children."""
 _WITH_GRANDCHILDREN = {"cloud", "edge"}
-"""Their children get one too: the control plane, the aggregators, and a gateway's own node."""
+"""The children of these commands, such as aggregators, also get a server for their own children."""
 _TASK_PROGRAMS = ("hetertrain.startup", "hetertrain.ota.task_process", "from hetertrain.startup ")
+# In a server that was itself forked, os.execv is already replaced.
 _fork_exec, _execv = subprocess._fork_exec, posix.execv
 _SET_CHILD_SUBREAPER, _GET_CHILD_SUBREAPER = 36, 37
 _DESCRIPTORS_MAX = 64

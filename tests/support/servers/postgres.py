@@ -44,10 +44,12 @@ class Postgres:
         if primary is not None:
             self._run("pg_basebackup", "-h", str(primary.directory), "-R", "-c", "fast", *own)
         elif Postgres._empty_cluster:
-            subprocess.run(["tar", "-xpC", directory], input=Postgres._empty_cluster, check=True)
+            unpack = ["tar", "-xpC", directory]
+            subprocess.run(unpack, input=Postgres._empty_cluster, check=True, timeout=WAIT_SECONDS)
         else:
             self._run("initdb", "--encoding=UTF8", "--locale=C.UTF-8", "-A", "trust", *own)
-            Postgres._empty_cluster = subprocess.check_output(["tar", "-cC", directory, "data"])
+            pack = ["tar", "-cC", directory, "data"]
+            Postgres._empty_cluster = subprocess.check_output(pack, timeout=WAIT_SECONDS)
         self._start()
 
     def _start(self) -> None:
