@@ -6,7 +6,8 @@ loop, in any framework, call ``join``. To use the trained model in a vehicle's a
 ``release`` or ``predictions``.
 
 ``hetertrain.metrics`` has metrics that are pooled over the fleet, ``hetertrain.site`` lets several
-machines train as one node, and ``hetertrain.errors`` has the error classes.
+machines train as one node, and ``hetertrain.errors`` has the error classes. Names that are neither
+in the manual nor in a module's ``__all__`` are internal, and can change in any version.
 
 Example::
 
@@ -60,7 +61,7 @@ __all__ = [
     "release",
     "save_initial",
 ]
-__version__ = "0.6.0.dev0"
+__version__ = "0.7.0.dev0"
 
 _LATER = {
     "Calibration": "hetertrain.ota.calibration",

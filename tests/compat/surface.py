@@ -10,13 +10,18 @@ from __future__ import annotations
 import argparse
 import inspect
 import json
+import re
 import sys
 from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType
 from typing import Any
 from unittest.mock import MagicMock, patch
 
 Tree = dict[str, "Tree"]
 REQUIRED = "(required)"
+PACKAGES = ("hetertrain", *(f"hetertrain_{part}" for part in ("cloud", "edge", "vehicle", "lab")))
 MADE_BY_US = ("Checkpoint", "Session")
 """Users get these and never construct them."""
 
@@ -42,15 +47,24 @@ def required(is_required: bool) -> Tree:
 
 
 def exports() -> Tree:
-    import hetertrain
-
     tree: Tree = {}
-    for name in hetertrain.__all__:
-        value = getattr(hetertrain, name)
-        tree[f"hetertrain.{name}"] = {} if name in MADE_BY_US else parameters(value)
-        if inspect.isclass(value):
-            tree[f"hetertrain.{name}"] |= members(value)
+    for module in exporting_modules():
+        for name in module.__all__:
+            value, key = getattr(module, name), f"{module.__name__}.{name}"
+            tree[key] = {} if name in MADE_BY_US else parameters(value)
+            if inspect.isclass(value):
+                tree[key] |= members(value)
     return tree
+
+
+def exporting_modules() -> Iterator[ModuleType]:
+    """Yield each module that has an ``__all__``. Others may need libraries that we lack."""
+    for package in PACKAGES:
+        root = Path(import_module(package).__path__[0])
+        for file in sorted(root.rglob("*.py")):
+            if re.search(r"^__all__\b", file.read_text(encoding="utf-8"), re.MULTILINE):
+                name = ".".join(file.relative_to(root.parent).with_suffix("").parts)
+                yield import_module(name.removesuffix(".__init__"))
 
 
 def members(owner: type) -> Tree:

@@ -19,11 +19,22 @@ ACCEPTED = {
         "required: POST /api/v1/users request own_password",
         # Users define this method, and either form is called: see test_old_programs.py.
         "required: hetertrain.Task .model node",
+        # These exposed that release's payload format, in which all levels had one width.
+        *(
+            f"removed: hetertrain.codec.Decoded {name}"
+            for name in (".indices", ".levels", ".values", ".where")
+        ),
+        *(
+            f"removed: hetertrain.codec.Decoded {argument}"
+            for argument in ("_norm at 3", "indices", "levels", "size at 2")
+        ),
+        "removed: hetertrain.codec.encode bits",
     ],
     "9600e20": [],
     "2f97f46": [],
     "6a62d9e": [],
     "4dcaa275": [],
+    "c47eadba": [],
 }
 
 
@@ -37,6 +48,7 @@ def test_the_surface_of_every_release_is_still_there(release: str, today: Tree) 
     snapshot = json.loads((SNAPSHOTS / f"{release}.json").read_text())
 
     assert {"hetertrain.join", "hetertrain vehicle", "GET /api/v1/me"} <= snapshot.keys()
+    assert "hetertrain.codec.encode" in snapshot
     assert list(breaks(snapshot, today)) == ACCEPTED.get(release, [])
 
 

@@ -5,4 +5,5 @@
 
 from hetertrain.moved import forward
 
+__all__ = ["TrialSettings", "deal_rows", "run_trial"]
 __getattr__ = forward(__name__, "run")

@@ -12,6 +12,10 @@ from hetertrain_tools.reference.markdown import code, prose, table
 
 INTRODUCTION = """# Python API
 
+The names on this page, in the manual's examples, and in a module's `__all__` are
+[public](../how-to/upgrade.md#what-is-public): they keep working in every later version. All other
+names are internal and can change, even those without a leading underscore.
+
 Import these names from `hetertrain`, unless a section names another module. The
 [error classes](errors.md#error-classes), such as `TaskError`, are in `hetertrain.errors`.
 The guides show the API in use: [tasks](../how-to/task.md),

@@ -31,6 +31,7 @@ __all__ = [
     "Encoded",
     "Floats",
     "Tensor",
+    "accelerate",
     "add_into",
     "announced_size",
     "decode",
@@ -41,3 +42,8 @@ __all__ = [
     "runs",
     "whole",
 ]
+
+
+def accelerate() -> bool:
+    """Return False, because the codec has no compiled kernels. Programs for 0.1.0 call this."""
+    return False

@@ -38,7 +38,7 @@ from hetertrain.privacy.statistics import (
     why_unanswerable,
 )
 from hetertrain.skipped import Skipped, listening
-from hetertrain.tables import Columns, Row, iter_table
+from hetertrain.tables import Columns, Row, iter_data_rows
 from hetertrain_vehicle.statistics.patterns import expand, is_listed, overlaps
 
 FILE_BYTES_MAX = 32 << 20
@@ -262,7 +262,7 @@ def _read_table(path: Path, names: Sequence[str] | None) -> Numbers:
 def _rows(path: Path, counts: Numbers) -> Iterator[Row]:
     reports: list[Skipped] = []
     with listening(reports.append):
-        yield from iter_table(path)
+        yield from iter_data_rows(path)
     counts.skipped_rows = sum(each.rows for each in reports)
 
 

@@ -46,11 +46,13 @@ from hetertrain_cloud.control.plane import ControlPlane
 __all__ = [
     "AUTHORITY_EXPIRY",
     "CATALOGUE",
+    "CLAIMS_MAX",
     "CLAIM_EXPIRY",
     "CLAIM_LEFT",
     "DISK_CRITICAL",
     "DISK_WARNING",
     "FIRST_VERSION_SECONDS",
+    "JOBS_MAX",
     "KNOWN",
     "REFUSALS_MAX",
     "REFUSED_SECONDS",
@@ -76,6 +78,9 @@ __all__ = [
     "job_alerts",
     "refusal_alerts",
 ]
+
+CLAIMS_MAX, JOBS_MAX = 50, 500
+"""Programs for 0.5.0 import these limits. Alerts cover every enrolment token and every job."""
 
 
 def alerts(plane: ControlPlane) -> list[Alert]:
