@@ -15,6 +15,7 @@ from cryptography import x509
 from hetertrain.errors import ControlError, TransportError
 from hetertrain.identity.broker_renewal import BrokerRenewer
 from hetertrain.identity.enrolment import LOOK_SECONDS, Renewer, write_enrolment
+from hetertrain.identity.issued import Enrolment
 from hetertrain.identity.security import Signer, Verifier, read_certificate
 from hetertrain.wire import topics
 from hetertrain.wire.reports import CellMembers, Member
@@ -35,7 +36,7 @@ URL = "https://testserver"
 class Car:
     def __init__(self, years: Years, name: str) -> None:
         self.years, self.name, self.folder = years, name, years.directory / name
-        write_enrolment(self.folder, URL, years.bench.enrol(years.admin, name), None)
+        write_enrolment(self.folder, URL, Enrolment(**years.bench.enrol(years.admin, name)), None)
         self.start()
 
     def start(self) -> None:

@@ -156,6 +156,7 @@ class CheckIns(threading.Thread):
             job=None,
             wait_seconds=0.0,
             on_waiting=lambda: None,
+            role="edge",
         )
         self._log.info("cell_enrolled")
 

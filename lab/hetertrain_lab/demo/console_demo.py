@@ -152,6 +152,7 @@ def join(client: ControlClient, plan: FleetPlan, nodes: list[str], **claimed: ob
             job=None,
             wait_seconds=0,
             on_waiting=lambda: None,
+            role=str(claimed["role"]),
         )
 
 

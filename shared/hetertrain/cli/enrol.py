@@ -44,6 +44,11 @@ def enrol_command(role: str) -> Command:
                 action="store_true",
                 help="create the key in this machine's TPM 2.0, in place of a key file",
             )
+            parser.add_argument(
+                "--replace-fleet-key",
+                action="store_true",
+                help="trust the token's fleet key, even if the vehicle already trusts another",
+            )
         parser.add_argument("--start", action="store_true", help="then run until stopped")
 
     return Command(
@@ -61,6 +66,7 @@ def run_enrol(arguments: argparse.Namespace) -> int:
     claim = arguments.claim
     if arguments.claim_file is not None:
         claim = config.read_text(arguments.claim_file, "the claim")
+    role = arguments.command.partition(" ")[0]
     enrolled = enrol(
         url=arguments.url,
         claim=claim.removeprefix("\ufeff").strip(),
@@ -70,14 +76,13 @@ def run_enrol(arguments: argparse.Namespace) -> int:
         wait_seconds=arguments.wait_seconds,
         on_waiting=_say_waiting,
         in_tpm=getattr(arguments, "tpm", False),
+        role=role,
+        replaces_fleet_key=getattr(arguments, "replace_fleet_key", False),
     )
     jobs = ", ".join(enrolled.jobs) or "none yet"
     sys.stderr.write(f"enrolled as {enrolled.node}; jobs: {jobs}\n")
-    if data is not None:
-        _link(enrolled.data_directory, data.resolve())
-    elif enrolled.data_directory is not None:
-        sys.stderr.write(f"if tasks read files, create or link: {enrolled.data_directory}\n")
-    role = arguments.command.partition(" ")[0]
+    if enrolled.data_directory is not None:
+        _connect_data(enrolled.data_directory, data, enrolled.earlier_data_directory)
     sys.stdout.write(f"hetertrain {role} --config {enrolled.settings}\n")
     if arguments.start:
         sys.stdout.flush()
@@ -88,9 +93,18 @@ def run_enrol(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _link(place: Path | None, folder: Path) -> None:
-    if place is None:
-        raise SettingsError("the claim is for a gateway, which has no data directory")
+def _connect_data(place: Path, given: Path | None, earlier: Path | None) -> None:
+    """Link the data directory to the ``given`` folder, or to that of the vehicle's earlier name."""
+    if given is not None:
+        _link(place, given.resolve())
+    elif earlier is not None and os.path.lexists(earlier) and not os.path.lexists(place):
+        _link(place, earlier.resolve())
+        sys.stderr.write(f"tasks keep reading {earlier.resolve()}, through the link {place}\n")
+    else:
+        sys.stderr.write(f"if tasks read files, create or link: {place}\n")
+
+
+def _link(place: Path, folder: Path) -> None:
     if os.path.realpath(place) == str(folder):
         return
     try:

@@ -15,16 +15,29 @@ from email.utils import parsedate_to_datetime
 from pathlib import Path
 
 import httpx2
-from cryptography.exceptions import InvalidSignature
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.x509.oid import NameOID
 
 from hetertrain.config import read_text
-from hetertrain.doctor.run import BUSY, SECONDS_MAX, Check, Finding, failed, ok, skipped
+from hetertrain.doctor.run import (
+    BUSY,
+    SECONDS_MAX,
+    Check,
+    Finding,
+    Status,
+    failed,
+    ok,
+    skipped,
+    warning,
+)
 from hetertrain.errors import ControlError, CredentialError, SettingsError, TpmError
 from hetertrain.identity.control import TIMEOUT_SECONDS, ControlClient
 from hetertrain.identity.security import Signer, certified_role, read_certificate, read_key
 from hetertrain.service import BrokerSettings
 from hetertrain.storage.database import owner_of
+from hetertrain.text import first_of, printable
 from hetertrain.transport.endpoint import is_in_tpm
 
 FREE_BYTES_MIN = 64 << 20
@@ -43,7 +56,7 @@ def node_checks(settings: BrokerSettings, node: str, directory: Path) -> list[Ch
     return [
         Check(("disk",), lambda: [check_disk(directory)], SECONDS_MAX, broken),
         Check(("clock",), lambda: [check_clock(settings)], SECONDS_MAX, REACH),
-        Check(("certificate",), lambda: [check_certificate(settings, node)], SECONDS_MAX, broken),
+        Check(("certificate",), lambda: [check_credentials(settings, node)], SECONDS_MAX, broken),
         Check(("control",), lambda: [check_control(settings)], SECONDS_MAX, REACH),
     ]
 
@@ -109,6 +122,40 @@ def control_offset_seconds(url: str) -> float | None:
         return None
     # A date is cut to the second.
     return (began + time.time()) / 2 - (theirs + 0.5)
+
+
+def check_credentials(settings: BrokerSettings, node: str) -> Finding:
+    """Check the node's certificate, and that its authority file holds only the fleet CA."""
+    finding, file = check_certificate(settings, node), settings.authority_file
+    if file is None or not (foreign := _foreign_certificates(Path(file))):
+        return finding
+    found = f"{file} also trusts {first_of(foreign, 3)}, which is not the fleet CA; {finding.found}"
+    advice = (
+        "unless you added that certificate, an impostor has answered the enrolment: revoke its "
+        "enrolment token and this node, and enrol under a new name in an empty directory"
+    )
+    if finding.status is Status.FAILED:
+        return failed(found, f"{advice}; otherwise {finding.advice}")
+    return warning(found, advice)
+
+
+def _foreign_certificates(file: Path) -> list[str]:
+    """Describe each certificate in an authority file whose key is not that of the first."""
+    try:
+        text = file.read_bytes()
+        own, *others = x509.load_pem_x509_certificates(text)
+        foreign = [
+            f"{printable(each.subject.rfc4514_string())} "
+            f"(SHA-256 {each.fingerprint(SHA256()).hex()})"
+            for each in others
+            if each.public_key() != own.public_key()
+        ]
+    except OSError:  # The certificate's check reports that.
+        return []
+    except (ValueError, x509.InvalidVersion, UnsupportedAlgorithm):
+        foreign, others = [], []
+    # OpenSSL also trusts forms that this parser skips or refuses, such as TRUSTED CERTIFICATE.
+    return foreign + ["an unreadable entry"] * (text.count(b"-----BEGIN ") > 1 + len(others))
 
 
 def check_certificate(settings: BrokerSettings, node: str) -> Finding:

@@ -8,7 +8,6 @@ certificate first, and trusts it only if its SHA-256 is the expected one.
 from __future__ import annotations
 
 import hashlib
-import hmac
 import io
 import json
 import ssl
@@ -21,8 +20,8 @@ from urllib.parse import urlsplit
 
 import httpx2
 
-from hetertrain.errors import ControlError, CredentialError, SettingsError
-from hetertrain.identity.security import fingerprint
+from hetertrain.errors import ControlError, SettingsError
+from hetertrain.identity.issued import pinned_authority
 from hetertrain.storage.files import reserved_temporary, write_whole
 from hetertrain.url_paths import check_path, url_path
 
@@ -199,7 +198,7 @@ def json_request(body: object, headers: Mapping[str, str] | None = None) -> dict
 
 def fetch_authority(url: str, expected: str) -> str:
     """Return the PEM certificate of a control plane's authority, if it has the ``expected``
-    SHA-256.
+    SHA-256. Any further certificate in the answer is dropped.
 
     Raises:
         CredentialError: it is another one: this is not the control plane that was meant.
@@ -212,11 +211,7 @@ def fetch_authority(url: str, expected: str) -> str:
             pem = str(_bounded(http, "GET", f"{PREFIX}/authority")["certificate"])
     except (httpx2.HTTPError, ControlError, ValueError, KeyError) as error:
         raise _unreachable(url, error) from error
-    if not hmac.compare_digest(fingerprint(pem).encode(), expected.lower().encode()):
-        raise CredentialError(
-            f"{url} has another authority than the claim or fingerprint says: check the address"
-        )
-    return pem
+    return pinned_authority(pem, expected)
 
 
 def _bounded(

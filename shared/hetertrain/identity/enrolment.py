@@ -9,20 +9,20 @@ from __future__ import annotations
 import datetime
 import os
 import random
+import re
 import ssl
 import threading
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
-from pydantic import BaseModel, Field, ValidationError
 
 from hetertrain.config import PREFIX, read_text
-from hetertrain.core.messages import GATEWAY_ROLE, Name, Text
+from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.core.retry import retry_seconds
 from hetertrain.errors import (
     ControlError,
@@ -32,10 +32,15 @@ from hetertrain.errors import (
     StoreError,
     TpmError,
 )
+from hetertrain.identity.issued import (
+    Enrolment,
+    holder_names,
+    to_pem,
+    verify_enrolment,
+    verify_renewal,
+)
 from hetertrain.identity.security import (
     KeyStore,
-    fingerprint,
-    is_issued_by,
     load_or_make_key,
     make_request,
     read_key,
@@ -44,16 +49,16 @@ from hetertrain.identity.security import (
     write_private,
 )
 from hetertrain.logging import get_logger
+from hetertrain.storage.earlier_names import record_renaming
 from hetertrain.storage.outputs import set_aside
 from hetertrain.transport.endpoint import is_in_tpm
-from hetertrain.wire.topics import is_name
 
 if TYPE_CHECKING:
     from tomlkit import TOMLDocument
 
 KEY_FILE = "node.key"
 NEXT_KEY_FILE = "node.key.next"
-"""A new key in the TPM waits here until it is certified, so a refusal leaves the old key in use."""
+"""A new key waits here until it is certified, so a refusal leaves the old key in use."""
 CERTIFICATE_FILE = "node.crt"
 AUTHORITY_FILE = "authority.crt"
 SETTINGS_FILE = "hetertrain.toml"
@@ -88,50 +93,27 @@ class Enrolled:
     settings: Path
     data_directory: Path | None = None
     """Where a vehicle's task finds its data; None for a gateway."""
+    earlier_data_directory: Path | None = None
+    """The data directory of the vehicle's previous name, if this enrolment has renamed it."""
 
 
-class _Broker(BaseModel, defer_build=True):
-    host: Annotated[str, Field(min_length=1, max_length=253)]
-    port: Annotated[int, Field(ge=1, le=65535)]
-    is_tls: bool
-    websocket_path: Text | None
+@dataclass(frozen=True, slots=True)
+class _Token:
+    """The parts of an enrolment token."""
 
-
-class _Answer(BaseModel, defer_build=True):
-    """What becomes a setting, of the answer to an enrolment."""
-
-    role: Literal["vehicle", "edge"]
-    """It names a section of the settings."""
-    jobs: list[Name]
-    broker: _Broker
+    secret: str = field(repr=False)
+    """What the control plane gets."""
     authority: str
-    certificate: str
+    """The fleet CA's fingerprint."""
+    fleet_key: str | None
+    """The fleet key's fingerprint, which the operator's machine appends."""
 
 
-def _check_answer(answer: Mapping[str, Any]) -> None:
-    if not isinstance(node := answer.get("node"), str) or not is_name(node):
-        # It becomes the folder of the node's state.
-        raise CredentialError(
-            f"the control plane calls this node {node!r:.128}, which is not a valid name"
-        )
-    try:
-        _Answer.model_validate(answer)
-    except ValidationError as error:
-        first = error.errors()[0]
-        where = ".".join(map(str, first["loc"]))
-        raise CredentialError(f"the enrolment is malformed: {where}: {first['msg']}") from error
-
-
-def authority_in(claim: str) -> str:
-    """Return the fingerprint of the authority that a claim's text ends with.
-
-    Raises:
-        CredentialError: the text is no claim.
-    """
-    parts = claim.split(".")
-    if len(parts) not in (4, 5) or parts[0] != CLAIM_PREFIX:
+def _read_token(claim: str) -> _Token:
+    found = re.fullmatch(rf"({CLAIM_PREFIX}\.[^.]*\.[^.]*\.([^.]*))(?:\.([0-9a-f]{{64}}))?", claim)
+    if found is None:
         raise CredentialError(f"a claim looks like {CLAIM_PREFIX}.….….…: copy all of it")
-    return parts[3]
+    return _Token(found[1], found[2], found[3])
 
 
 def enrol(
@@ -144,28 +126,38 @@ def enrol(
     wait_seconds: float,
     on_waiting: Callable[[], None],
     in_tpm: bool = False,
+    role: str = "vehicle",
+    replaces_fleet_key: bool = False,
 ) -> Enrolled:
     """Enrol this machine as ``node`` and write what it needs into ``directory``; to do so again is
     harmless. Wait for approval, where the claim asks for it.
 
-    With ``in_tpm``, a vehicle's key is created in the TPM unless it is there already. It replaces
-    any other key in ``directory``.
+    A new name gets a new key. With ``in_tpm``, a vehicle's key is created in the TPM unless it is
+    there already. Either replaces the key in ``directory``.
 
     Raises:
         CredentialError: the claim is malformed, somebody else answers at ``url``, or the TPM fails.
-        SettingsError: the key would be replaced while its agent runs.
+        SettingsError: the key would move to the TPM while its agent runs, or the token has another
+            fleet key than the settings and ``replaces_fleet_key`` is false.
         ControlError: it is refused, not approved in time, or nobody answers.
     """
     from hetertrain.identity.control import ControlClient, fetch_authority
 
-    pem = fetch_authority(url, authority_in(claim))
-    key_file = _key_in_tpm(directory) if in_tpm else directory / KEY_FILE
+    token, before = _read_token(claim), _stored_settings(directory, role)
+    pinned = str(before.get("fleet_key", "")).lower()
+    if pinned and token.fleet_key not in (None, pinned) and not replaces_fleet_key:
+        raise SettingsError(
+            f"this vehicle trusts the fleet key {pinned}, but the enrolment token names "
+            f"{token.fleet_key}: if the fleet's publisher confirms that, add --replace-fleet-key"
+        )
+    pem = fetch_authority(url, token.authority)
+    key_file = _choose_key(directory, node, in_tpm=in_tpm)
     store: KeyStore = "tpm" if is_in_tpm(key_file) else "file"
-    request = make_request(load_or_make_key(key_file), node, store=store)
+    key = load_or_make_key(key_file)
+    body = {"claim": token.secret, "request": make_request(key, node, store=store)}
     deadline = time.monotonic() + wait_seconds
     with ControlClient(url, authority_pem=pem) as client:
         while True:
-            body = {"claim": ".".join(claim.split(".")[:4]), "request": request}
             answer = client.request_as_node("/enrolments", body)
             if answer.get("certificate", "") is not None:
                 break
@@ -173,11 +165,10 @@ def enrol(
             if time.monotonic() >= deadline:
                 raise ControlError("approval_pending", "not approved yet: ask again later")
             threading.Event().wait(APPROVAL_POLL_SECONDS)
-    if fingerprint(str(answer.get("authority"))) != fingerprint(pem):
-        raise CredentialError(f"{url} answers with another authority than the claim names")
-    # The fleet key's fingerprint is for this machine alone: a server has no say in it.
-    fleet_key = (*claim.split("."), None)[4]
-    enrolled = write_enrolment(directory, url, answer, job, fleet_key)
+    verified = verify_enrolment(
+        answer, fingerprint=token.authority, node=node, role=role, key=key.public_key()
+    )
+    enrolled = write_enrolment(directory, url, verified, job, token.fleet_key)
     if key_file.name == NEXT_KEY_FILE:
         try:
             write_private(directory / KEY_FILE, key_file.read_bytes())
@@ -187,7 +178,22 @@ def enrol(
     return enrolled
 
 
-def _key_in_tpm(directory: Path) -> Path:
+def _choose_key(directory: Path, node: str, *, in_tpm: bool) -> Path:
+    """Return the file of the key to enrol with. It need not exist yet, unless it is a TPM's."""
+    current, following = directory / KEY_FILE, directory / NEXT_KEY_FILE
+    is_spent = False
+    with suppress(CredentialError):  # There is no certificate, or no next key.
+        held = _certificate(directory / CERTIFICATE_FILE)
+        # The directory may be a copy of another vehicle's, or the last change of key was cut short.
+        is_spent = (
+            holder_names(held) != {node} or held.public_key() == read_key(following).public_key()
+        )
+    if in_tpm or (is_spent and is_in_tpm(current)):
+        return _key_in_tpm(directory, keeps_current=not is_spent)
+    return following if is_spent else current
+
+
+def _key_in_tpm(directory: Path, *, keeps_current: bool) -> Path:
     """Return the file of a key that this machine's TPM signs with; create one if there is none."""
     from hetertrain.tpm.key import create_key, sign
 
@@ -199,7 +205,7 @@ def _key_in_tpm(directory: Path) -> Path:
                 raise
             return False
 
-    if works(directory / KEY_FILE):
+    if keeps_current and works(directory / KEY_FILE):
         return directory / KEY_FILE
     _require_stopped_agent(directory)
     if not works(file := directory / NEXT_KEY_FILE):
@@ -211,17 +217,21 @@ def _require_stopped_agent(directory: Path) -> None:
     """Refuse to replace the key of an agent that runs, which would go on signing with the old."""
     from hetertrain.storage.database import owner_of
 
-    document = _read_document(directory / SETTINGS_FILE)
-    settings = {**document.get("common", {}), **document.get("vehicle", {})}
+    settings = _stored_settings(directory, "vehicle")
     is_enrolled = {"node", "state_directory"} <= settings.keys()
     if is_enrolled and (process := owner_of(_data_directory(settings).parent)):
         raise SettingsError(f"stop the agent (process {process}) before its key is replaced")
 
 
+def _stored_settings(directory: Path, role: str) -> dict[str, Any]:
+    document = _read_document(directory / SETTINGS_FILE)
+    return {**document.get("common", {}), **document.get(role, {})}
+
+
 def write_enrolment(
     directory: Path,
     url: str,
-    answer: Mapping[str, Any],
+    enrolment: Enrolment,
     job: str | None,
     fleet_key: str | None = None,
 ) -> Enrolled:
@@ -229,26 +239,24 @@ def write_enrolment(
     only what the fleet decides is replaced: rules, budgets and comments are the owner's.
 
     Raises:
-        CredentialError: the answer is malformed; nothing was written.
         SettingsError: that file cannot be read.
     """
-    _check_answer(answer)
-    jobs = tuple(str(each) for each in answer["jobs"])
+    jobs, is_vehicle = enrolment.jobs, enrolment.role != GATEWAY_ROLE
     # A vehicle works on what the control plane says.
-    is_clear = len(jobs) == 1 and answer["role"] == GATEWAY_ROLE
+    is_clear = len(jobs) == 1 and not is_vehicle
     chosen = job or (jobs[0] if is_clear else None)
-    broker = answer["broker"]
+    broker = enrolment.broker
     directory = directory.resolve()
-    trusted, authority = directory / AUTHORITY_FILE, str(answer["authority"]).encode()
+    trusted, authority = directory / AUTHORITY_FILE, enrolment.authority.encode()
     if not trusted.is_file() or trusted.read_bytes() != authority:
         set_aside(directory, [AUTHORITY_FILE, CERTIFICATE_FILE])  # They are of another authority.
     write_private(trusted, authority)
-    write_private(directory / CERTIFICATE_FILE, str(answer["certificate"]).encode())
+    write_private(directory / CERTIFICATE_FILE, enrolment.certificate.encode())
     given: dict[str, str | int | None] = {
         "control_url": url,
-        "broker_host": str(broker["host"]),
-        "broker_port": int(broker["port"]),
-        "broker_websocket_path": broker["websocket_path"],
+        "broker_host": broker.host,
+        "broker_port": broker.port,
+        "broker_websocket_path": broker.websocket_path,
     }
     files = {
         "authority_file": AUTHORITY_FILE,
@@ -257,7 +265,7 @@ def write_enrolment(
         "tls_key_file": KEY_FILE,
     }
     for key, name in files.items():
-        given[key] = str(directory / name) if broker["is_tls"] else None
+        given[key] = str(directory / name) if broker.is_tls else None
 
     settings = directory / SETTINGS_FILE
     document = _read_document(settings)
@@ -270,21 +278,25 @@ def write_enrolment(
             common.pop(key, None)
         else:
             common[key] = value
-    own = document.setdefault(str(answer["role"]), {})
-    is_new_vehicle = "node" not in own and answer["role"] != GATEWAY_ROLE
+    own = document.setdefault(enrolment.role, {})
+    is_new_vehicle = "node" not in own and is_vehicle
     given_before = {*common, *own}
     own.update({k: v for k, v in SAFE_DEFAULTS.items() if is_new_vehicle and k not in given_before})
-    if own.get("node", answer["node"]) != answer["node"]:
-        # The cloud chooses the name, and must not get a fresh privacy budget by changing it.
-        ledger = _data_directory({**common, **own}).with_name("privacy")
+    earlier = None
+    if is_vehicle and own.get("node", enrolment.node) != enrolment.node:
+        earlier = _data_directory({**common, **own})
+        if earlier.parent.exists():
+            record_renaming(earlier.parent, earlier.parent.with_name(enrolment.node))
+        # A new name must not bring a fresh privacy budget.
+        ledger = earlier.with_name("privacy")
         if ledger.exists() and "privacy_directory" not in common:
             own.setdefault("privacy_directory", str(ledger))
-    own["node"] = str(answer["node"])
-    if fleet_key is not None and answer["role"] != GATEWAY_ROLE:
+    own["node"] = enrolment.node
+    if fleet_key is not None and is_vehicle:
         own["fleet_key"] = fleet_key
     write_private(settings, document.as_string().encode())
-    data = None if answer["role"] == GATEWAY_ROLE else _data_directory({**common, **own})
-    return Enrolled(str(answer["node"]), jobs, settings, data)
+    data = _data_directory({**common, **own}) if is_vehicle else None
+    return Enrolled(enrolment.node, jobs, settings, data, earlier)
 
 
 def _data_directory(settings: Mapping[str, Any]) -> Path:
@@ -334,26 +346,13 @@ def install_renewal(
         CredentialError: the answer has no certificate for our key; nothing was written.
         StoreError: a file cannot be written.
     """
-    try:
-        pem, authority_pem = str(answer["certificate"]), str(answer["authority"])
-        certificate = x509.load_pem_x509_certificate(pem.encode())
-        authority = x509.load_pem_x509_certificate(authority_pem.encode())
-    except (KeyError, TypeError, ValueError) as error:
-        raise CredentialError(f"the answer to a renewal has no certificate: {error!r}") from error
-    if certificate.public_key() != _certificate(certificate_file).public_key():
-        raise CredentialError("the renewed certificate is for another key")
     # The file may be the owner's bundle of several authorities.
     trusted = x509.load_pem_x509_certificates(authority_file.read_bytes())
-    extended = [authority if _extends(authority, each) else each for each in trusted]
-    is_new = rewrite(certificate_file, pem)
-    if extended != trusted:
-        rewrite(authority_file, "".join(c.public_bytes(Encoding.PEM).decode() for c in extended))
+    renewal = verify_renewal(answer, _certificate(certificate_file), trusted)
+    is_new = rewrite(certificate_file, to_pem(renewal.certificate))
+    if renewal.trusted != trusted:
+        rewrite(authority_file, to_pem(*renewal.trusted))
     return is_new
-
-
-def _extends(new: x509.Certificate, old: x509.Certificate) -> bool:
-    is_same = new.public_key() == old.public_key() and is_issued_by(new, old)
-    return is_same and new.not_valid_after_utc > old.not_valid_after_utc
 
 
 def is_renewal_due(certificate_file: Path, now: datetime.datetime) -> bool:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from hetertrain.identity.issued import Enrolment
+
 URL = "https://cloud.example.org:8443"
 
 
@@ -17,3 +19,7 @@ def answer(*jobs: str, is_tls: bool = True, **broker: Any) -> dict[str, Any]:
         "certificate": "certificate",
         "broker": place | broker,
     }
+
+
+def verified(*jobs: str, node: str = "car-1", **broker: Any) -> Enrolment:
+    return Enrolment(**answer(*jobs, **broker) | {"node": node})

@@ -15,7 +15,7 @@ from hetertrain_cloud.operator.job_requests import _read_options
 from hetertrain_cloud.options import JobOptions
 from hetertrain_lab.sim.scenario import load_scenario
 from hetertrain_vehicle.training.trainer_process import node_of
-from tests.support.nodes.enrolment import URL, answer
+from tests.support.nodes.enrolment import URL, verified
 from tests.support.nodes.settings_files import vehicle
 
 RULE = '["Vehicle.Speed < 1"]'
@@ -120,7 +120,7 @@ def test_a_mistake_in_a_job_or_scenario_is_named(read, text: str, hint: str) -> 
 
 
 def test_enrolment_names_the_data_folder_and_leaves_room_for_a_link(tmp_path: Path) -> None:
-    enrolled = write_enrolment(tmp_path / "car", URL, answer(), None)
+    enrolled = write_enrolment(tmp_path / "car", URL, verified(), None)
     assert enrolled.data_directory == node_of(vehicle(enrolled.settings)).data_directory
     assert not enrolled.data_directory.exists()
 

@@ -21,7 +21,7 @@ from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig
 from hetertrain.core.private import PRIVATE
 from hetertrain.errors import ControlError, CredentialError, FrameError, LayoutError
 from hetertrain.identity.control import ControlClient
-from hetertrain.identity.enrolment import write_enrolment
+from hetertrain.identity.issued import verify_enrolment
 from hetertrain.logging import silent_logger
 from hetertrain.ota.downloads import Downloads
 from hetertrain.ota.messages import Recall
@@ -240,11 +240,9 @@ def test_a_node_is_not_awaited_for_ever_because_it_names_a_long_period():
 @pytest.mark.parametrize(
     "hostile", [answer() | {"role": "common"}, answer("../x"), answer(port=0), answer(host=None)]
 )
-def test_a_malformed_enrolment_writes_nothing(tmp_path, hostile):
+def test_a_malformed_enrolment_is_refused(hostile):
     with pytest.raises(CredentialError, match="malformed"):
-        write_enrolment(tmp_path, URL, hostile, None)
-
-    assert not list(tmp_path.iterdir())
+        verify_enrolment(hostile, fingerprint="", node="car-1", role="vehicle", key=None)
 
 
 @pytest.mark.parametrize("parts", [iter(lambda: b" " * 65536, None), [b"[]"], [b"[" * 100_000]])

@@ -12,7 +12,7 @@ from hetertrain.core.frames import Message, pack, unpack
 from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.errors import CredentialError, FrameError
 from hetertrain.identity.check_in import CellJob
-from hetertrain.identity.enrolment import write_enrolment
+from hetertrain.identity.issued import verify_enrolment
 from hetertrain.logging import silent_logger
 from hetertrain.ota.downloads import Downloads
 from hetertrain.ota.messages import Recall, Release
@@ -20,12 +20,13 @@ from hetertrain.ota.packages import sign_release
 from hetertrain.ota.release import Manifest
 from hetertrain.privacy.statistics import check_file_name
 from hetertrain.wire.files import FileChunk, FileRequest
-from hetertrain_vehicle.ota.assignment import FILE, Choice
+from hetertrain_vehicle.ota.assignment import Choice
+from hetertrain_vehicle.ota.stored_assignment import FILE
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.compat.stored import files
 from tests.support.nodes.assignments import TASK, choice, order, taken
 from tests.support.nodes.car import Car
-from tests.support.nodes.enrolment import URL, answer
+from tests.support.nodes.enrolment import answer
 from tests.support.nodes.files import NAME, uplink
 from tests.support.nodes.owners_files import OWNERS_FILES, furnish, job_of
 from tests.support.nodes.publishers import ANNA, FINGERPRINT, LIST
@@ -184,8 +185,8 @@ def test_a_job_whose_needs_are_malformed_ends_no_agent(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["", *NO_NAMES])
-def test_an_enrolment_under_a_path_writes_nothing(tmp_path: Path, name: str) -> None:
-    with pytest.raises(CredentialError, match="not a valid name"):
-        write_enrolment(tmp_path, URL, answer() | {"node": name}, None)
-
-    assert not list(tmp_path.iterdir())
+def test_an_enrolment_under_a_path_is_refused(name: str) -> None:
+    with pytest.raises(CredentialError, match="malformed"):
+        verify_enrolment(
+            answer() | {"node": name}, fingerprint="", node="car-1", role="vehicle", key=None
+        )

@@ -11,7 +11,7 @@ from hetertrain.config import load
 from hetertrain.errors import SettingsError
 from hetertrain.identity.enrolment import write_enrolment
 from hetertrain_vehicle.settings import VehicleSettings
-from tests.support.nodes.enrolment import URL, answer
+from tests.support.nodes.enrolment import URL, verified
 
 OWNERS = """
 # Only in the depot.
@@ -24,14 +24,14 @@ megabytes_per_month = { cellular = 500 }
 
 
 def test_to_enrol_again_leaves_the_owners_rules_budgets_and_comments(tmp_path: Path) -> None:
-    file = write_enrolment(tmp_path, URL, answer("fleet"), None).settings
+    file = write_enrolment(tmp_path, URL, verified("fleet"), None).settings
     first = load(VehicleSettings, {}, file).settings
     assert (first.node, first.job, first.broker_host) == ("car-1", "", "broker")
     assert first.state_directory == tmp_path / "state"
     moved = file.read_text().replace(str(tmp_path / "state"), str(tmp_path / "moved"))
     file.write_text(moved + OWNERS)
 
-    again = answer("fleet", "another", host="elsewhere", websocket_path="/mqtt")
+    again = verified("fleet", "another", host="elsewhere", websocket_path="/mqtt")
     assert write_enrolment(tmp_path, URL, again, None).settings == file
 
     settings = load(VehicleSettings, {}, file).settings
@@ -43,8 +43,8 @@ def test_to_enrol_again_leaves_the_owners_rules_budgets_and_comments(tmp_path: P
 
 
 def test_what_a_fleet_no_longer_says_is_taken_out_of_the_settings(tmp_path: Path) -> None:
-    write_enrolment(tmp_path, URL, answer("fleet", websocket_path="/mqtt"), None)
-    file = write_enrolment(tmp_path, URL, answer("fleet", is_tls=False), None).settings
+    write_enrolment(tmp_path, URL, verified("fleet", websocket_path="/mqtt"), None)
+    file = write_enrolment(tmp_path, URL, verified("fleet", is_tls=False), None).settings
     assert tomllib.loads(file.read_text())["common"].keys() == {
         "control_url",
         "broker_host",
@@ -56,5 +56,5 @@ def test_what_a_fleet_no_longer_says_is_taken_out_of_the_settings(tmp_path: Path
 def test_settings_that_cannot_be_read_are_left_as_they_are(tmp_path: Path) -> None:
     (tmp_path / "hetertrain.toml").write_text("train_when = [")
     with pytest.raises(SettingsError, match="cannot read the settings"):
-        write_enrolment(tmp_path, URL, answer("fleet"), None)
+        write_enrolment(tmp_path, URL, verified("fleet"), None)
     assert (tmp_path / "hetertrain.toml").read_text() == "train_when = ["

@@ -24,6 +24,7 @@ from hetertrain_cloud.key_holders import KeyHolders
 from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
 from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.assignments import choice, order
+from tests.support.nodes.enrolment import verified
 from tests.support.privacy.key_holder import BLT, SCOPE, holder, reports, terms
 
 
@@ -228,11 +229,9 @@ def test_the_owners_budget_covers_all_plans_and_is_never_refunded(tmp_path, kind
 
 
 def test_enrolment_under_another_name_keeps_the_ledger(tmp_path):
-    broker = {"host": "h", "port": 1, "websocket_path": None, "is_tls": False}
-    answer = {"jobs": [], "role": "vehicle", "broker": broker, "authority": "a", "certificate": "c"}
-    write_enrolment(tmp_path, "https://h", answer | {"node": "old"}, None)
+    write_enrolment(tmp_path, "https://h", verified(node="old"), None)
     (ledger := tmp_path / "state" / "old" / "privacy").mkdir(parents=True)
-    enrolled = write_enrolment(tmp_path, "https://h", answer | {"node": "new"}, None)
+    enrolled = write_enrolment(tmp_path, "https://h", verified(node="new"), None)
     assert f'privacy_directory = "{ledger}"' in enrolled.settings.read_text()
 
 

@@ -19,7 +19,7 @@ from hetertrain_vehicle.checks import vehicle_checks
 from hetertrain_vehicle.rules.budgets import Ledger
 from hetertrain_vehicle.rules.privacy import PrivacyBudget, PrivacyRules
 from hetertrain_vehicle.settings import BUDGET_SETTINGS, VehicleSettings
-from tests.support.nodes.enrolment import URL, answer
+from tests.support.nodes.enrolment import URL, verified
 from tests.support.nodes.settings_files import vehicle
 from tests.support.privacy.key_holder import SCOPE, holder, terms
 
@@ -100,14 +100,14 @@ def test_a_process_that_charges_the_budget_is_given_all_its_settings():
 
 
 def test_a_first_enrolment_writes_safe_defaults_and_a_later_one_changes_none(tmp_path):
-    path = write_enrolment(tmp_path, URL, answer(), None).settings
+    path = write_enrolment(tmp_path, URL, verified(), None).settings
     pinned = vehicle(path).model_copy(update=PIN | {"signals": "file:signals.json"})
     assert (pinned.job_rule_signals, pinned.allow_without_noise) == ((), False)
     assert not any("pin" in risk or "rules" in risk for risk, _ in pinned.unsafe_defaults())
 
     lines = [each for each in path.read_text().splitlines() if "without_noise" not in each]
     path.write_text("\n".join(lines))
-    write_enrolment(tmp_path, URL, answer(), None)
+    write_enrolment(tmp_path, URL, verified(), None)
     assert vehicle(path).allow_without_noise is None
 
 

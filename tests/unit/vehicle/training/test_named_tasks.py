@@ -18,7 +18,7 @@ from hetertrain_vehicle.checks import vehicle_checks
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.training.trainer_process import TrainerProcess
 from tests.support.nodes.assignments import TASK, choice, taken
-from tests.support.nodes.enrolment import URL, answer
+from tests.support.nodes.enrolment import URL, verified
 from tests.support.nodes.files import NAME
 from tests.support.nodes.owners_files import job_of
 from tests.support.nodes.publishers import FINGERPRINT
@@ -74,7 +74,7 @@ def test_no_job_names_a_module_of_python_itself(tmp_path):
 
 
 def test_a_new_enrolment_trusts_the_driving_task_alone_and_an_old_one_warns(tmp_path):
-    file = write_enrolment(tmp_path, URL, answer(), None).settings
+    file = write_enrolment(tmp_path, URL, verified(), None).settings
     new = load(VehicleSettings, {}, file).settings
     old = named(tmp_path, TASK).settings()
 
