@@ -22,9 +22,10 @@ def parked(browser: Browser, tmp_path) -> Iterator[Looker]:
     cloud = Production(tmp_path)
     try:
         cloud.start()
-        looker, key = Looker(browser, cloud.url, PASSWORD), load_or_make_key(tmp_path / "key")
+        looker = Looker(browser, cloud.url, PASSWORD)
         claim = looker.ask("POST", "/claims", {"role": "vehicle", "uses": 20})["secret"]
         for number in range(20):
+            key = load_or_make_key(tmp_path / f"{number}.key")
             body = {"claim": claim, "request": make_request(key, f"car-{number}")}
             looker.ask("POST", "/enrolments", body)
         yield looker

@@ -204,5 +204,5 @@ def enrol(bench: Bench, client: TestClient, names: list[str], **claim: Any) -> N
     """Enrol nodes with one claim for all."""
     secret = bench.claim(client, uses=len(names), **claim)
     for name in names:
-        body = {"claim": secret, "request": bench.request(name, key="all")}
+        body = {"claim": secret, "request": bench.request(name)}
         assert client.post("/api/v1/enrolments", json=body).status_code in (200, 202)

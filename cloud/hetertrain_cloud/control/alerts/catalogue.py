@@ -283,6 +283,13 @@ CATALOGUE = {
         "it. A parked node renews when it starts, even after the expiry.",
         page="/claims",
     ),
+    "key_shared": Entry(
+        "node",
+        "warning",
+        "An enrolled vehicle has the same key as another node, even one that has left the fleet.",
+        "Whoever has that key can act as each of these vehicles. On each, stop the agent, delete "
+        "`node.key`, and enrol again with a token from `hetertrain claim create --node NAME`.",
+    ),
     "package_damaged": Entry(
         "node",
         "warning",

@@ -14,6 +14,7 @@ from hetertrain_cloud.control import cells
 from hetertrain_cloud.control.alerts.catalogue import Alert, raised
 from hetertrain_cloud.control.db.problems import many, some_names
 from hetertrain_cloud.control.db.tables import Cell, Node
+from hetertrain_cloud.control.nodes.enrolment import vehicles_sharing_keys
 from hetertrain_cloud.control.nodes.events import OFFLINE
 from hetertrain_cloud.control.nodes.fleet import EXPIRING, Counts, NodeFilter
 from hetertrain_cloud.control.plane import ControlPlane
@@ -66,6 +67,11 @@ def _nodes(
             unseen(is_gateway, GATEWAY_UNSEEN),
             "active gateway has not been seen for 24 hours",
             "active gateways have not been seen for 24 hours",
+        ),
+        "key_shared": (
+            vehicles_sharing_keys(transaction),
+            "vehicle has the same key as another node",
+            "vehicles have the same key as another node",
         ),
         "package_damaged": (
             sorted(filter(plane.live.is_online, damaged)),

@@ -220,7 +220,7 @@ class Node(Table):
     state: Mapped[str] = mapped_column(String(16))
     labels: Mapped[dict[str, str]] = mapped_column(JSON)
     claim: Mapped[str] = mapped_column(ForeignKey("claim.id"))
-    public_key: Mapped[str] = mapped_column(_DIGEST)
+    public_key: Mapped[str] = mapped_column(_DIGEST, index=True)
     """SHA-256 of the key's DER form."""
     request: Mapped[str] = mapped_column(Text)
     """The node's newest certificate request, PEM."""

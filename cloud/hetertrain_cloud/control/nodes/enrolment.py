@@ -126,7 +126,7 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
 
     Raises:
         ProblemError: 403, the claim is wrong, expired, used up or for another node; 409, the name
-            is or was another node's; 422, the request is malformed.
+            or the key is another node's; 422, the request is malformed.
     """
     name, public_key = _read(request_pem)
     claim = _claim(change, claim_text)
@@ -147,6 +147,8 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
     if node is not None and claim.node != name and not _is_cell_again(change, node, claim):
         text = f"there is already a node {name}: choose another name, or create a claim for it"
         raise conflict("node_exists", text)
+    if node is None or node.public_key != digest:  # Nodes that already share a key may keep it.
+        _check_key_is_unused(change, digest)
     claim.uses += 1
     change = replace(change, actor=f"claim {claim.id}")
     if node is None:
@@ -161,6 +163,28 @@ def enrol(change: Change, authority: Authority, claim_text: str, request_pem: st
     if not claim.needs_approval:
         _certify(change, authority, node)
     return Enrolled(node, True)
+
+
+def _check_key_is_unused(change: Change, public_key: str) -> None:
+    """Refuse another node's key, with which either could renew the other's certificate.
+
+    A decommissioned node's key passes, because agents up to 0.6.0 keep their key when renamed.
+    """
+    holders = select(Node.name).where(Node.public_key == public_key, Node.state != "decommissioned")
+    if change.transaction.scalar(holders.limit(1)) is not None:
+        raise conflict(
+            "key_in_use",
+            "another node has enrolled with this key: delete node.key and any node.key.next in the "
+            "directory, and enrol again",
+        )
+
+
+def vehicles_sharing_keys(transaction: Transaction) -> list[str]:
+    """Return the enrolled vehicles whose key is also that of another node, in any state."""
+    shared = select(Node.public_key).group_by(Node.public_key).having(func.count() > 1)
+    query = select(Node.name, Node.state, Node.role).where(Node.public_key.in_(shared))
+    rows = transaction.execute(query)
+    return sorted(name for name, state, role in rows if state in ENROLLED and role != GATEWAY_ROLE)
 
 
 def _is_cell_again(change: Change, node: Node, claim: Claim) -> bool:

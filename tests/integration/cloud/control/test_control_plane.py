@@ -64,10 +64,10 @@ def test_pages_of_nodes_are_whole_though_nodes_come_meanwhile(any_bench: Bench) 
     client = any_bench.client()
     secret = any_bench.claim(client, uses=100)
     for number in range(5):
-        body = {"claim": secret, "request": any_bench.request(f"car-{number}", key="all")}
+        body = {"claim": secret, "request": any_bench.request(f"car-{number}")}
         client.post("/api/v1/enrolments", json=body)
     first = client.get("/api/v1/nodes?limit=2").json()
-    body = {"claim": secret, "request": any_bench.request("car-00", key="all")}
+    body = {"claim": secret, "request": any_bench.request("car-00")}
     client.post("/api/v1/enrolments", json=body)
     rest = client.get(f"/api/v1/nodes?limit=10&cursor={first['next_cursor']}").json()
 

@@ -61,7 +61,7 @@ def test_while_many_nodes_enrol_at_once_the_api_answers_others(bench: Bench) -> 
     claim = bench.claim(bench.client(), uses=60)
     broker = bench.plane.access = SlowBroker()
     bodies = [
-        {"claim": claim, "request": bench.request(f"car-{number}", key="all")}
+        {"claim": claim, "request": bench.request(f"car-{number}")}
         for number in range(60)
     ]
     with ThreadPoolExecutor(61) as pool, bench.client() as client:  # One loop for all requests.

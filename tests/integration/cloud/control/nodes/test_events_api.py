@@ -40,7 +40,7 @@ def test_a_nodes_timeline_has_what_was_done_to_it_and_what_it_said(any_bench: Be
     any_bench.clock.move(days=20)
     patch = {"labels": {"region": "north"}}
     client.patch("/api/v1/nodes/car-1", json=patch, headers={"If-Match": "*"})
-    renewed = client.post("/api/v1/renewals", json={"request": any_bench.request("car-1", "all")})
+    renewed = client.post("/api/v1/renewals", json={"request": any_bench.request("car-1")})
     assert renewed.status_code == 200
     any_bench.clock.move(seconds=60)
     any_bench.plane.save_events()
