@@ -78,7 +78,8 @@ def come_back(plane: Plane, request: Request) -> Response:
     try:
         _limit(request)
         attempt = _attempt_of(plane, request, cookie)
-        result = sign_in.finish(plane, attempt, _code_of(plane, request))
+        code = _code_of(plane, request)
+        result = sign_in.finish(plane, attempt, code, names_issuer="iss" in request.query_params)
         if isinstance(result, Attempt):
             response = _to_provider(plane, result)
         elif attempt.challenge is not None:

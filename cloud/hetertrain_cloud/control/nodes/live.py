@@ -389,7 +389,13 @@ class LiveFleet:
             if change == self._change:
                 return change, [], []
             nodes = [seen.state for seen in self._nodes.values() if seen.change > change]
-            jobs = [status for status, _, number in self._statuses.values() if number > change]
+            # A stopped job's last status may name vehicles that were forgotten since.
+            oldest = self.clock() - STATUS_SECONDS_MAX
+            jobs = [
+                status
+                for status, at, number in self._statuses.values()
+                if number > change and at >= oldest
+            ]
             return self._change, nodes, jobs
 
     def pop_unsaved(self) -> list[str]:

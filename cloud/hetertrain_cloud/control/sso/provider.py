@@ -81,6 +81,11 @@ class Provider:
         """The scopes that the provider advertises, or else those that most providers know."""
         return self._metadata.get("scopes_supported") or ("profile", "offline_access")
 
+    @property
+    def names_issuer(self) -> bool:
+        """Whether the provider promises an ``iss`` in each redirect back to us (RFC 9207)."""
+        return self._metadata.get("authorization_response_iss_parameter_supported") is True
+
     def authorization_url(self, redirect_uri: str, parameters: Mapping[str, str]) -> str:
         """Return where to send the browser. ``parameters`` has state, nonce and code_verifier."""
         with _problems("preparing the sign-in"):

@@ -71,8 +71,12 @@ def authorization_url(plane: ControlPlane, attempt: Attempt) -> str:
         return party_of(plane).connect().authorization_url(attempt.redirect_uri, parameters)
 
 
-def finish(plane: ControlPlane, attempt: Attempt, code: str) -> str | Attempt:
+def finish(
+    plane: ControlPlane, attempt: Attempt, code: str, *, names_issuer: bool
+) -> str | Attempt:
     """Redeem the provider's authorization code, and let the user in.
+
+    ``names_issuer`` tells whether the redirect that brought the code named our issuer.
 
     Returns:
         The secret of a new session, or the one-time code if the attempt is a terminal's. If the
@@ -84,6 +88,8 @@ def finish(plane: ControlPlane, attempt: Attempt, code: str) -> str | Attempt:
     party, asked_at = party_of(plane), plane.now()
     with _calling_provider():
         provider = party.connect()
+        if provider.names_issuer and not names_issuer:
+            raise ProblemError(403, "sso_refused", "the answer does not name its issuer")
         identity, grant = provider.redeem(
             code,
             redirect_uri=attempt.redirect_uri,

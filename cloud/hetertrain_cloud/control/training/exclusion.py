@@ -18,6 +18,7 @@ from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import ForgottenNode, Job, Node
+from hetertrain_cloud.control.nodes.enrolment import CERTIFICATE_LIFETIME
 from hetertrain_cloud.control.nodes.share import STORED, Share
 from hetertrain_cloud.control.plane import ControlPlane
 from hetertrain_cloud.control.training.models import kept
@@ -95,7 +96,8 @@ def exclusions_of(transaction: Transaction, job: Job) -> Exclusions:
     fits = cache(lambda labels: not job.missing(json.loads(labels)))  # Many have the same.
     departed = {name for name, state, own, _ in vehicles if state != "active" or not fits(own)}
     others = {name for name, *_, share in vehicles if Share.read(share).job not in ("", job.name)}
-    since = ForgottenNode.requested_at >= job.created_at
+    # Until its certificate expires, a gateway can relay what a forgotten vehicle signs.
+    since = ForgottenNode.requested_at >= job.created_at - CERTIFICATE_LIFETIME
     return Exclusions(
         forgotten=frozenset(transaction.scalars(select(ForgottenNode.name).where(since))),
         excluded=frozenset(job.excluded or ()),

@@ -18,6 +18,7 @@ from hetertrain.core.messages import NodeState
 from hetertrain_cloud.control.db import audit
 from hetertrain_cloud.control.db.tables import Sample, Table
 from hetertrain_cloud.control.upkeep import history
+from tests.support.builders import make_status
 from tests.support.cloud.control import JOB, PASSWORD, Bench, code, say
 from tests.support.paths import ROOT
 
@@ -256,6 +257,14 @@ def test_live_events_carry_the_newest_state_of_what_changed(bench: Bench) -> Non
     text = bench.client().get("/api/v1/events?seconds=0.1").text
     assert "event: node" in text
     assert '"doing": "training"' in text
+
+
+def test_live_events_leave_out_the_last_status_of_a_job_that_has_stopped(bench):
+    live = bench.plane.live
+    for job, at in (("stopped", 0.0), ("running", 60.0)):
+        live.clock = lambda at=at: at
+        live.on_status(make_status(job=job, cell="cloud"))
+    assert [status.job for status in live.since(0)[2]] == ["running"]
 
 
 @pytest.mark.parametrize("end", ["token revoked", "token expired", "logged out", "deactivated"])

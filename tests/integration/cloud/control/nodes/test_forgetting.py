@@ -486,3 +486,13 @@ def test_a_running_cloud_forgets_a_vehicle_and_its_broker_does_too(tmp_path):
     (tmp_path / "cloud" / "keys").mkdir()
     assert places_with(tmp_path / "cloud", OWNER) == {"audit_entry"}
     assert places_with(tmp_path / "cloud", WORDS) == set()
+
+
+@pytest.mark.parametrize(("days", "refused"), [(29, {CAR}), (31, set())])
+def test_a_later_job_refuses_it_until_its_certificate_has_expired(bench, sold, days, refused):
+    sold.post(FORGET)
+    bench.clock.move(days=days)
+    later = Job(name="later", created_at=bench.clock.now(), specification={})
+
+    with bench.plane.database.read() as transaction:
+        assert exclusions_of(transaction, later).forgotten == refused

@@ -142,6 +142,8 @@ def test_an_answer_counts_only_for_the_attempt_that_asked(company):
     stolen = re.sub("code=[^&]+", re.search("code=[^&]+", back)[0], others_back)
     assert "invalid_grant" in refusal(other.get(stolen))
     assert "another issuer" in refusal(own.get(back.replace("iss=https", "iss=other")))
+    unnamed = company.authorize(own.get(START), "kim").replace("iss=", "other=")
+    assert "does not name its issuer" in refusal(own.get(unnamed))
     late = company.authorize(own.get(START), "kim")
     company.bench.clock.move(minutes=10)
     assert "expired" in refusal(own.get(late))
