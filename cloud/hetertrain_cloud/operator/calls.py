@@ -15,6 +15,7 @@ from hetertrain.cli.table import print_json as print_json
 from hetertrain.errors import SettingsError
 from hetertrain.text import first_of, printable
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.operator.answers import reading_answers
 from hetertrain_cloud.operator.login import URL_VARIABLE, connect
 
 LIST_PAGE, LIST_DEFAULT = 200, 1000
@@ -76,15 +77,16 @@ def call(
     call: str,
     *arguments: Argument,
     shows: str = "",
-    adds: Callable[[Row], Row] = lambda answer: answer,
+    adds: Callable[[Any, Row], Row] = lambda _client, answer: answer,
     prints: Callable[[argparse.Namespace, Row], None] | None = None,
 ) -> Command:
     """Return the command for a call such as ``POST /jobs/{name}/start``. Arguments that the path
     does not name are the body. ``shows`` is the one field of the answer that people need; ``adds``
-    what this machine has to add to the answer; ``prints`` replaces the table of all fields.
+    checks and completes the answer, given the client; ``prints`` replaces the table of all fields.
     """
     method, path = call.split()
 
+    @reading_answers()
     def run(client: Any, a: argparse.Namespace) -> None:
         where, body = _filled(path, a), _given(arguments, path, a)
         if method == "DELETE":
@@ -93,7 +95,7 @@ def call(
         if method == "GET":
             answer = client.get(where)
         elif method == "POST":
-            answer = adds(client.post(where, body or None))
+            answer = adds(client, client.post(where, body or None))
         else:
             answer = client.change(method, where, body)
         if not shows or a.json:
@@ -102,7 +104,7 @@ def call(
         lines = answer[shows]
         if shows == "secret":  # A token can expire sooner than was asked: with its creator's login.
             at = (answer.get("token") or answer.get("claim") or {}).get("expires_at")
-            ends = f"; it expires on {at[:10]}" if at else ""
+            ends = f"; it expires on {printable(at[:10])}" if at else ""
             sys.stderr.write(f"keep this secret: it is not shown again{ends}\n")
         for line in [lines] if isinstance(lines, str) else lines:
             sys.stdout.write(f"{printable(line)}\n")
@@ -123,6 +125,7 @@ def listing(
     ``readable`` rewrites a row for the table; ``note`` gives what to say of a row below it.
     """
 
+    @reading_answers()
     def run(client: Any, a: argparse.Namespace) -> None:
         where, query = _filled(path, a), _given(arguments, path, a)
         found, total = _read(client, where, query, a.limit + 1)

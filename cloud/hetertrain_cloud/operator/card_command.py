@@ -3,23 +3,22 @@
 from __future__ import annotations
 
 import argparse
-import base64
 import json
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from hetertrain.core.frames import unpack_as
 from hetertrain.errors import CredentialError
-from hetertrain.ota.messages import Publishers, Release
-from hetertrain.ota.packages import check_release, digest_of
-from hetertrain.ota.release import Manifest
+from hetertrain.ota.packages import digest_of
 from hetertrain.storage.files import sha256_of, write_whole
 from hetertrain.storage.outputs import replacing
 from hetertrain.text import printable
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.control.ota import facts
+from hetertrain_cloud.operator.answers import reading_answers
 from hetertrain_cloud.operator.calls import Row, argument, command, print_json
+from hetertrain_cloud.operator.proofs import verify
 from hetertrain_cloud.operator.publishers import Keys
 from hetertrain_cloud.text.card_text import markdown
 
@@ -39,34 +38,28 @@ def card_of(release: Row, proof: Row, fleet_key: str = "") -> dict[str, Any]:
             that the proof names, and says that it was not compared.
 
     Raises:
-        CredentialError: the signature is wrong, or a fact is not what was signed.
+        CredentialError: the signature is wrong, or a fact is missing or not what was signed.
     """
-    text = proof["manifest"].encode()
-    signed = Release(
-        manifest=text,
-        publisher=proof["publisher"],
-        publishers=base64.b64decode(proof["publishers"]),
-        signature=base64.b64decode(proof["signature"]),
-    )
-    named_key = digest_of(unpack_as(Publishers, signed.publishers).fleet_key)
-    check_release(signed, fleet_key or named_key, is_shadow=proof["is_shadow"])
-    manifest = Manifest.model_validate_json(text)
-    if (name := f"{manifest.job}-{manifest.number}") != release["name"]:
-        raise CredentialError(f"the signed manifest is that of {name}, not of {release['name']}")
+    name, keys = release["name"], Keys.here()
+    proven = verify(proof, name, fleet_key or None)
+    manifest = proven.manifest
+    is_own_fleet = bool(fleet_key) and fleet_key == keys.fleet_key
+    is_revoked = is_own_fleet and keys.has_revoked(proven.publisher, proven.publishers)
     if manifest.facts != (facts.digest_of(proof["facts"]) if proof["facts"] else ""):
         raise CredentialError(f"the facts of {name} are not those that were signed")
     try:
         found, num_erased = facts.read(proof["facts"])
     except ValueError as error:
-        raise CredentialError(f"the facts of {name} are malformed: {error}") from error
+        raise CredentialError(f"the facts of {name} cannot be verified: {error}") from error
     return {
         "release": name,
-        "digest": digest_of(text),
+        "digest": digest_of(proven.text),
         "signature": {
-            "publisher": signed.publisher,
-            "fleet_key": named_key,
+            "publisher": proven.publisher,
+            "fleet_key": digest_of(proven.publishers.fleet_key),
             "is_fleet_key_known": bool(fleet_key),
-            "is_shadow": proof["is_shadow"],
+            "is_shadow": proven.is_shadow,
+            "is_revoked": is_revoked,
         },
         "signed": {
             "manifest": manifest.model_dump(mode="json"),
@@ -81,29 +74,51 @@ def card_of(release: Row, proof: Row, fleet_key: str = "") -> dict[str, Any]:
     }
 
 
+def _gaps(card: Row) -> Iterator[str]:
+    """Say what a card leaves unproven."""
+    signature, signed = card["signature"], card["signed"]
+    if not signature["is_fleet_key_known"]:
+        yield (
+            "this machine has no fleet key, so anyone may have signed the release. Compare "
+            f"{signature['fleet_key']} with your fleet key's fingerprint"
+        )
+    if signature["is_revoked"]:
+        yield f"the key with which {signature['publisher']} signed the release was revoked"
+    if not signed["about"]:
+        yield "the signature covers only the manifest, and neither code nor contributors"
+    if signed["num_erased"]:
+        yield f"the cloud has erased {signed['num_erased']:,} of the contributors and groups"
+
+
+@reading_answers()
 def _write_card(client: Any, a: argparse.Namespace) -> None:
     path = url_path("releases", a.name)
-    card = card_of(client.get(path), client.get(f"{path}/proof"), Keys.here().fleet_key)
+    release = client.get(path) | {"name": a.name}
+    card = card_of(release, client.get(f"{path}/proof"), Keys.here().fleet_key)
+    code = card["signed"]["about"].get("code")
+    if a.code and not code:
+        raise CredentialError(
+            f"the signature of {a.name} covers no code, as with an installed task or a release "
+            "from before 0.6: leave out --code"
+        )
     texts = {".json": json.dumps(card, indent=1) + "\n", ".md": markdown(card)}
-    files = {
-        end: a.directory / f"{card['release']}{end}" for end in (*texts, *["-code.zip"] * a.code)
-    }
+    files = {end: a.directory / f"{a.name}{end}" for end in (*texts, *["-code.zip"] * a.code)}
     with replacing(a.directory, [each.name for each in files.values()], lambda _: False):
-        for ending, text in texts.items():
-            write_whole(files[ending], [text.encode()])
         if a.code:
             client.download(f"{path}/code", archive := files["-code.zip"])
-            if (code := card["signed"]["about"].get("code")) and sha256_of(archive) != code:
+            if sha256_of(archive) != code:
                 archive.unlink()
                 raise CredentialError(f"the cloud's code of {a.name} is not what was signed")
+        for ending, text in texts.items():
+            write_whole(files[ending], [text.encode()])
+    gaps = list(_gaps(card))
+    sys.stderr.writelines(f"warning: {gap}\n" for gap in gaps)
     if a.json:
         print_json(card)
-    else:
-        written = ", ".join(map(str, files.values()))
-        signer = card["signature"]["publisher"]
-        sys.stdout.write(
-            printable(f"Verified the signature of {signer}, and wrote {written}") + "\n"
-        )
+        return
+    written, signer = ", ".join(map(str, files.values())), card["signature"]["publisher"]
+    verdict = "Could not verify everything" if gaps else f"Verified the signature of {signer}"
+    sys.stdout.write(printable(f"{verdict}, and wrote {written}") + "\n")
 
 
 CARD_COMMAND = command(

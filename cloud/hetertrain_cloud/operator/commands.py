@@ -23,6 +23,7 @@ from hetertrain_cloud.operator.calls import (
     print_table,
     show,
 )
+from hetertrain_cloud.operator.enrolment_token import checked_token
 from hetertrain_cloud.operator.forget_command import FORGET
 from hetertrain_cloud.operator.job_deletion import DELETE_COMMAND
 from hetertrain_cloud.operator.job_requests import change_job, create_job
@@ -36,9 +37,8 @@ from hetertrain_cloud.operator.login import (
 )
 from hetertrain_cloud.operator.new_task import NEW
 from hetertrain_cloud.operator.publishers import (
-    Keys,
-    add_fleet_key,
     add_publisher,
+    create_at_login,
     run_create,
     run_list,
     run_revoke,
@@ -66,7 +66,7 @@ NOT_WHOLE = 1
 
 def _log_in(a: argparse.Namespace) -> int:
     run_login(a)
-    return run_create(a) if a.as_publisher and a.name not in Keys.here().names else 0
+    return create_at_login(a) if a.as_publisher else 0
 
 
 def _create_job(client: Any, a: argparse.Namespace) -> None:
@@ -331,7 +331,7 @@ COMMANDS = (
             "or a network; may be repeated",
         ),
         shows="secret",
-        adds=add_fleet_key,
+        adds=checked_token,
     ),
     call(
         "claim revoke",

@@ -8,6 +8,7 @@ from time import monotonic, sleep
 from typing import Any
 
 from hetertrain.errors import ControlError
+from hetertrain.text import printable
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator.calls import argument, command, show
 
@@ -23,7 +24,7 @@ def _forget(client: Any, a: argparse.Namespace) -> None:
     path, deadline, said = url_path("nodes", a.name, "forget"), monotonic() + WAIT_SECONDS, ""
     while (erasure := client.post(path))["pending"] and monotonic() < deadline:
         if (parts := ", ".join(erasure["pending"])) != said:
-            sys.stderr.write(f"waiting for: {(said := parts)}\n")
+            sys.stderr.write(f"waiting for: {printable(said := parts)}\n")
         sleep(POLL_SECONDS)
     show(a, erasure)
     if erasure["pending"]:

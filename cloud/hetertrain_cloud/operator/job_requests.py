@@ -6,7 +6,7 @@ import argparse
 import json
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -100,7 +100,9 @@ def create_job(client: Any, a: argparse.Namespace) -> Any:
     return client.post(url_path("jobs", a.name, "start")) if a.start else job
 
 
-def _add_code(client: Any, a: argparse.Namespace, specification: Any) -> int | None:
+def _add_code(
+    client: Any, a: argparse.Namespace, specification: Any, from_cloud: Collection[str] = ()
+) -> int | None:
     """Check and upload the task and the initial model of the command line, and name them in a
     specification. Return the number of the model's values, or None if neither was given.
     """
@@ -130,6 +132,7 @@ def _add_code(client: Any, a: argparse.Namespace, specification: Any) -> int | N
             is_private=is_private,
             exports=exports,
             hub_files=hub_files,
+            from_cloud=from_cloud,
         ) as made:
             num_values = count_values(made.initial_model)
             _set_format_need(specification, is_needed=not made.suits_older_agents)
@@ -230,7 +233,7 @@ def change_job(client: Any, a: argparse.Namespace) -> Any:
         del wanted["evaluate_on_nodes"]  # The cloud runs no packaged task: as for a new job.
     if FORMAT_NEED in before.get("needs", ()):
         _set_format_need(wanted, is_needed=True)  # A file's rules replace only the user's own.
-    _add_code(client, a, wanted)
+    _add_code(client, a, wanted, sorted(before["parameters"].keys() - given["parameters"].keys()))
     # Checking code takes a while, in which others may have changed other options.
     changed = {name: value for name, value in wanted.items() if before.get(name) != value}
     before = client.get(url_path("jobs", a.name))["specification"]

@@ -8,6 +8,7 @@ import argparse
 import getpass
 import json
 import os
+import re
 import sys
 import tomllib
 from collections.abc import Iterator
@@ -18,6 +19,8 @@ from typing import Any
 from hetertrain.cli.table import print_json
 from hetertrain.config import read_text
 from hetertrain.errors import ControlError, CredentialError, SettingsError
+from hetertrain.text import printable
+from hetertrain_cloud.operator.answers import reading_answers
 from hetertrain_cloud.operator.sso_login import sign_in
 
 URL_VARIABLE, TOKEN_VARIABLE = "HETERTRAIN_CONTROL_URL", "HETERTRAIN_TOKEN"  # names
@@ -45,12 +48,7 @@ def connect(arguments: argparse.Namespace, *, sends_token: bool = True) -> Any:
     """
     from hetertrain.identity.control import ControlClient
 
-    path, kept = login_file(), {}
-    if path.exists():
-        try:
-            kept = tomllib.loads(path.read_text(encoding="utf-8"))
-        except (OSError, tomllib.TOMLDecodeError) as error:
-            raise SettingsError(f"cannot read {path}: {error}; log in again") from error
+    kept = _kept()
     url = arguments.url or os.environ.get(URL_VARIABLE) or kept.get("url")
     token = os.environ.get(TOKEN_VARIABLE) or kept.get("token")
     if not url or not token:
@@ -58,10 +56,9 @@ def connect(arguments: argparse.Namespace, *, sends_token: bool = True) -> Any:
             "log in first: hetertrain login --url https://HOST:8443 --name NAME (or --sso); or set "
             f"{URL_VARIABLE} and {TOKEN_VARIABLE}"
         )
-    authority = _authority(kept.get("authority"))
     return ControlClient(
         url,
-        authority_pem=authority,
+        authority_pem=trusted_authority(),
         token=token if sends_token else None,
         timeout_seconds=PATIENCE_SECONDS,
     )
@@ -94,10 +91,19 @@ def reauthenticated(client: Any, arguments: argparse.Namespace) -> Iterator[tupl
                 session.delete("/sessions/current")
 
 
-def _authority(kept: str | None) -> str | None:
+def _kept() -> dict[str, str]:
+    path = login_file()
+    try:
+        return tomllib.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
+    except (OSError, tomllib.TOMLDecodeError) as error:
+        raise SettingsError(f"cannot read {path}: {error}; log in again") from error
+
+
+def trusted_authority() -> str | None:
+    """Return the PEM certificates that commands trust, or None if they trust the system's."""
     file = os.environ.get(AUTHORITY_VARIABLE)
     if file is None:
-        return kept
+        return _kept().get("authority")
     return read_text(Path(file), AUTHORITY_VARIABLE)
 
 
@@ -115,16 +121,18 @@ def run_login(arguments: argparse.Namespace) -> int:
         pem = fetch_authority(arguments.url, arguments.authority_fingerprint)
     elif authority_file is not None:
         pem = read_text(authority_file, "the authority's certificate")
-    with ControlClient(arguments.url, authority_pem=pem) as client:
+    with ControlClient(arguments.url, authority_pem=pem) as client, reading_answers():
         if uses_sso:
             sign_in(client)
-            arguments.name = client.get("/me")["name"]  # --as-publisher needs the name too.
+            arguments.name = printable(client.get("/me")["name"])  # For --as-publisher too.
         else:
             _log_in_with_password(client, arguments, bootstrap_file)
         rights = client.get("/me")["rights"]
         body = {"label": f"login of {arguments.name}", "scopes": rights, "days": arguments.days}
         token = client.post("/tokens", body)["secret"]
         client.delete("/sessions/current")
+        if not re.fullmatch(r"[!-~]+", token):
+            raise ControlError("answer_invalid", "the control plane's API token is malformed")
     kept = {"url": arguments.url, "token": token} | ({} if pem is None else {"authority": pem})
     lines = [f"{key} = {json.dumps(value)}\n" for key, value in kept.items()]
     write_private(login_file(), "".join(lines).encode())
@@ -217,7 +225,7 @@ def add_login_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--as-publisher",
         action="store_true",
-        help="also run `publisher create` for this name, unless it is a publisher already",
+        help="also run `publisher create` for this name, unless it is or was a publisher",
     )
     trust = parser.add_mutually_exclusive_group()
     trust.add_argument("--authority-file", type=Path, help="certificate of the fleet's authority")

@@ -7,6 +7,7 @@ is ever sent anywhere.
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,9 +16,13 @@ from typing import Any
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from hetertrain.errors import CredentialError, SettingsError
+from hetertrain.identity.enrolment import CLAIM_PREFIX
 from hetertrain.identity.security import load_or_make_key, read_key
+from hetertrain.ota.messages import Publishers
 from hetertrain.ota.packages import check_publishers, digest_of, name_publishers, public_bytes
 from hetertrain.storage.files import write_whole
+from hetertrain.storage.outputs import set_aside
+from hetertrain.wire.topics import check_name
 from hetertrain_cloud.operator.login import login_file
 
 Signer = tuple[str, ec.EllipticCurvePrivateKey, bytes]
@@ -53,11 +58,30 @@ class Keys:
         found = check_publishers(path.read_bytes(), self.fleet_key)
         return found.number, dict(found.keys)
 
-    def add(self, name: str) -> None:
-        """Make a publisher's key, and name it in a new list."""
-        if name == "fleet":
-            raise SettingsError("the name fleet is taken by the fleet key: use another one")
+    def _holds(self, name: str, listed: dict[str, bytes]) -> bool:
+        """Tell whether this machine has the very key that a list gives a publisher."""
+        path = self.folder / f"{name}.key"
+        return name in listed and path.exists() and public_bytes(read_key(path)) == listed[name]
+
+    def has_revoked(self, name: str, then: Publishers) -> bool:
+        """Tell whether the key that a publisher has in the list ``then`` was revoked since."""
         number, keys = self._listed()
+        return number >= then.number and keys.get(name) != then.keys[name]
+
+    def add(self, name: str) -> None:
+        """Name a publisher in a new list. A key that the present list lacks is never reused.
+
+        Raises:
+            SettingsError: the name is invalid or taken.
+        """
+        check_name("publisher", name)
+        number, keys = self._listed()
+        if not self._holds(name, keys):
+            # On macOS and Windows, names that differ only in case would share a file.
+            for taken in ("fleet", *keys.keys() - {name}):
+                if taken.lower() == name.lower():
+                    raise SettingsError(f"the name {name} is taken by {taken}.key: use another one")
+            set_aside(self.folder, [f"{name}.key"])
         own = load_or_make_key(self.folder / f"{name}.key")
         self._write(number + 1, keys | {name: public_bytes(own)})
 
@@ -82,17 +106,35 @@ class Keys:
         Raises:
             CredentialError: there is none, or there are several.
         """
-        mine = [each for each in self.names if (self.folder / f"{each}.key").exists()]
+        listed = self._listed()[1]
+        mine = [each for each in sorted(listed) if (self.folder / f"{each}.key").exists()]
         chosen = name or (mine[0] if len(mine) == 1 else None)
         if chosen is None or chosen not in mine:
             known = ", ".join(mine) or "none: hetertrain publisher create NAME"
             raise CredentialError(f"choose the signer with --publisher; available: {known}")
+        if not self._holds(chosen, listed):
+            raise CredentialError(
+                f"this machine's {chosen}.key was revoked or replaced: copy the current one into "
+                f"{self.folder}"
+            )
         publishers = (self.folder / "publishers.frame").read_bytes()
         return chosen, read_key(self.folder / f"{chosen}.key"), publishers
 
 
 def add_fleet_key(made: dict[str, Any]) -> dict[str, Any]:
-    """Let a claim say whose publishers its nodes may trust, if there is a fleet key here."""
+    """Let a claim say whose publishers its nodes may trust, if there is a fleet key here.
+
+    Raises:
+        CredentialError: the cloud's token does not have exactly four parts. A node would take a
+            fifth for the fleet key.
+    """
+    if not re.fullmatch(
+        rf"{CLAIM_PREFIX}(\.[\w-]+){{2}}\.[0-9a-f]{{64}}", made["secret"], re.ASCII
+    ):
+        raise CredentialError(
+            "the cloud's enrolment token is malformed, or names a fleet key, which only your "
+            "machine may add. The cloud may be compromised"
+        )
     fleet_key = Keys.here().fleet_key
     return made | ({"secret": f"{made['secret']}.{fleet_key}"} if fleet_key else {})
 
@@ -113,6 +155,19 @@ def run_create(arguments: argparse.Namespace) -> int:
     )
     sys.stdout.write(f"{keys.fleet_key}\n")
     return 0
+
+
+def create_at_login(arguments: argparse.Namespace) -> int:
+    """Make the user a publisher, unless they are one. A login never undoes a revocation."""
+    keys, name = Keys.here(), check_name("publisher", arguments.name)
+    if name in keys.names:
+        return 0
+    if name != "fleet" and (keys.folder / f"{name}.key").exists():
+        raise CredentialError(
+            f"you are logged in, but the publisher {name} was revoked. To give it a new key, run "
+            f"hetertrain publisher create {name}"
+        )
+    return run_create(arguments)
 
 
 def run_revoke(arguments: argparse.Namespace) -> int:

@@ -5,34 +5,45 @@ from __future__ import annotations
 import argparse
 import base64
 import math
+import re
 import sys
 import time
 from collections.abc import Collection, Mapping
 from contextlib import nullcontext
+from dataclasses import asdict, replace
 from typing import Any
 
 from hetertrain.cli.progress import working
+from hetertrain.core.messages import NAME_PATTERN
 from hetertrain.errors import ControlError, CredentialError, SettingsError, TaskError
 from hetertrain.moved import forward_names
 from hetertrain.ota.packages import sign_release as signed_release
 from hetertrain.ota.release import Manifest, portable_watch
 from hetertrain.text import printable
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.operator import proofs
 from hetertrain_cloud.operator.publishers import Keys as Keys
 from hetertrain_cloud.operator.publishers import Signer
+from hetertrain_cloud.operator.release_terms import Terms, read_manifest
 from hetertrain_cloud.operator.summaries import latest_figures
 from hetertrain_cloud.text.release_text import comparison
 
 POLL_SECONDS = 1.0
 EXPORT_SECONDS_MAX = 1800.0
 """An export takes ten minutes at most, but others may come first."""
+SERIAL_LEAD_MAX = 86_400_000
+"""A serial is a time in milliseconds, by a clock that may be a day ahead of this machine's."""
 
 
 def create_release(client: Any, a: argparse.Namespace) -> Any:
     """Create a release, wait until it is exported, and sign it."""
+    try:
+        version = None if a.version == "best" else int(a.version)
+    except ValueError:
+        raise SettingsError(f"--version must be a number or best, not {a.version!r}") from None
     body = {
         "job": a.job,
-        "version": None if a.version == "best" else int(a.version),
+        "version": version,
         "labels": {key.removeprefix("label:"): value for key, value in a.labels.items()},
         "share": a.share,
         "watch": a.watch,
@@ -44,41 +55,65 @@ def create_release(client: Any, a: argparse.Namespace) -> Any:
     flags = ("without_metrics", "eligible_only", "shadow", "other_interface")
     body |= {flag: True for flag in flags if getattr(a, flag, False)}
     body |= {n: value for n in ("if_better", "model") if (value := getattr(a, n, None)) is not None}
-    keys = Keys.here().signer(a.publisher)  # Before anything is made that nobody here can sign.
+    signer = Keys.here().signer(a.publisher)  # Before anything is made that nobody here can sign.
     give_up_at = time.monotonic() + (a.wait_seconds or 0.0)
     with working("waits for the job's result") if a.wait_seconds else nullcontext():
         if a.wait_seconds is not None:
             _wait_for_end(client, a.job, a.wait_seconds)
         release = _create_when_evaluated(client, body, give_up_at)
-    sys.stderr.write(f"{release['name']}: version {release['version']} is being exported …\n")
+    terms = Terms(
+        name=_checked_name(client, release["name"], a.job, body.get("model")),
+        job=a.job,
+        version=int(release["version"]) if version is None else version,
+        watch=portable_watch(a.watch or ""),  # As the cloud writes it for vehicles.
+        reports=a.reports,
+        shadow="shadow" in body,
+    )
+    sys.stderr.write(f"{terms.name}: version {terms.version} is being exported …\n")
     said = _warn_of(release)
-    release = _wait_for_export(client, release)
+    release = _wait_for_export(client, release, terms)
     if release["state"] == "failed":
-        raise TaskError(f"{release['name']} cannot be exported: {release['reason']}")
+        raise TaskError(f"{terms.name} cannot be exported: {release['reason']}")
     _warn_of(release, said)  # Only the export shows the task's input.
-    asked = {name: body[name] for name in ("version", "watch", "reports")}
-    asked |= _names(a.job, body.get("model") or release.get("model"))
-    asked["watch"] = a.watch and portable_watch(a.watch)  # As the cloud writes it for vehicles.
-    return _sign(client, release, keys, asked, is_shadow="shadow" in body)
+    return _sign(client, release, signer, terms)
+
+
+def _checked_name(client: Any, name: str, job: str, wanted: str | None) -> str:
+    """Return the name that the cloud gave a new release, if a publisher chose its model's name.
+
+    That is the ``wanted`` one. Without it, it is the job's own name, or one under which a release
+    of the job was signed for use.
+    """
+    if not (parts := re.fullmatch(rf"({NAME_PATTERN})-([1-9][0-9]{{0,9}})", name)):
+        raise CredentialError(f"not signed: the cloud gave the release the invalid name {name!r}")
+    model, keys = parts[1], Keys.here()
+    if model == (wanted or job):
+        return name
+    if wanted is None and any(
+        each.manifest.trained_by == job
+        and not each.is_shadow
+        and not keys.has_revoked(each.publisher, each.publishers)
+        for each in proofs.earlier(client, model, int(parts[2]), keys.fleet_key)
+    ):
+        return name
+    why = f"you asked for {wanted}" if wanted else f"no current publisher gave {job} that name"
+    raise CredentialError(
+        f"not signed: the cloud calls the model {model}, but {why}. Cancel {name} with "
+        "hetertrain release take-back, and name the model with --as"
+    )
 
 
 @working("waits for the export")
-def _wait_for_export(client: Any, release: Any) -> Any:
+def _wait_for_export(client: Any, release: Any, terms: Terms) -> Any:
     give_up_at = time.monotonic() + EXPORT_SECONDS_MAX
     while release["state"] == "exporting":
         if time.monotonic() > give_up_at:
             raise TaskError(
-                f"{release['name']} is still being exported. Sign it later: "
-                f"hetertrain release sign {release['name']}"
+                f"{terms.name} is still being exported. Sign it later: hetertrain {terms.command}"
             )
         time.sleep(POLL_SECONDS)
-        release = client.get(url_path("releases", release["name"]))
+        release = client.get(url_path("releases", terms.name))
     return release
-
-
-def _names(job: str, model: str | None) -> dict[str, str]:
-    """Return the names that a manifest must have. An older cloud names no ``model``."""
-    return {"job": model or job, "trained_by": job if model not in (None, job) else ""}
 
 
 def _create_when_evaluated(client: Any, body: Mapping[str, Any], give_up_at: float) -> Any:
@@ -127,15 +162,20 @@ def _wait_for_end(client: Any, name: str, seconds: float) -> None:
 
 
 def sign_release(client: Any, a: argparse.Namespace) -> Any:
-    """Sign a release that somebody else has created."""
+    """Sign a release that somebody else has created. Terms without a flag are the cloud's."""
     release = client.get(url_path("releases", a.name))
+    if release["state"] != "unsigned":
+        raise ControlError("release_not_unsigned", f"{a.name} is {release['state']}")
     _warn_of(release)
-    keys, is_shadow = Keys.here().signer(a.publisher), release["origin"].get("is_shadow", False)
-    return _sign(client, release, keys, _as_shown(release), is_shadow=is_shadow)
+    shown = Terms.shown(release)
+    typed = {n: value for n in asdict(shown) if (value := getattr(a, n, None)) is not None}
+    terms = replace(shown, **typed)
+    terms.require(shown)
+    return _sign(client, release, Keys.here().signer(a.publisher), terms)
 
 
 def promote_release(client: Any, a: argparse.Namespace) -> Any:
-    """Sign a shadow for use, which begins its rollout."""
+    """Sign for use the very manifest that was signed as a shadow, which begins its rollout."""
     release = client.get(url_path("releases", a.name))
     if release["state"] != "shadow":
         state = release["state"].replace("_", " ")
@@ -146,13 +186,20 @@ def promote_release(client: Any, a: argparse.Namespace) -> Any:
         if found["verdict"] in ("worse", "failing") or (not label and found["verdict"] != "better"):
             where = f"where {label}, " * bool(label)
             sys.stderr.write(f"warning: {printable(where + comparison(shadow, found))}\n")
-    body = _signature(release, Keys.here().signer(a.publisher), _as_shown(release))
+    keys = Keys.here()
+    signer, proven = keys.signer(a.publisher), proofs.fetch(client, a.name, keys.fleet_key)
+    if not proven.is_shadow or proven.text != release["manifest"].encode():
+        raise CredentialError(
+            f"not signed: the cloud's manifest of {a.name} is not the one that was signed as a "
+            "shadow. The cloud may be compromised"
+        )
+    if keys.has_revoked(proven.publisher, proven.publishers):
+        raise CredentialError(
+            f"not signed: the key with which {proven.publisher} signed {a.name} was revoked. Roll "
+            "the shadow back, and create the release again"
+        )
+    body = _signature(proven.text, signer, Terms.of(proven.manifest, shadow=False))
     return client.post(url_path("releases", a.name, "promote"), body | {"share": a.share})
-
-
-def _as_shown(release: Any) -> dict[str, Any]:
-    names = _names(release["job"], release.get("model"))
-    return names | {name: release[name] for name in ("version", "watch")}
 
 
 def _warn_of(release: Any, said: Collection[str] = ()) -> list[str]:
@@ -163,22 +210,34 @@ def _warn_of(release: Any, said: Collection[str] = ()) -> list[str]:
     return new
 
 
-def _sign(
-    client: Any, release: Any, keys: Signer, asked: Mapping[str, Any], *, is_shadow: bool
-) -> Any:
-    body = _signature(release, keys, asked, is_shadow=is_shadow)
-    return client.ask("PUT", url_path("releases", release["name"], "signature"), body=body).json()
+def _sign(client: Any, release: Any, signer: Signer, terms: Terms) -> Any:
+    """Sign the manifest that the cloud has made, if it states exactly these terms."""
+    if not (text := release["manifest"].encode()):
+        raise ControlError("release_not_unsigned", f"{terms.name} is {release['state']}")
+    manifest = read_manifest(text)
+    terms.require(stated := Terms.of(manifest, shadow=terms.shadow))
+    _check_serial(client, manifest)
+    body = _signature(text, signer, stated)
+    return client.ask("PUT", url_path("releases", terms.name, "signature"), body=body).json()
 
 
-def _signature(
-    release: Any, keys: Signer, asked: Mapping[str, Any], *, is_shadow: bool = False
-) -> dict[str, str]:
-    """Sign the manifest that the cloud has made, if it is what was ``asked`` for."""
-    manifest = Manifest.model_validate_json(release["manifest"])
-    for name, value in asked.items():
-        if value is not None and getattr(manifest, name) != value:
-            raise CredentialError(f"not signed: the manifest's {name} differs from the request")
-    signed = signed_release(release["manifest"].encode(), *keys, is_shadow=is_shadow)
+def _check_serial(client: Any, manifest: Manifest) -> None:
+    """Refuse a serial from the future, unless it must follow one that is signed already.
+
+    Vehicles would prefer such a release to all later ones, even after the cloud is restored.
+    """
+    least = manifest.serial - SERIAL_LEAD_MAX
+    earlier = proofs.earlier(client, manifest.job, manifest.number, Keys.here().fleet_key)
+    if least > 1000 * time.time() and all(least > each.manifest.serial for each in earlier):
+        raise CredentialError(
+            "not signed: the manifest's serial is more than a day in the future. Check the clocks "
+            "of this machine and the cloud, roll the release back, and create it again"
+        )
+
+
+def _signature(manifest: bytes, signer: Signer, terms: Terms) -> dict[str, str]:
+    sys.stderr.write(f"signing {printable(str(terms))}\n")
+    signed = signed_release(manifest, *signer, is_shadow=terms.shadow)
     return {
         "publisher": signed.publisher,
         "publishers": base64.b64encode(signed.publishers).decode(),

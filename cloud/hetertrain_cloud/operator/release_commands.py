@@ -9,8 +9,10 @@ from typing import Any
 
 from hetertrain.cli import KeyValues
 from hetertrain.errors import ControlError
+from hetertrain.ota.release import portable_watch
 from hetertrain.text import printable
 from hetertrain.url_paths import url_path
+from hetertrain_cloud.operator.answers import reading_answers
 from hetertrain_cloud.operator.calls import argument, call, command, listing, print_json
 from hetertrain_cloud.operator.card_command import CARD_COMMAND
 from hetertrain_cloud.operator.field_command import (
@@ -43,6 +45,7 @@ NOTHING_TO_RELEASE = frozenset(
 """The refusals of ``--if-better`` that need no operator, because a later attempt may succeed."""
 
 
+@reading_answers()
 def _create_release(client: Any, a: argparse.Namespace) -> int:
     if getattr(a, "if_better", None) is not None:
         return _release_if_better(client, a)
@@ -73,14 +76,17 @@ def _release_if_better(client: Any, a: argparse.Namespace) -> int:
     return 0
 
 
+@reading_answers()
 def _sign_release(client: Any, a: argparse.Namespace) -> None:
     show_release(a, sign_release(client, a))
 
 
+@reading_answers()
 def _promote_release(client: Any, a: argparse.Namespace) -> None:
     show_release(a, promote_release(client, a))
 
 
+@reading_answers()
 def _release(client: Any, a: argparse.Namespace) -> None:
     show_release(a, client.get(url_path("releases", a.name)))
 
@@ -96,6 +102,14 @@ def _margin(text: str) -> float:
         if 0 <= (share := _share(text)) < 1:
             return share
     raise argparse.ArgumentTypeError(f"give a share below 100%, such as 3% or 0.03, not {text!r}")
+
+
+def _rule(text: str) -> str:
+    """Read a rule into the form that a manifest has."""
+    try:
+        return portable_watch(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
 
 
 RELEASE_COMMANDS = (
@@ -218,7 +232,22 @@ RELEASE_COMMANDS = (
         PUBLISHER,
     ),
     CARD_COMMAND,
-    command("release sign", "sign an unsigned release", _sign_release, NAME, PUBLISHER),
+    command(
+        "release sign",
+        "sign an unsigned release",
+        _sign_release,
+        NAME,
+        argument("--job", help="refuse unless this job has trained it"),
+        argument("--version", type=int, help="refuse unless it is of this version"),
+        argument("--watch", type=_rule, metavar="RULE", help="refuse unless it has this rule"),
+        argument("--reports", type=int, help="refuse unless its rule needs this many reports"),
+        argument(
+            "--shadow",
+            action=argparse.BooleanOptionalAction,
+            help="refuse unless it is a shadow, or unless it is none",
+        ),
+        PUBLISHER,
+    ),
     call(
         "release approve",
         "approve a release",

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 
 from hetertrain.text import printable
 from hetertrain_cloud.operator.calls import Row, print_json, show
+from hetertrain_cloud.operator.release_terms import Terms
 from hetertrain_cloud.record_options import recording_rows, span_facts
 from hetertrain_cloud.text import field_text, figure_text, release_text
 from hetertrain_cloud.text.comparison_text import released_models
@@ -209,10 +210,11 @@ def show_release(a: argparse.Namespace, release: Row) -> None:
     name, state = release["name"], release["state"]
     steps = {
         "exporting": f"release show {name}",
-        "unsigned": f"release sign {name}",
         "waiting_for_approval": f"release approve {name}",
         "failed": f"job status {release['job']}",
     }
+    if state == "unsigned":
+        steps[state] = Terms.shown(release).command
     if state == "shadow" and release["shadow"]["verdict"] == "better":
         steps[state] = f"release promote {name}"
     title = f"Release {name}: {state.replace('_', ' ')}"

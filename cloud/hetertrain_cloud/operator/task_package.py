@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib.util
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -57,11 +57,12 @@ def prepare(
     is_private: bool = False,
     exports: bool = True,
     hub_files: bool = False,
+    from_cloud: Collection[str] = (),
 ) -> Iterator[Prepared]:
     """Make a package of a task, after a rehearsal in a sandbox like a vehicle's. ``sample``: data
     as a vehicle has it. ``warm_start``: the weights to begin with. ``exports``: rehearse the export
     too. ``hub_files``: add what the task loads from hubs. The initial model of a private job
-    records how suitable the model is.
+    records how suitable the model is. ``from_cloud`` names the parameters that the cloud supplied.
 
     Raises:
         CredentialError: nobody can sign it.
@@ -91,7 +92,7 @@ def prepare(
             exports=exports,
             is_own_code=True,
         )
-        fetched = _hub_files(plan, source, files) if hub_files else {}
+        fetched = _hub_files(_without_texts(plan, from_cloud), source, files) if hub_files else {}
         with working("packs the task"):
             write_package(package, files | fetched, libraries, signer)
             unpack_archive(package, code)
@@ -149,6 +150,17 @@ def _check_folder(
         if is_plain:
             raise TaskError(f"{text}, or give its task.py as --task")
         sys.stderr.write(f"warning: {text}\n")  # Released scripts may send such packages.
+
+
+def _without_texts(plan: Rehearsal, from_cloud: Collection[str]) -> Rehearsal:
+    """Leave out the cloud's text parameters, which could name any hub's files for signing."""
+    texts = [name for name in from_cloud if isinstance(plan.parameters.get(name), str)]
+    if texts:
+        sys.stderr.write(
+            f"warning: hub files are fetched without the job's {printable(', '.join(texts))}. If "
+            "these parameters choose the files, repeat them with --set\n"
+        )
+    return replace(plan, parameters={n: v for n, v in plan.parameters.items() if n not in texts})
 
 
 def _hub_files(plan: Rehearsal, source: Path, files: Mapping[str, Path]) -> dict[str, Path]:

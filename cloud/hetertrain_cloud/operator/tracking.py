@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from hetertrain.errors import ControlError, SettingsError, TransportError, install_advice
+from hetertrain.text import printable
 from hetertrain.url_paths import url_path
 
 LOOK_SECONDS = 5.0
@@ -172,7 +173,7 @@ class MlflowTracker:
     @_mlflow_errors()
     def register(self, version: Row, model: Path) -> None:
         """See ``Tracker``."""
-        folder = f"version-{version['version']}"
+        folder = f"version-{int(version['version'])}"
         self._client.log_artifact(self._run, str(model), folder)
         root = self._client.get_run(self._run).info.artifact_uri
         tags = {f"hetertrain.{name}": text for name, text in lineage(version).items()}
@@ -327,7 +328,7 @@ def run_track(client: Any, a: argparse.Namespace) -> None:
                     raise
                 if str(error) != reported:
                     reported = str(error)
-                    sys.stderr.write(f"{error}; retrying every {LOOK_SECONDS:g} s\n")
+                    sys.stderr.write(f"{printable(reported)}; retrying every {LOOK_SECONDS:g} s\n")
             if a.once:
                 return
             time.sleep(LOOK_SECONDS)

@@ -13,7 +13,7 @@ from hetertrain_cloud.text.input_text import input_facts
 
 Row = Mapping[str, Any]
 _MARKUP = re.compile(r"[\\`*\[\]<>|&~$@]|(?<![^\W_])_|_(?![^\W_])|:(?=//)|(?<=www)\.")
-OLDER = "This release is from before 0.6, so only its manifest is signed."
+OLDER = "Only the manifest is signed, as in releases from before 0.6."
 SIGNED = (
     "The publisher's signature covers this part, so nothing in it has changed since. The cloud "
     "supplied the facts, and the signature does not show that they are right."
@@ -80,6 +80,7 @@ def _about(card: Row) -> Iterator[tuple[str, object]]:
     yield "Evaluated model's digest", about.get("digest")
     yield "Manifest (SHA-256)", card["digest"]
     yield "Signed by", signature["publisher"] + ", as a shadow only" * signature["is_shadow"]
+    yield "Publisher's key", "revoked" * signature.get("is_revoked", False)
     unknown = " (not compared: this machine has no fleet key)" * (
         not signature["is_fleet_key_known"]
     )
@@ -98,7 +99,10 @@ def _counted(signed: Row) -> str:
     if counted and not counted["is_complete"]:
         text += " The job's history no longer had its earlier versions."
     if erased:
-        text += f" Forgetting vehicles has erased {erased:,} of the contributors and groups."
+        text += (
+            f" The cloud has erased {erased:,} of the contributors and groups. It does so when a "
+            "vehicle is forgotten, but the signature does not prove that reason."
+        )
     return text
 
 

@@ -24,6 +24,7 @@ from hetertrain.cli.parser import build_parser
 from hetertrain.cli.parts import all_commands, installed_commands
 from hetertrain.cli.portable import check_system
 from hetertrain.errors import HetertrainError
+from hetertrain.text import printable
 
 __all__ = ["PARAMETERS", "Command", "KeyValues", "enrol_command", "installed_commands", "main"]
 
@@ -85,7 +86,9 @@ def _run(words: list[str]) -> int:
     except HetertrainError as error:
         if namespace.log_level == "debug":
             traceback.print_exc()
-        sys.stderr.write(f"error[{error.code}]: {error}\n")
+        # The message may quote a server, which must not control the terminal.
+        text = "\n".join(map(printable, str(error).expandtabs().split("\n")))
+        sys.stderr.write(f"error[{error.code}]: {text}\n")
         return error.exit_code
     except KeyboardInterrupt:
         return INTERRUPTED

@@ -11,10 +11,12 @@ from __future__ import annotations
 import hashlib
 import json
 import secrets
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 ABOUT, GROUP, CONTRIBUTOR = KINDS = "about", "group", "contributor"
+REQUIRED = ("job", "task", "code", "counted", "digest", "parameters", "parent", "data", "privacy")
+"""The facts of the kind ``about``. They come first, and are never erased."""
 Facts = dict[str, dict[str, Any]]
 """By kind and name."""
 
@@ -43,14 +45,24 @@ def erase(sealed: Iterable[str], kind: str, names: Collection[str]) -> list[str]
     return [_sha256(each) if _is_kept(each) and is_named(each) else each for each in sealed]
 
 
-def read(sealed: Iterable[str]) -> tuple[Facts, int]:
-    """Return the facts, and how many were erased. Raises ``ValueError`` for a malformed one."""
+def read(sealed: Sequence[str]) -> tuple[Facts, int]:
+    """Return the facts, and how many groups and contributors were erased.
+
+    Raises:
+        ValueError: a fact is malformed or repeated, or a required one is missing.
+    """
+    # Fixed places keep a cloud from sealing two values of a fact, and later erasing either.
+    first = [json.loads(text)[1:3] for text in sealed[: len(REQUIRED)] if _is_kept(text)]
+    if sealed and (missing := [name for name in REQUIRED if [ABOUT, name] not in first]):
+        raise ValueError(f"the cloud withholds {', '.join(missing)}")
     found: Facts = {kind: {} for kind in KINDS}
     num_erased = 0
     for text in sealed:
         if _is_kept(text):
             _, kind, name, value = json.loads(text)
-            found.setdefault(kind, {})[name] = value
+            if name in found.setdefault(kind, {}):
+                raise ValueError(f"{name} is stated twice")
+            found[kind][name] = value
         elif len(bytes.fromhex(text)) == hashlib.sha256().digest_size:
             num_erased += 1
         else:

@@ -73,7 +73,9 @@ def export_next(plane: ControlPlane) -> bool:
             for state, num in EARLIER.items()
             for each in transaction.scalars(signed.where(Release.state == state).limit(num))
         ]
-        earlier = select(Release.manifest).where(mine, Release.manifest != "")
+        # Only signed ones count, so that a serial which a publisher has refused is not inherited.
+        is_signed = Release.frame.is_not(None) | Release.shadow_frame.is_not(None)
+        earlier = select(Release.manifest).where(mine, is_signed)
         last = transaction.scalar(earlier.order_by(Release.number.desc()).limit(1))
     if _begin_attempt(plane, release.name):
         _attempt(plane, job, release, before, last)

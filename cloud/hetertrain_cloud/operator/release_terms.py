@@ -1,0 +1,90 @@
+"""The terms of a release that its publisher decides, and their comparison with a manifest.
+
+The other fields of a manifest describe the exported model, which only the cloud knows.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from hetertrain.errors import CredentialError
+from hetertrain.ota.release import Manifest
+from hetertrain_cloud.operator.proofs import name_of
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """What a publisher agrees to. Each field is an argument of ``release sign``."""
+
+    name: str
+    job: str
+    version: int
+    watch: str
+    reports: int
+    shadow: bool
+
+    @classmethod
+    def of(cls, manifest: Manifest, *, shadow: bool) -> Terms:
+        """Return the terms that a manifest states."""
+        job = manifest.trained_by or manifest.job
+        return cls(
+            name_of(manifest), job, manifest.version, manifest.watch, manifest.reports, shadow
+        )
+
+    @classmethod
+    def shown(cls, release: Mapping[str, Any]) -> Terms:
+        """Return the terms in the cloud's description of a release, which nothing proves."""
+        return cls(
+            name=release["name"],
+            job=release["job"],
+            version=release["version"],
+            watch=release["watch"],
+            reports=release["reports_min"],
+            shadow=bool(release["origin"].get("is_shadow")),
+        )
+
+    def __str__(self) -> str:
+        kind = "as a shadow" if self.shadow else "for use"
+        rule = f"the rule '{self.watch}' and {self.reports:,} reports" if self.watch else "no rule"
+        return f"{self.name} {kind}: version {self.version} of {self.job}, with {rule}"
+
+    @property
+    def command(self) -> str:
+        """The command that signs these terms and no others."""
+        names = ("job", "version", "watch", "reports")
+        flags = (f"--{n} {shlex.quote(str(getattr(self, n)))}" for n in names)
+        kind = "--shadow" if self.shadow else "--no-shadow"
+        return " ".join(("release sign", shlex.quote(self.name), *flags, kind))
+
+    def require(self, offered: Terms) -> None:
+        """Raise ``CredentialError`` unless the cloud has offered exactly these terms."""
+        for name, wanted in asdict(self).items():
+            if (found := getattr(offered, name)) != wanted:
+                raise CredentialError(
+                    f"not signed: the release's {name} is {found!r}, but should be {wanted!r}. "
+                    "If your command is right, the cloud may be compromised"
+                )
+
+
+def read_manifest(text: bytes) -> Manifest:
+    """Parse a manifest that is to be signed.
+
+    Raises:
+        CredentialError: another program could read more from it, or something else.
+    """
+    fields = json.loads(text, object_pairs_hook=_without_repeats)
+    if unknown := fields.keys() - Manifest.model_fields.keys():
+        raise CredentialError(
+            f"not signed: the manifest has the unknown field {min(unknown)!r}. Upgrade this command"
+        )
+    return Manifest.model_validate_json(text)
+
+
+def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    if len(fields := dict(pairs)) != len(pairs):
+        raise CredentialError("not signed: the manifest repeats a field, so it is ambiguous")
+    return fields
