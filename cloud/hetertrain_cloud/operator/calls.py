@@ -12,7 +12,7 @@ from typing import Any
 from hetertrain.cli import Command
 from hetertrain.cli.table import build_table, stdout_console
 from hetertrain.cli.table import print_json as print_json
-from hetertrain.errors import SettingsError
+from hetertrain.errors import ControlError, SettingsError
 from hetertrain.text import first_of, printable
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator.answers import reading_answers
@@ -214,3 +214,16 @@ def _text(value: Any) -> str:
             return first_of([_text(each) for each in value], ENTRIES_SHOWN)
         case _:
             return str(value)
+
+
+def confirm_in_terminal(question: str, refusal: str) -> None:
+    """Ask a person to agree. A script cannot answer and must keep working, so it is not asked.
+
+    Raises:
+        ControlError: ``not_confirmed``, with the text ``refusal``.
+    """
+    if sys.stdin.isatty():
+        sys.stderr.write(f"{question} [y/N] ")
+        sys.stderr.flush()
+        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+            raise ControlError("not_confirmed", refusal)

@@ -9,6 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from hetertrain.errors import CredentialError
+from hetertrain.identity.issued import AUTHORITY_NAME, holder_names
 from hetertrain.identity.security import is_issued_by
 from hetertrain_cloud.operator.login import trusted_authority
 from hetertrain_cloud.operator.publishers import add_fleet_key
@@ -18,24 +19,27 @@ def checked_token(client: Any, made: dict[str, Any]) -> dict[str, Any]:
     """Return an answer to ``POST /claims``, with this machine's fleet key in its token.
 
     Raises:
-        CredentialError: the token is malformed, or names a CA that this machine does not trust.
+        CredentialError: the token is malformed, or names another fleet CA than this machine has.
     """
     made = add_fleet_key(made)
     named = made["secret"].split(".")[3]
-    if (pem := trusted_authority()) is None:
-        sys.stderr.write(
-            "warning: this login has no authority file, so the token's fleet CA was not checked\n"
-        )
-    elif not _is_trusted(client, named, pem):
+    pem = trusted_authority()
+    trusted = x509.load_pem_x509_certificates(pem.encode()) if pem else []
+    if trusted and _is_trusted(client, named, trusted):
+        return made
+    if any(holder_names(each) == {AUTHORITY_NAME} for each in trusted):
         raise CredentialError(
-            f"the cloud's enrolment token names the CA {named}, which this machine does not trust. "
-            "If that is the fleet CA, add its certificate to your authority file, and log in again"
+            f"the cloud's enrolment token names the CA {named}, which is not the fleet CA that "
+            "this machine trusts. The cloud may be compromised"
         )
+    # The API has a public or a company certificate, which says nothing about the fleet CA.
+    sys.stderr.write(
+        f"warning: the token names the CA {named}, which is not in this login's authority file\n"
+    )
     return made
 
 
-def _is_trusted(client: Any, named: str, trusted_pem: str) -> bool:
-    trusted = x509.load_pem_x509_certificates(trusted_pem.encode())
+def _is_trusted(client: Any, named: str, trusted: list[x509.Certificate]) -> bool:
     if any(each.fingerprint(SHA256()).hex() == named for each in trusted):
         return True
     # ``authority extend`` gives the same key a new certificate.

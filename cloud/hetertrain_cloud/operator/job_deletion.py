@@ -9,7 +9,7 @@ from typing import Any
 from hetertrain.errors import ControlError
 from hetertrain.text import printable
 from hetertrain.url_paths import url_path
-from hetertrain_cloud.operator.calls import argument, command
+from hetertrain_cloud.operator.calls import argument, command, confirm_in_terminal
 from hetertrain_cloud.text.release_text import deletion_warning
 
 
@@ -22,12 +22,8 @@ def _delete_job(client: Any, a: argparse.Namespace) -> None:
             raise
     if warning:
         sys.stderr.write(f"warning: {printable(warning)}\n")
-    # Scripts cannot answer, and must keep working.
-    if warning and sys.stdin.isatty() and not getattr(a, "yes", False):
-        sys.stderr.write("Delete the job? [y/N] ")
-        sys.stderr.flush()
-        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-            raise ControlError("not_confirmed", "nothing was deleted")
+    if warning and not getattr(a, "yes", False):
+        confirm_in_terminal("Delete the job?", "nothing was deleted")
     client.delete(path)
 
 

@@ -22,6 +22,7 @@ from hetertrain.ota.release import Manifest, portable_watch
 from hetertrain.text import printable
 from hetertrain.url_paths import url_path
 from hetertrain_cloud.operator import proofs
+from hetertrain_cloud.operator.calls import confirm_in_terminal
 from hetertrain_cloud.operator.publishers import Keys as Keys
 from hetertrain_cloud.operator.publishers import Signer
 from hetertrain_cloud.operator.release_terms import Terms, read_manifest
@@ -162,7 +163,7 @@ def _wait_for_end(client: Any, name: str, seconds: float) -> None:
 
 
 def sign_release(client: Any, a: argparse.Namespace) -> Any:
-    """Sign a release that somebody else has created. Terms without a flag are the cloud's."""
+    """Sign a release that somebody else has created. A person confirms terms without a flag."""
     release = client.get(url_path("releases", a.name))
     if release["state"] != "unsigned":
         raise ControlError("release_not_unsigned", f"{a.name} is {release['state']}")
@@ -171,6 +172,11 @@ def sign_release(client: Any, a: argparse.Namespace) -> Any:
     typed = {n: value for n in asdict(shown) if (value := getattr(a, n, None)) is not None}
     terms = replace(shown, **typed)
     terms.require(shown)
+    if untyped := [f"--{name}" for name in asdict(shown) if name not in typed]:
+        text = f"without {', '.join(untyped)}, the cloud chooses what you sign: {terms}"
+        sys.stderr.write(f"warning: {printable(text)}\n")
+        if sys.stderr.isatty():  # Otherwise nobody would see the question.
+            confirm_in_terminal("Sign these terms?", "nothing was signed")
     return _sign(client, release, Keys.here().signer(a.publisher), terms)
 
 

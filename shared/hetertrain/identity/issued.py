@@ -20,6 +20,9 @@ from hetertrain.core.messages import Name, Text
 from hetertrain.errors import CredentialError
 from hetertrain.identity.security import certified_role, is_issued_by
 
+AUTHORITY_NAME = "Heter-Train fleet authority"
+"""The common name of a fleet CA that the cloud has created itself."""
+
 
 class BrokerAddress(BaseModel, frozen=True, defer_build=True):
     """Where a node finds its broker. The cloud chooses this."""

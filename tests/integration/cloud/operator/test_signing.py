@@ -1,6 +1,7 @@
 """An operator signs only what they asked for, and a revoked key stays revoked."""
 
 import argparse
+import io
 import json
 import shutil
 import time
@@ -12,7 +13,9 @@ from hetertrain.ota.packages import public_bytes
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.ota import facts
 from hetertrain_cloud.control.ota.release_files import export_next
+from hetertrain_cloud.operator.login import AUTHORITY_VARIABLE
 from hetertrain_cloud.operator.publishers import Keys, create_at_login
+from hetertrain_lab.sim.hostile.keys import AUTHORITY, certificate_pem
 from tests.support.cloud.releases import client, create, run, sign, weights_only
 
 __all__ = ["client", "run", "weights_only"]
@@ -158,3 +161,24 @@ def test_the_clouds_parameters_do_not_choose_the_hub_files_to_sign(run, tmp_path
     said = run(f"job change fleet --task {task} --hub-files --set head=mine").err
     assert "without the job's backbone" in said
     assert '{"width": 3, "head": "mine"}' in said
+
+
+@pytest.mark.parametrize(("answer", "is_signed"), [("\n", False), ("y\n", True)])
+def test_a_person_confirms_terms_that_the_cloud_chose(
+    bench, client, run, monkeypatch, answer, is_signed
+):
+    create(client)
+    export_next(bench.plane)
+    monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+    for stream in ("stdin", "stderr"):
+        monkeypatch.setattr(f"sys.{stream}.isatty", lambda: True)
+    assert "with no rule\nSign these terms?" in run("release sign fleet-1").err
+    assert (client.get("/api/v1/releases/fleet-1").json()["state"] != "unsigned") == is_signed
+
+
+def test_a_login_with_only_a_company_ca_still_creates_tokens(run, tmp_path, monkeypatch):
+    (file := tmp_path / "company.crt").write_text(certificate_pem(AUTHORITY))
+    monkeypatch.setenv(AUTHORITY_VARIABLE, str(file))
+    made = run("claim create")
+    assert made.out.startswith("htc.")
+    assert "not in this login's authority file" in made.err
