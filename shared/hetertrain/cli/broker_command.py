@@ -56,7 +56,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    from hetertrain.identity.broker_renewal import BrokerRenewer
+    from hetertrain.identity.broker_renewal import BrokerRenewer, reload_broker
 
     seconds = arguments.every_seconds
     if seconds is not None and not 1 <= seconds <= EVERY_SECONDS_MAX:
@@ -66,7 +66,12 @@ def _run(arguments: argparse.Namespace) -> int:
     renewer = BrokerRenewer(
         arguments.directory,
         arguments.url,
-        partial(_reload, arguments),
+        partial(
+            reload_broker,
+            arguments.directory,
+            arguments.reload_command,
+            watches=arguments.no_reload,
+        ),
         gateways=arguments.gateway,
         credential=arguments.credential_directory,
     )
@@ -78,15 +83,6 @@ def _run(arguments: argparse.Namespace) -> int:
         signal.signal(number, lambda *_: sys.exit(0))
     renewer.keep(seconds, threading.Event())
     return 0
-
-
-def _reload(arguments: argparse.Namespace) -> None:
-    from hetertrain.identity.broker_renewal import run_reload, signal_mosquitto
-
-    if arguments.reload_command:
-        run_reload(arguments.reload_command)
-    elif not arguments.no_reload:
-        signal_mosquitto(arguments.directory)
 
 
 BROKER_RENEW = Command(

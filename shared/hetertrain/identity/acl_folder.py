@@ -14,12 +14,15 @@ from pathlib import Path
 from typing import Annotated
 
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding
 from pydantic import Field
 
 from hetertrain.core.messages import Digest
 from hetertrain.identity.security import rewrite
+from hetertrain.transport.reload import ACL_FILE as ACL_FILE
 
-ACL_FILE, REVOCATIONS_FILE, SESSIONS_FILE = "acl", "revocations.pem", "sessions.json"
+REVOCATIONS_FILE, SESSIONS_FILE = "revocations.pem", "sessions.json"
 RELOAD_SHARE, URGENT_SHARE = 0.1, 0.5
 PAUSE_SECONDS_MIN = 1.0
 RELOAD_SECONDS_MAX = 600.0
@@ -55,8 +58,9 @@ class AclFiles:
 class AclFolder:
     """One broker's folder. Times are monotonic seconds."""
 
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
+    def __init__(self, directory: Path, authority_file: Path | None = None) -> None:
+        """``authority_file`` must have signed the revocation lists; None: we make them."""
+        self._directory, self._authority_file = directory, authority_file
         self._digest = self._urgent_digest = ""
         self.urgent_at = self.due_at = -inf
         """From when urgent changes may be installed, and all others."""
@@ -69,18 +73,37 @@ class AclFolder:
         """Write the files, each whole or not at all; the caller reloads the broker.
 
         Raises:
-            ValueError: the revocation list is malformed, and would lock everybody out.
+            ValueError: the revocation list is malformed or foreign, and would lock everybody out.
             StoreError: a file cannot be written.
         """
-        x509.load_pem_x509_crl(files.revocations.encode())
+        revocations = verified_revocations(files.revocations, self._authority_file)
         write_sessions_file(self._directory)
-        rewrite(self._directory / REVOCATIONS_FILE, files.revocations)
+        rewrite(self._directory / REVOCATIONS_FILE, revocations)
         # Last: a broker that has loaded this file has loaded the others too.
         rewrite(self._directory / ACL_FILE, files.acl)
         self._digest, self._urgent_digest = files.digest, files.urgent_digest
         seconds = min(files.reload_seconds, RELOAD_SECONDS_MAX)
         self.urgent_at = now + seconds / URGENT_SHARE
         self.due_at = now + max(PAUSE_SECONDS_MIN, seconds / RELOAD_SHARE)
+
+
+def verified_revocations(pem: str, authority_file: Path | None) -> str:
+    """Return the first revocation list in ``pem``, without anything that surrounds it.
+
+    Raises:
+        ValueError: it is malformed, or no CA in ``authority_file`` has signed it.
+        OSError: that file cannot be read.
+    """
+    found = x509.load_pem_x509_crl(pem.encode())
+    if authority_file is not None:
+        trusted = x509.load_pem_x509_certificates(authority_file.read_bytes())
+        keys = (each.public_key() for each in trusted if each.subject == found.issuer)
+        if not any(
+            isinstance(key, ec.EllipticCurvePublicKey) and found.is_signature_valid(key)
+            for key in keys
+        ):
+            raise ValueError(f"the revocation list is not signed by the CA in {authority_file}")
+    return found.public_bytes(Encoding.PEM).decode()
 
 
 def write_sessions_file(directory: Path) -> bool:

@@ -16,12 +16,13 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
-from cryptography import x509
 from pydantic import TypeAdapter
 
+from hetertrain.core.messages import Name
 from hetertrain.core.retry import RetryDelay
 from hetertrain.errors import (
     ControlError,
@@ -37,15 +38,19 @@ from hetertrain.identity.acl_folder import (
     RIGHTS_BYTES_MAX,
     AclFiles,
     AclFolder,
+    verified_revocations,
 )
 from hetertrain.identity.control import TIMEOUT_SECONDS, ControlClient
 from hetertrain.identity.enrolment import AUTHORITY_FILE, install_renewal
 from hetertrain.identity.security import make_request, read_certificate, read_key, rewrite
 from hetertrain.logging import get_logger
+from hetertrain.transport.reload import CERTIFICATE_FILE as CERTIFICATE_FILE
+from hetertrain.transport.reload import KEY_FILE as KEY_FILE
+from hetertrain.transport.reload import STATIC_ACL_FILE, reload_until_confirmed
 from hetertrain.wire import topics
 
-CERTIFICATE_FILE, KEY_FILE = "broker.crt", "broker.key"
-STATIC_ACL_FILE = "edge-acl"
+REQUEST_FILE = "reload-request"
+"""broker_cfg/mosquitto-reloading creates it, and signals its broker whenever it changes."""
 RELOAD_SECONDS = 60.0
 POLL_SECONDS = 50.0
 """How long a request waits for a change of rights; proxies commonly allow 60 s."""
@@ -92,7 +97,8 @@ class BrokerRenewer:
             read_certificate(path)
         self._request = make_request(read_key(directory / KEY_FILE), "broker")
         has_acl = (directory / ACL_FILE).exists() and not (directory / STATIC_ACL_FILE).exists()
-        self._acl = AclFolder(directory) if has_acl or gateways or credential else None
+        folder = AclFolder(directory, directory / AUTHORITY_FILE)
+        self._acl = folder if has_acl or gateways or credential else None
         self._loaded: list[bytes] | None = None
         """The files at the last reload. An earlier process may have ended just before one."""
 
@@ -177,11 +183,11 @@ class BrokerRenewer:
         if install_renewal(answer, certificate, authority):
             get_logger().info("certificate_renewed", file=str(certificate))
         if answer["expelled"] is not None:
-            rewrite(static, _with_expelled(static.read_text("utf-8"), answer["expelled"]))
+            expelled = TypeAdapter(list[Name]).validate_python(answer["expelled"])
+            rewrite(static, _with_expelled(static.read_text("utf-8"), expelled))
         if self._acl is None and revocations.exists():
             pem = client.ask("GET", "/authority/revocations").text
-            x509.load_pem_x509_crl(pem.encode())  # A malformed one would lock everybody out.
-            rewrite(revocations, pem)
+            rewrite(revocations, verified_revocations(pem, authority))
 
     def _fetch_rights(self, client: ControlClient, acl: AclFolder, seconds: float) -> None:
         asked = {"gateways": self._gateways, "known": acl.known(time.monotonic())}
@@ -220,8 +226,28 @@ def _expelled_in(acl: str) -> list[str]:
 
 
 def _with_expelled(acl: str, names: Iterable[str]) -> str:
-    rules = "".join(f"user {name}\ntopic deny #\n" for name in names if topics.is_name(name))
+    rules = "".join(f"user {name}\ntopic deny #\n" for name in names)
     return f"{_BLOCK.sub('', acl).rstrip()}\n\n{_BEGIN}{rules}{_END}"
+
+
+def reload_broker(directory: Path, command: Sequence[str] | None, *, watches: bool) -> None:
+    """Reload the broker of a folder until it confirms that: with the operator's ``command``,
+    through the entry point of a broker that ``watches`` its files, or else with SIGHUP.
+
+    Raises:
+        TransportError: the broker was not reloaded.
+        StoreError: the request for its entry point cannot be written.
+    """
+    if watches:
+        if (file := directory / REQUEST_FILE).exists():
+            reload_until_confirmed(directory, lambda: rewrite(file, str(time.time_ns())))
+    elif not command:
+        reload_until_confirmed(directory, partial(signal_mosquitto, directory))
+    elif any(_mosquittos()):
+        reload_until_confirmed(directory, partial(run_reload, command))
+    else:  # Another kind of broker, or one on another machine, may never open these files.
+        run_reload(command)
+        get_logger().warning("reload_not_confirmed", error="no Mosquitto runs on this machine")
 
 
 def signal_mosquitto(directory: Path) -> None:
@@ -231,7 +257,7 @@ def signal_mosquitto(directory: Path) -> None:
         TransportError: there is none that this user may signal.
     """
     num_signalled = 0
-    for process in Path("/proc").glob("[0-9]*"):
+    for process in _mosquittos():
         with suppress(OSError):  # It has ended, or is another user's.
             if _configuration_folder(process) == directory.resolve():
                 os.kill(int(process.name), signal.SIGHUP)
@@ -244,9 +270,14 @@ def signal_mosquitto(directory: Path) -> None:
         )
 
 
+def _mosquittos() -> Iterator[Path]:
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # It has ended.
+            if (process / "comm").read_bytes() == b"mosquitto\n":
+                yield process
+
+
 def _configuration_folder(process: Path) -> Path | None:
-    if (process / "comm").read_bytes() != b"mosquitto\n":
-        return None
     for flag, value in pairwise(os.fsdecode((process / "cmdline").read_bytes()).split("\0")):
         if flag in ("-c", "--config-file"):
             return (process / "cwd" / value).parent.resolve()

@@ -16,10 +16,11 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from hetertrain.child_process import ChildProcess, Program
-from hetertrain.errors import SettingsError, StoreError, TransportError
+from hetertrain.errors import HetertrainError, SettingsError, StoreError, TransportError
 from hetertrain.logging import get_logger
 from hetertrain.transport.endpoint import Endpoint
 from hetertrain.transport.offline_sessions import OfflineSessions
+from hetertrain.transport.reload import Reload
 
 START_SECONDS = 60.0
 ENDING_SECONDS = 10.0
@@ -106,12 +107,41 @@ class Mosquitto(ChildProcess[Program]):
         self._folder, self._host, self._port = folder, host, port
         self._prepare, self._port_flag, self._credential = prepare, port_flag, credential
         self._sessions = OfflineSessions()
+        self._reload: Reload | None = None
         super().__init__("mosquitto", get_logger(part="broker"), self._launch, self._why_ended)
 
+    @property
+    def is_reloading(self) -> bool:
+        """Whether it has yet to confirm the last ``reload``."""
+        return self._reload is not None
+
     def reload(self) -> None:
-        """Have it read its certificate and access rights again."""
-        if self.process is None:
-            return
+        """Have it read its certificate and access rights again; ``poll`` asks until it has."""
+        self._end_reload()
+        if self.process is not None:
+            self._reload = Reload(self._folder, self._signal)
+            self._reload.poll()
+
+    def poll(self, now: float) -> str:
+        """Restart it with backoff if it has ended, and repeat a reload that it has missed."""
+        failure = super().poll(now)
+        if self._reload is not None and self._reload.poll():
+            self._end_reload()
+        return failure
+
+    look = poll  # Its name up to 0.3.0.
+
+    def _release(self) -> None:
+        self._end_reload()  # The next process reads the files when it starts.
+        super()._release()
+
+    def _end_reload(self) -> None:
+        if self._reload is not None:
+            self._reload.close()
+        self._reload = None
+
+    def _signal(self) -> None:
+        assert self.process is not None, "a reload ends with its process"
         files = self._credential()
         endpoint = Endpoint(
             host=local_host(self._host),
@@ -124,7 +154,8 @@ class Mosquitto(ChildProcess[Program]):
         )
         try:
             self._sessions.end(endpoint, ENDING_SECONDS)
-        except OSError as error:  # The rights must change all the same, if need be by a restart.
+        except (OSError, HetertrainError) as error:
+            # The rights must change all the same, if need be by a restart.
             self._log.warning("offline_sessions_not_ended", error=str(error))
         self.process.send_signal(signal.SIGHUP)
 

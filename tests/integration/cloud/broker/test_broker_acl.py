@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from hetertrain.errors import TransportError
 from hetertrain.identity.acl_folder import ACL_FILE, SESSIONS_FILE, AclFiles, AclFolder
 from hetertrain.identity.security import make_request, read_key
 from hetertrain.transport import mqtt
+from hetertrain.transport.reload import reload_until_confirmed
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.broker import acl_access
@@ -66,8 +68,10 @@ class Rig:
         while not stopping.wait(0.05):
             if self.is_reloading and (files := self.source.files(folder.known(float("inf")))):
                 folder.install(files, 0.0)
-                self.broker._process.send_signal(signal.SIGHUP)
                 self.num_reloads += 1
+                reload_until_confirmed(
+                    self.folder, partial(self.broker._process.send_signal, signal.SIGHUP)
+                )
 
     def settle(self) -> None:
         """Wait until the broker has the newest rights."""
