@@ -19,6 +19,7 @@ that was restored from a backup sends both.
 
 A *shadow* is installed like an offer, but behind a link of its own, which lasts as long as orders
 name it. It becomes the release in use only if an order offers it, and then needs no download.
+A rollback goes only to a release that has been in use, and so was signed for use.
 
 Which releases are on the disk follows from verdicts, and so would the downloads. A vehicle that
 hides its verdicts therefore fetches each new offer against the one before, and keeps that. The
@@ -121,6 +122,8 @@ class Inventory:
     """Of all releases, damaged and half-made ones included."""
     shadow: str = ""
     """The release that the link ``shadow`` leads to."""
+    activated: frozenset[str] = frozenset()
+    """The whole releases that are marked as having been in use."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,8 +318,8 @@ class Installation:
             self._verify_at = now  # Even an effect that failed may have changed the disk.
         else:
             self.disk, self._verify_at = found, now + VERIFY_SECONDS
-            self.is_verified = self._is_fresh = True
             self._note_current()
+            self.is_verified = self._is_fresh = True
 
     def avoid_differences(self) -> None:
         """Fetch whole files for the present offer: a difference has led to a wrong one."""
@@ -360,8 +363,11 @@ class Installation:
 
     def _note_current(self) -> None:
         progress, current, whole = self.progress, self.disk.current, self.disk.whole
+        if not self.is_verified:
+            # An agent up to 0.6.0 could list a shadow here, which has then never run.
+            progress.used = [name for name in progress.used if self._was_active(name)]
         if not progress.used and current in whole:  # The memory is lost, the way back is not.
-            others = whole.keys() - {self.disk.shadow}
+            others = self.disk.activated
             older = (name for name in others if whole[name].rank < whole[current].rank)
             progress.used = sorted(older, key=lambda name: whole[name].rank)
         if self._hides_verdicts and not progress.fetched and whole:
@@ -378,6 +384,11 @@ class Installation:
         for name in gone[: max(0, len(progress.trials) - TRIALS_MAX)]:
             del progress.trials[name]
         progress.used = [name for name in progress.used if name in progress.trials]
+
+    def _was_active(self, name: str) -> bool:
+        trial = self.progress.trials.get(name, Trial())
+        has_run = trial.seconds > 0 or trial.is_good is not None
+        return has_run or name in (self.disk.current, *self.disk.activated)
 
     def _running(self) -> Trial | None:
         current = self.disk.current

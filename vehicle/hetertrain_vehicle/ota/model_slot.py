@@ -3,6 +3,7 @@
     current -> DIGEST    what the vehicle's program reads; replaced by a rename
     shadow -> DIGEST     a candidate that the program may run beside it
     DIGEST/              a release: its manifest and files; the one before stays beside it
+    DIGEST/.activated    it has been ``current``, which a mere shadow never has
     DIGEST.tmp/          one that is being put together
     state.json, .copy    verdicts and recalls (``release_state``)
     reports              what the program has measured (``hetertrain.ota.released``)
@@ -32,6 +33,8 @@ from hetertrain.ota.ways import span_name
 from hetertrain.storage.files import sha256_of, sync
 
 TEMPORARY = ".tmp"
+ACTIVATED = ".activated"
+"""No file of a release can have this name."""
 READABLE, ENTERED, WRITTEN = 0o644, 0o755, 0o666
 """The vehicle's program may be another user's. The folder above says who may come in."""
 _DIGEST = re.compile("[0-9a-f]{64}")
@@ -70,7 +73,13 @@ class ModelSlot:
         if whole and not (self.folder / CALIBRATION).exists():  # An older agent installed them.
             with suppress(OSError):
                 self._make_programs_files()
-        return Inventory(self.current, whole, files, frozenset(folders), self._linked(SHADOW))
+        current, shadow = self.current, self._linked(SHADOW)
+        marks = {name: self.folder / name / ACTIVATED for name in whole}
+        if current in marks and not marks[current].exists():
+            with suppress(OSError):  # Its trial says the same, unless the state is lost too.
+                marks[current].touch(READABLE)
+        activated = frozenset(name for name, mark in marks.items() if mark.exists())
+        return Inventory(current, whole, files, frozenset(folders), shadow, activated)
 
     def _manifest(self, release: str) -> Manifest | None:
         with suppress(OSError, ValidationError):

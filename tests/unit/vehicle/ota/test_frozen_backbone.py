@@ -133,7 +133,10 @@ def test_without_the_package_the_backbone_comes_once_for_all_formats_and_release
 def test_a_single_format_needs_no_other_file(tmp_path, cloud):
     car = Vehicle(tmp_path / "car", cloud, model_formats=("pte",))
     assert car.download(cloud.release()) == cloud.packing.downloads("")[0]["formats"]["pte"]
-    assert {p.name for p in (car.folder / "current").iterdir()} == {"manifest.json", "model.pte"}
+    assert {p.name for p in (car.folder / "current").glob("[!.]*")} == {
+        "manifest.json",
+        "model.pte",
+    }
 
 
 def test_whole_files_replace_a_damaged_backbone(cloud, car):

@@ -48,7 +48,7 @@ def test_only_the_named_format_is_downloaded_and_another_is_a_clear_error(tmp_pa
     assert car.releases.lacks == [release.packed[1][2]]
     make_release(car.store, 1)
     assert car.look()[name].state == "in_use"
-    files = {path.name for path in model_of(car, format="safetensors").path.iterdir()}
+    files = {path.name for path in model_of(car, format="safetensors").path.glob("[!.]*")}
     assert files == {"manifest.json", "model.safetensors"}
     with pytest.raises(SettingsError, match="add 'onnx' to model_formats"):
         model_of(car, format="onnx")

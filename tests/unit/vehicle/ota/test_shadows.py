@@ -4,9 +4,15 @@ import pytest
 
 from hetertrain.core.frames import unpack
 from hetertrain.errors import TrainError
+from hetertrain.logging import silent_logger
+from hetertrain.ota.installation import Save
+from hetertrain.ota.messages import Recall
+from hetertrain.ota.probation import Trial
 from hetertrain.ota.release import UNCHECKED
 from hetertrain.ota.released import find_release
 from hetertrain.ota.shadow import Paired
+from hetertrain_vehicle.ota.model_slot import ACTIVATED, ModelSlot
+from hetertrain_vehicle.ota.release_state import read_progress, write_progress
 from tests.support.nodes.car import Car
 from tests.support.nodes.releases import as_shadow, make_release, whole_number
 
@@ -108,3 +114,28 @@ def test_a_pair_needs_both_values(car):
     car.begin()
     with pytest.raises(TrainError, match="'mse' for both"):
         find_release(car.folder).shadow().report(candidate={"mse": 1}, active={})
+
+
+@pytest.mark.parametrize("state", ["lost", "of 0.6.0"])
+@pytest.mark.parametrize("was_active", [False, True])
+def test_a_rollback_never_goes_to_a_release_that_was_only_a_shadow(tmp_path, state, was_active):
+    car = Car(tmp_path)
+    (old, first, _), (new, second, _) = (make_release(car.store, number) for number in (1, 2))
+    car.order(first if was_active else as_shadow(first))
+    car.look()
+    car.order(second, as_shadow(first))
+    car.look()
+    car.releases.close()
+    (car.folder / "shadow").unlink()  # The power failed before its folder was deleted.
+    progress, _ = read_progress(car.folder, silent_logger())
+    for path in car.folder.glob("state.*" if state == "lost" else f"*/{ACTIVATED}"):
+        path.unlink()
+    if state != "lost":
+        progress.used, progress.trials = [old, new], {old: Trial()} | progress.trials
+        write_progress(car.folder, Save(progress.model_dump(), is_decisive=True))
+
+    car.start()
+    car.order(Recall(releases=(("slope", new),)))
+    car.look()
+
+    assert ModelSlot(car.folder).current == (old if was_active else "")
