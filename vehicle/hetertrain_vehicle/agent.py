@@ -27,6 +27,7 @@ from hetertrain.core.reasons import Code, Coded
 from hetertrain.core.rules.recording import AWAITED
 from hetertrain.core.tiers import TIERS
 from hetertrain.errors import SettingsError, TrainError
+from hetertrain.link.held_orders import Numbered
 from hetertrain.live.sources import source_of
 from hetertrain.live.table import (
     POSITION,
@@ -62,6 +63,7 @@ from hetertrain_vehicle.ota.assignment import Choice
 from hetertrain_vehicle.ota.package_files import PackageFiles
 from hetertrain_vehicle.ota.package_gate import Admission, PackageGate
 from hetertrain_vehicle.ota.releases import Releases
+from hetertrain_vehicle.ota.stored_assignment import StoredAssignment
 from hetertrain_vehicle.private.kind import note_privacy, works_privately
 from hetertrain_vehicle.recording.orders import RecordOrders
 from hetertrain_vehicle.rules.allowance import Transfers
@@ -145,9 +147,11 @@ class Agent:
         )
         self._gate, self._admission = PackageGate(settings, self._downloads, ledger), Admission()
         self._releases = Releases(settings, self._downloads, self._run_on_disk, self._log)
+        if choice is None:  # A choice stores the assignment itself, and outlives this agent.
+            self._assignment = StoredAssignment(settings, self._log)
         self._listed: ListedCells | None = None
         if settings.follows_cell_list:
-            self._listed = ListedCells(settings, self._run_on_disk, self._log)
+            self._listed = ListedCells(settings, self._run_on_disk, self._log, self._refuse_older)
             self._state = replace(self._state, cell=self._listed.roaming.cell)
         self._table = table
         self._job_rules: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
@@ -365,11 +369,16 @@ class Agent:
             self._mailbox.wake()
 
     def _take_order(self, order: Assignment) -> None:
+        stored = self._choice or self._assignment
+        if not stored.take(order, self._run_on_disk):
+            self._refuse_older(stored.order)
+            return
         self._recording.on_order(order, self._run_on_disk)
-        if self._choice is not None:
-            self._choice.take(order, self._run_on_disk)
         if self._settings.fleet_key is not None:
             self._releases.take(order)
+
+    def _refuse_older(self, held: Numbered) -> None:
+        self._driver.upstream.refuse_older(held)
 
     def _run_on_disk(
         self, do: Callable[[], None], then: Callable[[float], None] | None = None

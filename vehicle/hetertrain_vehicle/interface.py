@@ -54,7 +54,7 @@ class Driver(ABC):
         self, uplink: Uplink, store: Store, link: Link, trainer: TrainerPort, log: Logger
     ) -> None:
         self.uplink, self.store, self._trainer, self._log = uplink, store, trainer, log
-        self.upstream = Upstream(uplink, link, self._on_message, log)
+        self.upstream = Upstream(uplink, link, self._on_message, log, store)
         self.job_rules: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
         """When the job lets a vehicle train, and use its link."""
         self.on_order: Callable[[Assignment], None] = lambda _order: None

@@ -7,6 +7,7 @@ from functools import partial
 
 from hetertrain.core.frames import pack, unpack_as
 from hetertrain.errors import FrameError, StoreError
+from hetertrain.link.held_orders import is_authentic
 from hetertrain.logging import Logger
 from hetertrain.storage.files import write_whole
 from hetertrain.transport import mqtt
@@ -28,16 +29,23 @@ class ListedCells:
         settings: VehicleSettings,
         run_on_disk: Callable[[Callable[[], None]], None],
         log: Logger,
+        refuse_older: Callable[[CellList], None] = lambda _held: None,
     ) -> None:
+        """``refuse_older`` is called with the stored list when an older one arrives."""
+        self._refuse_older = refuse_older
         self._path, self._run_on_disk, self._log = settings.directory / FILE, run_on_disk, log
         job = settings.job or topics.NO_JOB
-        self.roaming = Roaming(settings.node, job, self._load(), settings.cell_patience_seconds)
+        self.roaming = Roaming(
+            settings.node, job, self._load(settings), settings.cell_patience_seconds
+        )
         self._place = place_of(self.roaming.address)
 
-    def _load(self) -> CellList:
-        """Read the list. It was verified when it came: its certificate may have expired since."""
+    def _load(self, settings: VehicleSettings) -> CellList:
+        """Read the list, unless it is of a fleet that the vehicle has left."""
         try:
-            return unpack_as(CellList, self._path.read_bytes())
+            cells = unpack_as(CellList, self._path.read_bytes())
+            if is_authentic(cells, settings.verifier()):
+                return cells
         except FileNotFoundError:
             pass
         except (OSError, FrameError) as error:
@@ -76,6 +84,8 @@ class ListedCells:
         if self.roaming.take_list(cells, now):
             self._log.info("cells_listed", number=cells.number, cells=len(cells.cells))
             self._run_on_disk(partial(self._save, cells))
+        elif cells.number < self.roaming.cells.number:
+            self._refuse_older(self.roaming.cells)
 
     def _save(self, cells: CellList) -> None:
         try:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
-from sqlalchemy import delete, inspect, select, update
+from sqlalchemy import case, delete, inspect, select, update
 
 from hetertrain.errors import BackupError
 from hetertrain.storage.store import FILE
@@ -24,6 +24,7 @@ from hetertrain_cloud.control.db.tables import (
     Certificate,
     Claim,
     Job,
+    ListOfCells,
     Node,
     Session,
     Token,
@@ -36,6 +37,8 @@ from hetertrain_cloud.store.history import RESTORED_FILE, note_newest
 INCOMPLETE_FILE = ".hetertrain-restore-incomplete"
 """In the state directory, from a restore's first write to its last."""
 ACTOR = "restore"
+LOST_ORDERS_MAX = 1 << 20
+"""Numbers that are ahead of the clock grow by one for each order, so a restore skips this many."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,7 +112,10 @@ def take_up(settings: CloudSettings, database: Database, now: datetime) -> None:
     if not mark.exists():
         return
     with database.begin() as transaction:
-        _renumber_orders(Change(transaction, ACTOR, now))
+        clock = number_after(0, now)
+        for column in (Job.order_number, Node.message_number, ListOfCells.number):
+            number = case((column > clock, column + LOST_ORDERS_MAX), else_=clock)
+            transaction.execute(update(column.class_).values({column: number}))
         # Any node may hold a certificate that we do not know. A row stands in for it, so that a
         # revoked node's name goes to no other key while that certificate may be valid.
         nodes = select(Node.name, Node.public_key, Node.state)

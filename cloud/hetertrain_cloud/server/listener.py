@@ -8,7 +8,7 @@ from collections.abc import Callable
 from sqlalchemy.exc import SQLAlchemyError
 
 from hetertrain.core.frames import Message, unpack
-from hetertrain.core.messages import NodeState
+from hetertrain.core.messages import Assignment, JobOrder, NodeState
 from hetertrain.core.software import FIRST
 from hetertrain.errors import FrameError, TransportError
 from hetertrain.logging import get_logger
@@ -16,11 +16,12 @@ from hetertrain.service import Mailbox, Stop
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.cells import CellList
-from hetertrain.wire.reports import AggregatorStatus, CellMembers, LogLines
+from hetertrain.wire.reports import AggregatorStatus, CellMembers, LogLines, LogRequest
 from hetertrain_cloud.control.broker.own_role import complete_role
 from hetertrain_cloud.control.nodes.fleet import members_known
 from hetertrain_cloud.control.nodes.node_logs import FRAME_BYTES_MAX, NodeLogs
 from hetertrain_cloud.control.plane import ControlPlane
+from hetertrain_cloud.server.returned_orders import ReturnedOrders
 
 IDLE_SECONDS = 30.0
 
@@ -34,6 +35,7 @@ class Listener:
         connection: mqtt.Connection,
         logs: NodeLogs,
         hear_statistics: Callable[[str, Message], bool],
+        returned_orders: ReturnedOrders,
     ) -> None:
         """``hear_statistics`` takes a topic and a message, if that is about a question."""
         self._hear_statistics = hear_statistics
@@ -42,6 +44,7 @@ class Listener:
         self._log = get_logger(part="control")
         self._mailbox: Mailbox[mqtt.Event] = Mailbox()
         self._returned: set[str] = set()
+        self.returned_orders = returned_orders
         self.num_connections = 0
         """How often the broker was reached; each time, it may have lost what it retained."""
 
@@ -106,8 +109,8 @@ class Listener:
                 self._live.on_status(message)
             case CellMembers() if topic == topics.members(message.job, message.cell):
                 self._hear_members(message)
-            case CellList():
-                pass  # Our own.
+            case Assignment() | JobOrder() | LogRequest() | CellList():
+                self.returned_orders.hear(message)  # Also the list that the broker retains.
             case LogLines() if topic in self._log_topics(message.node):
                 if len(frame) > FRAME_BYTES_MAX or not self._logs.accept(message):
                     is_alone = len(self._plane.leadership.members()) <= 1  # Else another asked.

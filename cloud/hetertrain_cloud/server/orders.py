@@ -60,6 +60,12 @@ class Orders:
         for job in jobs:
             self._announced.pop(job, None)
 
+    def forget_nodes(self, nodes: Collection[str]) -> None:
+        """Have these vehicles' assignments sent again."""
+        for node in nodes:
+            self._assigned.pop(node, None)
+            self._numbers = None
+
     def forget_cells(self, gateways: Collection[str]) -> None:
         """Have the assignments sent again that go through these gateways."""
         if not gateways:

@@ -55,6 +55,7 @@ from hetertrain_cloud.server.asker import Asker
 from hetertrain_cloud.server.election import Election
 from hetertrain_cloud.server.leader_link import LeaderLink
 from hetertrain_cloud.server.listener import Listener
+from hetertrain_cloud.server.returned_orders import ReturnedOrders
 from hetertrain_cloud.server.upkeep import Reconciler
 
 SHUTDOWN_SECONDS = 3
@@ -144,7 +145,11 @@ class ControlService:
         self.plane.access = self._access
         verifier = Verifier(settings.authority / CERTIFICATE_FILE)
         self._asker = Asker(self.plane, link.publish, self._signer.sign, verifier.check)
-        self._listener = Listener(self.plane, self._connection, self._logs, self._asker.hear)
+        check = Verifier(settings.authority / CERTIFICATE_FILE).check  # One for each thread.
+        returned = ReturnedOrders(self._database, check)
+        self._listener = Listener(
+            self.plane, self._connection, self._logs, self._asker.hear, returned
+        )
         self._upkeep = Reconciler(settings, self.plane, link, self._signer, self._listener)
 
     def run(self) -> int:

@@ -188,6 +188,9 @@ class Reconciler:
             self._num_losses = num_losses
             self.orders.forget()
         self.orders.forget_cells(self._listener.take_returned())
+        nodes, jobs = self._listener.returned_orders.catch_up()
+        self.orders.forget_nodes(nodes)
+        self.orders.forget_jobs(jobs)
 
     def _follow_acl(self) -> None:
         """Notice that the broker has loaded new rights, which it does in its own time."""

@@ -8,8 +8,12 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Protocol
 
+from hetertrain.core.frames import pack
+from hetertrain.core.messages import JobOrder
 from hetertrain.errors import TransportError
+from hetertrain.link.held_orders import HeldOrders, Numbered, returned
 from hetertrain.logging import Logger
+from hetertrain.storage.store import Store
 from hetertrain.transport import mqtt
 from hetertrain.wire.events import FrameRefused, Outgoing
 from hetertrain.wire.node.uplink import Heard, Uplink, UplinkReady
@@ -44,7 +48,10 @@ class Upstream:
         link: Link,
         on_event: Callable[[Heard, float], None],
         log: Logger,
+        store: Store | None = None,
     ) -> None:
+        """With a ``store``, old orders are refused after a restart too."""
+        self._held = None if store is None else HeldOrders(store, uplink)
         self.uplink = uplink
         self.link = link
         self.refused: Counter[str] = Counter()
@@ -69,12 +76,27 @@ class Upstream:
                     raise TransportError(reason)
                 self.apply(uplink.disconnected(now), now)
             case mqtt.Received(topic, frame):
-                self.apply(uplink.received(topic, frame, now), now)
+                self._receive(topic, frame, now)
             case mqtt.Delivered(token):
                 self.apply(uplink.delivered(token, now), now)
             case mqtt.Denied(what, reason, token):
                 self._log.error(event.log_event, what=what, reason=reason)
                 self.apply(uplink.denied(token, now), now)
+
+    def _receive(self, topic: str, frame: bytes, now: float) -> None:
+        if self._held is not None and (held := self._held.screen(frame)) is not None:
+            self.refuse_older(held)
+            if not isinstance(held, JobOrder):
+                return
+            frame = pack(held)  # A node that has no order would train, and without the job's rules.
+        self.apply(self.uplink.received(topic, frame, now), now)
+
+    def refuse_older(self, held: Numbered) -> None:
+        """Count an order that is older than the ``held`` one, and show that one to the cloud."""
+        self.refused["age"] += 1
+        detail = f"the node already holds {type(held).__name__} {held.number}"
+        self._log.warning("frame_refused", reason="age", detail=detail)
+        self.link.publish(returned(self.uplink.state.node, held))
 
     def apply(self, ready: UplinkReady, now: float) -> None:
         """Do what the uplink asks for, and tell the driver what happened."""

@@ -11,7 +11,7 @@ from paho.mqtt.publish import single
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Assignment
 from hetertrain.wire import topics
-from hetertrain_vehicle.ota.assignment import FILE
+from hetertrain_vehicle.ota.stored_assignment import FILE
 from tests.support.compat.stored import files
 from tests.support.nodes.assignments import order
 from tests.support.nodes.owners_files import OWNERS_FILES, furnish

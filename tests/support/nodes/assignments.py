@@ -17,8 +17,8 @@ def choice(directory: Path, **settings: object) -> Choice:
     return Choice(made, silent_logger())
 
 
-def order(number: int, *jobs: str, package: str = "") -> Assignment:
-    wanted = tuple(WantedJob(job=job, task=TASK, package=package) for job in jobs)
+def order(number: int, *jobs: str, package: str = "", task: str = TASK) -> Assignment:
+    wanted = tuple(WantedJob(job=job, task=task, package=package) for job in jobs)
     return Assignment(node="car-1", number=number, jobs=wanted)
 
 

@@ -228,7 +228,7 @@ class Run:
     def stop(self, _subscriptions=()) -> None:
         pass
 
-    close = resubscribe = stop
+    close = resubscribe = stop_on_signals = stop
 
     def send(self, seconds: float, frame, topic: str = topics.inbox(NODE)) -> None:
         """Have a message or a frame arrive after so long."""

@@ -16,31 +16,29 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from fnmatch import fnmatch
-from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
 
 from hetertrain import hardware
-from hetertrain.core.frames import pack, unpack_as
 from hetertrain.core.messages import Assignment, WantedJob
 from hetertrain.core.private import PRIVATE_FACT, PRIVATE_NEED
 from hetertrain.core.rules.eligibility import Value, first_unmet, parse_rules, version_number
-from hetertrain.errors import FrameError, HetertrainError, StoreError
+from hetertrain.errors import HetertrainError
 from hetertrain.logging import Logger
 from hetertrain.ota.downloads import is_file_name
 from hetertrain.ota.package_outline import FORMAT, FORMAT_FACT, read_outline
 from hetertrain.ota.sandbox import folder_bytes, kernel_refusal, weaknesses
-from hetertrain.storage.files import sha256_of, write_whole
+from hetertrain.storage.files import sha256_of
 from hetertrain.storage.store import FILE as STORE_FILE
 from hetertrain.task.folders import is_task_folder
 from hetertrain_vehicle.ota.installed_package import InstalledPackage
 from hetertrain_vehicle.ota.package_files import PackageFiles
 from hetertrain_vehicle.ota.package_gate import missing_libraries
+from hetertrain_vehicle.ota.stored_assignment import StoredAssignment
 from hetertrain_vehicle.ota.trust import check_trust
 from hetertrain_vehicle.settings import VehicleSettings
 
-FILE = "jobs.frame"
 JOBS_KEPT = 8
 """A vehicle keeps what it has not sent of so many jobs."""
 REASON_CHARACTERS_MAX = 128
@@ -54,13 +52,11 @@ INSTALLING_SECONDS = 30.0
 _TASK = re.compile(r"[A-Za-z_][\w.]*:\w+")
 
 
-class Choice:
+class Choice(StoredAssignment):
     """One vehicle's choice among the jobs that it is wanted for; the agent's thread owns it."""
 
     def __init__(self, settings: VehicleSettings, log: Logger) -> None:
-        self._settings = settings
-        self._log = log
-        self._path = settings.directory / FILE
+        super().__init__(settings, log)
         self._failed: dict[str, str] = {}
         """Jobs whose task cannot be trained here, and why, until there is another order."""
         self._postponed: Counter[str] = Counter()
@@ -72,46 +68,30 @@ class Choice:
         """By package, as it was last verified."""
         self._repairs: Counter[str] = Counter()
         self._damage = ""
-        self._order = self._load()
         self.refused: dict[str, str] = {}
         """The jobs that the vehicle is wanted for and does not take, and why."""
         self.job: WantedJob | None = None
         """The one that it is to work on; None: there is none for it."""
         self._choose()
 
-    def _load(self) -> Assignment:
-        nothing = Assignment(node=self._settings.node, number=0)
-        try:
-            return unpack_as(Assignment, self._path.read_bytes())
-        except FileNotFoundError:
-            return nothing
-        except (OSError, FrameError) as error:
-            self._log.error("jobs_not_read", error=str(error))
-            return nothing
-
     def take(
         self, order: Assignment, run_on_disk: Callable[[Callable[[], None]], None] = operator.call
-    ) -> None:
-        """Go by an order of the control plane, if it is newer than the one before.
-        ``run_on_disk`` has it saved.
-        """
-        if order.number <= self._order.number:
-            return
-        self._order = order
+    ) -> bool:
+        """Return whether to follow a verified order, and choose again if it is a new one."""
+        before = self.order
+        is_followed = super().take(order, run_on_disk)
+        if self.order != before:
+            self._start_over()
+        return is_followed
+
+    def _start_over(self) -> None:
         self._failed.clear()
         self._postponed.clear()
         self._retry_at.clear()
         self._missing.clear()
         self._repairs.clear()
-        run_on_disk(partial(self._save, order))
         self._forget_old()
         self._choose()
-
-    def _save(self, order: Assignment) -> None:
-        try:
-            write_whole(self._path, (pack(order),))
-        except StoreError as error:
-            self._log.error("jobs_not_kept", error=str(error))
 
     @property
     def code(self) -> Path | None:
@@ -146,6 +126,8 @@ class Choice:
         self._is_intact[self._package] = not damage
         if damage and installed.has_checksums:
             self._note_damage(damage)
+        elif not damage:
+            self._choose()  # Only now is it known whether the package has the task.
 
     def _note_damage(self, damage: str) -> None:
         self._log.error("package_damaged", package=self._package, reason=damage)
@@ -184,6 +166,7 @@ class Choice:
         else:
             self._is_intact[name] = True
             self._log.info("package_installed", package=name, publisher=package.publisher)
+            self._choose()
 
     def clear_scratch(self, room_bytes: float = math.inf) -> str:
         """Delete the files of a task that fills the disk, and say so; empty: it does not."""
@@ -234,16 +217,18 @@ class Choice:
 
     def pass_over(self, reason: str) -> None:
         """The vehicle can add nothing to the present job: take another one, if there is any."""
-        if sum(wanted.job not in self.refused for wanted in self._order.jobs) > 1:
+        if sum(wanted.job not in self.refused for wanted in self.order.jobs) > 1:
             self.give_up(reason)
 
     def _choose(self) -> None:
         self.job, self.refused = None, {}
-        for wanted in self._order.jobs:
+        for wanted in self.order.jobs:
             try:
                 reason = job_refusal(self._settings, wanted) or self._failed.get(wanted.job, "")
             except ValueError as error:  # The order is kept, so this would end every start.
                 reason = f"its order is malformed: {error}"
+            if not reason and self._is_intact.get(wanted.package):
+                reason = InstalledPackage(self._packages / wanted.package).against_task(wanted.task)
             if reason:
                 self.refused[wanted.job] = reason[:REASON_CHARACTERS_MAX]
             elif self.job is None:
@@ -278,7 +263,7 @@ class Choice:
             kept = [path for path in folders if (path / STORE_FILE).exists()]
             kept.sort(key=lambda path: path.stat().st_mtime, reverse=True)
             old += kept[JOBS_KEPT:]
-        named = {wanted.package for wanted in self._order.jobs}
+        named = {wanted.package for wanted in self.order.jobs}
         self._is_intact = {name: self._is_intact[name] for name in named & self._is_intact.keys()}
         bases = PackageFiles(self._settings.directory)
         for path in self._packages.glob("*.json"):  # First: half a folder would count as damage.
@@ -336,7 +321,7 @@ def _against_task(wanted: WantedJob, directory: Path) -> str:
     top, *below = parts = module.split(".")
     if not _TASK.fullmatch(wanted.task) or module.endswith(".py") or "__main__" in parts:
         return "a job names module:Class; only the vehicle's own settings name a file or a program"
-    if top in sys.stdlib_module_names and not wanted.package:
+    if top in sys.stdlib_module_names:
         return f"{top} is a module of Python itself"
     if wanted.package or (found := find_spec(top)) is None:
         return ""

@@ -7,10 +7,13 @@ from __future__ import annotations
 import hashlib
 import json
 import shutil
+from contextlib import suppress
 from dataclasses import dataclass
+from importlib.machinery import all_suffixes
 from pathlib import Path
 
 from hetertrain.storage.files import write_whole
+from hetertrain.task.folders import TASK_FILE
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +57,19 @@ class InstalledPackage:
             OSError, TypeError, ValueError: they are missing or damaged.
         """
         return dict(json.loads(self._checksums.read_bytes()))
+
+    def against_task(self, task: str) -> str:
+        """Say why ``module:Class`` may not run with this package; empty: the package has it.
+
+        The cloud names the task, and the publisher's signature covers only the package's files.
+        """
+        module = task.partition(":")[0]
+        path = module.replace(".", "/")
+        files = {path + end for end in (*all_suffixes(), "/__init__.py", f"/{TASK_FILE}")}
+        with suppress(OSError, TypeError, ValueError):  # That is ``damage``, and is repaired.
+            if files.isdisjoint(self.checksums()):
+                return f"task_unsupported: {module} is not a module of the job's package"
+        return ""
 
     def damage(self) -> str:
         """Read every file, and say how the folder differs from the archive; empty: it does not."""

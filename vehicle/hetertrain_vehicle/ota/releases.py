@@ -126,9 +126,8 @@ class Releases:
         return names
 
     def take(self, order: Assignment) -> None:
-        """Take an order for the next look, unless a newer one is known."""
-        if self._order is None or order.number >= self._order.number:
-            self._order, self._read_at = order, -math.inf
+        """Take the newest order, as ``StoredAssignment`` has judged it, for the next look."""
+        self._order, self._read_at = order, -math.inf
 
     def look(self, refusal: str, now: float) -> tuple[ReleaseState, ...]:
         """Do what is due, unless the owner's rules are against it (``refusal``); return how all

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from hetertrain.ota.packages import PackageFile
 
 SEALED = ".sealed"
+FLEET = ".fleet"
+"""Names the fleet key that the stored number belongs to: each key counts its lists from 1."""
 
 
 def check_trust(
@@ -42,7 +44,7 @@ def check_trust(
         publishers = check_release(signed, fleet_key, is_shadow=is_shadow)
     else:
         publishers = check_package(signed, fleet_key)
-    newest, is_intact = _newest(known)
+    newest, is_intact = _newest(known, fleet_key)
     if publishers.number < newest:
         raise CredentialError("its list of publishers is an old one")
     if not any(fnmatch(signed.publisher, pattern) for pattern in settings.accept_publishers):
@@ -52,18 +54,23 @@ def check_trust(
         try:
             write_whole(known.with_suffix(SEALED), (seal(text).encode(),))
             write_whole(known, (text.encode(),))
+            write_whole(known.with_suffix(FLEET), (seal(fleet_key).encode(),))
         except StoreError:
             if publishers.number > newest:  # A mere repair can wait.
                 raise
 
 
-def _newest(known: Path) -> tuple[int, bool]:
-    """Return the number of the newest list, and whether both of its copies say so. The sealed one
+def _newest(known: Path, fleet_key: str) -> tuple[int, bool]:
+    """Return the number of the newest list, and whether all of its files say so. The sealed one
     counts: a flipped bit in the plain one could lock all publishers out.
     """
-    plain = sealed = None
+    plain = sealed = fleet = None
+    with suppress(OSError, ValueError):
+        fleet = unseal(known.with_suffix(FLEET).read_text(encoding="ascii"))
+    if fleet not in (None, fleet_key):
+        return 0, False
     with suppress(OSError, ValueError):
         plain = int(known.read_text(encoding="ascii"))
     with suppress(OSError, ValueError):
         sealed = int(unseal(known.with_suffix(SEALED).read_text(encoding="ascii")) or "")
-    return sealed or plain or 0, sealed == plain
+    return sealed or plain or 0, sealed == plain and fleet is not None

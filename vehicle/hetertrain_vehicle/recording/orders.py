@@ -67,7 +67,7 @@ class RecordOrders:
             StoreError: the files that ``record_signals`` forbids cannot be withheld.
         """
         settings = self._settings
-        if not (settings.record_signals or settings.recordings_directory.exists()):
+        if not settings.may_have_recordings:
             return
         from hetertrain_vehicle.recording.recorder import Recorder
 
@@ -101,18 +101,17 @@ class RecordOrders:
     def on_order(
         self, order: Assignment, run_on_disk: Callable[[Callable[[], None]], None] = operator.call
     ) -> None:
-        """Follow an order of the control plane, unless a newer one is known. ``run_on_disk`` has
-        it saved.
+        """Follow the newest order, as ``StoredAssignment`` has judged it. ``run_on_disk`` has it
+        saved.
         """
-        if order.number < self._order.number:
-            return
         with suppress(OSError):
             self._erased.unlink()
-        if order.number == self._order.number:
-            return
         frames = tuple(frame for frame in order.releases if carries(frame, RecordPlans))
+        order = replace(order, releases=frames, signature=b"", certificate=b"")
+        if order == self._order:
+            return
         is_kept = bool(frames or self._order.releases)
-        self._read(replace(order, releases=frames, signature=b"", certificate=b""))
+        self._read(order)
         if is_kept:
             run_on_disk(partial(self._save, self._order))
 

@@ -135,6 +135,8 @@ class Evaluations:
         code = None
         if evaluation.package and not settings.task:
             code = self._install(evaluation.package) if is_fetched else self._installed(evaluation)
+            if reason := code.against_task(evaluation.task):
+                raise PrivacyError("plan_refused", reason)
         chosen = settings if settings.job else settings.assigned(evaluation.wanted)
         if code is not None or chosen.needs_sandbox:
             usual = chosen.sandbox(None if code is None else code.folder)

@@ -321,7 +321,7 @@ class Peers:
 
     def _package(self) -> Script:
         with zipfile.ZipFile(archive := io.BytesIO(), "w") as files:
-            files.writestr(zipfile.ZipInfo("task.py"), str(next(self._numbers)))
+            files.writestr(zipfile.ZipInfo("hetertrain_lab/driving.py"), str(next(self._numbers)))
         made: Any = unpack(publish(archive.getvalue(), PUBLISHER, key_of(PUBLISHER), b""))
         content = self._frame(
             "TaskPackage",

@@ -48,7 +48,7 @@ def package(tmp_path: Path) -> Path:
     file = tmp_path / digest_of(content)
     file.write_bytes(content)
     made = started(tmp_path)
-    made.take(order(1, "air", package=file.name))
+    made.take(order(1, "air", package=file.name, task="loss:A"))
     made.install(file)
     assert not made.take_damage()
     return file
@@ -109,11 +109,11 @@ def test_a_broken_disk_is_not_repaired_for_ever(tmp_path: Path, package: Path) -
 
 def test_checksums_stay_and_go_with_their_package(tmp_path: Path, package: Path) -> None:
     made = started(tmp_path)
-    made.take(order(2, "air", package=package.name))
+    made.take(order(2, "air", package=package.name, task="loss:A"))
     assert not started(tmp_path).lacks
     made.take(order(3))
     assert not list((tmp_path / "car-1" / "packages").iterdir())
-    made.take(order(4, "air", package=package.name))
+    made.take(order(4, "air", package=package.name, task="loss:A"))
     assert made.lacks
 
 

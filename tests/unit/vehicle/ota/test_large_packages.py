@@ -135,7 +135,7 @@ def test_a_package_is_packed_and_installed_without_being_in_memory(tmp_path):
     tracemalloc.start()
     try:
         package = make_package(tmp_path, size_bytes=65 << 20)
-        made.take(order(1, JOB, package=package.name))
+        made.take(order(1, JOB, package=package.name, task="task:A"))
         made.install(package)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:

@@ -60,10 +60,9 @@ def test_the_owner_has_the_last_word_and_allows_nothing_by_default(orders, tmp_p
     assert (car.poll(), car.names) == (codes, {"Rpm"})
 
 
-def test_recording_goes_on_after_a_restart_without_the_cloud_and_ignores_old_orders(orders):
+def test_recording_goes_on_after_a_restart_without_the_cloud(orders):
     orders().on_order(order(5, job=PLAN))
     car = orders()
-    car.on_order(Assignment(node="car", number=4))
     assert (car.poll(), car.rates) == ({"job": "signals_missing"}, {10})
     car.on_order(Assignment(node="car", number=6))
     assert orders().poll() == car.poll() == {}

@@ -168,6 +168,12 @@ def test_a_package_of_another_fleet_is_refused_at_no_cost(cloud):
     assert (cloud.runs, spent(vehicle), vehicle.evaluations.lacks) == ([], 0, [])
 
 
+def test_an_evaluation_runs_only_a_module_of_its_package(cloud):
+    vehicle = cloud.vehicle()
+    assert "not a module of" in reply_of(vehicle(cloud.question(task="numpy:A"))).refusal
+    assert (cloud.runs, spent(vehicle)) == ([], 0)
+
+
 def test_the_owners_own_task_is_evaluated_without_the_package(cloud):
     vehicle = cloud.vehicle(job="sums", task="own.py:Own")
     assert reply_of(vehicle(cloud.question())).report

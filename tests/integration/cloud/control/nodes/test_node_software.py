@@ -38,7 +38,7 @@ STATE = NodeState(node="car", job="fleet", cell="cloud", tier="t2", role="vehicl
 
 
 def hear(bench, frame, topic=None):
-    listener = Listener(bench.plane, MagicMock(), MagicMock(), lambda *_: False)
+    listener = Listener(bench.plane, MagicMock(), MagicMock(), lambda *_: False, MagicMock())
     listener._take(topic or topics.state("car", "fleet", "cloud"), frame)
 
 

@@ -1,0 +1,61 @@
+"""The newest assignment that a vehicle has verified, on its disk.
+
+Its number guards all that an assignment carries: jobs, releases and recording plans.
+``hetertrain.link.held_orders`` explains the rules.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from hetertrain.core.frames import pack, unpack_as
+from hetertrain.core.messages import Assignment
+from hetertrain.errors import FrameError, StoreError
+from hetertrain.link.held_orders import is_authentic
+from hetertrain.logging import Logger
+from hetertrain.storage.files import write_whole
+from hetertrain_vehicle.settings import VehicleSettings
+
+FILE = "jobs.frame"
+
+
+class StoredAssignment:
+    """One vehicle's newest assignment; the agent's thread owns it."""
+
+    def __init__(self, settings: VehicleSettings, log: Logger) -> None:
+        self._settings, self._log = settings, log
+        self._path = settings.directory / FILE
+        self._is_saved = True
+        self.order = Assignment(node=settings.node, number=0)
+        try:
+            self.order = unpack_as(Assignment, self._path.read_bytes())
+        except FileNotFoundError:
+            pass
+        except (OSError, FrameError) as error:
+            self._log.error("jobs_not_read", error=str(error))
+
+    def take(
+        self, order: Assignment, run_on_disk: Callable[[Callable[[], None]], None] = operator.call
+    ) -> bool:
+        """Return whether to follow a verified order: it is the newest, or that one again.
+        ``run_on_disk`` has it saved.
+        """
+        held = self.order
+        is_same = replace(order, signature=held.signature, certificate=held.certificate) == held
+        is_old = order.number <= held.number and not is_same
+        if is_old and is_authentic(held, self._settings.verifier()):
+            return False
+        if order != held or not self._is_saved:
+            self.order, self._is_saved = order, True
+            run_on_disk(partial(self._save, order))
+        return True
+
+    def _save(self, order: Assignment) -> None:
+        try:
+            write_whole(self._path, (pack(order),))
+        except StoreError as error:
+            self._is_saved = False
+            self._log.error("jobs_not_kept", error=str(error))
