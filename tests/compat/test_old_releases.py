@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import Assignment
+from hetertrain.ota.messages import Recall
 from tests.support.cloud.control import control_plane
 from tests.support.cloud.rollouts import Cloud
 from tests.support.compat.releases import extract
 from tests.support.nodes.car import Car
 from tests.support.nodes.publishers import FINGERPRINT
-from tests.support.nodes.releases import whole_number
+from tests.support.nodes.releases import make_release, whole_number
 
 OLD_AGENT = """
 import sys
@@ -65,3 +66,18 @@ def test_an_old_agent_loses_a_model_only_by_a_take_back(tmp_path):
     upgraded = Car(tmp_path)
     assert upgraded.drive(3, 9.0)[cloud.digests[4]].is_good is False
     assert whole_number(upgraded.folder) == 2
+
+
+def test_an_agent_that_is_downgraded_to_0_6_0_can_still_roll_back(tmp_path):
+    car = Car(tmp_path)
+    for number in (1, 2):
+        name, release, _ = make_release(car.store, number)
+        car.order(release)
+        car.look()
+    car.releases.close()
+    recall = pack(Recall(releases=(("slope", name),)))
+    orders = [Assignment(node="car", number=3, releases=(f,)) for f in (pack(release), recall)]
+    program = OLD_AGENT.replace("vehicle.releases", "vehicle.ota.releases")
+    frames = (pack(each).hex() for each in orders)
+    used = extract("c47eadba").python("-c", program, tmp_path, FINGERPRINT, *frames)
+    assert used.split() == ["2", "1"]

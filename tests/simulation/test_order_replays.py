@@ -23,7 +23,8 @@ from hetertrain_vehicle.settings import VehicleSettings
 from tests.support.nodes.virtual_agent import NODE, Data, Run
 from tests.support.simulation.years import Years
 
-JOB, YEAR = "fleet", 365 * 86_400_000
+JOB, DAY = "fleet", 86_400_000
+YEAR = 365 * DAY
 TOPICS = {Assignment: topics.jobs(NODE), JobOrder: topics.order(JOB), CellList: topics.CELLS}
 
 
@@ -117,7 +118,7 @@ def test_a_log_request_is_answered_once_even_over_a_restart(fleet):
 def test_a_restored_cloud_is_obeyed_at_once(fleet, lost, backup):
     assert fleet.follows(fleet.restart(lost))
     fleet.clock.move(days=1)
-    assert fleet.follows(fleet.restart(backup, is_restored=True))
+    assert fleet.follows(fleet.restart(backup - DAY, is_restored=True))
 
 
 @pytest.mark.parametrize(

@@ -58,10 +58,12 @@ class HeldOrders:
 
     def screen(self, frame: bytes) -> JobOrder | LogRequest | None:
         """Return the held order that makes a frame a replay, if any. A newer order is stored."""
-        for kind in (JobOrder, LogRequest):
-            if carries(frame, kind) and self._uplink.check is not None:
-                with suppress(FrameError):  # The uplink refuses the frame, and says why.
-                    return self._compare(unpack_as(kind, frame))
+        if self._uplink.check is not None:
+            with suppress(FrameError):  # The uplink refuses the frame, and says why.
+                if carries(frame, JobOrder):
+                    return self._compare(unpack_as(JobOrder, frame))
+                if carries(frame, LogRequest):
+                    return self._compare(unpack_as(LogRequest, frame))
         return None
 
     def _compare(self, order: JobOrder | LogRequest) -> JobOrder | LogRequest | None:
