@@ -20,7 +20,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import AttributeOID, NameOID
+from cryptography.x509.oid import AttributeOID, ExtendedKeyUsageOID, NameOID
 
 from hetertrain.errors import CredentialError, FrameError, StoreError
 from hetertrain.storage.files import reserved_temporary, write_whole
@@ -241,14 +241,17 @@ class _Certified:
     """What a certificate of the authority says."""
 
     name: str
-    role: str | None
+    role: str
     key: ec.EllipticCurvePublicKey
     begins: datetime.datetime
     ends: datetime.datetime
 
 
 class Verifier:
-    """Knows signatures by the certificates that a fleet's authority has issued."""
+    """Knows signatures by the client certificates that a fleet's authority has issued.
+
+    A server's certificate, such as a broker's, signs nothing.
+    """
 
     def __init__(
         self, authority_file: Path, now: Callable[[], datetime.datetime] = utc_now
@@ -267,7 +270,7 @@ class Verifier:
         self, signer: str, role: str | None, data: bytes, signature: bytes, certificate: bytes
     ) -> bool:
         """Tell whether bytes have a signer's signature, by a certificate of the authority and, if a
-        role is asked for, of that role.
+        role is asked for, of that role. An empty role asks for a certificate without one.
 
         Raises:
             FrameError: they have, but by our clock the certificate is not valid.
@@ -291,13 +294,16 @@ class Verifier:
         try:
             found = x509.load_der_x509_certificate(certificate)
             found.verify_directly_issued_by(self._authority)
+            purposes = found.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
         except Exception:  # a stranger's DER: the parser's errors are of many kinds
             return None
         names, key = found.subject.get_attributes_for_oid(NameOID.COMMON_NAME), found.public_key()
         if len(names) != 1 or not isinstance(key, ec.EllipticCurvePublicKey):
             return None
+        if ExtendedKeyUsageOID.CLIENT_AUTH not in purposes:
+            return None
         dates = found.not_valid_before_utc, found.not_valid_after_utc
-        return _Certified(str(names[0].value), certified_role(found), key, *dates)
+        return _Certified(str(names[0].value), certified_role(found) or "", key, *dates)
 
 
 def _check_dates(

@@ -29,6 +29,8 @@ from hetertrain.wire.reports import LogRequest
 
 CLOUD_SIGNER = "aggregator"
 CONTROL_SIGNER = "control"
+CLOUD_ROLE = ""
+"""The certificates of the cloud's own parts have no role, and those of all nodes have one."""
 RESERVED_NAMES = frozenset({CLOUD_SIGNER, CONTROL_SIGNER, topics.CLOUD_CELL, "state"})
 """No node may have them: the cloud's own parts do, and ``state`` is a level of topics."""
 Sign = Callable[[bytes], tuple[bytes, bytes]]
@@ -102,22 +104,22 @@ def check_signature(message: Signable, job: str, cell: str, check: Check | None)
     """
     if check is None:
         return
-    role = None
+    role: str | None = None
     match message:
         case JobOrder() | Assignment() | LogRequest() | CellList() | Question():
-            signer = CONTROL_SIGNER
+            signer, role = CONTROL_SIGNER, CLOUD_ROLE
         case Reply() | MaskedReport():
             signer = message.node
         case Begin() | EvaluationReport():
             signer, role = message.node, GATEWAY_ROLE if message.relays else None
         case ModelContent() | Sync() | EvaluationPlan() | Call() if cell == topics.CLOUD_CELL:
-            signer = CLOUD_SIGNER
+            signer, role = CLOUD_SIGNER, CLOUD_ROLE
         case ModelContent() | Sync() | EvaluationPlan() | Call():
             signer, role = cell, GATEWAY_ROLE
     covered = _covered(message, job, cell)
     if not check(signer, role, covered, message.signature, message.certificate):
         which = f"{type(message).__name__} is not signed by {signer}"
-        raise FrameError("signature", which if role is None else f"{which} as {role}")
+        raise FrameError("signature", f"{which} as {role}" if role else which)
 
 
 def _covered(message: Signable, job: str, cell: str) -> bytes:

@@ -53,7 +53,7 @@ class Fleet:
         self.online = set(self.agents)
         key = load_or_make_key(bench.directory / "control.key").public_key()
         issued = self.plane.authority.issue_node(
-            "control", "vehicle", key, bench.clock.now(), OWN_LIFETIME
+            "control", None, key, bench.clock.now(), OWN_LIFETIME
         )
         (bench.directory / "control.crt").write_text(issued.pem)
         self.gateway = CellQuestions("edge-1", "fleet", Pipe(self.up), Pipe(self.deliver))

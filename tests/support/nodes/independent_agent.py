@@ -69,6 +69,10 @@ def verify(header: dict, data: bytes, signer: str, authority: x509.Certificate, 
     require(certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc, "dates")
     name = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0]
     require(name.value == signer, "signer")
+    purposes = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    require(x509.ExtendedKeyUsageOID.CLIENT_AUTH in purposes, "purpose")
+    units = certificate.subject.get_attributes_for_oid(x509.NameOID.ORGANIZATIONAL_UNIT_NAME)
+    require(not units or signer not in ("control", "aggregator"), "role")
 
 
 def layout_digest(tensors: list) -> str:

@@ -48,7 +48,6 @@ CLOCK_SKEW = timedelta(minutes=10)
 """A certificate is valid from a little before its issue: clocks of vehicles differ."""
 REVOCATION_DAYS = 32
 """An expired list locks everybody out, so it outlasts the nodes' certificates in an outage."""
-COMMON_NAME_CHARACTERS_MAX = 64
 CELL_UNIT = "cell"
 """The organizational unit of the broker of a data centre's cell."""
 OWN_LIFETIME, OWN_RENEWAL = timedelta(days=90), timedelta(days=30)
@@ -205,8 +204,10 @@ class Authority:
         *,
         is_cell: bool = False,
     ) -> Issued:
-        """Sign a server's certificate for host names and addresses. A cell names its own host, so
-        its common name is one that no node or signer can have.
+        """Sign a server's certificate for host names and addresses.
+
+        Its common name is one that no node or signer can have, because nodes up to 0.6.0 accept a
+        signature by that name whatever the certificate's purpose.
 
         Raises:
             SettingsError: there is no host, or one is not ASCII.
@@ -214,11 +215,8 @@ class Authority:
         if not hosts or not all(host.isascii() for host in hosts):
             raise SettingsError(f"a certificate needs host names in ASCII, not {','.join(hosts)!r}")
         usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
-        fits = len(hosts[0]) <= COMMON_NAME_CHARACTERS_MAX
         names = x509.SubjectAlternativeName([_general_name(host) for host in hosts])
-        subject = _name(hosts[0] if fits else "Heter-Train server")
-        if is_cell:
-            subject = _name("Heter-Train cell", CELL_UNIT)
+        subject = _name("Heter-Train cell", CELL_UNIT) if is_cell else _name("Heter-Train server")
         return self._sign(subject, key, now, lifetime, [usage, names])
 
     def revocations(self, revoked: list[tuple[str, datetime]], now: datetime) -> str:

@@ -9,7 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-from cryptography.x509.oid import NameOID
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from hetertrain.ota.packages import digest_of, public_bytes
 from hetertrain.wire.signing import Sign
@@ -46,6 +46,9 @@ def _certificate(name: str) -> x509.Certificate:
     )
     constraints = x509.BasicConstraints(ca=name == AUTHORITY, path_length=None)
     builder = builder.add_extension(constraints, critical=True)
+    if name != AUTHORITY:
+        usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])
+        builder = builder.add_extension(usage, critical=False)
     return builder.sign(key_of(AUTHORITY), hashes.SHA256())
 
 
