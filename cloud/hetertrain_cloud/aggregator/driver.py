@@ -474,7 +474,8 @@ class JobDriver:
         parameters = self._parameters
         if new_version.contributions:
             self._add_version(new_version, now)
-            self.turns.worked((each.node for each in new_version.contributions), now)
+            for node in (each.node for each in new_version.contributions):
+                self.turns.worked((node,), now, is_relayed=node not in new_version.senders)
         save = self._take_snapshot(model, now)
         announce = partial(self.cell.announce, model)
 

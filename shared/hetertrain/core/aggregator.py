@@ -15,7 +15,8 @@ sync's version. Nobody is waited for without a deadline. The machine does no IO:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from math import inf
 from typing import Any
@@ -23,10 +24,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from hetertrain import codec
 from hetertrain.core import algorithm
 from hetertrain.core.aggregation.gate import Seen, accept, duplicate, quarantine, reject
 from hetertrain.core.aggregation.partial_gate import believable, examine_partial
 from hetertrain.core.aggregation.relay import bundle_slots, read_bundle
+from hetertrain.core.aggregation.relayed import Relayed
 from hetertrain.core.aggregation.server_step import ServerOptimizer
 from hetertrain.core.aggregation.statistics import FleetStatistics
 from hetertrain.core.aggregation.update import (
@@ -54,6 +57,7 @@ from hetertrain.core.events import (
 )
 from hetertrain.core.layout import VARIANCE, Marks
 from hetertrain.core.messages import (
+    CELL_NODES_MAX,
     NO_UPDATE,
     Bundle,
     Content,
@@ -71,7 +75,7 @@ from hetertrain.core.pacing.period import UPDATES_PER_SECOND, Period
 from hetertrain.core.policy import JobConfig, Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.recipe import Recipe
 from hetertrain.core.strategies import StrategyConfig
-from hetertrain.errors import FormatError, FrameError
+from hetertrain.errors import FormatError, FrameError, PayloadError
 
 FULL = "the open version is full"
 Event = Content | NodeState | NodeGone | Flushed | SyncOrdered | Tick
@@ -87,6 +91,8 @@ class NewVersion:
     weights: tuple[float, ...] = ()
     """What each of them counted for, in examples."""
     attendance: Attendance | None = None
+    senders: frozenset[str] = frozenset()
+    """The vehicles and gateways that delivered the contributions to the cloud."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +142,10 @@ class Aggregator(Collector):
     """The name of the recipe that it was given. During a replay, ``recipe`` is the journal's."""
     _variances: NDArray[np.intp] = field(init=False)
     _refused: list[Verdict] = field(default_factory=list)
+    _relayed: Relayed = field(default_factory=Relayed)
+    _checks_relayed: bool = True
+    """It is False only during the replay of an earlier release's journal."""
+    _senders: set[str] = field(default_factory=set)
     _crowd: int = 0
     """The most nodes that trained at once since none did."""
     _newest_at: float | None = None
@@ -222,7 +232,9 @@ class Aggregator(Collector):
     ) -> ConfigRecord | None:
         """Change the job's configuration; return what must be made durable first, if anything."""
         strategy = strategy or self.optimizer.config
-        record = ConfigRecord(policy, weights, run_id, strategy, self._own_recipe)
+        record = ConfigRecord(
+            policy, weights, run_id, strategy, self._own_recipe, checks_relayed=True
+        )
         if record == self._config_record:
             return None
         self._configure(record)
@@ -231,6 +243,7 @@ class Aggregator(Collector):
     def _configure(self, record: ConfigRecord) -> None:
         self.policy, self.weights = record.policy, record.weights
         self.recipe = self._recipe_named(record.recipe)
+        self._checks_relayed = record.checks_relayed
         self.optimizer.adopt(record.strategy)
         self.gate = replace(self.gate, max_lag=record.policy.max_lag, run_id=record.run_id)
 
@@ -242,7 +255,9 @@ class Aggregator(Collector):
     @property
     def _config_record(self) -> ConfigRecord:
         run_id, strategy = self.gate.run_id, self.optimizer.config
-        return ConfigRecord(self.policy, self.weights, run_id, strategy, self.recipe.name)
+        return ConfigRecord(
+            self.policy, self.weights, run_id, strategy, self.recipe.name, self._checks_relayed
+        )
 
     @property
     def paced_policy(self) -> SyncPolicy:
@@ -316,15 +331,44 @@ class Aggregator(Collector):
         except FrameError as error:
             verdict = quarantine(content, Reason.CONTENT, str(error))
         self.note(content, verdict, base_version)
+        if verdict.outcome is Outcome.MERGED:
+            self._relayed.confirm(content.node, content.seq)
+            self._senders.add(content.node)
         return verdict
 
+    def _is_disputed(self, sender: str, work: Update | Contribution) -> bool:
+        """Tell whether an update's number is taken, but only a fingerprint can show by what."""
+        key, is_recent = (work.node, work.seq), work.base_version in self.statistics
+        return is_recent and self._relayed.doubts(sender, *key) and key in self.seen
+
+    def _seen_for(self, sender: str, update: Update) -> Seen:
+        """Return the numbers that count against an update: none, if other work took its own."""
+        if self._is_disputed(sender, update):
+            with suppress(PayloadError):  # The gate refuses it.
+                norm = codec.parse(update.payload, self.gate.size).norm()
+                if self._relayed.has_merged(sender, update, norm):
+                    return self.seen
+            return Seen()
+        return self.seen
+
+    def _is_known(self, gateway: str, item: Contribution) -> bool:
+        if self._is_disputed(gateway, item):
+            return self._relayed.has_merged(gateway, item, item.norm)
+        return (item.node, item.seq) in self.seen
+
+    def _add(self, update: Update, delta: codec.Decoded, usual: Statistics) -> Contribution:
+        key = update.node, update.seq
+        self.open.vacate((key,))
+        self.open.add(update, delta, usual, self.recipe)
+        return self.open.contributions[key]
+
     def _accept_update(self, update: Update) -> Verdict:
-        delta = self.admit(update, self.checkpoint.version)
+        delta = self.admit(update, self.checkpoint.version, self._seen_for(update.node, update))
         if isinstance(delta, Verdict):
             return delta
         if not self.open.has_room(slots_for(delta.peak())):
             return reject(update, Reason.FULL, FULL)
-        self.open.add(update, delta, self.statistics[update.base_version], self.recipe)
+        self._add(update, delta, self.statistics[update.base_version])
         return accept(update)
 
     def _refuse_relayed(
@@ -333,7 +377,8 @@ class Aggregator(Collector):
         """Return the verdict on what cannot be merged into the open version now; ``caps`` of
         examples: of its groups, by base version.
         """
-        if (content.node, content.seq) in self.seen:
+        key = content.node, content.seq
+        if key in self.seen and not self._relayed.doubts(content.node, *key):
             return duplicate(content)
         if content.run_id != self.gate.run_id:
             detail = f"bases {content.run_id} are not of this run, {self.gate.run_id}"
@@ -362,6 +407,21 @@ class Aggregator(Collector):
         refusal = reject(content, Reason.LEFT_OUT, f"it has work that does not count, of {names}")
         return replace(refusal, known=known)
 
+    def _admit_nodes(self, content: Content, nodes: Collection[str]) -> Verdict | None:
+        """Let a gateway speak for these nodes, or have it keep their work for the next version.
+
+        This is the last check: what it notes must be in the journal.
+        """
+        if not self._checks_relayed:
+            return None
+        if not self._relayed.has_room(content.node, nodes):
+            detail = f"a gateway counts for at most {CELL_NODES_MAX:,} nodes in a version"
+            if len(nodes) > CELL_NODES_MAX:
+                detail += f", and this batch has {len(nodes):,}: upgrade or revoke the gateway"
+            return reject(content, Reason.FULL, detail, limit=CELL_NODES_MAX)
+        self._relayed.name(content.node, sorted(nodes), self.seen)
+        return None
+
     def _accept_bundle(self, bundle: Bundle) -> Verdict:
         """Examine each update as if its node had sent it here. The gateway has admitted it in time,
         and held its node to its share, so none is too late or too much; one that was merged before
@@ -375,14 +435,17 @@ class Aggregator(Collector):
         slots = bundle_slots(updates, statistics, self.gate.size)
         refusal = self._refuse_relayed(bundle, slots, caps)
         refusal = refusal or self._refuse_left_out(bundle, ((u.node, u.seq) for u in updates))
+        refusal = refusal or self._admit_nodes(bundle, {update.node for update in updates})
         if refusal is not None:
             return refusal
         gate = replace(self.gate, max_lag=self.checkpoint.version)
         for update in updates:
-            delta = gate.examine(update, self.checkpoint.version, statistics, self.seen)
+            seen = self._seen_for(bundle.node, update)
+            delta = gate.examine(update, self.checkpoint.version, statistics, seen)
             verdict = delta if isinstance(delta, Verdict) else accept(update)
             if not isinstance(delta, Verdict):
-                self.open.add(update, delta, statistics[update.base_version], self.recipe)
+                item = self._add(update, delta, statistics[update.base_version])
+                self._relayed.add(bundle.node, (item,))
             elif verdict.is_refusal:
                 self._refused.append(verdict)
             self.seen.note(verdict)
@@ -398,14 +461,19 @@ class Aggregator(Collector):
             return partial
         if (refusal := self._refuse_left_out(sums, partial.contributions)) is not None:
             return refusal
-        known = tuple(sorted(key for key in partial.contributions if key in self.seen))
+        items = partial.contributions
+        known = tuple(sorted(key for key in items if self._is_known(sums.node, items[key])))
         if known:
             refusal = reject(sums, Reason.KNOWN, "contributions were merged before")
             return replace(refusal, known=known)
         if not self.open.has_room(partial.slots):
             return reject(sums, Reason.FULL, FULL)
+        if (refusal := self._admit_nodes(sums, partial.nodes())) is not None:
+            return refusal
+        self.open.vacate(items)
         self.open.absorb(partial)
-        for key in partial.contributions:
+        self._relayed.add(sums.node, items.values())
+        for key in items:
             self.seen.add(key)
         return accept(sums)
 
@@ -507,9 +575,11 @@ class Aggregator(Collector):
         self.statistics.pop(version - self.policy.max_lag, None)
         self.open = Partial()
         self.norm_budget.renew()
+        self._relayed.cut(self.statistics)
+        senders, self._senders = frozenset(self._senders), set()
         self._cut_due_at = None
         contributions = tuple(closed.in_order())
-        return NewVersion(self.model(sync), contributions, counted, attendance)
+        return NewVersion(self.model(sync), contributions, counted, attendance, senders)
 
     def _wake_at(self) -> float | None:
         if self._sync_closes_at is not None:
@@ -556,6 +626,7 @@ class Aggregator(Collector):
             "samples": self.fleet.to_plain(),
             "seen": self.seen.to_plain(),
             "refused": dict(self.seen.refused),
+            "relayed": self._relayed.to_plain(),
             "last_sync": self.last_sync,
             "config": asdict(self._config_record),
         }
@@ -568,4 +639,6 @@ class Aggregator(Collector):
         )
         self.seen = Seen.from_plain(snapshot["seen"])
         self.seen.refused = dict(snapshot["refused"])
+        if "relayed" in snapshot:
+            self._relayed = Relayed.from_plain(snapshot["relayed"])
         self.last_sync = int(snapshot["last_sync"])

@@ -38,11 +38,13 @@ class Collector:
         share = self.policy.cut_gather
         return min(share, self.recipe.sending.older_gather_max) if self.members.older else share
 
-    def admit(self, update: Update, version: int) -> codec.Decoded | Verdict:
+    def admit(
+        self, update: Update, version: int, seen: Seen | None = None
+    ) -> codec.Decoded | Verdict:
         """Return the delta of an update that its node sent here and that can be merged now, or the
-        verdict that refuses it. ``version`` is the current one.
+        verdict that refuses it. ``version`` is the current one, and ``seen`` replaces our own.
         """
-        delta = self.gate.examine(update, version, self.statistics, self.seen)
+        delta = self.gate.examine(update, version, self.statistics, seen or self.seen)
         if isinstance(delta, Verdict):
             return delta
         if update.node in self.left_out:

@@ -84,13 +84,17 @@ class ConfigRecord:
     strategy: StrategyConfig = FEDAVG
     recipe: str = RECIPE.name
     """The name of the recipe that weighs the following updates, which happens before their cut."""
+    checks_relayed: bool = False
+    """Whether gateways are held to ``aggregation.relayed``. Up to 0.6.0 they were not, and a replay
+    must merge exactly what was merged then."""
 
     @classmethod
     def from_plain(cls, plain: Mapping[str, Any]) -> ConfigRecord:
         """Read what ``asdict`` wrote."""
         policy, weights = SyncPolicy(**plain["policy"]), WeightPolicy(**plain["weights"])
         strategy = StrategyConfig(**plain.get("strategy", {}))
-        return cls(policy, weights, plain["run_id"], strategy, plain.get("recipe", UNNAMED_RECIPE))
+        recipe, checks = plain.get("recipe", UNNAMED_RECIPE), plain.get("checks_relayed", False)
+        return cls(policy, weights, plain["run_id"], strategy, recipe, checks)
 
 
 @dataclass(frozen=True, slots=True)

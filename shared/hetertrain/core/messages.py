@@ -31,6 +31,8 @@ STANDBY = "standby"
 """What a node does that rests until its next turn."""
 GATEWAY_ROLE = "edge"
 """What a gateway's certificate says of it, and its heartbeat."""
+CELL_NODES_MAX = 10_000
+"""A gateway stands for so many nodes at most."""
 NO_UPDATE = -1
 """In place of an update's number."""
 DETAIL_CHARACTERS_MAX = 512
@@ -192,7 +194,7 @@ class NodeState(_KeepsPeer):
     """Bytes received in the same time."""
     metrics: Metrics = field(default_factory=dict)
     """Of the newest version that it evaluated on its own held-out data. If ``plan`` is None, they
-    count as an approximate result."""
+    count as an approximate result, unless the job has nodes that sign theirs."""
     measured: Annotated[int, Field(ge=-1)] = -1
     """The version of ``metrics``; -1: none."""
     follows: bool = True

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from hetertrain.core.aggregation.update import GROUPS_MAX
-from hetertrain.core.messages import Update
+from hetertrain.core.messages import CELL_NODES_MAX, Update
 
 BATCH_UPDATES_MAX = 1 << 15
 """A partial's head names each contribution, in 128 bytes at most; more do not fit into a frame."""
@@ -77,6 +77,7 @@ class UpdateQueue:
         """Tell whether more waits than one batch takes."""
         return len(self.updates) > 1 and (
             len(self.updates) > limits.num_updates
+            or len(self.nodes) > CELL_NODES_MAX
             or len(self.bases) > limits.num_bases
             or self.num_bytes > limits.num_bytes
         )
@@ -84,12 +85,14 @@ class UpdateQueue:
     def take(self, limits: Limits) -> tuple[Queued, ...]:
         """Take out the next batch: of the oldest base versions, each in the order of arrival."""
         batch: list[Queued] = []
-        bases, num_bytes = set[int](), 0
+        nodes, bases, num_bytes = set[str](), set[int](), 0
         for each in sorted(self.updates.values(), key=lambda queued: queued.base_version):
+            nodes.add(each.key[0])
             bases.add(each.base_version)
             num_bytes += each.num_bytes
             is_over = (
                 len(batch) == limits.num_updates
+                or len(nodes) > CELL_NODES_MAX
                 or len(bases) > limits.num_bases
                 or num_bytes > limits.num_bytes
             )

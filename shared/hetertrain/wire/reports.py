@@ -7,6 +7,7 @@ from typing import Annotated
 from pydantic import Field
 
 from hetertrain.core.frames import Message, message
+from hetertrain.core.messages import CELL_NODES_MAX as CELL_NODES_MAX
 from hetertrain.core.messages import (
     RELEASES_MAX,
     Certificate,
@@ -23,8 +24,6 @@ from hetertrain.core.messages import (
 )
 
 MEMBERS_PART_MAX, MEMBER_PARTS_MAX = 512, 64
-CELL_NODES_MAX = 10_000
-"""A gateway stands for so many nodes at most."""
 LAST_SECOND = 253_402_300_799
 """Of the year 9999: no certificate ends later."""
 LOG_LINES_MAX, LOG_LINE_CHARACTERS_MAX = 100, 500

@@ -65,6 +65,11 @@ class Seen:
         place = bisect_right(runs, seq, key=itemgetter(0))
         return place > 0 and seq <= runs[place - 1][1]
 
+    def newest(self, node: str) -> int:
+        """Return a node's highest number, or -1 if it has none."""
+        runs = self.above.get(node)
+        return runs[-1][1] if runs else self.floors.get(node, -1)
+
     def add(self, key: tuple[str, int]) -> None:
         """Remember one pair."""
         if key in self:

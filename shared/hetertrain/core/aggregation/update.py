@@ -203,6 +203,16 @@ class Partial:
         self.contributions.update(other.contributions)
         self._count(other.contributions.values())
 
+    def vacate(self, keys: Iterable[tuple[str, int]]) -> None:
+        """Make room for other updates with these nodes and numbers.
+
+        One of two such updates is forged, but a term cannot be taken out of the sums. The earlier
+        one therefore stays, under a key that no update has.
+        """
+        for spare, key in enumerate(keys, len(self.contributions)):
+            if key in self.contributions:
+                self.contributions[key[0], -spare] = self.contributions.pop(key)
+
     def _raise_integers(self, integers: Integers) -> None:
         if self.integers is None:
             self.integers = integers.copy()

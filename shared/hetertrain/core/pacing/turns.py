@@ -74,6 +74,8 @@ class _Member:
     seen_at: float
     worked_at: float = -inf
     votes: Votes = field(default_factory=Votes)
+    is_direct: bool = False
+    """It has been connected here, and is not only known through a gateway."""
 
 
 @dataclass(slots=True)
@@ -209,6 +211,8 @@ class Turns:
         guest = self._guests[state.node] = guest or _Guest(state)
         guest.state = state
         self._count(before, state, now)
+        if (member := self._members.get(state.node)) is not None:
+            member.is_direct = True
         held = guest.invitation
         if state.mode == Mode.DONE and (
             held is None or (held.number, held.mode) == (state.invitation, Mode.TURN)
@@ -255,12 +259,18 @@ class Turns:
             self._untold.pop(node, None)
             self._changed(now)
 
-    def worked(self, nodes: Iterable[str], at: float) -> None:
-        """Note whose updates were accepted, also through gateways or before a restart."""
+    def worked(self, nodes: Iterable[str], at: float, *, is_relayed: bool = False) -> None:
+        """Note whose updates were accepted, also through gateways or before a restart.
+
+        A gateway can name any node, so what ``is_relayed`` postpones no turn that is given here.
+        """
         for node in nodes:
-            self._member(node, at).worked_at = at
+            member = self._member(node, at)
             if len(self._apart_days) < self._rules.apart_days:
                 self._apart_days.add(int(at // DAY))
+            if is_relayed and member.is_direct:
+                continue
+            member.worked_at = at
             if (guest := self._guests.get(node)) is not None:
                 guest.moved_at, guest.num_updates = at, guest.num_updates + 1
         if self.steps:
