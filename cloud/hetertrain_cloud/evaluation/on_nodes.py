@@ -5,7 +5,7 @@ outlives any restart.
 
 An older agent cannot fetch candidates: it reports on its own copy of each synchronisation's model.
 While there are such agents, candidates are those versions, not averaged, and the reports count as
-approximate.
+approximate. In a secured fleet they count only until a node that signs its results takes part.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ from functools import partial
 
 from hetertrain.core.aggregation.update import Checkpoint, Contribution
 from hetertrain.core.exclusions import Exclusions
-from hetertrain.core.messages import GATEWAY_ROLE, STANDBY
+from hetertrain.core.messages import CELL_NODES_MAX, GATEWAY_ROLE, STANDBY
 from hetertrain.core.results.evaluation import NAMED_MAX, Result
-from hetertrain.core.results.outliers import with_agreement
+from hetertrain.core.results.outliers import AGREEMENT, with_agreement
 from hetertrain.link.cell import Cell
 from hetertrain.storage.store import Store
 from hetertrain.wire.evaluation import Blob, Candidate, EvaluationPlan, EvaluationReport
+from hetertrain.wire.events import FrameRefused
 from hetertrain_cloud.evaluation.comparison import Comparisons, Measured
 from hetertrain_cloud.evaluation.files import ModelFiles, Subject
 from hetertrain_cloud.evaluation.harm import due_rollback
@@ -36,6 +37,7 @@ from hetertrain_cloud.evaluation.rounds import (
     Rounds,
     spacing_seconds,
 )
+from hetertrain_cloud.evaluation.routes import DIRECT, route_of
 from hetertrain_cloud.evaluation.standing import EvaluationState
 from hetertrain_cloud.evaluation.watch import Watch
 from hetertrain_cloud.options import JobOptions
@@ -107,21 +109,23 @@ class NodeEvaluation:
         self._server = cell.evaluation
         self._description = Blob(tail=files.description.to_bytes())
         self._blobs: dict[str, Blob] = {}
-        self.rounds = Rounds()
+        self.rounds = Rounds(is_secured=cell.downlink.check is not None)
         self._next: Subject | None = None
         self._opening: int | None = None
         """The version that is on its way to the disk, to be the next challenger."""
         self._changed: set[int] = set()
         self._best = files.best
-        self._older: dict[str, Result] = {}
-        """The newest report of each older agent; it may come before its round opens."""
+        self._older: dict[str, tuple[Result, str]] = {}
+        """Each older agent's newest report and its sender; it may come before its round opens."""
+        self._unsigned: set[str] = set()
+        """The senders whose unsigned results were refused in this round."""
         self._older_at = float("-inf")
         self._examples: dict[str, int] = {}
         """Each node's number of training examples. Older agents report it only in updates."""
         self._is_last = self._is_over = False
         self._noted_suspects = read_suspects(store.noted(SUSPECTS_NOTE))
         suspects = dict(self._noted_suspects) if options.compares_nodes else {}
-        self.watch = Watch(options.outliers == "suspend", suspects)
+        self.watch = Watch(options.outliers == "suspend", suspects, self.rounds.routes)
         self.rollbacks = read_rollbacks(store.noted(ROLLBACKS_NOTE))
         self._followed = Exclusions()
         self._recover()
@@ -141,7 +145,7 @@ class NodeEvaluation:
             entry = Entry(
                 Candidate(**plain), digest, min(at, self._elapsed(0)), is_complete, results
             )
-            rounds.entries[entry.candidate.version] = entry
+            rounds.restore(entry, history.routes(entry.candidate.version))
         for version, record in history.evaluations(rounds.entries, "nodes").items():
             rounds.entries[version].rival = record.rival
         if not entries and self._standing.source == "nodes":
@@ -192,7 +196,8 @@ class NodeEvaluation:
             # The next request's number must exceed those of the stored results.
             request = max((each.request or 1 for each in results.values()), default=1)
             made = Entry(replace(candidate, request=request), model.digest(), 0.0, results=results)
-            self.rounds.entries[model.version], made.is_complete = made, bool(results)
+            made.is_complete = bool(results)
+            self.rounds.restore(made, history.routes(model.version))
         entry = self.rounds.entries[model.version]
         if not entry.results and model.version == self._best and self._standing.source == "nodes":
             entry.inherited = history.measured(model.version)
@@ -209,10 +214,12 @@ class NodeEvaluation:
         return bool(self.rollbacks) and self.rollbacks[-1].is_pending
 
     def has_older_agents(self, now: float) -> bool:
-        """Tell whether an agent that cannot fetch candidates was active recently.
+        """Tell whether an agent that cannot fetch candidates was active recently, and counts.
 
         If so, the candidates must be versions that end a synchronisation.
         """
+        if not self.rounds.takes_unsigned:
+            return False
         model = self._cell.downlink.broadcaster.model  # Its interval follows the step time.
         seconds = self._sync_seconds if model is None else model.config.policy.sync_seconds
         return seconds is not None and now < self._older_at + 2 * seconds + OLDER_PATIENCE_SECONDS
@@ -230,23 +237,54 @@ class NodeEvaluation:
 
     def take(self, report: EvaluationReport, now: float) -> None:
         """Store results; they count from the next ``tick``."""
-        for result in map(with_agreement, report.results):
+        rounds, sender, elapsed = self.rounds, report.node, self._elapsed(now)
+        for result in report.results:
             if result.node in self._cell.exclusions.forgotten:
                 continue
-            if result.request is None:
-                self._older[result.node], self._older_at = result, now
+            route = route_of(sender, result.node)
+            if result.request is not None:
+                if rounds.routes.hear(result.node, route, elapsed):
+                    self._enlist(result.node, now)
+                self._take(with_agreement(result), sender)
+            elif rounds.takes_unsigned:
+                # No older agent measures an agreement, and a forged one could suspend a node.
+                metrics = {name: v for name, v in result.metrics.items() if name != AGREEMENT}
+                older = replace(result, metrics=metrics)
+                if route == DIRECT or rounds.routes.hear(result.node, route, elapsed):
+                    self._older[result.node], self._older_at = (older, sender), now
+                self._take(older, sender)
             else:
-                self._enlist(result.node, now)
-            self._take(result)
+                self._refuse_unsigned(sender)
 
-    def _take(self, result: Result) -> None:
+    def _refuse_unsigned(self, sender: str) -> None:
+        """Count a refusal once in a round, because an older agent reports far more often."""
+        if sender not in self._unsigned:
+            self._unsigned.add(sender)
+            detail = "an unsigned result does not count, because other nodes sign theirs"
+            self._cell.refuse(FrameRefused("frame_unsigned", detail, sender))
+
+    def _drop_unsigned(self) -> None:
+        for version, nodes in self.rounds.drop_unsigned(self._changed).items():
+            self._changed.add(version)
+            self._store.write(partial(forget_outdated, version=version, nodes=nodes))
+            if version == self.rounds.challenger and self._standing.source == "nodes":
+                self._standing.withdraw(version)
+                self._comparisons.withdraw(version)
+            self._save()
+            for node in sorted(nodes):
+                self._refuse_unsigned(node)
+
+    def _take(self, result: Result, sender: str) -> None:
         if result.request is None and not result.is_held_out:
             result = replace(result, examples=self._examples.get(result.node, 0))
-        if self.rounds.take(result):
+        route = route_of(sender, result.node)
+        if not self.rounds.has_room(result, route):
+            detail = f"results of over {CELL_NODES_MAX:,} nodes for version {result.version}"
+            self._cell.refuse(FrameRefused("frame_results", detail, sender))
+        elif self.rounds.take(result, route):
             self._changed.add(result.version)
-            self._store.write(
-                partial(add_result, result=self.rounds.entries[result.version].results[result.node])
-            )
+            is_usual = self.rounds.routes.is_usual(result.node, route)
+            self._store.write(partial(add_result, result=result, route=route, is_usual=is_usual))
 
     def _enlist(self, node: str, now: float) -> None:
         if node in self._cell.exclusions.forgotten:
@@ -277,6 +315,7 @@ class NodeEvaluation:
                     self._enlist(state.node, now)
                 else:
                     self._older_at = now
+        self._drop_unsigned()
         if rounds.is_open and self._stopped_seconds > REOPEN_SECONDS:
             self._begin(rounds.on_offer[0].candidate, rounds.on_offer[0].digest, now)
         if rounds.is_open and len(rounds.answered()) >= self._needed(now) and not self._awaits(now):
@@ -366,7 +405,7 @@ class NodeEvaluation:
         if rounds.is_open:
             # One that older agents have missed would never complete.
             version = rounds.challenger or 0
-            is_missed = not version or any(r.version > version for r in self._older.values())
+            is_missed = not version or any(r.version > version for r, _ in self._older.values())
             if not (self.has_older_agents(now) and is_missed) or self._awaits(now):
                 return False
             results = rounds.on_offer[0].results
@@ -411,6 +450,8 @@ class NodeEvaluation:
     def _begin(self, candidate: Candidate, digest: str, now: float) -> None:
         rounds, elapsed = self.rounds, self._elapsed(now)
         self._follow_exclusions(now)
+        self._drop_unsigned()
+        self._unsigned.clear()
         before = {entry.candidate.version: entry for entry in rounds.on_offer}
         if self._changed:
             self._record(now)
@@ -429,8 +470,8 @@ class NodeEvaluation:
             self._comparisons.recall(rounds.incumbent, headline)
         self._opened_at, self._stopped_seconds = self._comparisons.wall_seconds(), 0.0
         self._changed.add(candidate.version)
-        for result in self._older.values():
-            self._take(result)
+        for result, sender in self._older.values():
+            self._take(result, sender)
         since, kept = elapsed - ROSTER_SECONDS, self.kept
         rounds.roster = {node: at for node, at in rounds.roster.items() if at >= since}
 
@@ -460,7 +501,7 @@ class NodeEvaluation:
         plan = EvaluationPlan(description=name, candidates=candidates)
         self._server.offer(plan, self._blobs | {name: self._description})
         for entry in entries:
-            self._server.note(entry.results.values())
+            self._server.note(r for n, r in entry.results.items() if entry.route(n) == DIRECT)
 
     def _record(self, now: float) -> None:
         rounds, standing = self.rounds, self._standing
@@ -527,9 +568,10 @@ class NodeEvaluation:
         """Return a version's results by node; none, if the job must not roll back to it."""
         if not self._files.has(version) or version in self._comparisons.released.taken_back:
             return {}
-        if (entry := self.rounds.entries.get(version)) is not None:
-            return entry.results
-        return {each.node: each for each in JobHistory(self._files.directory).results(version)}
+        entry, history = self.rounds.entries.get(version), JobHistory(self._files.directory)
+        found = history.results(version) if entry is None else entry.results.values()
+        takes_unsigned = self.rounds.takes_unsigned
+        return {each.node: each for each in found if takes_unsigned or each.request is not None}
 
     def _mark_best(self, version: int) -> None:
         if not self._files.mark_best(version):

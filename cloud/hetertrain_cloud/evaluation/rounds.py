@@ -12,16 +12,22 @@ again for the incumbent and the released versions, and only results of one round
 The *roster* lists recent participants, online or not, so a round may stay open for days. A
 complete round still takes late answers, which may change its winner. Times are the job's elapsed
 seconds: they stand still while it is stopped.
+
+An agent of 0.2.0 reports in its heartbeat, which a broker can forge. In a secured fleet such
+*unsigned* results, whose ``request`` is None, count only while the job knows no node that signs.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
+from hetertrain.core.messages import CELL_NODES_MAX
 from hetertrain.core.results.comparison import has_same_data
 from hetertrain.core.results.evaluation import Headline, Result, is_better
 from hetertrain.wire.evaluation import Candidate
+from hetertrain_cloud.evaluation.routes import DIRECT, Routes
 from hetertrain_cloud.store.evaluation_record import ENTRIES_KEPT
 
 ROSTER_SECONDS = 7 * 86_400.0
@@ -52,6 +58,18 @@ class Entry:
     it has none, or a restart has lost them."""
     rival: float | None = None
     """The best version's headline score on the same data, or None if it is unknown."""
+    routes: dict[str, str] = field(default_factory=dict)
+    """By node, the route of its result; without one it came directly."""
+    num_by_route: Counter[str] = field(default_factory=Counter)
+    """How many results each route has brought since the newest request."""
+
+    def route(self, node: str) -> str:
+        """Return the route by which a node's result came."""
+        return self.routes.get(node, DIRECT)
+
+    def signers(self) -> set[str]:
+        """Return the nodes whose results are signed, by themselves or by a gateway."""
+        return {node for node, each in self.results.items() if each.request is not None}
 
     def current(self) -> dict[str, Result]:
         """Return the results that answer the newest request."""
@@ -81,6 +99,19 @@ class Rounds:
     """The released versions that the present round evaluates too."""
     elsewhere: frozenset[str] = frozenset()
     """Nodes that are assigned to another job: their results count, but no round waits for them."""
+    is_secured: bool = True
+    """Whether signatures are checked. If not, an unsigned result is as good as any other."""
+    routes: Routes = field(default_factory=Routes)
+    _signers: set[str] = field(default_factory=set)
+    """The nodes that have a signed result in ``entries``."""
+
+    @property
+    def takes_unsigned(self) -> bool:
+        """Whether unsigned results count: no node has signed one, or is expected to."""
+        return not self.is_secured or (
+            self._signers <= self.left_out
+            and all(node in self.left_out or node in self.elsewhere for node in self.roster)
+        )
 
     @property
     def on_offer(self) -> list[Entry]:
@@ -129,24 +160,74 @@ class Rounds:
             if entry.is_complete and not was_open:
                 entry.earlier = dict(entry.results)
             entry.candidate, entry.requested_at = replace(entry.candidate, request=request), now
+            entry.num_by_route.clear()
         self.entries[candidate.version].is_complete = False
         kept = {*sorted(self.entries)[-ENTRIES_KEPT:], self.incumbent, *self.released}
         self.entries = {version: e for version, e in self.entries.items() if version in kept}
+        self._signers = {node for each in self.entries.values() for node in each.signers()}
+        self.routes.forget_before(now - ROSTER_SECONDS)
 
-    def take(self, result: Result) -> bool:
+    def restore(self, entry: Entry, routes: Mapping[str, tuple[str, bool]]) -> None:
+        """Take back a stored entry, with its relayed results' routes and whether they are usual."""
+        self.entries[entry.candidate.version] = entry
+        self._signers |= (signers := entry.signers())
+        for node in entry.results:
+            entry.routes[node], is_usual = routes.get(node, (DIRECT, node in signers))
+            if is_usual:
+                self.routes.hear(node, entry.routes[node], entry.requested_at)
+        entry.num_by_route.update(map(entry.route, entry.current()))
+
+    def has_room(self, result: Result, route: str) -> bool:
+        """Tell whether a result leaves its gateway within ``CELL_NODES_MAX`` for the version."""
+        entry = self.entries.get(result.version)
+        return route == DIRECT or entry is None or entry.num_by_route[route] < CELL_NODES_MAX
+
+    def take(self, result: Result, route: str = DIRECT) -> bool:
         """Store a result in place of its node's earlier one.
 
         Returns:
-            False if the result is ignored, because it was not requested or is not newer.
+            False if the result is ignored, because it was not requested, must be signed, or is
+            neither newer nor from a better route.
         """
         entry = self.entries.get(result.version)
         if entry is None or result.request not in (None, entry.candidate.request):
             return False
-        before = entry.results.get(result.node)
-        if before is not None and (before.request or 0) >= (result.request or 0):
+        if result.request is None and not self.takes_unsigned:
             return False
-        entry.results[result.node] = result
+        node, before = result.node, entry.results.get(result.node)
+        if before and self._rank(before, entry.route(node)) >= self._rank(result, route):
+            return False
+        entry.results[node], entry.routes[node] = result, route
+        entry.num_by_route[route] += 1
+        if result.request is not None:
+            self._signers.add(node)
         return True
+
+    def _rank(self, result: Result, route: str) -> tuple[int, bool]:
+        return result.request or 0, self.routes.is_usual(result.node, route)
+
+    def drop_unsigned(self, changed: Collection[int]) -> dict[int, set[str]]:
+        """Remove the unsigned results that came first, and now compete with signed ones.
+
+        A round that they have completed opens again. ``changed`` has the versions with news.
+
+        Returns:
+            By version, the nodes whose results were removed.
+        """
+        if not changed or self.takes_unsigned:
+            return {}
+        entries, dropped = self.entries, {}
+        versions = {v for v in changed if v in entries and entries[v].signers() - self.left_out}
+        offered = {entry.candidate.version for entry in self.on_offer}
+        if self.is_open or versions & offered:
+            versions |= offered
+        for version in sorted(versions):
+            entry = entries[version]
+            if unsigned := entry.results.keys() - entry.signers():
+                entry.results = {n: r for n, r in entry.results.items() if n not in unsigned}
+                entry.is_complete &= version != self.challenger
+                entry.earlier, dropped[version] = None, unsigned
+        return dropped
 
     def counted(self, entry: Entry, results: Mapping[str, Result]) -> dict[str, Result]:
         """Return ``results`` without those of the nodes in ``left_out``.

@@ -19,6 +19,7 @@ from math import inf
 from hetertrain.core.results.evaluation import Headline
 from hetertrain.core.results.outliers import Evidence, compare
 from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, ROSTER_SECONDS, Entry
+from hetertrain_cloud.evaluation.routes import Routes
 from hetertrain_cloud.store.suspects import Suspect
 
 IN_A_ROW = 2
@@ -33,6 +34,7 @@ class Watch:
 
     suspends: bool
     suspects: dict[str, Suspect] = field(default_factory=dict)
+    routes: Routes = field(default_factory=Routes)
     _sound: dict[str, int] = field(default_factory=dict)
     """For each node, the newest evaluated version that the node cannot have harmed."""
     _newest: dict[str, tuple[int, int]] = field(default_factory=dict)
@@ -81,6 +83,9 @@ class Watch:
             if not entry.is_complete or not entry.candidate.version:
                 continue
             for node, evidence in compare(headline, entry.results.values()).items():
+                is_usual = self.routes.is_usual(node, entry.route(node))
+                if self.suspends and evidence.differs and not is_usual:
+                    continue  # A gateway could have any vehicle suspended.
                 request, version = before = self._newest.get(node, (0, 0))
                 newest = (
                     max(request, entry.results[node].request or 0),

@@ -152,9 +152,16 @@ def add_evaluation(database: sqlite3.Connection, record: Record) -> None:
     add_row(database, "evaluations", row)
 
 
-def add_result(database: sqlite3.Connection, result: Result) -> None:
-    """Add one node's result, in place of its earlier one for the version."""
+def add_result(
+    database: sqlite3.Connection, result: Result, route: str = "", *, is_usual: bool = True
+) -> None:
+    """Add one node's result, in place of its earlier one for the version.
+
+    A relayed result has a ``route``, and ``is_usual`` tells whether that is the node's usual one.
+    """
     plain = asdict(result)
+    if route:
+        plain["route"] = route, is_usual
     if statistics := statistics_of(result.metrics):
         plain["statistics"] = {name: b64encode(each).decode() for name, each in statistics.items()}
     add_row(database, "results", {"version": result.version, "node": result.node, "result": plain})
@@ -329,6 +336,15 @@ SELECT record FROM $evaluations WHERE source = :source AND version IN ({wanted})
 SELECT result FROM $results WHERE version = :version AND node > :after ORDER BY node LIMIT :limit
 """
         return list(_results(self._read(query, version=version, after=after, limit=limit)))
+
+    def routes(self, version: int) -> dict[str, tuple[str, bool]]:
+        """Return the routes of a version's relayed results by node, as ``add_result`` got them."""
+        query, found = "SELECT node, result FROM $results WHERE version = :version", {}
+        for row in self._read(query, version=version):
+            match row["result"]:
+                case {"route": [str(route), bool(is_usual)]}:
+                    found[row["node"]] = route, is_usual
+        return found
 
     def roster(self) -> dict[str, float]:
         """Return when each node last took part, in the job's elapsed seconds."""

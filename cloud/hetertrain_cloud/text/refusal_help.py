@@ -76,7 +76,7 @@ EXPLANATIONS: dict[str, Explanation] = {
         "under its identity: revoke it.",
     ),
     "full": Explanation(
-        "The version, or the gateway's store, was full.",
+        "The version, or the gateway's store, was full, or a gateway named over 10,000 nodes.",
         "The node resends it. Make the job aggregate more often.",
     ),
     "known": Explanation(
@@ -135,6 +135,15 @@ EXPLANATIONS: dict[str, Explanation] = {
         "A node's announcement is not signed with that node's key.",
         "Re-enrol the node if it has a new key. If it persists, somebody is impersonating it: "
         "revoke it.",
+    ),
+    "frame_unsigned": Explanation(
+        "An unsigned evaluation result does not count, because other nodes sign theirs.",
+        "Upgrade the agent, if it is of version 0.2.0. Otherwise its heartbeat was forged.",
+        is_usual=True,
+    ),
+    "frame_results": Explanation(
+        "A gateway relayed evaluation results of more than 10,000 nodes for one version.",
+        "Divide the cell, if it is that large. Otherwise revoke the gateway.",
     ),
     "frame_direction": Explanation("A node sent what only an aggregator may send.", _HOSTILE),
     "frame_tier": Explanation("A node named a tier that the job does not have.", _VERSIONS_DIFFER),

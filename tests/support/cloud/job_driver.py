@@ -13,7 +13,9 @@ from hetertrain.core.policy import SYNC_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.logging import Logger, silent_logger
 from hetertrain.wire.server.downlink import Downlink
+from hetertrain.wire.signing import Check
 from hetertrain_cloud.aggregator.driver import JobDriver
+from hetertrain_cloud.evaluation.job import EvaluationSetup
 from tests.support.builders import SIZE, SilentLink, make_update
 
 TENSORS = {"weight": np.zeros(SIZE, np.float32)}
@@ -30,9 +32,12 @@ def start(
     log: Logger | None = None,
     strategy: StrategyConfig = FEDAVG,
     policy: SyncPolicy = SYNC_PRESETS["fedasync"],
+    check: Check | None = None,
+    evaluation: EvaluationSetup | None = None,
 ) -> JobDriver:
     return JobDriver(
-        downlink=Downlink("fleet", "cloud"),
+        downlink=Downlink("fleet", "cloud", check=check),
+        evaluation=evaluation,
         layout=LAYOUT,
         initial=Checkpoint(0, *LAYOUT.flatten(TENSORS)),
         policy=policy,

@@ -408,6 +408,8 @@ class Downlink:
                 self.evaluation.ask(message)
             case EvaluationReport():
                 check_signature(message, self.job, self.cell, self.check)
+                if message.relays and self.cell != topics.CLOUD_CELL:  # We would sign for them.
+                    raise FrameError("identity", f"{sender} sent other nodes' results to a gateway")
                 self._events.append(
                     message.joined() if isinstance(message, PooledReport) else message
                 )

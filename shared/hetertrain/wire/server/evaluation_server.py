@@ -68,8 +68,11 @@ class EvaluationServer:
                     nodes.add(result.node)
 
     def acknowledge(self, report: EvaluationReport) -> None:
-        """Tell a report's sender that it is taken care of."""
-        self.note(report.results)
+        """Tell a report's sender that it is taken care of.
+
+        A node that is connected here is still asked if a gateway has answered in its name.
+        """
+        self.note(result for result in report.results if result.node == report.node)
         if not report.results:
             self.publish(topics.inbox(report.node), StatisticsWanted())
         elif report.relays or all(result.request is not None for result in report.results):

@@ -157,6 +157,7 @@ def test_every_reason_is_explained() -> None:
         for reason in literal.findall(path.read_text(encoding="utf-8"))
     }
     assert {"frame_signature", "frame_chunk"} <= frames
+    frames |= {"frame_unsigned", "frame_results"}  # The job's evaluation refuses these.
     assert {f"frame_{OUTDATED.reason}"} | frames | set(Reason) == set(EXPLANATIONS)
 
 

@@ -1,0 +1,183 @@
+"""Whose evaluation results count in a secured job: a node's own, a gateway's, or a heartbeat's."""
+
+from dataclasses import replace
+
+import pytest
+
+from hetertrain.core.frames import pack
+from hetertrain.core.results.evaluation import Result
+from hetertrain.core.results.outliers import AGREEMENT
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.evaluation import EvaluationReport
+from hetertrain.wire.server.downlink import Downlink
+from hetertrain_cloud.evaluation.job import EvaluationSetup
+from hetertrain_cloud.options import JobOptions
+from hetertrain_cloud.store.history import JobHistory
+from tests.support.builders import make_state, make_update
+from tests.support.cloud.job_driver import LAYOUT, start
+
+CARS, GHOSTS = ("a", "b", "c"), ("w", "x", "y", "z")
+OPTIONS = {"evaluate_on_nodes": True, "stop_when": "mae < 0.5", "outliers": "suspend"}
+
+
+class Job:
+    def __init__(self, folder):
+        self.folder, self.now, self.history = folder, 0.0, JobHistory(folder)
+        self.start()
+
+    def start(self):
+        setup = EvaluationSetup(JobOptions(**OPTIONS))
+        self.driver = start(self.folder, check=lambda *_: True, evaluation=setup)
+        self.driver.start(self.now)
+        self.on_nodes = self.driver.evaluation.on_nodes
+        self.rounds, self.refused = self.on_nodes.rounds, self.driver.cell.refused
+
+    def restart(self):
+        self.driver.close(self.now)
+        self.start()
+
+    def settle(self):
+        for _ in range(4):
+            self.now += 10
+            self.driver.tick(self.now)
+
+    def next_round(self):
+        version, run_id = self.driver.machine.checkpoint.version, self.driver.machine.gate.run_id
+        update = make_update("trainer", version, base_version=version)
+        self.driver._take_cell(replace(update, layout=LAYOUT.digest, run_id=run_id), self.now)
+        self.settle()
+        self.on_nodes._open(self.now)
+        self.settle()
+        assert self.rounds.challenger == version + 1
+
+    def beat(self, nodes, mae=0.1, agreement=0.9, **said):
+        for node in nodes:
+            metrics = {"mae": mae, AGREEMENT: agreement}
+            state = make_state(node, metrics=metrics, measured=self.rounds.challenger, **said)
+            topic = topics.state(node, "fleet", "cloud")
+            self.driver.take(mqtt.Received(topic, pack(state)), self.now)
+            self.on_nodes.tick(self.now)
+        self.settle()
+
+    def report(self, nodes, via=None, factor=1.0, agreement=0.9, **changes):
+        """Report an error that grows with the version."""
+        for node in nodes:
+            for each in [entry.candidate for entry in self.rounds.on_offer]:
+                metrics = {"mae": factor * each.version, AGREEMENT: agreement}
+                said = {"version": each.version, "request": each.request} | changes
+                result = Result(node=node, metrics=metrics, **said)
+                frame = pack(EvaluationReport(node=via or node, results=(result,)))
+                topic = topics.up("fleet", "cloud", "t2", via or node)
+                self.driver.take(mqtt.Received(topic, frame), self.now)
+        self.settle()
+
+    def stored(self, version):
+        return {each.node: each.metrics["mae"] for each in self.history.results(version)}
+
+
+@pytest.fixture
+def job(tmp_path):
+    job = Job(tmp_path)
+    job.next_round()
+    yield job
+    job.driver.close(job.now)
+
+
+def test_a_fleet_of_only_older_agents_is_evaluated(job):
+    job.beat(CARS)
+    assert job.history.measured(1) == {"mae": 0.1}
+    assert job.driver.check_end()
+    assert not job.refused
+
+
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_unsigned_results_never_outvote_signed_ones(job, is_relayed):
+    job.report(CARS)
+    job.next_round()
+    job.restart()
+    job.rounds.roster.clear()  # As if the broker had hidden the cars for a week.
+    if is_relayed:
+        job.report((*GHOSTS, "a"), "gateway", 0.01, request=None)
+    else:
+        job.beat((*GHOSTS, "a"))
+    assert not job.driver.check_end()
+    assert job.refused["frame_unsigned"]
+    job.report(CARS)
+    assert job.stored(2) == dict.fromkeys(CARS, 2.0)
+    assert (job.driver.versions.files.best, job.history.measured(2)) == (1, {"mae": 2.0})
+
+
+def test_unsigned_results_do_not_end_a_job_whose_vehicles_have_yet_to_answer(job):
+    job.beat(CARS, plan="")
+    job.beat(GHOSTS)
+    assert not job.stored(1)
+    assert not job.driver.check_end()
+
+
+def test_signed_results_undo_the_unsigned_ones_that_came_first(job):
+    job.beat(GHOSTS, 3.0)
+    job.next_round()
+    job.beat((*GHOSTS, "a"))
+    assert job.driver.versions.files.best == 2
+    job.beat(CARS, plan="")
+    job.report("a")
+    assert not job.history.measured(2)
+    assert not job.driver.check_end()
+    assert job.driver.evaluation.comparisons.newest is None
+    job.report("bc")
+    assert (job.driver.versions.files.best, job.stored(2)) == (1, dict.fromkeys(CARS, 2.0))
+
+
+def test_an_unsigned_result_suspends_nobody(job):
+    for _ in range(3):
+        job.beat(GHOSTS, 1.0)
+        job.beat("a", 100.0, agreement=0.0)
+        job.next_round()
+    assert not job.on_nodes.watch.suspended
+
+
+@pytest.mark.parametrize("via", [None, "honest"])
+def test_a_gateway_cannot_replace_the_result_of_a_vehicle_in_another_cell(job, via):
+    job.report(CARS, via)
+    job.next_round()
+    job.report("a", "rogue", 9.0)
+    assert job.stored(2) == {"a": 18.0}, "it may have roamed"
+    assert job.driver.cell.evaluation._owed("a")
+    job.restart()
+    assert job.driver.cell.evaluation._owed("a")
+    job.report(CARS, via)
+    job.report(CARS, "rogue", 9.0)
+    assert job.stored(2) == dict.fromkeys(CARS, 2.0)
+
+
+@pytest.mark.parametrize("usual", [None, "other", "gateway"])
+def test_only_its_usual_route_can_have_a_vehicle_suspended(job, usual):
+    job.report((*CARS, "d"), usual)
+    for _ in range(3):
+        job.next_round()
+        job.report("d", "gateway", 100.0, agreement=0.0)
+        job.report(CARS, usual)
+        if job.on_nodes.watch.suspended:
+            break
+    assert bool(job.on_nodes.watch.suspended) == (usual == "gateway")
+
+
+def test_a_gateway_reports_for_a_limited_number_of_nodes(job, monkeypatch):
+    for module in ("rounds", "routes"):
+        monkeypatch.setattr(f"hetertrain_cloud.evaluation.{module}.CELL_NODES_MAX", 2)
+    job.report("wxy", "rogue")
+    job.restart()
+    job.report("z", "rogue")
+    job.report("ab", "honest")
+    assert job.stored(1).keys() == job.rounds.roster.keys() == {*"abwx"}
+    assert job.refused == {"frame_results": 1}
+    job.next_round()
+    job.report("yz", "rogue")
+    assert job.rounds.answered() == {*"yz"}
+
+
+def test_a_gateway_does_not_pass_on_what_another_gateway_relays():
+    frame = pack(EvaluationReport(node="rogue", results=(Result(node="car"),)))
+    ready = Downlink("fleet", "east").received(topics.up("fleet", "east", "t2", "rogue"), frame, 0)
+    assert [event.reason for event in ready.events] == ["frame_identity"]
