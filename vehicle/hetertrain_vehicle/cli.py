@@ -185,7 +185,7 @@ def run_inspect(arguments: argparse.Namespace) -> int:
         return _inspect_statistics(arguments, privacy, statistics)
     choice = None if arguments.settings.job else Choice(arguments.settings, silent_logger())
     settings = arguments.settings if choice is None else choice.settings()
-    if not arguments.json and (settings.record_signals or settings.recordings_directory.exists()):
+    if not arguments.json and settings.may_have_recordings:
         _show_recordings(arguments)  # First: a task that still waits for them fails below.
     _show_skipped(arguments, settings)
     if works_privately(settings, choice):

@@ -17,6 +17,7 @@ from hetertrain.live.settings import SignalSettings
 from hetertrain.ota.sandbox import Sandbox
 from hetertrain.privacy.accounting import DELTA, DELTA_MAX, DELTA_MIN
 from hetertrain.service import BrokerSettings, first_state
+from hetertrain.storage.earlier_names import earlier_names
 from hetertrain.systems import require_linux
 from hetertrain.text import suggestion
 from hetertrain.transport.endpoint import is_in_tpm
@@ -398,6 +399,16 @@ class VehicleSettings(SignalSettings, BrokerSettings):
     def directory(self) -> Path:
         """The folder of this node's state."""
         return self.state_directory / self.node
+
+    def under_earlier_names(self) -> list[VehicleSettings]:
+        """Return these settings for each name under which the vehicle was enrolled before."""
+        return [self.model_copy(update={"node": name}) for name in earlier_names(self.directory)]
+
+    @property
+    def may_have_recordings(self) -> bool:
+        """Whether the vehicle may record, or has recorded under this or an earlier name."""
+        folders = (each.recordings_directory for each in (self, *self.under_earlier_names()))
+        return bool(self.record_signals) or any(folder.exists() for folder in folders)
 
     @property
     def follows_cell_list(self) -> bool:

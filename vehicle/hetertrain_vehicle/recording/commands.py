@@ -14,10 +14,12 @@ from typing import Any
 from hetertrain.errors import StoreError
 from hetertrain.logging import silent_logger
 from hetertrain.ota.released import CALIBRATION, FOLDER
+from hetertrain.storage.database import owner_of
+from hetertrain.storage.earlier_names import earlier_names
 from hetertrain_vehicle.recording import ERASED
 from hetertrain_vehicle.recording.archive import Archive
 from hetertrain_vehicle.recording.orders import RecordOrders
-from hetertrain_vehicle.recording.trip_file import read_recording
+from hetertrain_vehicle.recording.trip_file import Recording, read_recording
 from hetertrain_vehicle.settings import VehicleSettings
 
 FILES_SHOWN = 20
@@ -30,6 +32,9 @@ def describe(settings: VehicleSettings) -> dict[str, Any]:
     states = {
         each: "withheld" if archive.is_withheld(each) else "finished" for each in archive.files
     }
+    own = [settings, *settings.under_earlier_names()]
+    for earlier in own[1:]:
+        states |= dict.fromkeys(_recordings(earlier), "withheld")
     readers = defaultdict[str, list[str]](list)
     for each in archive.links:
         readers[each.path.name].append(each.job)
@@ -57,7 +62,9 @@ def describe(settings: VehicleSettings) -> dict[str, Any]:
         "share_recordings": settings.share_recordings,
         "folder": str(archive.folder),
         "jobs": jobs,
-        "calibrations": [path.parent.name for path in _calibrations(settings)],
+        "calibrations": [path.parent.name for each in own for path in _calibrations(each)],
+        "earlier_names": [each.node for each in own[1:]],
+        "other_names": _other_names(settings),
         "files": [
             {
                 "job": each.job,
@@ -85,6 +92,10 @@ def rows_of(report: dict[str, Any]) -> dict[str, str]:
         "kept": f"{len(files)} files, {used:.1f} of {report['record_mib']:g} MiB, for "
         f"{report['record_days']:g} days, in {report['folder']}",
     }
+    if report["earlier_names"]:
+        rows["kept"] += f" and under the earlier names {', '.join(report['earlier_names'])}"
+    if report["other_names"]:
+        rows["not listed"] = f"the data of {', '.join(report['other_names'])}; see --node"
     if report["calibrations"]:
         rows["calibrations"] = f"for the models of {', '.join(report['calibrations'])}"
     for name, job in report["jobs"].items():
@@ -111,6 +122,26 @@ def rows_of(report: dict[str, Any]) -> dict[str, str]:
     return rows
 
 
+def _recordings(settings: VehicleSettings) -> list[Recording]:
+    archive = Archive(settings)
+    return [*archive.files, *filter(None, map(read_recording, archive.open_paths()))]
+
+
+def _other_names(settings: VehicleSettings) -> list[str]:
+    """Return the other names that have recordings or calibrations in the state directory.
+
+    Each is another vehicle's, or an earlier name that enrolment did not record. A name whose agent
+    is running is another vehicle's, and is left out.
+    """
+    own = {settings.node, *earlier_names(settings.directory)}
+    others = [
+        settings.model_copy(update={"node": folder.name})
+        for folder in sorted(settings.state_directory.glob("*/"))
+        if folder.name not in own and os.access(folder, os.X_OK) and owner_of(folder) is None
+    ]
+    return [each.node for each in others if _recordings(each) or _calibrations(each)]
+
+
 def _calibrations(settings: VehicleSettings) -> list[Path]:
     paths = sorted((settings.directory / FOLDER).glob(f"*/{CALIBRATION}"))
     return [path for path in paths if not path.is_symlink() and path.stat().st_size]
@@ -131,25 +162,27 @@ def _erase_calibrations(settings: VehicleSettings) -> int:
 def erase(arguments: argparse.Namespace) -> int:
     """Delete all recordings and calibrations, also while the agent and applications run.
 
+    This includes those under the vehicle's earlier names.
+
     Raises:
-        StoreError: a recording or a calibration cannot be deleted.
+        StoreError: a recording or a calibration cannot be deleted, or remains under another name.
     """
-    archive = Archive(arguments.settings)
-    erased = []
-    if archive.folder.exists():
-        with suppress(OSError):  # A full disk must not keep an owner from erasing.
-            (archive.folder / ERASED).touch()
-        try:
-            erased = archive.erase()
-        except OSError as error:
-            raise StoreError(f"cannot erase the recordings: {error}") from error
+    settings = arguments.settings
+    own = [settings, *settings.under_earlier_names()]
+    with suppress(OSError):  # A full disk must not keep an owner from erasing.
+        (settings.recordings_directory / ERASED).touch()
     try:
-        num_calibrations = _erase_calibrations(arguments.settings)
+        erased = [recording for each in own for recording in Archive(each).erase()]
+    except OSError as error:
+        raise StoreError(f"cannot erase the recordings: {error}") from error
+    try:
+        num_calibrations = sum(map(_erase_calibrations, own))
     except OSError as error:
         raise StoreError(f"cannot erase the calibrations: {error}") from error
     num_bytes = sum(each.num_bytes for each in erased)
+    folders = " and ".join(str(each.recordings_directory) for each in own)
     text = (
-        f"Erased {len(erased)} recordings ({num_bytes / (1 << 20):.1f} MiB) in {archive.folder}.\n"
+        f"Erased {len(erased)} recordings ({num_bytes / (1 << 20):.1f} MiB) in {folders}.\n"
         "Recording resumes when the agent next connects, unless you empty record_signals."
     )
     if num_calibrations:
@@ -158,4 +191,10 @@ def erase(arguments: argparse.Namespace) -> int:
         )
     report = {"files": len(erased), "bytes": num_bytes, "calibrations": num_calibrations}
     sys.stdout.write(f"{json.dumps(report) if arguments.json else text}\n")
+    if others := _other_names(settings):
+        raise StoreError(
+            f"{settings.state_directory} still has recordings or calibrations of "
+            f"{', '.join(others)}: if this vehicle had such a name, repeat the command with "
+            f"--node {others[0]}"
+        )
     return 0

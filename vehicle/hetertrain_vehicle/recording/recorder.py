@@ -78,6 +78,8 @@ class Recorder:
         self._settings, self._log = settings, log
         self.archive = Archive(settings)
         self.archive.grant(granted)
+        self._earlier = [Archive(each) for each in settings.under_earlier_names()]
+        """The recordings under the vehicle's earlier names. No job reads them."""
         self.accepted = accepted or {}
         """The plans of the jobs that the owner allows, ended ones too. They decide which files
         are shared and thinned. The agent's thread replaces it."""
@@ -241,8 +243,19 @@ class Recorder:
                 if all(path != each.path for each in tracks):
                     archive.recover(path)
                     self._upkeep_at = -math.inf  # The next tick shares it.
+            self._expire_earlier(wall)
         except OSError as error:
             self._fail(error)
+
+    def _expire_earlier(self, wall: float) -> None:
+        """Apply the owner's bounds to the earlier names' recordings, which get the unused space."""
+        used_bytes = sum(each.num_bytes for each in self.archive.files)
+        for archive in self._earlier:
+            for path in archive.open_paths():
+                archive.recover(path)
+            archive.expire(wall)
+            archive.make_room(used_bytes)
+            used_bytes += sum(each.num_bytes for each in archive.files)
 
     def _share(self, tracks: Sequence[_Track]) -> None:
         before = self.archive.link_error
