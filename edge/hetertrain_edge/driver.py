@@ -109,12 +109,13 @@ class GatewayDriver:
         """
         self.uplink = uplink
         self._node = uplink.state.node
-        self._north = Upstream(uplink, north, self._hear, log)
         self._relays_orders = relays_orders
         self._order: JobOrder | None = None
         """The newest order of an operator."""
         self._log = log
         self._stores = Stores(directory, first_seq, forward, inbox_bytes_max, uplink, log)
+        self._north = Upstream(uplink, north, self._hear, log, self._stores.store)
+        self.refuse_older = self._north.refuse_older
         self.turns = downlink.turns
         """Decides which vehicles of the cell train."""
         self._recipe = self.turns.recipe = downlink.broadcaster.recipe = recipe

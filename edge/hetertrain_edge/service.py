@@ -331,8 +331,14 @@ class EdgeService:
         self._status_at = 0.0
 
     def _open_orders(self, directory: Path) -> CellOrders:
-        writer = self._orders_writer.submit
-        return CellOrders(directory / "orders", self._south, self._log, writer=writer)
+        return CellOrders(
+            directory / "orders",
+            self._south,
+            self._log,
+            check=self._driver.uplink.check,
+            refuse_older=self._driver.refuse_older,
+            writer=self._orders_writer.submit,
+        )
 
     def run(self) -> int:
         """Work until stopped; return the exit code."""

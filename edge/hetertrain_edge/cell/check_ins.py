@@ -77,7 +77,7 @@ class CheckIns(threading.Thread):
         super().__init__(name="check-ins", daemon=True)
         self._settings, self._put, self._log = settings, put, log
         self._boot = secrets.token_hex(8)
-        self._rights = AclFolder(settings.broker_directory)
+        self._rights = AclFolder(settings.broker_directory, settings.directory / AUTHORITY_FILE)
         self._figures: tuple[State, list[GatewayFigures]] = ("starting", [])
         self._is_due, self._stopping = threading.Event(), threading.Event()
         saved = saved_instructions(settings)
@@ -187,13 +187,15 @@ class CheckIns(threading.Thread):
 
     def _install(self, told: Instructions) -> None:
         settings = self._settings
-        must_reload = rewrite(settings.broker_directory / BROKER_CERTIFICATE_FILE, told.certificate)
+        must_reload = False
         locked_out: tuple[str, ...] = ()
         if told.rights is not None and time.monotonic() >= self._rights.urgent_at:
             locked_out = newly_locked_out(settings.broker_directory, told.rights)
             self._rights.install(with_plugin_right(told.rights, settings.node), time.monotonic())
             must_reload = True
         try:
+            certificate = settings.broker_directory / BROKER_CERTIFICATE_FILE
+            must_reload |= rewrite(certificate, told.certificate)
             self._delete_unused(told)
             for job in told.jobs:
                 if job.certificate is not None:

@@ -81,6 +81,8 @@ class CellGateway(EdgeService):
             directory.parent.with_name("orders"),
             self._south,
             self._log,
+            check=self._driver.uplink.check,
+            refuse_older=self._driver.refuse_older,
             writer=self._orders_writer.submit,
             name=directory.name,
             orders_max=ORDERS_MAX,

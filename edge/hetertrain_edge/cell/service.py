@@ -27,6 +27,7 @@ from hetertrain.identity.broker_renewal import CERTIFICATE_FILE
 from hetertrain.identity.check_in import Instructions, State
 from hetertrain.identity.enrolment import AUTHORITY_FILE, KEY_FILE
 from hetertrain.identity.security import Verifier
+from hetertrain.link.held_orders import returned
 from hetertrain.logging import get_logger
 from hetertrain.service import Mailbox, Stop
 from hetertrain.storage.database import own_directory
@@ -93,6 +94,8 @@ class CellService:
         self._probes: ProbeServer | None = None
         self._state: State = "starting"
         self._is_expelled = False
+        self._locked_out: list[str] = []
+        """Their sessions end after the reload, so that the revocation list refuses their return."""
         self._leave_seconds, self._left_at = 0.0, inf
         self._ends_at = inf
 
@@ -156,8 +159,8 @@ class CellService:
             self._broker.start(now)
             self._connect()
         elif event.must_reload:
-            self._broker.reload()  # First, so that the revocation list refuses their return.
-            self._links["south"].publish(tuple(map(disconnect, event.locked_out)))
+            self._broker.reload()
+            self._locked_out += event.locked_out
         self._gateways.take(self._told, now)
 
     def _gateway_settings(self, job: str) -> dict[str, Any]:
@@ -217,6 +220,9 @@ class CellService:
         if cells.number >= self._cells.number:  # The same one may have a renewed certificate.
             self._cells, self._cells_frame = cells, frame
             self._relay_list()
+        else:
+            node = gateway_name(self._settings.node, topics.NO_JOB)
+            self._links["north"].publish(returned(node, self._cells))
 
     def _relay_list(self) -> None:
         if self._cells_frame:
@@ -226,6 +232,9 @@ class CellService:
         gateways = self._gateways
         if self._told is not None:
             self._broker.poll(now)
+            if self._locked_out and not self._broker.is_reloading:
+                self._links["south"].publish(tuple(map(disconnect, self._locked_out)))
+                self._locked_out = []
             self._advance(self._told, now)
             gateways.look(self._presence, now)
             self._listen_for_dormant()

@@ -13,6 +13,7 @@ from pathlib import Path
 from hetertrain.core.frames import carries, unpack_as
 from hetertrain.core.messages import Assignment
 from hetertrain.errors import FrameError, StoreError
+from hetertrain.link.held_orders import is_authentic
 from hetertrain.link.upstream import Link
 from hetertrain.logging import Logger
 from hetertrain.storage.files import write_whole
@@ -20,6 +21,7 @@ from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain.wire.reports import CELL_NODES_MAX
+from hetertrain.wire.signing import Check, check_signature
 
 REPLAYED_AT_ONCE, REPLAY_PAUSE_SECONDS = 256, 0.1
 """Faster than that, a large cell's orders would overflow the connection's queue."""
@@ -27,7 +29,7 @@ Writer = Callable[[Callable[[], None]], object]
 
 
 class CellOrders:
-    """The newest order for each vehicle; they are signed, so a gateway only passes them on."""
+    """The newest order for each vehicle, verified: a forged number would hide all later ones."""
 
     def __init__(
         self,
@@ -35,14 +37,18 @@ class CellOrders:
         south: Link,
         log: Logger,
         *,
+        check: Check | None = None,
+        refuse_older: Callable[[Assignment], None] = lambda _held: None,
         writer: Writer = lambda do: do(),
         name: str = "order",
         orders_max: int | None = None,
         replays: bool = True,
     ) -> None:
         """``writer`` does the work on the disk, in its order. Gateways with different ``name``
-        may share the folder; one of them ``replays`` it.
+        may share the folder; one of them ``replays`` it. ``refuse_older`` is called with the stored
+        order when an older one arrives.
         """
+        self._check, self._refuse_older = check, refuse_older
         self._folder, self._south, self._log, self._writer = folder, south, log, writer
         self._temporary = folder / f".{name}.tmp"
         self._orders_max, self._replays = orders_max or CELL_NODES_MAX, replays
@@ -55,12 +61,15 @@ class CellOrders:
             return False
         try:
             order = unpack_as(Assignment, event.frame)
+            check_signature(order, "", "", self._check)
         except FrameError as error:
             self._log.warning("order_not_kept", error=str(error))
             return True
         with self._lock:
-            if order.number < self._number_of(order.node):
-                return True  # It was delayed while another gateway took a newer one.
+            held = self._held(order.node)
+            if held and order.number < held.number and is_authentic(held, self._check):
+                self._refuse_older(held)
+                return True
             self._pass_on(order.node, event.frame)
             is_first = not self._unwritten
             if order.node in self._unwritten or len(self._unwritten) < self._orders_max:
@@ -85,11 +94,11 @@ class CellOrders:
     def _newest(self, node: str) -> bytes:
         return self._unwritten.get(node) or (self._folder / node).read_bytes()
 
-    def _number_of(self, node: str) -> int:
+    def _held(self, node: str) -> Assignment | None:
         try:
-            return unpack_as(Assignment, self._newest(node)).number
+            return unpack_as(Assignment, self._newest(node))
         except (OSError, FrameError):
-            return -1
+            return None
 
     def _write(self) -> None:
         while True:

@@ -7,8 +7,11 @@ the cell leaves out: else nobody would know where to ask them.
 
 from __future__ import annotations
 
+from typing import get_args
+
 from hetertrain.core.frames import carries, unpack
 from hetertrain.errors import FrameError
+from hetertrain.link.held_orders import Numbered
 from hetertrain.link.upstream import Link
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
@@ -16,7 +19,7 @@ from hetertrain.wire.events import Outgoing
 from hetertrain.wire.questions import Question, Reply, ReplyTaken
 from hetertrain.wire.reports import CELL_NODES_MAX
 
-FRAME_BYTES_MAX = 16 << 10
+FRAME_BYTES_MAX, ORDER_BYTES_MAX = 16 << 10, 128 << 10
 JOBLESS_SECONDS = 60.0
 """Such a vehicle's heartbeat is passed on so often at most."""
 
@@ -66,11 +69,11 @@ class CellQuestions:
             case ["node", node, "log"]:
                 if node in self._asked and carries(event.frame, Reply):
                     self._relay(event.frame)
+                for kind in get_args(Numbered):  # The vehicle returns an order that it holds.
+                    if carries(event.frame, kind) and self._is_due(f"{node} {kind.__name__}", now):
+                        self._relay(event.frame, ORDER_BYTES_MAX)
             case ["node", node, "state", topics.NO_JOB, _] if self._job != topics.NO_JOB:
-                if now >= self._told_until:
-                    self._told, self._told_until = set(), now + JOBLESS_SECONDS
-                if node not in self._told and len(self._told) < CELL_NODES_MAX:
-                    self._told.add(node)
+                if self._is_due(node, now):
                     self._relay(event.frame)
             case _:
                 return False
@@ -78,6 +81,15 @@ class CellQuestions:
 
     take_south = handle_south  # Its name up to 0.3.0.
 
-    def _relay(self, frame: bytes) -> None:
-        if 0 < len(frame) <= FRAME_BYTES_MAX:
+    def _is_due(self, subject: str, now: float) -> bool:
+        """Let one frame about a subject pass in each period, to spare the uplink."""
+        if now >= self._told_until:
+            self._told, self._told_until = set(), now + JOBLESS_SECONDS
+        is_due = subject not in self._told and len(self._told) < CELL_NODES_MAX
+        if is_due:
+            self._told.add(subject)
+        return is_due
+
+    def _relay(self, frame: bytes, bytes_max: int = FRAME_BYTES_MAX) -> None:
+        if 0 < len(frame) <= bytes_max:
             self._north.publish((Outgoing(topics.log(self._gateway), frame),))

@@ -1,0 +1,69 @@
+"""A gateway passes on only the newest signed orders, and lets a restored cloud learn of them."""
+
+from types import SimpleNamespace
+
+from hetertrain.core.frames import pack, unpack
+from hetertrain.core.messages import Assignment, JobOrder, NodeState
+from hetertrain.core.tiers import TIERS
+from hetertrain.logging import silent_logger
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.node.uplink import Uplink
+from hetertrain.wire.server.downlink import Downlink
+from hetertrain_edge.driver import GatewayDriver
+from hetertrain_edge.relay.cell_orders import CellOrders
+from hetertrain_edge.relay.cell_questions import CellQuestions
+
+
+def link():
+    def publish(outgoing):
+        messages = (unpack(each.frame) for each in outgoing)
+        numbers.extend(each.number for each in messages if isinstance(each, Assignment | JobOrder))
+
+    numbers = []
+    return SimpleNamespace(publish=publish, numbers=numbers, bytes_up=0, bytes_down=0)
+
+
+def trusting(key):
+    return lambda _signer, _role, _data, signature, _certificate: signature == key
+
+
+def test_neither_a_forged_assignment_nor_another_fleets_hides_later_ones(tmp_path):
+    south, held = link(), []
+    story = [(b"a", b"", 99), (b"a", b"a", 5), (b"a", b"a", 4), (b"b", b"b", 1)]
+    for trusted, signature, number in story:
+        orders = CellOrders(
+            tmp_path, south, silent_logger(), check=trusting(trusted), refuse_older=held.append
+        )
+        order = Assignment(node="car", number=number, signature=signature)
+        orders.handle_north(mqtt.Received("inbox", pack(order)))
+    assert (south.numbers, [each.number for each in held]) == ([5, 1], [5])
+
+
+def test_a_gateway_relays_no_old_job_order_after_a_restart(tmp_path):
+    north, south = link(), link()
+    state = NodeState(node="edge", job="job", cell="cloud", role="edge", tier="t1", is_online=True)
+    for number in (5, 4):
+        driver = GatewayDriver(
+            uplink=Uplink(state, TIERS["t1"], check=trusting(b"a")),
+            downlink=Downlink("job", "edge"),
+            directory=tmp_path,
+            first_seq=0,
+            north=north,
+            south=south,
+            log=silent_logger(),
+            relays_orders=True,
+        )
+        driver.recover(0.0)
+        order = JobOrder(number=number, state="running", signature=b"a")
+        driver.take("north", mqtt.Received(topics.order("job"), pack(order)), 0.0)
+        driver.close(0.0)
+    assert (south.numbers, north.numbers) == ([5, 5], [5])
+
+
+def test_an_order_that_a_vehicle_returns_reaches_the_cloud_once_a_minute():
+    relay = CellQuestions("edge", "job", north := link(), link())
+    for now in (0, 1, 61):
+        order = Assignment(node="car", number=now)
+        relay.handle_south(mqtt.Received(topics.log("car"), pack(order)), now)
+    assert north.numbers == [0, 61]
