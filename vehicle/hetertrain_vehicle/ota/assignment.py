@@ -36,7 +36,7 @@ from hetertrain_vehicle.ota.installed_package import InstalledPackage
 from hetertrain_vehicle.ota.package_files import PackageFiles
 from hetertrain_vehicle.ota.package_gate import missing_libraries
 from hetertrain_vehicle.ota.stored_assignment import StoredAssignment
-from hetertrain_vehicle.ota.trust import check_trust
+from hetertrain_vehicle.ota.trust import SIGNER, check_trust, is_still_trusted, record_signer
 from hetertrain_vehicle.settings import VehicleSettings
 
 JOBS_KEPT = 8
@@ -118,12 +118,15 @@ class Choice(StoredAssignment):
         return "" if self.code is None or self._is_intact[self._package] else self._package
 
     def verify(self) -> None:
-        """Compare the present job's code with what was signed; code that differs is lacking."""
+        """Compare the present job's code with what was signed.
+
+        Code that differs, or whose signer the owner no longer accepts, counts as lacking.
+        """
         if self.code is None:
             return
         installed = InstalledPackage(self.code)
         damage = installed.damage()
-        self._is_intact[self._package] = not damage
+        self._is_intact[self._package] = not damage and is_still_trusted(self.code, self._settings)
         if damage and installed.has_checksums:
             self._note_damage(damage)
         elif not damage:
@@ -155,8 +158,9 @@ class Choice(StoredAssignment):
                 return
             package = PackageFile.read(file)
             # A repair brings the same bytes, whose list of publishers may be an old one by now.
-            if not installed.was_accepted:
+            if not (installed.was_accepted and is_still_trusted(self.code, self._settings)):
                 check_trust(package, self._settings)
+                record_signer(self.code, package.publisher, self._settings)
             if read := read_outline(file):  # The package now has these files itself.
                 PackageFiles(self._settings.directory).forget(read[1].large_files)
             installed.install(file)
@@ -276,6 +280,10 @@ class Choice(StoredAssignment):
         old += [path for path in unnamed if is_file_name(path.name.removesuffix(".tmp"))]
         for path in old:
             shutil.rmtree(path, ignore_errors=True)
+        for path in self._packages.glob(f"*{SIGNER}"):  # Last, so that no code outlives it.
+            if is_file_name(path.stem) and path.stem not in named:
+                with suppress(OSError):
+                    path.unlink()
 
 
 def job_refusal(settings: VehicleSettings, wanted: WantedJob) -> str:

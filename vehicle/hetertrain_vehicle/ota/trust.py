@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from hetertrain.errors import CredentialError, StoreError
 from hetertrain.ota.messages import Release, TaskPackage
-from hetertrain.storage.files import write_whole
+from hetertrain.storage.files import reserved_temporary, write_whole
 from hetertrain.storage.notes import seal, unseal
 from hetertrain_vehicle.settings import VehicleSettings
 
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from hetertrain.ota.packages import PackageFile
 
 SEALED = ".sealed"
+SIGNER = ".signer"
+"""Beside an installed package, it names the fleet key and the publisher that were verified."""
 FLEET = ".fleet"
 """Names the fleet key that the stored number belongs to: each key counts its lists from 1."""
 
@@ -47,7 +49,7 @@ def check_trust(
     newest, is_intact = _newest(known, fleet_key)
     if publishers.number < newest:
         raise CredentialError("its list of publishers is an old one")
-    if not any(fnmatch(signed.publisher, pattern) for pattern in settings.accept_publishers):
+    if not _accepts(settings, signed.publisher):
         raise CredentialError(f"its owner takes nothing of {signed.publisher}")
     if publishers.number > newest or not is_intact:
         text = str(publishers.number)
@@ -58,6 +60,35 @@ def check_trust(
         except StoreError:
             if publishers.number > newest:  # A mere repair can wait.
                 raise
+
+
+def record_signer(code: Path, publisher: str, settings: VehicleSettings) -> None:
+    """Record who has signed the package in the folder ``code``; raises ``StoreError``."""
+    write_whole(
+        code.with_suffix(SIGNER),
+        (f"{settings.fleet_key} {publisher}".encode(),),
+        reserved_temporary(code),
+    )
+
+
+def is_still_trusted(code: Path, settings: VehicleSettings) -> bool:
+    """Tell whether the owner still accepts an installed package's fleet key and publisher."""
+    try:
+        record = code.with_suffix(SIGNER).read_text(encoding="ascii", errors="replace")
+    except FileNotFoundError:
+        # Agents up to 0.6.0 recorded nothing. Only an owner who restricts the publishers pays for
+        # a second download.
+        with suppress(StoreError):
+            record_signer(code, "", settings)
+        return _accepts(settings, "")
+    except OSError:
+        return False
+    fleet_key, _, publisher = record.partition(" ")
+    return fleet_key == settings.fleet_key and _accepts(settings, publisher)
+
+
+def _accepts(settings: VehicleSettings, publisher: str) -> bool:
+    return any(fnmatch(publisher, pattern) for pattern in settings.accept_publishers)
 
 
 def _newest(known: Path, fleet_key: str) -> tuple[int, bool]:

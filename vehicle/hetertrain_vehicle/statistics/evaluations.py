@@ -17,7 +17,7 @@ from hetertrain.ota.sandbox import python_command
 from hetertrain.wire.questions import EVALUATION_REPEAT_SECONDS, Question
 from hetertrain_vehicle.ota.assignment import job_refusal
 from hetertrain_vehicle.ota.installed_package import InstalledPackage
-from hetertrain_vehicle.ota.trust import check_trust
+from hetertrain_vehicle.ota.trust import check_trust, is_still_trusted
 from hetertrain_vehicle.settings import VehicleSettings
 from hetertrain_vehicle.statistics import measuring
 from hetertrain_vehicle.training.trainer_process import node_of
@@ -165,8 +165,10 @@ class Evaluations:
         return InstalledPackage(self._settings.directory / "packages" / evaluation.package)
 
     def _is_installed(self, evaluation: Evaluation) -> bool:
-        needs_package = evaluation.package and not self._settings.task
-        return not (needs_package and self._installed(evaluation).damage())
+        if not evaluation.package or self._settings.task:
+            return True
+        installed = self._installed(evaluation)
+        return not installed.damage() and is_still_trusted(installed.folder, self._settings)
 
     def _install(self, package: str) -> InstalledPackage:
         from hetertrain.ota.packages import PackageFile  # late, as in check_trust

@@ -176,3 +176,17 @@ def test_the_cloud_runs_only_an_intact_package_on_an_accepted_kernel(
     flip(package)
     with pytest.raises(TaskError, match="is damaged"):
         stored.unpack(tmp_path / "code")
+
+
+@pytest.mark.parametrize("is_from_0_6_0", [False, True])
+@pytest.mark.parametrize("changed", [{"accept_publishers": ("berta",)}, {"fleet_key": "b" * 64}])
+def test_installed_code_stops_when_the_owner_no_longer_trusts_its_signer(
+    tmp_path, package, changed, is_from_0_6_0
+):
+    if is_from_0_6_0:
+        started(tmp_path).code.with_suffix(".signer").unlink()
+    assert not started(tmp_path).lacks
+    made = choice(tmp_path, allow_weak_sandbox=True, **{"fleet_key": FINGERPRINT} | changed)
+    assert made.lacks == package.name
+    made.install(package)
+    assert made.refused["air"].startswith("package refused")
