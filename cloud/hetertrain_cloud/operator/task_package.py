@@ -138,6 +138,8 @@ def _check_folder(
     source: Path, module: str, files: Mapping[str, Path], sample: Path | None
 ) -> None:
     """Refuse a folder that would send its sample to the fleet, or that vehicles cannot import."""
+    if (top := module.partition(".")[0]) in sys.stdlib_module_names:
+        raise TaskError(f"vehicles refuse a task named after Python's module {top}: rename it")
     is_plain = source.is_dir() and not (source / "__init__.py").exists()
     if is_plain and not module.isidentifier():
         raise TaskError(f"{source} is imported as a package: name it with letters, digits and _")

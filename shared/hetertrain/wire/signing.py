@@ -108,8 +108,10 @@ def check_signature(message: Signable, job: str, cell: str, check: Check | None)
     match message:
         case JobOrder() | Assignment() | LogRequest() | CellList() | Question():
             signer, role = CONTROL_SIGNER, CLOUD_ROLE
-        case Reply() | MaskedReport():
+        case Reply():
             signer = message.node
+        case MaskedReport():  # A shard has many names, with which it could fill a batch.
+            signer, role = message.node, "vehicle"
         case Begin() | EvaluationReport():
             signer, role = message.node, GATEWAY_ROLE if message.relays else None
         case ModelContent() | Sync() | EvaluationPlan() | Call() if cell == topics.CLOUD_CELL:
@@ -117,7 +119,9 @@ def check_signature(message: Signable, job: str, cell: str, check: Check | None)
         case ModelContent() | Sync() | EvaluationPlan() | Call():
             signer, role = cell, GATEWAY_ROLE
     covered = _covered(message, job, cell)
-    if not check(signer, role, covered, message.signature, message.certificate):
+    # A vehicle's certificate has no role if the operator has issued it without the control plane.
+    roles = (role, "") if role == "vehicle" else (role,)
+    if not any(check(signer, r, covered, message.signature, message.certificate) for r in roles):
         which = f"{type(message).__name__} is not signed by {signer}"
         raise FrameError("signature", f"{which} as {role}" if role else which)
 

@@ -32,6 +32,7 @@ from hetertrain.identity.acl_folder import (
     SESSIONS_FILE,
     write_sessions_file,
 )
+from hetertrain.identity.issued import AUTHORITY_NAME
 from hetertrain.identity.security import is_issued_by, load_or_make_key, rewrite, write_private
 from hetertrain.storage.files import reserved_temporary, write_whole
 from hetertrain.storage.outputs import set_aside
@@ -269,7 +270,7 @@ class Authority:
 def _self_signed(
     key: ec.EllipticCurvePrivateKey, now: datetime, before: x509.Certificate | None = None
 ) -> bytes:
-    name = _name("Heter-Train fleet authority")
+    name = _name(AUTHORITY_NAME)
     begins, ends = now - CLOCK_SKEW, now + timedelta(days=OWN_DAYS)
     usual = (
         x509.BasicConstraints(ca=True, path_length=0),

@@ -182,3 +182,8 @@ def test_a_login_with_only_a_company_ca_still_creates_tokens(run, tmp_path, monk
     made = run("claim create")
     assert made.out.startswith("htc.")
     assert "not in this login's authority file" in made.err
+
+
+def test_a_task_named_after_a_module_of_python_is_refused_before_it_is_signed(run, tmp_path):
+    (file := tmp_path / "wave.py").write_text("A = 1")
+    assert "Python's module wave" in run(f"job create other --task {file}:A").err

@@ -10,14 +10,17 @@ import pytest
 
 from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import pack
-from hetertrain.core.messages import Begin, Sync
+from hetertrain.core.messages import Assignment, Begin, JobOrder, Sync
+from hetertrain.core.private import MaskedReport
 from hetertrain.errors import FrameError
 from hetertrain.wire import topics
+from hetertrain.wire.evaluation import EvaluationPlan
 from hetertrain.wire.events import FrameRefused
 from hetertrain.wire.model_content import head_of
 from hetertrain.wire.server.downlink import Downlink
 from hetertrain.wire.signing import check_signature, signed
 from tests.support.nodes.conversation import CONFIG, Conversation
+from tests.support.nodes.files import uplink
 from tests.support.nodes.signatures import by, check
 
 
@@ -124,3 +127,34 @@ def test_an_older_run_or_a_much_older_version_that_is_sent_again_is_refused() ->
     # One that was taken though it is a little older opens no way back, a step at a time.
     talk.node.hold(Model(replace(held.checkpoint, version=499), config))
     assert talk.node.version_floor.version == 500
+
+
+@pytest.mark.parametrize(
+    ("message", "signer"),
+    [
+        (JobOrder(number=1, state="paused"), "control"),
+        (Assignment(node="car", number=1), "control"),
+        (EvaluationPlan(description="0" * 64), "aggregator"),
+    ],
+)
+def test_a_node_takes_orders_and_plans_only_from_their_own_signer(message, signer) -> None:
+    def refusals(sign):
+        node = uplink()
+        node.check = check
+        frame = pack(signed(message, "job", "cloud", sign))
+        events = node.received(topics.inbox("car"), frame, 0.0).events
+        return [event.reason for event in events if isinstance(event, FrameRefused)]
+
+    assert refusals(by(signer)) == []
+    for sign in (None, *map(by, {"control", "aggregator", "car"} - {signer})):
+        assert refusals(sign) == ["frame_signature"]
+
+
+def test_a_gateways_name_counts_as_no_vehicle_in_a_private_batch():
+    report = MaskedReport(
+        node="n", seq=1, sync=None, run_id="", base_version=0, digest="0", payload=b""
+    )
+    for role in ("vehicle", ""):
+        check_signature(signed(report, "job", "", by("n", role)), "job", "", check)
+    with pytest.raises(FrameError, match="as vehicle"):
+        check_signature(signed(report, "job", "", by("n", "edge")), "job", "", check)
