@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
+import yaml
 
 from hetertrain import cli
 from hetertrain.transport.mqtt import Connection
@@ -129,3 +130,24 @@ def test_systemd_takes_a_unit_as_it_is_and_rates_it_well(part: str, tmp_path: Pa
     rate = [analyse, "security", "--offline=true", f"--threshold={EXPOSURE_MAX}", str(unit)]
     rated = subprocess.run(rate, capture_output=True, text=True, check=False)
     assert rated.returncode == 0, rated.stdout
+
+
+def test_every_container_of_compose_is_unprivileged_and_read_only() -> None:
+    for name, service in yaml.safe_load((ROOT / "compose.yaml").read_text())["services"].items():
+        assert service["read_only"], name
+        assert int(service["user"].partition(":")[0]) > 0, name
+
+
+@pytest.mark.parametrize("image", ["broker", "key-holder", "hetertrain"])
+def test_an_image_runs_as_an_unprivileged_user(image: str) -> None:
+    stage = (ROOT / "Dockerfile").read_text().split(f" AS {image}\n")[1].split("\nFROM ")[0]
+    assert re.findall(r"^USER (.+)", stage, re.MULTILINE)[-1:] == ["10001:10001"]
+
+
+@pytest.mark.parametrize("name", ["mosquitto", "edge-mosquitto", "mosquitto-dynamic-security"])
+def test_a_shipped_broker_names_users_by_certificate_and_bounds_messages(name: str) -> None:
+    text = (ROOT / "broker_cfg" / f"{name}.conf").read_text()
+    options = dict(re.findall(r"^(\w+) (.+)", text, re.MULTILINE))
+    assert options["require_certificate"] == options["use_identity_as_username"] == "true"
+    assert int(options["max_packet_size"]) > 0
+    assert int(options["max_queued_bytes"]) > 0

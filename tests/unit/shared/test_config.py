@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import ClassVar
 
 import pytest
-from pydantic import Field
+from pydantic import Field, SecretStr
 
 from hetertrain import config, logging
 from hetertrain.errors import SettingsError
@@ -99,3 +99,12 @@ def test_the_log_masks_secrets_and_leaves_out_what_is_below_its_level(
     assert "hunter2" not in line
     assert (event["event"], event["part"], event["node"]) == ("refused", "part", "v1")
     assert event["timestamp"].endswith("Z")
+
+
+def test_the_command_line_takes_no_secret() -> None:
+    class WithSecret(PartSettings):
+        password: SecretStr | None = None
+
+    parser = argparse.ArgumentParser()
+    config.add_flags(parser, WithSecret)
+    assert parser.parse_known_args(["--host=a", "--password=b"])[1] == ["--password=b"]

@@ -16,7 +16,7 @@ import pytest
 from hetertrain.core.aggregation.update import Checkpoint, Model, model_digest
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.frames import pack, unpack
-from hetertrain.core.messages import Assignment, Invitation, ModelContent, NodeState
+from hetertrain.core.messages import Assignment, Begin, Invitation, ModelContent, NodeState
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig
 from hetertrain.core.private import PRIVATE
 from hetertrain.errors import ControlError, CredentialError, FrameError, LayoutError
@@ -40,6 +40,8 @@ from tests.support.nodes.enrolment import URL, answer
 from tests.support.nodes.files import NAME, uplink
 from tests.support.nodes.publishers import FINGERPRINT
 from tests.support.nodes.releases import make_release
+from tests.support.nodes.signatures import check
+from tests.support.nodes.virtual_agent import Data, Run
 
 LOG = silent_logger()
 STATE = NodeState(node="car", job="job", cell="cloud", tier="t2", role="vehicle", is_online=True)
@@ -252,3 +254,52 @@ def test_an_answer_that_is_endless_or_no_object_is_refused(monkeypatch, parts):
 
     with ControlClient(URL) as client, pytest.raises(ControlError, match="answer_invalid"):
         client.request_as_node("/renewals", {})
+
+
+def test_a_package_of_more_than_1040_mib_is_not_fetched(tmp_path):
+    for size_bytes, kept in (((1040 << 20) + 1, 0), (1040 << 20, 1000)):
+        made = fetching(tmp_path)
+        made.pace({NAME: 4096})
+        made.take(chunk(0, size_bytes), 0.0)
+        assert kept_bytes(tmp_path) == kept
+
+
+def test_no_file_of_more_than_4_gib_is_fetched_whatever_is_expected(tmp_path):
+    made = Downloads(tmp_path, LOG)
+    made.expect({NAME: 8 << 30})
+    made.want([NAME])
+    made.tick(uplink(), 0.0)
+
+    made.take(chunk(0, (4 << 30) + 1), 0.0)
+
+    assert kept_bytes(tmp_path) == 0
+
+
+def test_a_version_over_the_size_limit_is_refused_when_it_is_announced(monkeypatch):
+    monkeypatch.setattr("hetertrain.wire.node.reassembly.MODEL_BYTES_MAX", 4096)
+    begin = Begin(node="cloud", seq=1, size_bytes=4097, chunk_bytes=512, digest="x")
+
+    heard = uplink().received(topics.inbox("car"), pack(begin), 0.0)
+
+    assert [event.reason for event in heard.events] == ["frame_size"]
+
+
+@pytest.mark.parametrize(
+    ("content", "encoding"),
+    [(b"{}" + b" " * 100, "identity"), (zlib.compress(b"{}"), "deflate")],
+    ids=["long", "compressed"],
+)
+def test_a_valid_answer_is_refused_if_it_is_too_long_or_compressed(monkeypatch, content, encoding):
+    headers = {"Content-Encoding": encoding}
+    response = httpx2.Response(200, headers=headers, content=iter([content]))
+    transport = httpx2.MockTransport(lambda _request: response)
+    monkeypatch.setattr(httpx2, "Client", partial(httpx2.Client, transport=transport))
+
+    with ControlClient(URL) as client, pytest.raises(ControlError, match="answer_invalid"):
+        client.request_as_node("/renewals", {}, bytes_max=100)
+
+
+def test_an_agent_checks_signatures_as_its_settings_say(tmp_path, monkeypatch):
+    monkeypatch.setattr(VehicleSettings, "verifier", lambda _: check)
+
+    assert Run(tmp_path, Data()).live(1.0).agent._driver.uplink.check is check

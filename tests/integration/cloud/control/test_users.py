@@ -392,3 +392,51 @@ def test_a_forwarded_address_counts_where_its_proxy_is_trusted_only(
 
     assert num_refused("10.1.2.3") == 0
     assert num_refused("198.51.100.1") == 1
+
+
+def test_a_token_stops_working_when_it_expires(bench: Bench) -> None:
+    viewer = bench.client("viewer")
+    bench.clock.move(days=365)
+    assert viewer.get("/api/v1/me").is_success
+    bench.clock.move(days=1)
+    assert viewer.get("/api/v1/me").status_code == 401
+
+
+def test_a_token_loses_the_rights_that_its_owner_loses(bench: Bench) -> None:
+    operator, admin = bench.client("operator"), bench.client("admin")
+    change = {"role": "viewer", "own_password": PASSWORD}
+    admin.patch("/api/v1/users/a-operator", json=change, headers={"If-Match": "*"})
+    assert set(operator.get("/api/v1/me").json()["rights"]) == users.ROLES["viewer"]
+
+
+def test_disabling_a_user_ends_their_tokens_for_good(bench: Bench) -> None:
+    viewer, admin = bench.client("viewer"), bench.client("admin")
+    for is_active in (False, True):
+        change = {"is_active": is_active, "own_password": PASSWORD}
+        answer = admin.patch("/api/v1/users/a-viewer", json=change, headers={"If-Match": "*"})
+        assert answer.is_success
+        assert viewer.get("/api/v1/me").status_code == 401
+
+
+def test_a_token_with_a_known_identifier_and_a_wrong_secret_is_refused(bench: Bench) -> None:
+    viewer = bench.client("viewer")
+    viewer.headers["Authorization"] += "x"
+    assert viewer.get("/api/v1/me").status_code == 401
+
+
+def test_a_password_is_hashed_with_argon2id() -> None:
+    assert users.hash_password(PASSWORD).startswith("$argon2id$")
+
+
+def test_an_unknown_name_costs_a_hash_like_a_known_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    hashed: list[str] = []
+    monkeypatch.setattr(users, "hash_password", hashed.append)
+    assert not users.is_password(None, PASSWORD)
+    assert hashed == [PASSWORD]
+
+
+def test_a_sessions_secret_is_not_in_the_database(bench: Bench) -> None:
+    secret = bench.log_in("viewer").cookies["hetertrain_session"]
+    dump = b"".join(path.read_bytes() for path in bench.directory.glob("control.db*"))
+    assert b"a-viewer" in dump
+    assert secret.encode() not in dump

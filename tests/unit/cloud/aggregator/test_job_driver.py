@@ -22,6 +22,7 @@ from hetertrain.transport import mqtt
 from hetertrain.wire.model_content import VersionFloor
 from hetertrain.wire.node.uplink import Uplink
 from hetertrain_cloud.aggregator.driver import VERSIONS_AHEAD_MAX
+from hetertrain_cloud.aggregator.replay import replay
 from hetertrain_cloud.aggregator.run_id import run_id_at
 from hetertrain_cloud.store.checkpoints import (
     ROLLBACK_FILE,
@@ -250,3 +251,11 @@ def test_a_new_job_whose_nodes_hold_versions_of_another_run_begins_on_demand_onl
     driver.close(9.0)
     lose_all_but_the_newest_version(tmp_path)
     start(tmp_path, run_id=run_id_at(NOW, 4)).take(first, 1.0)
+
+
+def test_a_job_that_keeps_its_journal_replays_from_its_first_version(tmp_path: Path) -> None:
+    driver = start(tmp_path, keep_journal=True)
+    make_versions(driver, 100)
+    driver.close(0.0)
+    found = replay(tmp_path, LAYOUT)
+    assert (found.first_version, found.last_version, found.is_clean) == (0, 100, True)

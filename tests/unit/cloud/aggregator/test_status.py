@@ -12,6 +12,7 @@ from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, WeightPo
 from hetertrain.transport import mqtt
 from hetertrain_cloud.aggregator.service import AggregatorService, AggregatorSettings
 from hetertrain_edge.service import EdgeService, EdgeSettings
+from tests.support.nodes.signatures import check
 
 HOUR = 3600
 
@@ -53,3 +54,18 @@ def test_a_gateway_whose_cloud_is_away_leaves_no_statuses_to_be_sent(tmp_path: P
     before = len(waiting)
     service._tell(HOUR)
     assert len(waiting) == before + 1
+
+
+def test_an_aggregator_checks_signatures_as_its_settings_say(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(AggregatorSettings, "verifier", lambda _: check)
+    save_file({"weight": np.zeros(4, np.float32)}, tmp_path / "model.safetensors")
+    settings = AggregatorSettings(
+        job="fleet", state_directory=tmp_path, initial_model=tmp_path / "model.safetensors"
+    )
+    assert AggregatorService(settings)._driver.cell.downlink.check is check
+
+
+def test_a_gateway_checks_signatures_on_both_of_its_links(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(EdgeSettings, "verifier", lambda _: check)
+    driver = EdgeService(EdgeSettings(job="fleet", node="edge-1", state_directory=tmp_path))._driver
+    assert driver.uplink.check is driver.cell.downlink.check is check

@@ -10,9 +10,16 @@ from typing import Any
 import pytest
 
 from hetertrain.errors import TransportError
+from hetertrain.wire import topics
 from hetertrain.wire.events import Outgoing
 from hetertrain_cloud.control.broker import dynamic_security
-from hetertrain_cloud.control.broker.access import CONTROL, Rights
+from hetertrain_cloud.control.broker.access import (
+    CONTROL,
+    ORDERS,
+    Rights,
+    aggregator_rights,
+    node_rights,
+)
 from hetertrain_cloud.control.broker.dynamic_security import DynamicSecurity, initial_configuration
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -161,3 +168,13 @@ def test_only_a_broker_that_never_answered_is_said_to_lack_the_plugin(
     monkeypatch.setattr(plugin, "answer", lambda _: {})
     with pytest.raises(TransportError, match="overloaded or hung"):
         plugin.security.reconcile(dict)
+
+
+def test_a_gateway_may_publish_versions_to_its_own_cell_only() -> None:
+    rights = node_rights("edge-1", "edge", ["job"])
+    versions = {topic for topic in rights.publish if "/down/" in topic}
+    assert versions == {topics.down("job", "edge-1", topics.ANY)}
+
+
+def test_an_aggregator_may_not_publish_the_control_planes_orders() -> None:
+    assert aggregator_rights().publish & set(ORDERS) == {topics.inbox(topics.ANY)}

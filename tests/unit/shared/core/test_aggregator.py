@@ -380,3 +380,22 @@ def test_a_replay_reports_no_refusal_of_a_bundle_again():
     restarted.replay(bundle)
 
     assert restarted.handle(Tick(), 0.0).refused == ()
+
+
+def test_examples_beyond_the_cap_give_an_update_no_more_weight() -> None:
+    def sums_and_mass(times: int):
+        aggregator = with_members(16)
+        examples = times * aggregator.statistics[0].examples_cap
+        aggregator.handle(make_update("n0", 1, examples=examples), 1.0)
+        return aggregator.open.groups[0].sums.tolist(), aggregator.open.mass.total
+
+    assert sums_and_mass(100) == sums_and_mass(1)
+
+
+def test_a_partial_that_names_a_contribution_twice_is_quarantined() -> None:
+    other = with_members(8)
+    other.handle(make_update("n0", 1), 1.0)
+    sums = sums_of("gateway", 1, None, other.open)
+    twice = replace(sums, contributions=2 * sums.contributions)
+    assert with_members(8).handle(sums, 1.0).verdict.outcome is Outcome.MERGED
+    assert with_members(8).handle(twice, 1.0).verdict.outcome is Outcome.QUARANTINED

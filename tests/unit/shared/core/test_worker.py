@@ -493,3 +493,11 @@ def test_a_resting_worker_wakes_to_repeat_a_rejected_update():
 
     assert ready.wake_at == 2.0 + HOLD_SECONDS
     assert worker.handle(Tick(), ready.wake_at).publish is not None
+
+
+def test_a_sync_holds_it_for_an_hour_at_most_whatever_its_deadline() -> None:
+    worker = make_worker()
+    worker.handle(model(0), 10.0)
+    worker.handle(Sync(sync=7, deadline_seconds=1e9), 10.0)
+    assert worker.handle(trained(worker, 1.0), 10.3).train is None
+    assert worker.handle(Tick(), 3610.0).train is not None

@@ -58,3 +58,9 @@ def test_settings_that_cannot_be_read_are_left_as_they_are(tmp_path: Path) -> No
     with pytest.raises(SettingsError, match="cannot read the settings"):
         write_enrolment(tmp_path, URL, verified("fleet"), None)
     assert (tmp_path / "hetertrain.toml").read_text() == "train_when = ["
+
+
+def test_a_node_of_a_secured_fleet_is_set_to_demand_signatures(tmp_path: Path) -> None:
+    file = write_enrolment(tmp_path, URL, verified(), None).settings
+    settings = load(VehicleSettings, {}, file).settings
+    assert settings.authority_file == str(tmp_path / "authority.crt")

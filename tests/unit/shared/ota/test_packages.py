@@ -5,14 +5,15 @@ from __future__ import annotations
 import io
 import stat
 import zipfile
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from hetertrain.core.frames import unpack_as
+from hetertrain.core.frames import pack, unpack_as
 from hetertrain.errors import CredentialError, TaskError
-from hetertrain.ota.messages import TaskPackage
+from hetertrain.ota.messages import Publishers, TaskPackage
 from hetertrain.ota.packages import (
     archive,
     check_package,
@@ -91,3 +92,15 @@ def test_an_archive_writes_nowhere_else_and_not_too_much(
     with pytest.raises(TaskError):
         unpack_archive(buffer.getvalue(), tmp_path / "folder" / "there")
     assert not [path for path in tmp_path.rglob("*") if path.is_file() or path.is_symlink()]
+
+
+def test_a_list_that_names_the_fleet_key_without_its_signature_is_refused() -> None:
+    altered = replace(unpack_as(Publishers, LIST), keys={"anna": public_bytes(STRANGER)})
+    with pytest.raises(CredentialError, match="list of publishers is not signed"):
+        check_package(package(b"code", "anna", STRANGER, pack(altered)), FINGERPRINT)
+
+
+def test_a_signature_is_not_valid_for_other_code() -> None:
+    altered = replace(package(b"code", "anna", ANNA, LIST), payload=b"other code")
+    with pytest.raises(CredentialError, match="not signed by"):
+        check_package(altered, FINGERPRINT)

@@ -5,6 +5,10 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
+from hetertrain.errors import TaskError
+from hetertrain.ota import task_process
 from hetertrain.ota.sandbox import weaknesses
 from tests.support.kernels import needs_sandbox
 from tests.support.processes.sandbox import run
@@ -77,3 +81,15 @@ def test_a_process_that_a_task_leaves_behind_ends_too(tmp_path: Path) -> None:
     run(OUTLIVE, tmp_path)
     pid = int((tmp_path / "pid").read_text())
     wait_until(lambda: has_ended(pid), "the end of the process that was left behind")
+
+
+def test_a_package_is_built_and_exported_in_a_sandbox(tmp_path, monkeypatch) -> None:
+    def stop(sandbox, *_):
+        raise TaskError("unconfined" if sandbox is None else "sandboxed")
+
+    monkeypatch.setattr(task_process, "run", stop)
+    arguments = (tmp_path / "code", tmp_path / "scratch", "task:Task", {})
+    with pytest.raises(TaskError, match="sandboxed"):
+        task_process.try_task(*arguments)
+    with pytest.raises(TaskError, match="sandboxed"):
+        task_process.export_task(*arguments, tmp_path / "weights")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -161,3 +162,31 @@ def test_a_file_is_packed_as_a_difference_and_is_the_same_again(tmp_path: Path) 
     packed.write_bytes(packed.read_bytes()[:-20])
     with pytest.raises(PayloadError):
         unpack_file(packed, old, out, new.stat().st_size)
+
+
+def test_a_release_whose_rollback_rule_was_removed_is_refused(car: Car) -> None:
+    _, watched, _ = make_release(car.store, 1, WATCH)
+    name, unwatched, _ = make_release(car.store, 1)
+    car.order(replace(unwatched, signature=watched.signature))
+    assert car.look()[name].state == "refused"
+
+
+def test_weights_other_than_the_signed_ones_are_never_installed(car: Car) -> None:
+    (name, release, _), (_, other, _) = (make_release(car.store, number) for number in (1, 2))
+    graph, (weights, base, _) = release.packed
+    car.order(replace(release, packed=(graph, (weights, base, other.packed[1][2]))))
+    car.look()
+    assert not (car.folder / name).exists()
+    assert find_release(car.folder) is None
+
+
+def test_a_release_of_a_publisher_whom_the_owner_does_not_accept_is_refused(car: Car) -> None:
+    car.settings = car.settings.model_copy(update={"accept_publishers": ("berta",)})
+    car.start()
+    name, release, _ = make_release(car.store, 1)
+    car.order(release)
+    assert car.look()[name].state == "refused"
+
+
+def test_the_folder_that_a_task_may_write_to_holds_no_release(car: Car) -> None:
+    assert not car.folder.is_relative_to(car.settings.sandbox(None).scratch)

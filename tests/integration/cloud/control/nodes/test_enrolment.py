@@ -16,7 +16,7 @@ from hetertrain.errors import CredentialError
 from hetertrain.wire.signing import RESERVED_NAMES
 from hetertrain_cloud.control.broker.access import Rights, node_rights
 from hetertrain_cloud.control.db.tables import Certificate
-from hetertrain_cloud.control.pki.authority import Authority
+from hetertrain_cloud.control.pki.authority import Authority, write_server
 from tests.support.cloud.control import Bench, code
 from tests.support.waiting import WAIT_SECONDS
 
@@ -60,10 +60,7 @@ class SlowBroker:
 def test_while_many_nodes_enrol_at_once_the_api_answers_others(bench: Bench) -> None:
     claim = bench.claim(bench.client(), uses=60)
     broker = bench.plane.access = SlowBroker()
-    bodies = [
-        {"claim": claim, "request": bench.request(f"car-{number}")}
-        for number in range(60)
-    ]
+    bodies = [{"claim": claim, "request": bench.request(f"car-{number}")} for number in range(60)]
     with ThreadPoolExecutor(61) as pool, bench.client() as client:  # One loop for all requests.
         enrolments = [pool.submit(client.post, "/api/v1/enrolments", json=each) for each in bodies]
         try:
@@ -296,3 +293,15 @@ def test_a_certificate_is_valid_for_clocks_that_are_a_little_behind(bench: Bench
     pem = bench.enrol(bench.client(), "car-1")["certificate"]
     begins = x509.load_pem_x509_certificate(pem.encode()).not_valid_before_utc
     assert bench.clock.now() - begins >= datetime.timedelta(minutes=5)
+
+
+def test_access_rights_go_only_to_the_holder_of_a_brokers_key(bench: Bench) -> None:
+    keys = bench.directory / "keys"
+    requests = [bench.request(name) for name in ("broker", "thief")]
+    write_server(bench.plane.authority, keys, "broker", ("localhost",), bench.clock.now())
+    certificate, client = (keys / "broker.crt").read_text(), bench.client(None)
+    answers = [
+        client.post("/api/v1/broker-rights", json={"certificate": certificate, "request": request})
+        for request in requests
+    ]
+    assert [answer.status_code for answer in answers] == [200, 403]
