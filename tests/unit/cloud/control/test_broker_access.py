@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+from paho.mqtt.client import topic_matches_sub
 
 from hetertrain.errors import TransportError
 from hetertrain.wire import topics
@@ -20,6 +21,7 @@ from hetertrain_cloud.control.broker.access import (
     aggregator_rights,
     node_rights,
 )
+from hetertrain_cloud.control.broker.acl import cloud_acl
 from hetertrain_cloud.control.broker.dynamic_security import DynamicSecurity, initial_configuration
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
@@ -178,3 +180,14 @@ def test_a_gateway_may_publish_versions_to_its_own_cell_only() -> None:
 
 def test_an_aggregator_may_not_publish_the_control_planes_orders() -> None:
     assert aggregator_rights().publish & set(ORDERS) == {topics.inbox(topics.ANY)}
+
+
+def test_the_control_plane_has_no_access_to_updates_or_versions():
+    rules = cloud_acl(None).split("user control\n")[1].split("user ")[0].splitlines()
+
+    def reaches(topic):
+        return any(topic_matches_sub(r.split()[-1], topic) for r in rules if r.startswith("topic"))
+
+    assert reaches(topics.order("job"))
+    assert not reaches(topics.up("job", "cloud", "t2", "car"))
+    assert not reaches(topics.down("job", "cloud", "t2"))

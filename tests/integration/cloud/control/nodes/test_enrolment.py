@@ -16,7 +16,7 @@ from hetertrain.errors import CredentialError
 from hetertrain.wire.signing import RESERVED_NAMES
 from hetertrain_cloud.control.broker.access import Rights, node_rights
 from hetertrain_cloud.control.db.tables import Certificate
-from hetertrain_cloud.control.pki.authority import Authority, write_server
+from hetertrain_cloud.control.pki.authority import Authority, hosts_of, write_server
 from tests.support.cloud.control import Bench, code
 from tests.support.waiting import WAIT_SECONDS
 
@@ -305,3 +305,13 @@ def test_access_rights_go_only_to_the_holder_of_a_brokers_key(bench: Bench) -> N
         for request in requests
     ]
     assert [answer.status_code for answer in answers] == [200, 403]
+
+
+def test_a_brokers_certificate_is_renewed_only_for_the_same_hosts(bench):
+    keys, request = bench.directory / "keys", bench.request("other.example.org", key="broker")
+    write_server(bench.plane.authority, keys, "broker", ("a", "b"), bench.clock.now())
+    bench.clock.move(days=80)
+    body = {"certificate": (keys / "broker.crt").read_text(), "request": request}
+    pem = bench.client(None).post("/api/v1/broker-renewals", json=body).json()["certificate"]
+    assert pem != body["certificate"]
+    assert hosts_of(x509.load_pem_x509_certificate(pem.encode())) == ("a", "b")
