@@ -100,7 +100,7 @@ def _connect_data(place: Path, given: Path | None, earlier: Path | None) -> None
     elif earlier is not None and os.path.lexists(earlier) and not os.path.lexists(place):
         _link(place, earlier.resolve())
         sys.stderr.write(f"tasks keep reading {earlier.resolve()}, through the link {place}\n")
-    else:
+    elif not place.exists():
         sys.stderr.write(f"if tasks read files, create or link: {place}\n")
 
 

@@ -56,11 +56,13 @@ class Renewal:
 def pinned_authority(pem: object, fingerprint: str) -> str:
     """Return only the first certificate of a PEM text, which must have this SHA-256.
 
+    The fingerprint is hexadecimal, and may have colons, as OpenSSL prints it.
+
     Raises:
         CredentialError: it is malformed, or has another fingerprint.
     """
     certificate = _parse(pem)
-    if certificate.fingerprint(hashes.SHA256()).hex() != fingerprint.lower():
+    if certificate.fingerprint(hashes.SHA256()).hex() != fingerprint.replace(":", "").lower():
         raise CredentialError(
             "the server has another authority than the claim or fingerprint says: check the address"
         )

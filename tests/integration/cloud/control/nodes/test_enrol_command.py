@@ -71,9 +71,10 @@ def test_only_a_server_of_the_pinned_ca_receives_a_secret(command, offered, tmp_
     (tls := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain("api.crt", "api.key")
     (tmp_path / "password").write_text(SECRET)
     pin = cas["fleet"].fingerprint()
+    colons = bytes.fromhex(pin).hex(":").upper()
     words = {
         "enroll": f"vehicle enroll --node car --directory car --claim htc.1.{SECRET}.{pin}",
-        "login": f"login --name a --password-file password --authority-fingerprint {pin}",
+        "login": f"login --name a --password-file password --authority-fingerprint {colons}",
     }[command].split()
 
     with HTTPServer(("127.0.0.1", 0), Listener) as server:
