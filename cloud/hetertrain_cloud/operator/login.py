@@ -229,5 +229,7 @@ def add_login_arguments(parser: argparse.ArgumentParser) -> None:
     )
     trust = parser.add_mutually_exclusive_group()
     trust.add_argument("--authority-file", type=Path, help="certificate of the fleet's authority")
-    trust.add_argument("--authority-fingerprint", help="its SHA-256, hexadecimal")
+    trust.add_argument(
+        "--authority-fingerprint", help="its SHA-256, as from `openssl x509 -fingerprint -sha256`"
+    )
     parser.add_argument("--days", type=int, default=30, help="how long to stay logged in (30)")
