@@ -83,9 +83,10 @@ class Watch:
             if not entry.is_complete or not entry.candidate.version:
                 continue
             for node, evidence in compare(headline, entry.results.values()).items():
+                # Any gateway can name a vehicle, so only the usual route suspends or readmits it.
                 is_usual = self.routes.is_usual(node, entry.route(node))
-                if self.suspends and evidence.differs and not is_usual:
-                    continue  # A gateway could have any vehicle suspended.
+                if not is_usual and node in self.suspects and self.suspects[node].is_suspended:
+                    continue
                 request, version = before = self._newest.get(node, (0, 0))
                 newest = (
                     max(request, entry.results[node].request or 0),
@@ -95,14 +96,16 @@ class Watch:
                 is_recent = now - self._judged_at.get(node, -inf) <= FRESH_SECONDS
                 if newest != before and (evidence.version > version or not is_recent):
                     self._judged_at[node] = now
-                    self._on_evidence(node, evidence, now, challenger)
+                    self._on_evidence(node, evidence, now, challenger, is_usual=is_usual)
         self.suspects = {
             node: each
             for node, each in self.suspects.items()
             if node not in trusted and (each.is_suspended or now - each.at <= ROSTER_SECONDS)
         }
 
-    def _on_evidence(self, node: str, evidence: Evidence, now: float, challenger: int) -> None:
+    def _on_evidence(
+        self, node: str, evidence: Evidence, now: float, challenger: int, *, is_usual: bool
+    ) -> None:
         known, newest = self.suspects.get(node), self._newest[node]
         if evidence.differs:
             if known is None and len(self.suspects) >= SUSPECTS_MAX:
@@ -111,7 +114,7 @@ class Watch:
             known = known or Suspect(evidence=evidence, sound_version=sound, at=now, newest=newest)
             differing = known.num_differing + 1
             unrelated = known.num_unrelated
-            if evidence.agreement is not None:
+            if is_usual and evidence.agreement is not None:
                 unrelated = unrelated + 1 if evidence.is_unrelated else 0
             self.suspects[node] = replace(
                 known,

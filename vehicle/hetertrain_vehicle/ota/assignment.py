@@ -158,9 +158,8 @@ class Choice(StoredAssignment):
                 return
             package = PackageFile.read(file)
             # A repair brings the same bytes, whose list of publishers may be an old one by now.
-            if not (installed.was_accepted and is_still_trusted(self.code, self._settings)):
-                check_trust(package, self._settings)
-                record_signer(self.code, package.publisher, self._settings)
+            check_trust(package, self._settings, was_accepted=installed.was_accepted)
+            record_signer(self.code, package.publisher, self._settings)
             if read := read_outline(file):  # The package now has these files itself.
                 PackageFiles(self._settings.directory).forget(read[1].large_files)
             installed.install(file)

@@ -30,9 +30,11 @@ def check_trust(
     settings: VehicleSettings,
     *,
     is_shadow: bool = False,
+    was_accepted: bool = False,
 ) -> None:
     """Insist on a signature that counts here, by the newest list of publishers that was seen. A
-    release that ``is_shadow`` must be signed as one.
+    release that ``is_shadow`` must be signed as one. A package that ``was_accepted`` before may have
+    an older list.
 
     Raises:
         CredentialError: there is none.
@@ -47,12 +49,12 @@ def check_trust(
     else:
         publishers = check_package(signed, fleet_key)
     newest, is_intact = _newest(known, fleet_key)
-    if publishers.number < newest:
+    if publishers.number < newest and not was_accepted:
         raise CredentialError("its list of publishers is an old one")
     if not _accepts(settings, signed.publisher):
         raise CredentialError(f"its owner takes nothing of {signed.publisher}")
     if publishers.number > newest or not is_intact:
-        text = str(publishers.number)
+        text = str(max(publishers.number, newest))
         try:
             write_whole(known.with_suffix(SEALED), (seal(text).encode(),))
             write_whole(known, (text.encode(),))

@@ -76,6 +76,8 @@ class _Member:
     votes: Votes = field(default_factory=Votes)
     is_direct: bool = False
     """It has been connected here, and is not only known through a gateway."""
+    relayed_at: float = -inf
+    """When a gateway last relayed such a node's work, which brings the others' turns forward."""
 
 
 @dataclass(slots=True)
@@ -269,6 +271,7 @@ class Turns:
             if len(self._apart_days) < self._rules.apart_days:
                 self._apart_days.add(int(at // DAY))
             if is_relayed and member.is_direct:
+                member.relayed_at = at
                 continue
             member.worked_at = at
             if (guest := self._guests.get(node)) is not None:
@@ -413,7 +416,7 @@ class Turns:
         """Return when a node's next turn is due, and what it waits for until then."""
         worked_at = self._worked_at(guest)
         longest = algorithm.turn_interval(self.fleet_size, self._rules)
-        fair = 0.0 if self._is_together or self._were_others_heard(worked_at) else longest
+        fair = 0.0 if self._is_together or self._were_others_heard(guest) else longest
         pause = 0.0
         if self._plateau_at is not None:
             age = max(0.0, worked_at - self._plateau_at)
@@ -421,12 +424,14 @@ class Turns:
             pause = algorithm.plateau_pause(age, self.fleet_size, has_new_data, self._rules)
         return worked_at + max(fair, pause), AWAITS_DATA if pause > fair else AWAITS_OTHERS
 
-    def _were_others_heard(self, since: float) -> bool:
-        """Tell whether those who have worked since make a majority with this node."""
+    def _were_others_heard(self, guest: _Guest) -> bool:
+        """Tell whether those who have worked since this node make a majority with it."""
         # A majority that meets by chance would otherwise take turns without a pause.
         if self.fleet_size > self._rules.turn_nodes or self._meeting_until is not None:
             return False
-        others = sum(member.worked_at > since for member in self._members.values())
+        since = self._worked_at(guest)
+        rest = (member for node, member in self._members.items() if node != guest.state.node)
+        others = sum(max(member.worked_at, member.relayed_at) > since for member in rest)
         return 2 * (others + 1) > self.fleet_size
 
     def _invite(self, guest: _Guest, mode: Mode, now: float, reason: str = "") -> None:

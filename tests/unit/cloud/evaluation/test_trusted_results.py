@@ -161,6 +161,7 @@ def test_only_its_usual_route_can_have_a_vehicle_suspended(job, usual):
         if job.on_nodes.watch.suspended:
             break
     assert bool(job.on_nodes.watch.suspended) == (usual == "gateway")
+    assert job.on_nodes.watch.suspects["d"].is_named
 
 
 def test_a_gateway_reports_for_a_limited_number_of_nodes(job, monkeypatch):

@@ -165,3 +165,19 @@ def test_a_gateway_cannot_postpone_the_turn_of_a_vehicle_that_connects_directly(
     turns.on_heartbeat(state, 9000.0)
     assert dict(turns.due(9000.0))["car"].mode == Mode.TURN
     driver.close(9000.0)
+
+
+@pytest.mark.parametrize(("relayed", "mode"), [("a", Mode.TURN), ("c", Mode.REST)])
+def test_the_work_of_another_car_that_has_roamed_brings_a_turn_forward(tmp_path, relayed, mode):
+    driver = start(tmp_path)
+    turns = driver.turns
+    turns.steps = 10
+    for hour, node in enumerate("abc"):
+        state = make_state(node, need=Need.LEARNING, invitation=0)
+        turns.on_heartbeat(state, 3600.0 * hour)
+        turns.worked((node,), 3600.0 * hour)
+        turns.gone(node, 3600.0 * hour + 1)
+    turns.worked((relayed,), 8000.0, is_relayed=True)
+    turns.on_heartbeat(state, 9000.0)
+    assert dict(turns.due(9000.0))["c"].mode == mode
+    driver.close(9000.0)

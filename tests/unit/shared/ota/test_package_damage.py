@@ -190,3 +190,15 @@ def test_installed_code_stops_when_the_owner_no_longer_trusts_its_signer(
     assert made.lacks == package.name
     made.install(package)
     assert made.refused["air"].startswith("package refused")
+
+
+def test_code_from_0_6_0_of_an_accepted_publisher_survives_a_newer_list(tmp_path, package):
+    started(tmp_path).code.with_suffix(".signer").unlink()
+    (tmp_path / "car-1" / "publishers.sealed").unlink()
+    (newest := tmp_path / "car-1" / "publishers").write_text("9")
+    made = choice(
+        tmp_path, fleet_key=FINGERPRINT, allow_weak_sandbox=True, accept_publishers=("anna",)
+    )
+    made.install(package)
+    made.verify()
+    assert (made.refused, made.lacks, newest.read_text()) == ({}, "", "9")
