@@ -33,7 +33,7 @@ def check_trust(
     was_accepted: bool = False,
 ) -> None:
     """Insist on a signature that counts here, by the newest list of publishers that was seen. A
-    release that ``is_shadow`` must be signed as one. A package that ``was_accepted`` before may have
+    release that ``is_shadow`` must be signed as one. A package that ``was_accepted`` may have
     an older list.
 
     Raises:
