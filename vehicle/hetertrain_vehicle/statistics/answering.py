@@ -94,7 +94,9 @@ def start_reader(folder: Path, name: str = "") -> subprocess.Popen[bytes]:
     except OSError as error:
         raise PrivacyError("plan_refused", f"its reader cannot start: {error.strerror}") from error
     assert reader.stdout is not None, "it is a pipe"
-    has_spoken = select.select([reader.stdout], [], [], LOAD_SECONDS)[0]
+    output = select.poll()  # select() fails for descriptors from 1024 on.
+    output.register(reader.stdout, select.POLLIN)
+    has_spoken = output.poll(1000 * LOAD_SECONDS)
     if has_spoken and os.read(reader.stdout.fileno(), 1):
         return reader
     with suppress(subprocess.TimeoutExpired):

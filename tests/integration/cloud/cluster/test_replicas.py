@@ -227,6 +227,7 @@ def make_old(database: Database) -> None:
             transaction.execute(text(f"DROP TABLE {table} CASCADE"))
         transaction.execute(text("ALTER TABLE claim DROP COLUMN cell_hosts"))
         transaction.execute(text("ALTER TABLE node DROP software, DROP share"))
+        transaction.execute(text("DROP INDEX ix_node_public_key"))
         transaction.execute(text("ALTER TABLE login_session DROP authenticated_at"))
         of_sso = "issuer subject sso_grant confirmed_at rechecked_at recheck_error"
         for column in (*of_sso.split(), "groups_sent_for", "groups_omitted_for"):
