@@ -354,6 +354,7 @@ def _show(report: dict[str, Any]) -> None:
     update |= {"integers": f"{shown} and {more} more" if more > 0 else shown or "none"}
     payload |= {"values_kept": f"{payload['values_kept']} of {payload.pop('values')}"}
     _print(f"The update, from {report['source']}", update | payload)
+    _print("One batch's mean squared gradients", _moment_rows(report["moments"]))
     _print("Its frame, which goes out in chunks", report["content"])
     if report["values"]:
         rows = {
@@ -381,6 +382,16 @@ def _show(report: dict[str, Any]) -> None:
         highlight=False,
         soft_wrap=True,
     )
+
+
+def _moment_rows(moments: dict[str, Any] | None) -> dict[str, str]:
+    if moments is None:
+        return {"bytes": "none in this update; with Adam, some updates have them"}
+    rows = {"bytes": f"{moments['bytes']:,}, with a mean for each row and column"}
+    for name, sent in (moments["tensors"] or {}).items():
+        means = sent["rows"] + sent["columns"]
+        rows[f"of {name}"] = f"{len(means):,} means, from {min(means):.2g} to {max(means):.2g}"
+    return rows
 
 
 def _statistic_text(sent: dict[str, Any]) -> str:

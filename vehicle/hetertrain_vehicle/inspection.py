@@ -30,6 +30,7 @@ from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import header_of, pack, unpack, unpack_as
 from hetertrain.core.layout import ParameterLayout, Role
 from hetertrain.core.messages import NodeState, Pull, TrainCommand, Trained, Update
+from hetertrain.core.moments import decode_summary, plan_summary, summary_size
 from hetertrain.core.node.local_model import Memory
 from hetertrain.core.node.worker import Worker
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, JobConfig
@@ -259,6 +260,7 @@ def _train(driver: VehicleDriver, trainer: Trainer, steps: int) -> None:
         driver.handle(mqtt.Received(topics.inbox(uplink.state.node), pack(Pull())), 0.0)
         local = driver.worker.local.vector
         trainer.load(local[:], integers)
+        trainer.moment.follow(b"", 1.0, is_loaded=True)
         began = time.monotonic()
         for _ in range(steps):
             trainer.step()
@@ -269,7 +271,11 @@ def _train(driver: VehicleDriver, trainer: Trainer, steps: int) -> None:
         raise TaskError(f"training failed: {type(error).__name__}: {error}") from error
     local[:], integers = trainer.vector()
     report = Trained(
-        steps=steps, seconds=seconds, integers=plain_integers(integers), covers=trainer.covers
+        steps=steps,
+        seconds=seconds,
+        integers=plain_integers(integers),
+        covers=trainer.covers,
+        moments=trainer.moment.pop_summary(),
     )
     driver.trained(report, 0.0)
     driver.store.commit(0.0)
@@ -307,7 +313,8 @@ def describe(leaving: Leaving, *, num_values: int) -> dict[str, Any]:
     local = [p.name for p in layout.places if p.role is Role.LOCAL] if layout is not None else None
     return {
         "source": leaving.source,
-        "update": header_of(update),
+        "update": {name: each for name, each in header_of(update).items() if name != "moments"},
+        "moments": _moments(update.moments, layout if is_known else None),
         "payload": {
             "values_kept": decoded.num_kept,
             "values": decoded.size,
@@ -329,6 +336,18 @@ def describe(leaving: Leaving, *, num_values: int) -> dict[str, Any]:
             "unknown_because": reason,
         },
     }
+
+
+def _moments(summary: bytes, layout: ParameterLayout | None) -> dict[str, Any] | None:
+    """Return an update's summary of squared gradients, by tensor if the layout is known."""
+    plan, tensors = plan_summary(layout.places if layout else ()), None
+    if (values := decode_summary(summary, summary_size(plan))) is not None:
+        tensors = {
+            name: {"rows": own[: place.rows].tolist(), "columns": own[place.rows :].tolist()}
+            for name, place in plan.items()
+            if np.isfinite(own := values[place.start : place.end]).all()
+        }
+    return {"bytes": len(summary), "tensors": tensors} if summary else None
 
 
 def _evaluation(report: Trained) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 
 from hetertrain import codec
 from hetertrain.cli import main
@@ -30,6 +31,7 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
+from hetertrain.core.moments import decode_summary
 from hetertrain.errors import PayloadError
 from hetertrain.storage.outbox import read_pending
 from hetertrain.storage.store import FILE as STORE
@@ -39,7 +41,7 @@ from hetertrain.wire.files import FileRequest
 from tests.support.paths import ROOT
 from tests.support.processes.commands import Forked
 from tests.support.servers.mosquitto import Mosquitto
-from tests.support.tasks.canary_task import CANARY, FILE, PERSONAL
+from tests.support.tasks.canary_task import CANARY, FILE, PERSONAL, CanaryTask
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
 HETERTRAIN = Path(sys.executable).with_name("hetertrain")
@@ -71,6 +73,14 @@ def write_data(state: Path) -> None:
     data = state / "car-1" / "data"
     data.mkdir(parents=True)
     (data / FILE).write_bytes(CANARY * 100)
+
+
+class WithAdam(CanaryTask):
+    def loss(self, model, batch):
+        return (model(batch[0]) + model.shared(batch[0]) - batch[1]).square().mean()
+
+    def optimizer(self, model):
+        return torch.optim.Adam(model.parameters())
 
 
 class Fleet:
@@ -169,7 +179,9 @@ def test_what_inspect_shows_of_the_pending_update_is_what_the_aggregator_receive
     assert fleet.verdicts()[seq] == Outcome.MERGED
     assert file.read_bytes() == received
     assert shown["content"]["sha256"] == hashlib.sha256(received).hexdigest()
-    assert shown["update"] == json.loads(json.dumps(header_of(head)))
+    header = header_of(head)
+    assert (header.pop("moments"), shown["moments"]) == (b"", None)
+    assert shown["update"] == json.loads(json.dumps(header))
     assert (shown["update"]["seq"], shown["update"]["integers"]) == (seq, [head.integers[0]])
     values = np.array([row["value"] for row in shown["values"]], np.float32)
     dense = decoded.dense()
@@ -224,12 +236,34 @@ def test_a_dry_run_shows_what_would_leave_and_leaves_no_trace(run: Run, tmp_path
     shown = run(*command, "--steps", "3", "--values", "2")
 
     assert shown["source"] == "a dry run of 3 steps"
+    assert shown["moments"] is None
     assert (shown["update"]["steps"], shown["update"]["examples"]) == (3, 100 * len(CANARY))
     assert (shown["heartbeat"]["steps"], shown["heartbeat"]["label"]) == (3, "marked")
     assert set(shown["heartbeat"]) == set(NodeState.__dataclass_fields__)
     assert [row["tensor"] for row in shown["values"]] == ["shared.weight"] * 2
     assert {row["kind"] for row in shown["frames"]} == {"NodeState", "Begin", "Chunk"}
     assert sorted(tmp_path.rglob("*")) == before
+
+
+def test_a_dry_run_with_adam_shows_the_summary_that_leaves_and_no_local_tensor_is_in_it(
+    run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "content"
+    task = ("--task", f"{__name__}:WithAdam", "--state-directory", str(tmp_path), "--steps", "2")
+    command = ("vehicle", "inspect", "--node", "car-1", "--job", "job", *task)
+    write_data(tmp_path)
+
+    shown = run(*command, "--json", "--content", str(file))["moments"]
+    assert main(command) == 0
+
+    sent, text = unpack_as(Update, file.read_bytes()).moments, capsys.readouterr().out
+    means = [mean for each in shown["tensors"].values() for mean in each["rows"] + each["columns"]]
+    assert set(shown["tensors"]) == {"shared.weight", "shared.bias", "norm.weight", "norm.bias"}
+    assert shown["bytes"] == len(sent)
+    assert decode_summary(sent, len(means)).tolist() == means
+    assert "of shared.weight" in text
+    assert "65 means" in text
+    assert "of personal" not in text
 
 
 def test_a_dry_run_shows_an_evaluation_with_its_agreement(run: Run, tmp_path: Path) -> None:

@@ -1,0 +1,245 @@
+"""Starts a task's Adam from the fleet's second moment, and summarises its gradients for the fleet.
+
+The optimiser stays PyTorch's own, and only its state is written. That happens in a hook before its
+step, so it reaches each optimiser of a task, with the gradients as the task has accumulated or
+clipped them. Tensors that are ``local``, have no gradient or have two optimisers keep their own
+state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
+from inspect import unwrap
+from math import inf, isfinite, isnan, sqrt
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn, optim
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+
+from hetertrain.core.layout import ParameterLayout
+from hetertrain.core.moments import (
+    Factors,
+    decode_summary,
+    encode_summary,
+    plan_summary,
+    summary_size,
+)
+from hetertrain.core.recipe import RECIPE, SecondMoment
+from hetertrain.task import COMPILED
+
+OPTIMIZERS = (optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam)
+"""RMSprop is not among them: a fresh one begins with long steps, on which some tasks depend."""
+_STEPS = frozenset(unwrap(each.step) for each in OPTIMIZERS)
+MOMENTUM_RATES_MAX = 3.0
+"""After seeding, the momentum from before moves a value by at most this many learning rates."""
+BIAS_MIN = 0.1
+"""A first moment whose bias towards zero is below this share is no longer corrected."""
+OWN_STEPS = "own_steps"
+"""This key of a seeded state counts the gradients in its first moment, which ``step`` cannot."""
+
+Entries = dict[str, Any]
+"""An optimiser's parameter group, or its state for one parameter."""
+Means = NDArray[np.floating]
+
+
+class SharedMoment:
+    """One trainer's use of the fleet's second moment. It does nothing until ``follow``."""
+
+    def __init__(self, model: nn.Module, layout: ParameterLayout) -> None:
+        plan = plan_summary(layout.places)
+        named = ((name.replace(COMPILED, ""), each) for name, each in model.named_parameters())
+        self._factors: dict[Tensor, Factors] = {p: plan[name] for name, p in named if name in plan}
+        self._own = np.full(summary_size(plan), np.nan, np.float32)
+        self._fleet: Means | None = None
+        self._content, self._gain, self._has_news = b"", 0.0, False
+        self._is_compiled = False
+        self.rules = RECIPE.second_moment
+        self.restart()
+
+    def restart(self) -> None:
+        """Measure each tensor's next gradient, and seed its state again."""
+        self._pending, self._steps = set(self._factors), 0
+        self._optimizers: dict[Tensor, Optimizer] = {}
+        self._own[:] = np.nan
+
+    def follow(self, summary: bytes, gain: float, *, is_loaded: bool) -> None:
+        """Prepare for an order.
+
+        Args:
+            summary: the fleet's; if it is empty or malformed, optimisers keep their own moments.
+            gain: the factor on steps with the fleet's moment; 0 turns off the summaries too.
+            is_loaded: whether the order starts from a newly loaded model.
+        """
+        if (summary and not self._content) or (is_loaded and self._steps >= self.rules.seed_steps):
+            self.restart()
+        if summary != self._content:
+            self._content, self._fleet = summary, decode_summary(summary, self._own.size)
+        self._gain = gain
+
+    def applied(self) -> AbstractContextManager[object]:
+        """Return the context for one step of the task."""
+        self._steps += 1
+        if not self._gain or self._is_compiled:
+            return nullcontext()
+        return register_optimizer_step_pre_hook(self._before_step)
+
+    def pop_summary(self) -> bytes:
+        """Return the summary of the newest gradients; empty if none was measured since the last."""
+        has_news, self._has_news = self._has_news, False
+        return encode_summary(self._own) if has_news else b""
+
+    def _before_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+        if torch.compiler.is_compiling():  # Each step's hook would make it compile again.
+            self._is_compiled = True
+        if self._is_compiled or not _is_supported(optimizer):
+            return None
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if closure is None:
+            self._prepare(optimizer)
+            return None
+        with torch.enable_grad():  # The step would call it once, and before anything else.
+            loss = closure()
+        self._prepare(optimizer)
+        return args[:1], {"closure": lambda: loss}
+
+    def _prepare(self, optimizer: Optimizer) -> None:
+        if getattr(optimizer, "found_inf", False):  # A GradScaler has a fused step skipped.
+            return
+        for group, parameter in _trained(optimizer):
+            if parameter in self._factors:
+                self._claim(optimizer, parameter)
+            if parameter in self._pending:
+                self._start(optimizer, group, parameter)
+            if OWN_STEPS in (state := optimizer.state.get(parameter, {})):
+                _correct_bias(optimizer, group, parameter, state)
+
+    def _claim(self, optimizer: Optimizer, parameter: Tensor) -> None:
+        """Give up a tensor that a second optimiser trains, because each loss has its own scale."""
+        if self._optimizers.setdefault(parameter, optimizer) is not optimizer:
+            factors = self._factors.pop(parameter)
+            self._pending.discard(parameter)
+            self._own[factors.start : factors.end] = np.nan
+
+    @torch.no_grad()
+    def _start(self, optimizer: Optimizer, group: Entries, parameter: Tensor) -> None:
+        """Summarise a parameter's gradient, and give its state the fleet's second moment."""
+        factors, rules = self._factors[parameter], self.rules
+        own = _means(_gradient(optimizer, group, parameter).float().square(), factors)
+        if not 0 < (level := _level(own, factors)) < inf:  # One of LoRA's factors begins at zero.
+            return
+        self._pending.remove(parameter)
+        self._own[factors.start : factors.end], self._has_news = own, True
+        if self._fleet is None:
+            return
+        fleet = self._fleet[factors.start : factors.end]
+        if isnan(usual := _level(fleet, factors)):
+            return
+        if level > rules.foreign_factor * usual:
+            moment = _product(own, factors, parameter)
+        else:
+            moment = _product(fleet / self._gain**2, factors, parameter)
+            if not isfinite(mean := float(moment.mean())):
+                return
+            moment += max(0.0, level / rules.step_rates_max**2 - mean)
+        _seed(optimizer, group, parameter, moment, rules)
+
+
+def _is_supported(optimizer: Optimizer) -> bool:
+    """Accept a subclass only with PyTorch's own step, because another may need other state. An
+    optimiser's own hooks run after ours, and may still change the gradients.
+    """
+    has_hooks = getattr(optimizer, "_optimizer_step_pre_hooks", None)
+    return unwrap(type(optimizer).step) in _STEPS and not has_hooks
+
+
+def _trained(optimizer: Optimizer) -> Iterator[tuple[Entries, Tensor]]:
+    """Yield the tensors of this step whose state can take any moment. The fleet's may be zero,
+    which needs an ``eps``, or beyond the range of float16.
+    """
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            is_dense = parameter.grad is not None and not parameter.grad.is_sparse
+            if is_dense and group["eps"] and parameter.dtype != torch.float16:
+                yield group, parameter
+
+
+def _gradient(optimizer: Optimizer, group: Entries, parameter: Tensor) -> Tensor:
+    """Return the gradient as it will enter the moments; it must not be written to."""
+    assert parameter.grad is not None, "the parameter is trained"
+    gradient = -parameter.grad if group.get("maximize") else parameter.grad
+    if (scale := getattr(optimizer, "grad_scale", None)) is not None:
+        gradient = gradient / float(scale)
+    is_decoupled = group.get("decoupled_weight_decay", isinstance(optimizer, optim.AdamW))
+    if group["weight_decay"] and not is_decoupled:
+        gradient = gradient + group["weight_decay"] * parameter.detach()
+    return gradient.detach() if gradient.requires_grad else gradient
+
+
+def _means(squares: Tensor, factors: Factors) -> Means:
+    """Return a tensor's part of a summary."""
+    matrix = squares.reshape((*squares.shape, 1)[0], -1)
+    rows, columns = matrix.mean(1).view(factors.rows, -1), matrix.mean(0).view(factors.columns, -1)
+    return torch.cat((rows.mean(1), columns.mean(1))).cpu().numpy()
+
+
+def _level(means: Means, factors: Factors) -> float:
+    """Return a tensor's mean square. Rounding makes its rows and its columns disagree a little."""
+    rows, columns = means[: factors.rows], means[factors.rows :]
+    return float(rows.sum(dtype=float) / rows.size + columns.sum(dtype=float) / columns.size) / 2
+
+
+def _product(means: Means, factors: Factors, parameter: Tensor) -> Tensor:
+    """Return the moment of rank one that has these means, to be broadcast over a parameter."""
+    roots = torch.from_numpy(means / sqrt(_level(means, factors))).to(parameter.device)
+    moment = torch.outer(roots[: factors.rows], roots[factors.rows :])
+    return moment.view((*moment.shape, *[1] * parameter.ndim)[: parameter.ndim])
+
+
+def _seed(
+    optimizer: Optimizer, group: Entries, parameter: Tensor, moment: Tensor, rules: SecondMoment
+) -> None:
+    """Make a state look as if ``rules.prior_steps`` gradients had led to this second moment."""
+    state = optimizer.state[parameter]
+    first_beta, second_beta = map(float, group["betas"])
+    seconds = ("exp_avg_sq", "max_exp_avg_sq") if group.get("amsgrad") else ("exp_avg_sq",)
+    if not state:
+        device = parameter.device if group.get("fused") or group.get("capturable") else "cpu"
+        state["step"] = torch.zeros((), dtype=torch.float32, device=device)
+        state.update({key: torch.zeros_like(parameter) for key in ("exp_avg", *seconds)})
+        if isinstance(optimizer, optim.NAdam):
+            state["mu_product"] = torch.ones_like(state["step"])
+    is_corrected_by_step = not isinstance(optimizer, optim.NAdam)
+    if steps := int(state["step"]):
+        if is_corrected_by_step:
+            state["exp_avg"].mul_((1 - first_beta**rules.prior_steps) / (1 - first_beta**steps))
+        # A rare row keeps its momentum for a while, but the fleet may have no scale for it.
+        bound = moment.sqrt().mul_(MOMENTUM_RATES_MAX).to(parameter)
+        state["exp_avg"].clamp_(-bound, bound)
+    if is_corrected_by_step:
+        state.setdefault(OWN_STEPS, torch.tensor(steps))
+    state["step"].fill_(rules.prior_steps)
+    for key in seconds:
+        state[key].copy_(moment).mul_(1 - second_beta**rules.prior_steps)
+
+
+def _correct_bias(optimizer: Optimizer, group: Entries, parameter: Tensor, state: Entries) -> None:
+    """Give the next gradient the weight in the first moment that a fresh optimiser would give it.
+
+    The raised step count turns off Adam's own correction, and a turn would end before its steps
+    had reached their full length.
+    """
+    beta, steps = float(group["betas"][0]), int(state[OWN_STEPS])
+    count = float(state["step"])
+    if beta ** (steps + 1) < BIAS_MIN or not count:  # The task may have reset the state.
+        del state[OWN_STEPS]
+        return
+    state[OWN_STEPS].fill_(steps + 1)
+    kept = (1 - beta**steps) / (1 - beta ** (steps + 1)) * (1 - beta ** (count + 1))
+    gradient, filled = _gradient(optimizer, group, parameter), 1 - beta**count
+    state["exp_avg"].mul_(kept / filled).add_(gradient, alpha=filled - kept)
