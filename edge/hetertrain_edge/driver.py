@@ -56,6 +56,7 @@ from hetertrain.link.upstream import Link, Upstream
 from hetertrain.logging import Logger
 from hetertrain.moved import renamed_arguments
 from hetertrain.storage.outbox import Pending
+from hetertrain.storage.saved_moments import load_moments, save_moments
 from hetertrain.storage.store import Store
 from hetertrain.storage.writer import Done, Writer
 from hetertrain.transport import mqtt
@@ -157,6 +158,8 @@ class GatewayDriver:
         self._writer = writer
         if (noted := self.store.noted(INVITATION_NOTE)) is not None:
             self._follow(Invitation(**json.loads(noted)), now)
+        self.uplink.moments = load_moments(self.store, self.uplink.state)
+        self.cell.downlink.moments.offer(self.uplink.moments)
         machine = self._recollect(now)
         model = None if machine is None else self._versions.recover(machine, now)
         if model is not None:
@@ -371,6 +374,7 @@ class GatewayDriver:
             case Verdict() | Receipt():
                 self._on_answer(event, now)
             case Fetched():
+                self._relay_moments()
                 self._relay_plan(now)
             case Invitation():
                 self._take_invitation(event, now)
@@ -392,6 +396,13 @@ class GatewayDriver:
         if fetched.plan is not None and fetched.lacks is None:
             self.cell.evaluation.offer(fetched.plan, fetched.blobs)
             self.cell.tick(now)
+
+    def _relay_moments(self) -> None:
+        moments, server = self.uplink.moments, self.cell.downlink.moments
+        if moments is not None and moments != server.moments:
+            server.offer(moments)
+            if not self._stores.failure:
+                save_moments(self.store, self.uplink.state, moments)
 
     def _take_invitation(self, invitation: Invitation, now: float) -> None:
         """Schedule the cell by it, also after a restart without the cloud."""

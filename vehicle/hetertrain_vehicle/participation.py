@@ -4,7 +4,6 @@ keeps its model over ignition, so that the next trip needs only the differences.
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections.abc import Callable
 from math import inf
@@ -16,6 +15,7 @@ from hetertrain.core.node.worker import Dismissed, Event, Invited, Worker
 from hetertrain.core.recipe import RECIPE, former_constants
 from hetertrain.logging import Logger
 from hetertrain.storage.model_cache import ModelCache
+from hetertrain.storage.saved_moments import load_moments, save_moments
 from hetertrain.storage.store import Store
 from hetertrain.wire.node.uplink import Uplink
 
@@ -59,6 +59,7 @@ class Participation:
         self._settled_at = now + KEEP_SECONDS
         if self.takes_turns and (model := self._cache.load()) is not None:
             self._uplink.keep(model)
+            self._uplink.moments = load_moments(self._store, self._uplink.state)
             seconds = self._worker.recipe.schedule.outage_seconds
             self.offline_at = now + seconds if self._offline_steps else inf
 
@@ -103,8 +104,8 @@ class Participation:
         """Take a model that the worker has been given."""
         if not self.takes_turns:
             return
-        invitation, terms = self._uplink.invitation, model.config.terms.encode()
-        self.ballot.on_terms(hashlib.blake2b(terms, digest_size=8).hexdigest())
+        invitation = self._uplink.invitation
+        self.ballot.on_terms(model.config.terms_digest)
         self.offline_at, self._is_unkept = inf, True
         if invitation is None:
             if self._worker.is_dismissed:  # This aggregator invites nobody.
@@ -169,6 +170,8 @@ class Participation:
             self._is_unkept, self._offline_steps = False, invitation.steps
             self._offline_steps_max, self._offline_codec = invitation.steps_max, self._uplink.codec
             self._cache.write(model, now)
+            if self._uplink.moments is not None:
+                save_moments(self._store, self._uplink.state, self._uplink.moments)
             self._note()
 
     def _note(self) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict
 
 from hetertrain.core.aggregation.gate import Gate
+from hetertrain.core.aggregation.moment_pool import MomentPool
 from hetertrain.core.aggregation.momentum import blocks_of
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.aggregator import Aggregator, NewVersion
@@ -19,6 +20,7 @@ from hetertrain.core.events import Attendance, ConfigRecord, CutRecord, Record, 
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import Content
+from hetertrain.core.moments import plan_summary
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
@@ -116,6 +118,7 @@ def new_machine(
         buffers=buffers,
         recipe=recipe,
         recipes=RECIPES,
+        moments=MomentPool(plan_summary(layout.places)),
     )
     machine.optimizer.adopt(strategy)
     machine.optimizer.blocks = blocks_of(layout.places)

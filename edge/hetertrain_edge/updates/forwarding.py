@@ -19,7 +19,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
@@ -76,6 +76,8 @@ class Passage:
     partial: Partial = field(default_factory=Partial)
     """Their sums, else."""
     recipe: Recipe = RECIPE
+    moments: dict[str, tuple[str, int, bytes]] = field(default_factory=dict)
+    """By node, the entries of ``PartialSums.moments``: no more than the cloud's pool holds."""
 
     @property
     def is_empty(self) -> bool:
@@ -134,6 +136,10 @@ class Forwarding:
                 passage.frames.append(bytes(update.frame))
             else:
                 machine.add_to(passage.partial, update)
+                if update.moments:
+                    passage.moments[update.node] = update.node, update.seq, update.moments
+                if len(passage.moments) > passage.recipe.second_moment.pool_nodes:
+                    del passage.moments[next(iter(passage.moments))]
 
     def write(
         self,
@@ -154,7 +160,8 @@ class Forwarding:
         payloads: list[bytes] = []
         if passage.form is Form.ENCODED:
             payloads = self._encode(passage, statistics, budget_bytes, tensors)
-        return pack(sums_of(self._node, seq, batch.sync, passage.partial, batch.run_id, payloads))
+        sums = sums_of(self._node, seq, batch.sync, passage.partial, batch.run_id, payloads)
+        return pack(replace(sums, moments=tuple(passage.moments.values())))
 
     def leaves_out(self, content: bytes) -> bool:
         """Tell whether a content in flight has left out some of its sums."""

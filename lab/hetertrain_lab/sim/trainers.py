@@ -19,6 +19,7 @@ from hetertrain.core.description import ModelDescription
 from hetertrain.core.layout import WHOLE, Array, Integers, ParameterLayout, Range, Vector
 from hetertrain.core.messages import TrainCommand, Trained
 from hetertrain.core.node.local_model import Memory
+from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.results.evaluation import Result, summarise
 from hetertrain.errors import SettingsError
 from hetertrain.task import (
@@ -297,6 +298,7 @@ class SimulatedTrainer:
     """Returns the job's, once the vehicle has it."""
     initial: Vector | None = None
     """The task's initial weights; None: there is no task."""
+    recipe: Recipe = RECIPE
     _version: Vector | None = None
     _command: TrainCommand | None = None
     _vector: Memory | None = None
@@ -379,6 +381,7 @@ class SimulatedTrainer:
             loss=loss,
             integers=plain_integers(integers),
             covers=self.learner.covers,
+            moments=honest.moment.pop_summary() if isinstance(honest, Trainer) else b"",
         )
         self.on_trained(report)
 
@@ -387,6 +390,7 @@ class SimulatedTrainer:
         assert not callable(learner), "it was built for this order"
         honest = learner.honest if isinstance(learner, Attacker) else learner
         if isinstance(honest, Trainer):
+            honest.moment.rules = self.recipe.second_moment
             honest.follow(command)
         if command.is_fresh:
             learner.reset_optimizer()

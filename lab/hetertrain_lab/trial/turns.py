@@ -16,8 +16,10 @@ from time import process_time
 import numpy as np
 
 from hetertrain.core import algorithm
+from hetertrain.core.aggregation.moment_pool import MomentPool
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import Vector
+from hetertrain.core.moments import plan_summary
 from hetertrain.core.recipe import RECIPE
 from hetertrain.core.results.evaluation import summarise
 from hetertrain.core.strategies import AUTO
@@ -53,6 +55,7 @@ class TurnLoop:
         self._share, self._life = 0.0, 1
         self._model, self._average = self._lesson.initial, Average()
         self._progress: dict[int, Progress] = {}
+        self._moments = MomentPool(plan_summary(self._lesson.layout.places))
         self._norm = self._early_norm = 0.0
         self.num_steps = 0
 
@@ -129,10 +132,13 @@ class TurnLoop:
             assert isinstance(learner, Trainer), "a trial has a task, and no attackers"
             self._trainers[index] = learner
         trainer, short = self._trainers[index], min(work.options.turn_steps(), steps)
+        rules = RECIPE.second_moment
         with attributed_to(self._probe.learning.names.get(trainer.node.id, trainer.node.id)):
             trainer.load(model.vector, model.integers)
             trainer.pull_towards(model.vector, work.options.strategy_config().proximal_mu)
             trainer.reset_optimizer()
+            if work.options.sync_policy().awaits_merge:
+                trainer.moment.follow(self._moments.summary, rules.step_gain, is_loaded=True)
             trainer.num_steps = 0
             trainer.progress = replace(
                 self._progress.get(vehicle, Progress()), version=model.version
@@ -140,6 +146,8 @@ class TurnLoop:
             short_norm = _norm(self._train(trainer, short))
             self._progress[vehicle] = trainer.progress  # Schedules count no further steps.
             delta = self._train(trainer, steps - short)
+        self._moments.add(str(vehicle), model.version, trainer.moment.pop_summary(), rules)
+        self._moments.publish(model.version + 1, (), rules)
         share = algorithm.sent_share(steps, _norm(delta), short_norm, RECIPE.schedule)
         delta *= np.float32(share * self._weight(index, work))
         delta *= np.float32(self._rate(_norm(delta), work))

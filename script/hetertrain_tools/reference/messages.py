@@ -59,7 +59,7 @@ SECTIONS = {
     "Training": (
         "See [versions](../protocol.md#versions), [updates](../protocol.md#updates), "
         "[the codec](codec.md) and [the algorithm](../../explanation/algorithm.md).",
-        {"Update": f"{UP}, in a transfer", "Verdict": DOWN, "Receipt": DOWN}
+        {"Update": f"{UP}, in a transfer", "Verdict": DOWN, "Receipt": DOWN, "FleetMoments": DOWN}
         | {"ModelContent": f"{DOWN}, in a transfer", "Sync": DOWN, "Flushed": UP, "Pull": DOWN},
     ),
     "Private training": (

@@ -27,6 +27,7 @@ from numpy.typing import NDArray
 from hetertrain import codec
 from hetertrain.core import algorithm
 from hetertrain.core.aggregation.gate import Seen, accept, duplicate, quarantine, reject
+from hetertrain.core.aggregation.moment_pool import MomentPool
 from hetertrain.core.aggregation.partial_gate import believable, examine_partial
 from hetertrain.core.aggregation.relay import bundle_slots, read_bundle
 from hetertrain.core.aggregation.relayed import Relayed
@@ -125,6 +126,7 @@ class Aggregator(Collector):
     buffers: Marks | None = None
     """Marks what is no parameter; None: all are."""
     fleet: FleetStatistics = field(default_factory=FleetStatistics)
+    moments: MomentPool = field(default_factory=MomentPool)
     last_sync: int = 0
     adapts_pace: bool = False
     """Announce a slower pace to many nodes: those that take no turns obey nothing else."""
@@ -241,6 +243,8 @@ class Aggregator(Collector):
         return record
 
     def _configure(self, record: ConfigRecord) -> None:
+        if (record.run_id, record.policy.parameters) != (self.gate.run_id, self.policy.parameters):
+            self.moments = MomentPool(self.moments.plan, self.checkpoint.version + 1)
         self.policy, self.weights = record.policy, record.weights
         self.recipe = self._recipe_named(record.recipe)
         self._checks_relayed = record.checks_relayed
@@ -278,7 +282,7 @@ class Aggregator(Collector):
             statistics=dict(self.statistics),
             num_nodes=self.members.num_active,
         )
-        return Model(self.checkpoint, config, sync)
+        return Model(self.checkpoint, config, sync, moments=self.moments.message(config))
 
     def replay(self, record: Record) -> NewVersion | None:
         """Repeat a persisted record after a restart; sums and versions come out identical.
@@ -360,7 +364,11 @@ class Aggregator(Collector):
         key = update.node, update.seq
         self.open.vacate((key,))
         self.open.add(update, delta, usual, self.recipe)
+        self._pool(update, update.moments)
         return self.open.contributions[key]
+
+    def _pool(self, work: Update | Contribution, summary: bytes) -> None:
+        self.moments.add(work.node, work.base_version, summary, self.recipe.second_moment)
 
     def _accept_update(self, update: Update) -> Verdict:
         delta = self.admit(update, self.checkpoint.version, self._seen_for(update.node, update))
@@ -475,6 +483,9 @@ class Aggregator(Collector):
         self._relayed.add(sums.node, items.values())
         for key in items:
             self.seen.add(key)
+        for node, seq, summary in sums.moments[-self.recipe.second_moment.pool_nodes :]:
+            if (node, seq) in items:
+                self._pool(items[node, seq], summary)
         return accept(sums)
 
     def _sync_is_due(self, now: float) -> bool:
@@ -573,6 +584,7 @@ class Aggregator(Collector):
             closed, self.weights, usual, version, self.policy.max_lag, attendance, recipe
         )
         self.statistics.pop(version - self.policy.max_lag, None)
+        self.moments.publish(version + 1, self.left_out, recipe.second_moment)
         self.open = Partial()
         self.norm_budget.renew()
         self._relayed.cut(self.statistics)
@@ -627,6 +639,7 @@ class Aggregator(Collector):
             "seen": self.seen.to_plain(),
             "refused": dict(self.seen.refused),
             "relayed": self._relayed.to_plain(),
+            "moments": self.moments.to_plain(),
             "last_sync": self.last_sync,
             "config": asdict(self._config_record),
         }
@@ -641,4 +654,6 @@ class Aggregator(Collector):
         self.seen.refused = dict(snapshot["refused"])
         if "relayed" in snapshot:
             self._relayed = Relayed.from_plain(snapshot["relayed"])
+        if "moments" in snapshot:
+            self.moments.restore(snapshot["moments"])
         self.last_sync = int(snapshot["last_sync"])

@@ -19,7 +19,15 @@ from __future__ import annotations
 from dataclasses import replace
 from math import inf, sqrt
 
-from hetertrain.core.recipe import Compression, Schedule, Sending, ServerStep, Stopping, Weighing
+from hetertrain.core.recipe import (
+    Compression,
+    Recipe,
+    Schedule,
+    Sending,
+    ServerStep,
+    Stopping,
+    Weighing,
+)
 
 FACTOR_GRID = 1 << 20
 """Results of ``pow`` are rounded to this grid, because their last bit differs between machines."""
@@ -118,6 +126,14 @@ def wanted_period(step_seconds: float, size: int, pace_steps: int | None, rules:
     if pace_steps:
         return min(pace_steps, steps) * step_seconds
     return max(steps * step_seconds, size / rules.values_per_second)
+
+
+def step_gain(period_steps: float, recipe: Recipe) -> float:
+    """Return the factor on a node's steps with the fleet's second moment, if it makes this many
+    steps in a period. In a turn, all nodes have time for their steps, and the number is infinite.
+    """
+    rules, lacking = recipe.second_moment, recipe.sending.period_steps / max(period_steps, 1.0)
+    return rules.step_gain * min(sqrt(max(lacking, 1.0)), rules.slow_gain_max)
 
 
 def fills_link(airtime: float, period: float, rules: Compression) -> bool:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, fields
+from dataclasses import MISSING, dataclass, field, fields
 from itertools import chain
 from typing import Annotated, Any, BinaryIO, ClassVar, TypeVar, dataclass_transform
 
@@ -37,7 +37,7 @@ PAYLOAD = "payload"
 FRAME = "frame"
 """The field of a message that remembers how it came."""
 SPARSE = {"is_sparse": True}
-"""The metadata of a nested message's field that is left out while it is empty."""
+"""The metadata of a message's field that is left out while it has its default, which is empty."""
 HEAD = struct.Struct("<2sBBII8s")
 
 Payload = Annotated[
@@ -76,13 +76,11 @@ def message(kind: int, *, omits_defaults: bool = False) -> Callable[[type[M]], t
         _HEADER_FIELDS[made] = tuple(
             each.name for each in fields(made) if each.init and each.name != PAYLOAD
         )
-        if omits_defaults:
-            _OMITTED[made] = {
-                each.name: each.default_factory()
-                if callable(each.default_factory)
-                else each.default
-                for each in fields(made)
-            }
+        _OMITTED[made] = {
+            each.name: each.default_factory() if callable(each.default_factory) else each.default
+            for each in fields(made)
+            if omits_defaults or each.metadata == SPARSE
+        }
         return made
 
     return define
@@ -114,7 +112,9 @@ def header_bytes(message: Message) -> bytes:
     """Return the header of a message's frame."""
     plain = header_of(message)
     if omitted := _OMITTED.get(type(message)):
-        plain = {name: value for name, value in plain.items() if value != omitted[name]}
+        plain = {
+            name: value for name, value in plain.items() if value != omitted.get(name, MISSING)
+        }
     header: bytes = msgpack.packb(plain, default=_plain)
     return header
 

@@ -72,6 +72,8 @@ Reasons = Annotated[
 ]
 EncodedStatistics = Annotated[dict[MetricName, bytes], Field(max_length=METRICS_MAX)]
 """By metric, a ``pooling.Statistic``."""
+Summary = Annotated[bytes, Field(max_length=1 << 15)]
+"""Mean squared gradients, as ``moments.encode_summary`` writes them."""
 TENSORS_NAMED_MAX = 4
 TensorNames = Annotated[tuple[ShortText, ...], Field(max_length=TENSORS_NAMED_MAX)]
 
@@ -258,6 +260,8 @@ class NodeState(_KeepsPeer):
     keep."""
     wants_short_turns: bool = False
     """Its vote that long turns do not pay."""
+    moments: Count | None = field(default=None, metadata=SPARSE)
+    """The ``version`` of the ``FleetMoments`` that it holds; 0: none yet; None: it wants none."""
 
     @property
     def peer(self) -> Peer:
@@ -273,6 +277,7 @@ class NodeState(_KeepsPeer):
                 gives_reasons=self.reasons is not None,
                 reads_scales=self.codec is not None,
                 rebuilds_models=self.codec is not None,
+                takes_moments=self.moments is not None,
             )
             object.__setattr__(self, "_peer", peer)
         return peer
@@ -527,6 +532,26 @@ class CodecAccepted(Message):
     codec: Count
 
 
+@message(94)
+class FleetMoments(Message):
+    """The fleet's mean squared gradients, from which a node starts Adam's second moment.
+
+    A node that sets ``NodeState.moments`` gets a newer one ahead of an invitation to train, and
+    while it trains. It uses the newest, but only on versions with the same ``terms``.
+    """
+
+    run_id: Digest
+    """The run of ``version``."""
+    version: Count
+    """The version with which the cloud published it."""
+    terms: Digest
+    """BLAKE2b-64 of the run's name, a space, and the task's ``parameters``."""
+    summary: Summary
+    """A summary of second moments."""
+    signature: Signature = b""
+    certificate: Certificate = b""
+
+
 @message(10)
 class JobOrder(Message):
     """What an operator wants of a job (retained). Until there is an order, its nodes train."""
@@ -614,6 +639,8 @@ class Update(Content):
     """The whole int64 vector: absolute values, which are merged by maximum."""
     covers: tuple[Count, Count] = WHOLE
     """The range of values that the node trains, without its end. The delta is zero elsewhere."""
+    moments: Summary = field(default=b"", metadata=SPARSE)
+    """A summary of the node's recent squared gradients, or empty. A malformed one is ignored."""
 
 
 @message(17)
@@ -631,6 +658,8 @@ class PartialSums(Content):
     """Which contributions, by their place, cover only a part of the model."""
     group_bytes: tuple[Count, ...] = ()
     """Of each group's payload of the codec; empty: the sums are exact."""
+    moments: tuple[tuple[Name, Count, Summary], ...] = field(default=(), metadata=SPARSE)
+    """The node, ``seq`` and ``Update.moments`` of a sample of the contributions."""
 
 
 @message(19)
@@ -709,6 +738,10 @@ class TrainCommand(Message):
     """Training resumes after a plateau, so a learning rate schedule that has run out restarts."""
     is_extra: bool = False
     """These are a long turn's steps beyond a short one's. Schedules are rewound after them."""
+    moment_gain: float = 0.0
+    """The factor on steps with the fleet's second moment; 0: the job shares none."""
+    moments: Summary = b""
+    """The fleet's summary; empty: the optimiser keeps its own second moment."""
 
 
 @message(51)
@@ -739,4 +772,6 @@ class Trained(Message):
     """Which values of the model it trains."""
     is_shared: bool = False
     """The model stands in the shared memory."""
+    moments: Summary = b""
+    """A summary of the node's squared gradients, if these steps have measured any."""
     payload: Payload = b""

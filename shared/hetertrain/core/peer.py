@@ -32,3 +32,5 @@ class Peer:
     ``CodecAccepted`` whether it may write them."""
     rebuilds_models: bool
     """From 0.5.0 on, a node can rebuild a large model from bit planes, in place of a download."""
+    takes_moments: bool = False
+    """From 0.7.0 on, a node reads ``FleetMoments``."""

@@ -9,6 +9,7 @@ same code, so they compare fairly.
 
 from __future__ import annotations
 
+import hashlib
 from dataclasses import dataclass, replace
 from math import ceil, sqrt
 from typing import Annotated
@@ -247,6 +248,11 @@ class JobConfig:
     def terms(self) -> str:
         """Changes with a rollback or other parameters, after which there is something to learn."""
         return f"{self.run_id} {self.policy.parameters}"
+
+    @property
+    def terms_digest(self) -> str:
+        """A short name for ``terms``."""
+        return hashlib.blake2b(self.terms.encode(), digest_size=8).hexdigest()
 
     @property
     def heartbeat_seconds(self) -> float:

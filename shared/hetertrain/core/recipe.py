@@ -251,6 +251,44 @@ class ServerStep:
 
 
 @dataclass(frozen=True, slots=True)
+class SecondMoment:
+    """How nodes that train with Adam share one scale for their gradients (``moments``)."""
+
+    seed_steps: int = 16
+    """A node that loads a model measures its gradient and returns to the fleet's moment, if it has
+    made this many steps since it last did. Doing so for each update would only cost bytes."""
+    bytes_share: float = 0.05
+    """After its first, a node's summaries take at most this share of its updates' bytes."""
+    prior_steps: int = 200
+    """The fleet's moment weighs as much as this many of the node's own gradients."""
+    step_gain: float = 1.5
+    """Steps with the fleet's moment are this many times as long. That moment includes the
+    differences between nodes, and lags behind a falling loss, so it would slow most nodes down."""
+    slow_gain_max: float = 2.0
+    """A node with fewer steps in a period than ``Sending.period_steps`` lengthens them by the root
+    of that ratio, up to this factor. Its data would otherwise count for little."""
+    step_rates_max: float = 5.0
+    """A node raises a tensor's moment until its first step is at most this many learning rates, as
+    a root mean square."""
+    foreign_factor: float = 1000.0
+    """A tensor whose squared gradients exceed the fleet's by this factor keeps its own scale, and
+    is left out of the fleet's."""
+    pool_nodes: int = 16
+    """The fleet's moment is a mean over this many nodes, which have reported last."""
+    nodes_min: int = 3
+    """With fewer nodes there is no majority, and each keeps its own moment."""
+    node_medians: float = 2.0
+    """One node adds at most this many medians to that mean."""
+    smoothing: float = 0.85
+    """The running mean keeps this share of its value at each version with new summaries. A scale
+    that followed the gradients at once would make a high learning rate oscillate."""
+    drift_octaves: float = 0.5
+    """The cloud publishes the mean when its values have moved this far on average."""
+    age_versions: int = 64
+    """After this many versions, a node's summary expires, and the mean is published anyway."""
+
+
+@dataclass(frozen=True, slots=True)
 class Recipe:
     """One setting of the learning method."""
 
@@ -265,6 +303,7 @@ class Recipe:
     old_push: Callable[..., Any] | None = None
     """Replaces ``momentum.push`` in a recipe that only replays old journals. It returns the whole
     next state."""
+    second_moment: SecondMoment = SecondMoment()
 
     def vary(self, **parts: dict[str, float]) -> Recipe:
         """Return a recipe with other numbers, as in ``vary(schedule={"turn_steps": 32})``.

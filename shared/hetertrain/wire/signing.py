@@ -18,7 +18,15 @@ from dataclasses import dataclass, field, replace
 from typing import Generic, TypeVar
 
 from hetertrain.core.frames import header_bytes, normal
-from hetertrain.core.messages import GATEWAY_ROLE, Assignment, Begin, JobOrder, ModelContent, Sync
+from hetertrain.core.messages import (
+    GATEWAY_ROLE,
+    Assignment,
+    Begin,
+    FleetMoments,
+    JobOrder,
+    ModelContent,
+    Sync,
+)
 from hetertrain.core.private import Call, MaskedReport
 from hetertrain.errors import FrameError
 from hetertrain.wire import topics
@@ -45,6 +53,7 @@ Raises ``FrameError`` where nothing but our clock is against that certificate.""
 
 Signable = (
     ModelContent
+    | FleetMoments
     | Sync
     | JobOrder
     | Assignment
@@ -114,10 +123,9 @@ def check_signature(message: Signable, job: str, cell: str, check: Check | None)
             signer, role = message.node, "vehicle"
         case Begin() | EvaluationReport():
             signer, role = message.node, GATEWAY_ROLE if message.relays else None
-        case ModelContent() | Sync() | EvaluationPlan() | Call() if cell == topics.CLOUD_CELL:
-            signer, role = CLOUD_SIGNER, CLOUD_ROLE
-        case ModelContent() | Sync() | EvaluationPlan() | Call():
-            signer, role = cell, GATEWAY_ROLE
+        case ModelContent() | FleetMoments() | Sync() | EvaluationPlan() | Call():
+            is_cloud = cell == topics.CLOUD_CELL
+            signer, role = (CLOUD_SIGNER, CLOUD_ROLE) if is_cloud else (cell, GATEWAY_ROLE)
     covered = _covered(message, job, cell)
     # A vehicle's certificate has no role if the operator has issued it without the control plane.
     roles = (role, "") if role == "vehicle" else (role,)

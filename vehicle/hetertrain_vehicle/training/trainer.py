@@ -67,6 +67,7 @@ from hetertrain_vehicle.training.master_weights import MasterWeights, optimizers
 from hetertrain_vehicle.training.modes import Modes
 from hetertrain_vehicle.training.own_buffers import OwnBuffers
 from hetertrain_vehicle.training.schedules import Progress, Schedules
+from hetertrain_vehicle.training.second_moment import SharedMoment
 from hetertrain_vehicle.training.trainer_state import TrainerState
 
 
@@ -100,6 +101,7 @@ class Trainer:
     layout: ParameterLayout = field(init=False)
     """With the job's shapes for ``local`` tensors; the node's own never leave the trainer."""
     frozen: Mapping[str, Fingerprint] = field(init=False)
+    moment: SharedMoment = field(init=False)
     _built: ParameterLayout = field(init=False)
     """With the node's own shapes."""
     _parameters: list[nn.Parameter] = field(init=False)
@@ -133,6 +135,7 @@ class Trainer:
         self.layout = built.with_shapes_of(self.job_layout or built, self.task.local)
         self.frozen = frozen_of(self.task, self.model)
         fixed, self._frozen_names = freeze(self.task, self.model)
+        self.moment = SharedMoment(self.model, self.layout)
         self.reset_optimizer()
         self.layout = with_frozen(self.layout, self.task, self.model, self._optimizer)
         self._modes = Modes(self.model, fixed, self.layout.frozen)
@@ -197,10 +200,13 @@ class Trainer:
         return any("initial_lr" in group for group in groups) and not self._schedules
 
     def follow(self, command: TrainCommand) -> None:
-        """Note the version that an order trains on. Schedules begin again if training does, and
-        those that have run out also when it resumes after a plateau. They are rewound after a long
-        turn's extra steps, of which only a share counts; else they would run out too early.
+        """Note the version that an order trains on, and the fleet's second moment.
+
+        Schedules begin again if training does, and those that have run out also when it resumes
+        after a plateau. They are rewound after a long turn's extra steps, of which only a share
+        counts; else they would run out too early.
         """
+        self.moment.follow(command.moments, command.moment_gain, is_loaded=command.has_start)
         if self._before_extra is not None and not command.is_extra:
             self.progress = self._before_extra
         version, is_other_run = max(command.version, 0), command.run_id != self._run_id
@@ -300,6 +306,7 @@ class Trainer:
 
     def reset_optimizer(self) -> None:
         """Forget the optimiser's momentum. Its schedulers keep their positions."""
+        self.moment.restart()
         self._optimizer = self.task.optimizer(self.model)
         if self.learning_rate is not None:
             for group in self._optimizer.param_groups:
@@ -464,7 +471,8 @@ class Trainer:
             parameter.grad = None
         self._schedules.resume()
         step = Step(number=self.num_steps, version=self.version, total=self._total_steps)
-        with nullcontext() if self._proximal is None else self._proximal.applied():
+        proximal = nullcontext() if self._proximal is None else self._proximal.applied()
+        with proximal, self.moment.applied():
             loss = self.task.local_step(self.model, self._optimizer, self._batches, step)
         self.num_steps += 1
         self._total_steps += 1

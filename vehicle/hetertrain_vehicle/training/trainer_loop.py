@@ -178,6 +178,7 @@ def _train(
         loss=loss / done if done else None,
         integers=plain_integers(integers),
         covers=trainer.covers,
+        moments=trainer.moment.pop_summary(),
         examples=trainer.examples,
         differing=differing(trainer.frozen, trainer.job_frozen),
         cpu_seconds=cpu_seconds,

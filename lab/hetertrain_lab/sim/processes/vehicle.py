@@ -222,6 +222,7 @@ class VehicleProcess(Vehicle):
             lambda: worker.local.model,
             lambda: uplink.evaluation.description,
             fleet.lesson.initial.vector if fleet.lesson.task else None,
+            fleet.recipe,
         )
         uplink.evaluation.has_trainer, uplink.evaluation.tensors = True, fleet.layout.tensors()
         driver = WatchedVehicleDriver(worker, uplink, outbox, link, self.trainer, fleet.log)

@@ -28,7 +28,7 @@ from hetertrain.core import algorithm
 from hetertrain.core.aggregation.fleet_step import Phase
 from hetertrain.core.aggregation.server_step import MeanDelta, ServerOptimizer, server_step
 from hetertrain.core.layout import WHOLE, Integers, Range, Vector
-from hetertrain.core.messages import Update
+from hetertrain.core.messages import FleetMoments, Update
 from hetertrain.core.policy import JobConfig, Statistics, WeightPolicy
 from hetertrain.core.recipe import RECIPE, Recipe, former_constants
 
@@ -276,6 +276,8 @@ class Model:
     """What was added to the model before, where that is how it came."""
     difference_bytes: int = 0
     """The size of that difference on the link."""
+    moments: FleetMoments | None = None
+    """The second moment that the cloud announces with it. It travels as a message of its own."""
 
     @property
     def version(self) -> int:

@@ -6,6 +6,7 @@ It never trains or sends itself. Its parts are:
 - ``unmerged``: its sent updates that the version lacks. They stay on top of the version, too.
 - ``cadence``: when the next update is due.
 - ``turn``: how long its turn is, and how much of that is sent.
+- ``moment_share``: the second moments that it gets from the fleet, and reports to it.
 - ``trainer_slot``: what its trainer is doing.
 
 Each event is first noted. If the trainer has an order, the worker can only interrupt it. Everything
@@ -15,7 +16,7 @@ else happens at a step boundary (``_at_boundary``), when the local vector is the
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from math import ceil
+from math import ceil, inf
 
 from hetertrain import codec
 from hetertrain.core import algorithm
@@ -36,6 +37,7 @@ from hetertrain.core.messages import (
 from hetertrain.core.node.cadence import Cadence, Pace
 from hetertrain.core.node.large_values import LargeValues
 from hetertrain.core.node.local_model import LocalModel
+from hetertrain.core.node.moment_share import MomentShare
 from hetertrain.core.node.states import Cause, Duty, after
 from hetertrain.core.node.states import State as State  # released here
 from hetertrain.core.node.trainer_slot import TrainerSlot
@@ -127,6 +129,7 @@ class Worker:
     work: UnsentWork = field(init=False)
     cadence: Cadence = field(init=False)
     turn: Turn = field(init=False)
+    moments: MomentShare = field(init=False)
     _large: LargeValues = field(default_factory=LargeValues)
     _pending: Model | None = None
     """The newest version, until the rebase onto it at the next step boundary."""
@@ -150,6 +153,7 @@ class Worker:
         rules = self.unmerged.rules = self._large.rules = self.recipe.sending
         self.work = UnsentWork(self.local, rules)
         self.turn = Turn(self.work, self.recipe.schedule)
+        self.moments = MomentShare(self.recipe.second_moment)
         self.cadence = Cadence(self.unmerged, self.recipe, step_seconds=rules.slice_seconds)
 
     def handle(self, event: Event, now: float) -> Ready:
@@ -292,6 +296,7 @@ class Worker:
         if not report.steps:
             return
         self._large.on_loss(report.loss)
+        self.moments.own = report.moments or self.moments.own
         self._is_untried = False
         self.cadence.step_seconds = report.seconds / report.steps
         self.turn.add(report)
@@ -391,6 +396,7 @@ class Worker:
         carried = self.cadence.carried_share(self._pace, self.work.steps) if is_merged else 1.0
         self.local.rebase(model.checkpoint.vector, share, self.unmerged.deltas, carried)
         self._large.on_version(model.config.statistics.get(model.version, Statistics()))
+        self.moments.on_model(model)
         self.cadence.on_rebase()
         self._must_restart = True
         self._is_fresh = self._is_fresh or model.sync is not None
@@ -449,6 +455,7 @@ class Worker:
             sync=sync,
             integers=plain_integers(self.work.integers),
             covers=self.work.covers,
+            moments=self.moments.pop_own(len(encoded.payload)),
             payload=encoded.payload,
         )
         if self.policy.awaits_merge:
@@ -495,10 +502,20 @@ class Worker:
             version=self.version,
             run_id=self.run_id,
             is_extra=self.turn.is_extra,
+            moment_gain=self._moment_gain(),
+            moments=self.moments.summary_for(self.version),
         )
         self._must_restart = self._is_fresh = False
         self.slot.open_order()
         return command
+
+    def _moment_gain(self) -> float:
+        if not self.policy.awaits_merge:  # The other schemes stay as they were published.
+            return 0.0
+        steps, step_seconds = inf, self.cadence.step_seconds
+        if self.duty is Duty.PACED and self.policy.pace_steps is None and step_seconds:
+            steps = self._pace.period_seconds / step_seconds
+        return algorithm.step_gain(steps, self.recipe)
 
     def with_start(self, command: TrainCommand) -> TrainCommand:
         """Return a command for a trainer that has held another model since its last one."""

@@ -31,6 +31,7 @@ from hetertrain.core.messages import (
     Begin,
     Chunk,
     CodecAccepted,
+    FleetMoments,
     Flushed,
     Invitation,
     JobOrder,
@@ -45,6 +46,7 @@ from hetertrain.core.messages import (
     TierConfirmed,
     Verdict,
 )
+from hetertrain.core.node.moment_share import is_outdated
 from hetertrain.core.pacing.turns import QUIET_SECONDS
 from hetertrain.core.policy import RETURN_SECONDS_MAX, RETURNS_PER_SECOND
 from hetertrain.core.private import Call
@@ -133,6 +135,8 @@ class Uplink:
     """The owner has fixed the tier, so no message is sized for a faster link."""
     codec: int = CODEC_VERSION
     """The newest codec version that both the node and its aggregator know."""
+    moments: FleetMoments | None = None
+    """The fleet's newest second moment from the present cell."""
     _has_planes: bool = False
     """The aggregator has shown that it serves planes."""
     _order: int = -1
@@ -306,7 +310,7 @@ class Uplink:
         """Go over to another cell's aggregator; what is under way starts again there."""
         self._send.append(self.farewell("offline", f"the node, which went over to {cell}"))
         self.state = replace(self.state, cell=cell, proposed_tier="", mode="")
-        self.invitation = self._chain.catch_up = None
+        self.invitation = self.moments = self._chain.catch_up = None
         self.codec, self._has_planes = CODEC_VERSION, False
         self.evaluation.plan = None  # The next aggregator may lack what this one was given.
         self._reassembly.clear()
@@ -343,11 +347,14 @@ class Uplink:
 
     def report(self, state: NodeState) -> None:
         """Replace the heartbeat's figures; they go out with the next one."""
+        if self.moments and self.version_floor and self.moments.run_id < self.version_floor.run_id:
+            self.moments = None  # The new run's versions may have lower numbers.
         self.state = replace(
             state,
             version=self.model.version if self.model else -1,
             model=self._chain.digest,
             codec=self.codec,
+            moments=0 if self.moments is None else self.moments.version,
             plan="" if self.evaluation.plan is None else self.evaluation.plan.digest,
             run_id=self.version_floor.run_id if self.version_floor else "",
             invitation=0 if self.invitation is None else self.invitation.number,
@@ -529,6 +536,8 @@ class Uplink:
                 self._tell_log(message, now)
             case JobOrder():
                 self._handle_order(message)
+            case FleetMoments():
+                self._handle_moments(message)
             case _:
                 self._handle_notice(message, now)
 
@@ -568,6 +577,13 @@ class Uplink:
             self._heartbeat.answered()
             self._note_return()
             self._events.append(invitation)
+
+    def _handle_moments(self, moments: FleetMoments) -> None:
+        self._check(moments)
+        held = self.moments
+        if held is None or (moments.run_id, moments.version) > (held.run_id, held.version):
+            self.moments = replace(moments, signature=b"", certificate=b"")
+            self._events.append(Fetched())
 
     def _note_return(self) -> None:
         """A version counts only the nodes that train. The many that rest come back after them."""
@@ -693,4 +709,6 @@ class Uplink:
         self._heartbeat.answered()
         self._note_return()
         self.version_floor = VersionFloor.of(model).newer(self.version_floor)
+        if self.moments is not None and is_outdated(self.moments, model):
+            self.moments = None
         self._events.append(model)

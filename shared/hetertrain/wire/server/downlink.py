@@ -52,6 +52,7 @@ from hetertrain.wire.private import NOTICE_SECONDS, TOO_OLD, UPGRADE_NOTICE, is_
 from hetertrain.wire.reports import CELL_NODES_MAX
 from hetertrain.wire.server.broadcast import IDLE_SECONDS, Broadcaster
 from hetertrain.wire.server.evaluation_server import EvaluationServer
+from hetertrain.wire.server.moment_server import MomentServer
 from hetertrain.wire.signing import Check, Sign, check_signature, signed
 from hetertrain.wire.traffic import Traffic
 from hetertrain.wire.transfer import FRAME_BYTES_MAX, Receiver
@@ -161,6 +162,7 @@ class Downlink:
     _events: list[DownlinkEvent] = field(default_factory=list)
     broadcaster: Broadcaster = field(init=False)
     evaluation: EvaluationServer = field(init=False)
+    moments: MomentServer = field(init=False)
 
     def __post_init__(self) -> None:
         self.broadcaster = Broadcaster(
@@ -180,6 +182,9 @@ class Downlink:
             self._publish,
             lambda plan: signed(plan, self.job, self.cell, self.sign),
             self.traffic,
+        )
+        self.moments = MomentServer(
+            self._publish, lambda moments: signed(moments, self.job, self.cell, self.sign)
         )
 
     @property
@@ -208,6 +213,7 @@ class Downlink:
     def connected(self, packet_bytes_max: int | None) -> None:
         """The connection stands; nothing larger than the broker takes is offered from now on."""
         self.broadcaster.connected(packet_bytes_max)
+        self.moments.packet_bytes_max = packet_bytes_max
 
     def announce(self, model: Model, now: float) -> DownlinkReady:
         """Announce a version."""
@@ -218,6 +224,7 @@ class Downlink:
             self._clocks.bound = model.config.policy.clock_bound
             for state in self.nodes.values():  # A gateway hears them before it knows the policy.
                 self._clocks.on_heartbeat(state)
+        self.moments.on_model(model)
         self.broadcaster.announce(model, now)
         return self.tick(now)
 
@@ -355,12 +362,14 @@ class Downlink:
         if self._certificate not in (b"", certificate):
             self.broadcaster.forget_offers()
             self.evaluation.forget_signed()
+            self.moments.forget_signed()
         self._certificate = certificate
 
     def _call(self, call: Call) -> None:
         self._publish(topics.inbox(call.node), signed(call, self.job, self.cell, self.sign))
 
-    def _invite(self, now: float) -> None:
+    def _invite(self, now: float, newest: NodeState | None = None) -> None:
+        """Send the invitations that are due. ``newest`` is a heartbeat that ``nodes`` lacks."""
         if self.selection is not None:
             for call in self.selection.due(now):
                 self._call(call)
@@ -371,6 +380,9 @@ class Downlink:
             # Not compared by ``turns``: each change would be a message to every node.
             fleet = invitation.fleet or len(self.nodes) * (invitation.mode == Mode.REST)
             told = replace(invitation, run_id=run_id, version=version, fleet=fleet)
+            state = newest if newest and newest.node == node else self.nodes.get(node)
+            if state is not None and invitation.mode != Mode.REST:
+                self.moments.tell(state, now)  # It must be there for a turn's first step.
             self._publish(topics.inbox(node), told)
 
     def _publish(self, topic: str, message: Message | bytes) -> None:
@@ -478,7 +490,8 @@ class Downlink:
             state = replace(state, votes=(min(state.votes[0], most), state.votes[1]))
         if not self._may_train(state, now) and (state.follows or state.active):
             state = replace(state, follows=False, active=0)  # It is about to be told to rest.
-        self._invite(now)
+        self._invite(now, state)
+        self.moments.on_heartbeat(state, now)
         period = max(self.heartbeat_seconds, state.heartbeat_seconds)
         self._silence_at = min(self._silence_at, now + period / 2)
         self.nodes[state.node] = state
@@ -541,6 +554,7 @@ class Downlink:
         del self._present[node], self.nodes[node]
         self.broadcaster.forget(node)
         self.evaluation.forget(node)
+        self.moments.forget(node)
         if node in self._receivers:
             self._set_aside(node)
         self._events.append(NodeGone(node))

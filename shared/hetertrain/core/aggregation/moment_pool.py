@@ -1,0 +1,135 @@
+"""The fleet's second moment: a robust mean of the newest summaries (``core.moments``).
+
+No version depends on the pool, so a replay need not repeat it exactly. A checkpoint has only the
+mean, because people download checkpoints, and a summary describes one vehicle's data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hetertrain.core.layout import Vector
+from hetertrain.core.messages import FleetMoments
+from hetertrain.core.moments import Factors, decode_summary, encode_summary, summary_size
+from hetertrain.core.policy import JobConfig
+from hetertrain.core.recipe import SecondMoment
+
+
+@dataclass(slots=True)
+class MomentPool:
+    """The summaries of one run with one set of task parameters."""
+
+    plan: dict[str, Factors] = field(default_factory=dict)
+    """The layout of the model's summaries."""
+    first_base: int = 0
+    """Updates that started from an earlier version may have had another loss."""
+    summary: bytes = b""
+    """The published mean; empty until enough nodes have reported."""
+    version: int = 0
+    """The version with which ``summary`` was published."""
+    _samples: dict[str, tuple[int, Vector]] = field(default_factory=dict)
+    """Each node's newest summary with its base version, in the order of arrival."""
+    _mean: Vector | None = None
+    _has_news: bool = False
+
+    def add(self, node: str, base_version: int, summary: bytes, rules: SecondMoment) -> None:
+        """Take the summary of a merged update in place of its node's last, if it is well-formed."""
+        if not summary or base_version < self.first_base:
+            return
+        if (values := decode_summary(summary, summary_size(self.plan))) is not None:
+            self._samples.pop(node, None)
+            self._samples[node], self._has_news = (base_version, values), True
+            if len(self._samples) > rules.pool_nodes:
+                del self._samples[next(iter(self._samples))]
+
+    def publish(self, version: int, left_out: Collection[str], rules: SecondMoment) -> None:
+        """Update the mean for a new version, and publish it if it has drifted or is getting old."""
+        oldest, known = version - rules.age_versions, sorted(self._samples.items())
+        samples = [each for node, (base, each) in known if base >= oldest and node not in left_out]
+        if not self._has_news or len(samples) < rules.nodes_min:
+            return
+        mean = robust_mean(np.stack(samples), self.plan, rules)
+        if self._mean is not None:
+            # After the loss has changed, or most of the first nodes were faulty, it starts again.
+            old, new = _levels(np.stack((self._mean, mean)), self.plan)
+            is_kept = _spread(old <= rules.foreign_factor * new, self.plan)
+            mean += np.where(is_kept, rules.smoothing * (self._mean - mean), 0)
+        self._mean, self._has_news = mean, False
+        before = decode_summary(self.summary, mean.size)
+        if before is None or self.version < oldest or _drift(before, mean) > rules.drift_octaves:
+            self.summary, self.version = encode_summary(mean), version
+
+    def message(self, config: JobConfig) -> FleetMoments | None:
+        """Return the published mean for the versions of this ``config``, if there is one."""
+        if not self.summary or not config.policy.awaits_merge:
+            return None
+        run_id, terms = config.run_id, config.terms_digest
+        return FleetMoments(run_id=run_id, version=self.version, terms=terms, summary=self.summary)
+
+    def to_plain(self) -> dict[str, Any]:
+        """Return what a checkpoint keeps, as plain data."""
+        return {
+            "first_base": self.first_base,
+            "summary": self.summary.hex(),
+            "version": self.version,
+        }
+
+    def restore(self, plain: Mapping[str, Any]) -> None:
+        """Continue from what ``to_plain`` returned."""
+        self.first_base, self.version = int(plain["first_base"]), int(plain["version"])
+        self.summary = bytes.fromhex(plain["summary"])
+        self._mean = decode_summary(self.summary, summary_size(self.plan))
+
+
+def robust_mean(samples: Vector, plan: dict[str, Factors], rules: SecondMoment) -> Vector:
+    """Average summaries so that no minority of nodes decides a value.
+
+    A value's cap follows its own median or its tensor's, whichever is larger. Its own would be zero
+    for a row that few nodes train.
+
+    Args:
+        samples: one summary for each node, shape ``(nodes, size)``.
+        plan: their layout.
+        rules: the limits.
+
+    Returns:
+        The mean, shape ``(size,)``. It is NaN for tensors that too few nodes train.
+    """
+    levels = _levels(samples, plan)
+    usual, has_quorum = _lower_median(levels), (levels >= 0).sum(axis=0) >= rules.nodes_min
+    is_counted = _spread((levels <= rules.foreign_factor * usual) & has_quorum, plan)
+    values, counts = np.where(is_counted, samples, np.nan), is_counted.sum(axis=0)
+    medians = np.maximum(_lower_median(values), _spread(usual, plan))
+    sums = np.nansum(np.minimum(values, rules.node_medians * counts * medians), axis=0)
+    mean: Vector = (sums / np.where(counts, counts, np.nan)).astype(np.float32)
+    return mean
+
+
+def _levels(samples: Vector, plan: dict[str, Factors]) -> NDArray[np.floating]:
+    """Return the mean of each tensor's values, shape ``(nodes, tensors)``."""
+    sums = np.add.reduceat(samples, [each.start for each in plan.values()], axis=1, dtype=float)
+    return np.divide(sums, [each.end - each.start for each in plan.values()])
+
+
+def _spread(by_tensor: NDArray[Any], plan: dict[str, Factors]) -> NDArray[Any]:
+    """Repeat each tensor's entry of the last axis for all of its values."""
+    return np.repeat(by_tensor, [each.end - each.start for each in plan.values()], axis=-1)
+
+
+def _lower_median(values: NDArray[np.floating]) -> NDArray[np.floating]:
+    """Return each column's lower median without its NaNs, which sort last."""
+    middles = ((values >= 0).sum(axis=0) - 1) // 2
+    return np.take_along_axis(np.sort(values, axis=0), middles[None], axis=0).ravel()
+
+
+def _drift(before: Vector, after: Vector) -> float:
+    """Return the mean distance of two summaries' values in octaves, counting at most two each."""
+    with np.errstate(all="ignore"):
+        octaves = np.abs(np.log2(after / before))
+    is_used = (before > 0) | (after > 0)
+    return float(np.fmin(octaves[is_used], 2).sum()) / max(1, int(is_used.sum()))

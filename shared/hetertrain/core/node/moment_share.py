@@ -1,0 +1,61 @@
+"""A node's part in the fleet's second moment: what its trainer gets, and what its updates carry."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from hetertrain.core.aggregation.update import Model
+from hetertrain.core.messages import FleetMoments
+from hetertrain.core.recipe import SecondMoment
+
+UPDATE_OVERHEAD_BYTES = 1000
+"""An update's headers, announcement and acknowledgements take about this much."""
+EXPIRY_AGES = 4
+"""The fleet's summary expires after this many of the ages at which the cloud renews it. A node
+behind an older gateway, for example, gets no newer one."""
+
+
+def is_outdated(moments: FleetMoments, model: Model) -> bool:
+    """Tell whether a new version has left these moments behind. Within its run, they may be ahead
+    of it, and already belong to the next parameters.
+    """
+    is_ahead = moments.run_id == model.config.run_id and moments.version > model.version
+    return not is_ahead and moments.terms != model.config.terms_digest
+
+
+@dataclass(slots=True)
+class MomentShare:
+    """The summaries (``core.moments``) that pass through one worker."""
+
+    rules: SecondMoment
+    fleet: FleetMoments | None = None
+    """The newest that the node has received; the driver keeps it current."""
+    own: bytes = b""
+    """The trainer's newest summary, until an update takes it."""
+    _terms: str = ""
+    """Those of the version in training; empty if its policy shares no moments."""
+    _owed_bytes: float = 0.0
+    """The part of the last summary for which later updates have not yet earned the share."""
+
+    def on_model(self, model: Model) -> None:
+        """Train on another version. Gradients from before a rollback, or with other parameters,
+        say nothing about it.
+        """
+        terms = model.config.terms_digest if model.config.policy.awaits_merge else ""
+        if terms != self._terms:
+            self._terms, self.own = terms, b""
+
+    def summary_for(self, version: int) -> bytes:
+        """Return the fleet's summary if it applies to this version, and otherwise nothing."""
+        fleet, oldest = self.fleet, version - EXPIRY_AGES * self.rules.age_versions
+        if fleet is None or fleet.terms != self._terms or fleet.version < oldest:
+            return b""
+        return fleet.summary
+
+    def pop_own(self, payload_bytes: int) -> bytes:
+        """Return the summary for an update of this size, or nothing. Each is sent at most once."""
+        self._owed_bytes -= self.rules.bytes_share * (payload_bytes + UPDATE_OVERHEAD_BYTES)
+        if self._owed_bytes > 0:
+            return b""
+        own, self.own, self._owed_bytes = self.own, b"", len(self.own)
+        return own
