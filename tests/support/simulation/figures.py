@@ -30,6 +30,7 @@ CASES = {
     "batch_norm": (FLEETS["short"], "batch_norm", {}),
     "lora, slow steps": (FLEETS["slow"], "lora", {}),
     "embeddings, unlike data": (FLEETS["slow_mixed"], "embeddings", {}),
+    "climates, unlike data": (replace(FLEETS["long"], seconds=45), "climates", {}),
     "gru, gateways": (FLEETS["gateways"], "gru", {}),
     "prices, gateways": (FLEETS["gateways"], "prices", {}),
     "wide, long round trip": (Fleet(3, (0.2, 0.4), 100, round_trip_seconds=10), "wide", {}),

@@ -25,6 +25,7 @@ GENERATED_ROWS, HELD_OUT_ROWS = 6000, 1000
 PIXELS = (digits.IMAGE_PIXELS // 2) ** 2
 OFFSET = 10.0
 PRICE, PRICE_INPUTS = 24_000.0, 6
+CLIMATE_INPUTS = 8
 SENSOR_NOISE = 0.1
 """This noise, 1 g/s, is added to the simulated CO2, which could otherwise be learnt exactly."""
 
@@ -37,6 +38,8 @@ class DataSet:
     held_out: Batch
     trait: Tensor
     """Skewed data is dealt by this value of each training example, such as its class."""
+    is_owned: bool = False
+    """All examples are dealt by their trait, in any fleet."""
 
     def share(self, node: Node) -> Batch:
         """Return a node's training examples; no example goes to two nodes.
@@ -48,6 +51,7 @@ class DataSet:
         rng = np.random.default_rng(int(node.labels.get(SKEW_LABEL, 0)))
         order = rng.permutation(len(self.trait))
         num_skewed = int(SKEWED_SHARE * len(order)) if SKEW_LABEL in node.labels else 0
+        num_skewed = len(order) if self.is_owned else num_skewed
         skewed, even = order[:num_skewed], order[num_skewed:]
         parts = np.array_split(skewed[self.trait.numpy()[skewed].argsort(kind="stable")], of)
         own = np.concatenate((parts[rng.permutation(of)[index]], even[index::of]))
@@ -70,6 +74,24 @@ def offset_plane() -> DataSet:
 def prices() -> DataSet:
     """Generate prices around 24,000 that are linear in six inputs, with a noise of 500."""
     return _plane(torch.linspace(-2000, 3000, PRICE_INPUTS), bias=PRICE, noise=500.0)
+
+
+@cache
+def climates() -> DataSet:
+    """Generate an energy use that rises steeply in the cold, with a noise of 0.2.
+
+    Each vehicle has one range of the temperature, which the first input measures only roughly. The
+    model therefore fits the coldest vehicles worst, and they must move it furthest.
+    """
+    rng = torch.Generator().manual_seed(3)
+    inputs = torch.randn(GENERATED_ROWS + HELD_OUT_ROWS, CLIMATE_INPUTS, generator=rng)
+    sensor, noise = torch.randn(2, len(inputs), generator=rng)
+    celsius = inputs[:, 0] + 0.2 * sensor
+    heating = (-celsius - 0.5).relu() * (2 + inputs[:, 1].tanh())
+    targets = (inputs[:, 2:].mean(1) + heating + 0.2 * noise)[:, None]
+    parts = slice(GENERATED_ROWS), slice(GENERATED_ROWS, None)
+    training, held_out = ((inputs[rows], targets[rows]) for rows in parts)
+    return DataSet(training, held_out, celsius[:GENERATED_ROWS], is_owned=True)
 
 
 @cache

@@ -86,12 +86,14 @@ _TURNS = Fleet(
 FLEETS = {
     "fast": Fleet(3, (0.005, 0.005), 6, tasks=("offset", "zero", "wide", "deep", "tied", "lora")),
     "short": Fleet(4, (0.25, 0.25), 30),
-    "long": Fleet(3, (0.04, 0.2), 90, tasks=("wide", "attention", "embeddings", "frozen")),
+    "long": Fleet(
+        3, (0.04, 0.2), 90, tasks=("wide", "attention", "embeddings", "frozen", "climates")
+    ),
     "gateways": Fleet(6, (0.05, 0.5), 30, gateways=2, round_trip_seconds=1.0),
     "slow": Fleet(3, (1.5, 1.5), 180, limits=Limits(mean_bytes=0.25)),
     "slow_mixed": Fleet(5, (1.0, 10.0), 200, limits=Limits(mean_bytes=0.25)),
     "turns_10": _TURNS,
     # A car's examples bound its turn: it has 40 of the digits here, but 355 of the driving data.
-    "turns_100": replace(_TURNS, nodes=100, tasks=("deep", "batch_norm", "lora")),
+    "turns_100": replace(_TURNS, nodes=100, tasks=("deep", "batch_norm", "lora", "climates")),
     "turns_quick": replace(_TURNS, seconds=DAY_SECONDS, tasks=()),
 }

@@ -109,6 +109,8 @@ class Outcome:
     megabytes: float = math.nan
     steps: float = math.nan
     """The local steps of all vehicles, which stand for the energy that training takes."""
+    pooled: float = math.nan
+    """Of pooled training with as many steps, where that was run."""
 
 
 class _WatchedFleet(SimulatedFleet):

@@ -1,4 +1,4 @@
-"""Twelve ordinary small tasks, on which ``bench stability`` checks the defaults of a job."""
+"""Ordinary small tasks, on which ``bench stability`` checks the defaults of a job."""
 
 from __future__ import annotations
 
@@ -41,6 +41,7 @@ _offset = partial(models.constant_linear, least_squares.NUM_INPUTS, 1, data.OFFS
 _zero = partial(models.constant_linear, data.PIXELS // 2, data.PIXELS // 2, 0.0)
 _wide = partial(models.perceptron, nn.SiLU, driving.NUM_INPUTS, 256, 1)
 _deep = partial(models.perceptron, nn.ELU, data.PIXELS, *[24] * 6, NUM_DIGITS)
+_plain = partial(models.perceptron, nn.ReLU, data.CLIMATE_INPUTS, 48, 24, 1)
 RECIPES = {
     "offset": Recipe(data.offset_plane, _offset, _MOMENTUM, 0.015),
     "zero": Recipe(data.digit_halves, _zero, _SGD, 0.3),
@@ -54,6 +55,7 @@ RECIPES = {
     "embeddings": Recipe(data.emissions, models.Embedded, _RMSPROP, 3e-3),
     "frozen": Recipe(data.small_digits, models.partly_frozen, _NESTEROV, 0.01),
     "lora": Recipe(data.emissions, models.adapted, _ADAMW, 3e-3),
+    "climates": Recipe(data.climates, _plain, _ADAM, 1e-2),
 }
 
 

@@ -2,13 +2,13 @@
 
 This part of ``bench stability`` runs each task on each fleet from two sides: with the defaults, and
 with a baseline that adds the updates as they are, once a second. Where vehicles take turns, the
-baseline has the defaults too, but every turn is short.
+baseline has the defaults too, but every turn is short. Pooled training is reported beside them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from math import inf, isfinite, nan
 from statistics import geometric_mean
 from typing import Any
@@ -17,6 +17,9 @@ from hetertrain.core.recipe import RECIPE
 from hetertrain_lab.bench.harness import Bench, Results, Target, by_case, median, missed, worst
 from hetertrain_lab.bench.learning.stability_fleets import FLEETS
 from hetertrain_lab.bench.learning.stability_run import Outcome, run_one
+from hetertrain_lab.demo.references import References
+from hetertrain_lab.reports.report import POOLED
+from hetertrain_lab.sim.scenario import Scenario
 
 DEFAULT, BASELINE = "default", "baseline"
 SIDES: dict[str, dict[str, Any]] = {
@@ -40,7 +43,8 @@ Job = tuple[str, str, str, int]
 def pairs(*, is_quick: bool) -> list[tuple[str, str]]:
     """List the tasks that are run, each with the name of its fleet."""
     if is_quick:
-        return [("offset", "short"), ("wide", "short"), ("lora", "slow"), ("lora", "turns_quick")]
+        short = [(task, "short") for task in ("offset", "wide", "climates")]
+        return [*short, ("lora", "slow"), ("lora", "turns_quick")]
     return [(task, name) for name, fleet in FLEETS.items() for task in fleet.tasks]
 
 
@@ -60,7 +64,26 @@ def run_task(task: str, fleet: str, side: str, seed: int) -> Outcome:
     if side == BASELINE and FLEETS[fleet].schedule is not None:
         changes, recipe = SIDES[DEFAULT], SHORT_TURNS
     scenario = FLEETS[fleet].scenario(task, seed, changes)
-    return run_one(scenario, seed, early_versions=0, recipe=recipe)
+    found = run_one(scenario, seed, early_versions=0, recipe=recipe)
+    if side == BASELINE or not isfinite(found.steps):
+        return found
+    return replace(found, pooled=_pooled_error(scenario, round(found.steps), seed))
+
+
+def _pooled_error(scenario: Scenario, steps: int, seed: int) -> float:
+    """Train on all vehicles' data with the task's optimiser; return the best of ten averages."""
+    learning = scenario.learning
+    assert learning.task is not None, "the varied fleets have tasks"
+    references = References(
+        task=learning.task,
+        nodes=learning.nodes(sum(group.count for group in scenario.vehicles), seed),
+        seed=seed,
+        pooled_steps=steps,
+        seconds_max=inf,
+        parameters=learning.task_parameters,
+    )
+    pooled = references.pooled()[POOLED]
+    return nan if pooled.stopped else pooled.results[0].metrics.get("error", nan)
 
 
 def summary(found: Mapping[Job, Outcome], *, is_quick: bool = False) -> Results:
@@ -85,12 +108,15 @@ def _task_row(task: str, fleet: str, runs: Mapping[str, Sequence[Outcome]]) -> R
     error = {side: _median([run.final for run in each]) for side, each in runs.items()}
     megabytes = {side: _median([run.megabytes for run in each]) for side, each in runs.items()}
     steps = {side: _median([run.steps for run in each]) for side, each in runs.items()}
+    pooled = _median([run.pooled for run in runs[DEFAULT]])
     return {
         "fleet": fleet,
         "task": task,
         "error": error[DEFAULT],
         "baseline_error": error[BASELINE],
         "error_over_baseline": error[DEFAULT] / error[BASELINE],
+        "pooled_error": pooled,
+        "error_over_pooled": error[DEFAULT] / pooled,
         "megabytes": megabytes[DEFAULT],
         "bytes_over_baseline": megabytes[DEFAULT] / megabytes[BASELINE],
         "steps_over_baseline": steps[DEFAULT] / steps[BASELINE],
@@ -104,6 +130,7 @@ def _fleet_row(fleet: str, tasks: Sequence[Results]) -> Results:
         "tasks": len(tasks),
         "error_over_baseline": _mean(errors),
         "worst_over_baseline": worst(errors, -1.0),
+        "error_over_pooled": _mean([row["error_over_pooled"] for row in tasks]),
         "bytes_over_baseline": _mean([row["bytes_over_baseline"] for row in tasks]),
         "steps_over_baseline": _mean([row["steps_over_baseline"] for row in tasks]),
     }
