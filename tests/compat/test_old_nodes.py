@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from hetertrain_lab.sim.scenario import load_scenario
 from tests.support.compat.old_nodes import (
     TODAY,
     Processes,
+    fleet,
     processes,
     second,
     start_job,
@@ -27,7 +27,7 @@ from tests.support.processes.production import Production
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.waiting import WAIT_SECONDS, wait_until
 
-__all__ = ["processes", "second"]
+__all__ = ["fleet", "processes", "second"]
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
 needs_sandbox = pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support")
@@ -39,16 +39,6 @@ if model is not None:
     model.report(error=0.1)
 print(0 if model is None else model.manifest["number"])
 """
-
-
-@pytest.fixture
-def fleet(tmp_path: Path) -> Iterator[Production]:
-    made = Production(tmp_path)
-    try:
-        made.start()
-        yield made
-    finally:
-        made.stop()
 
 
 @pytest.fixture(scope="module")

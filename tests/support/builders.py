@@ -17,7 +17,15 @@ from hetertrain.core.aggregation.gate import Gate
 from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.aggregator import Aggregator
 from hetertrain.core.layout import WHOLE, Range, Vector
-from hetertrain.core.messages import NO_UPDATE, NodeState, Outcome, Trained, Update, Verdict
+from hetertrain.core.messages import (
+    NO_UPDATE,
+    FleetMoments,
+    NodeState,
+    Outcome,
+    Trained,
+    Update,
+    Verdict,
+)
 from hetertrain.core.node.worker import Worker
 from hetertrain.core.policy import SYNC_PRESETS, JobConfig, Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.results.evaluation import summarise
@@ -72,6 +80,12 @@ def make_model(
 ) -> Model:
     """Return a version whose values are all alike; ``config`` changes that."""
     return Model(make_checkpoint(version, value), make_config(**config), sync)
+
+
+def make_moments(version: int, run_id: str = "") -> FleetMoments:
+    """Return the fleet's second moment for ``make_model``'s versions of a run."""
+    terms = make_config(run_id=run_id).terms_digest
+    return FleetMoments(run_id=run_id, version=version, terms=terms, summary=b"fleet")
 
 
 def make_checkpoint(version: int = 0, value: float = 0.0) -> Checkpoint:

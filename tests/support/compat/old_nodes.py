@@ -61,6 +61,16 @@ class Processes:
 
 
 @pytest.fixture
+def fleet(tmp_path: Path) -> Iterator[Production]:
+    made = Production(tmp_path)
+    try:
+        made.start()
+        yield made
+    finally:
+        made.stop()
+
+
+@pytest.fixture
 def processes(tmp_path: Path) -> Iterator[Processes]:
     made = Processes(tmp_path)
     yield made

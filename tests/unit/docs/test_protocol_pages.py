@@ -23,7 +23,7 @@ from hetertrain import codec
 from hetertrain.codec.levels import write_block
 from hetertrain.codec.payload import head, whole
 from hetertrain.codec.planes import Replica, Source
-from hetertrain.core import frames, messages
+from hetertrain.core import frames, messages, moments
 from hetertrain.core.aggregation.gate import Gate
 from hetertrain.core.aggregation.update import Checkpoint, model_digest
 from hetertrain.core.aggregator import Aggregator
@@ -226,6 +226,21 @@ def test_both_rebuild_a_model_from_planes() -> None:
 
     answer = frames.unpack(unhex(FRAMES["Planes"]["frame"]))
     assert source.read(answer.part[0], segments_of(answer.part)) == answer.payload
+
+
+def test_a_summary_of_second_moments_is_what_the_page_describes() -> None:
+    sample, header = VECTORS["summary"], FRAMES["FleetMoments"]["header"]
+    content, exponents = unhex(sample["content"]), sample["exponents"]
+    layout = ParameterLayout.from_plain(VECTORS["layout"]["tensors"], {"mask": np.zeros(2)})
+    size = moments.summary_size(moments.plan_summary(layout.places))
+    for packed in (content, moments.encode_summary(np.float32(sample["means"]))):
+        assert list(zlib.decompress(packed, -zlib.MAX_WBITS)) == exponents
+    assert [{0: 0, 255: None}.get(e, 2 ** (e - 127)) for e in exponents] == sample["values"]
+    np.testing.assert_equal(moments.decode_summary(content, size), np.float32(sample["values"]))
+
+    config = frames.unpack(unhex(FRAMES["ModelContent"]["frame"])).config
+    terms = hashlib.blake2b(f"{config.run_id} {config.policy.parameters}".encode(), digest_size=8)
+    assert terms.hexdigest() == config.terms_digest == header["terms"]
 
 
 def test_both_compute_the_digests() -> None:

@@ -1,0 +1,105 @@
+"""The fleet's second moment in real processes, beside an agent that knows nothing of it."""
+
+import json
+import os
+import signal
+from contextlib import suppress
+
+import pytest
+
+from hetertrain.core.frames import pack, unpack
+from hetertrain.core.messages import FleetMoments
+from hetertrain.ota.sandbox import weaknesses
+from hetertrain.task import layout_of, load_task
+from hetertrain.transport import mqtt
+from hetertrain.wire import topics
+from hetertrain.wire.events import Outgoing
+from hetertrain_cloud.aggregator.replay import replay
+from tests.support.builders import make_state
+from tests.support.compat.old_nodes import TODAY, fleet, processes
+from tests.support.compat.releases import extract
+from tests.support.processes.over_the_air import TASK, create, fleet_of, write_data
+from tests.support.waiting import WAIT_SECONDS, wait_until
+
+__all__ = ["fleet", "processes"]
+
+pytestmark = [
+    pytest.mark.broker,
+    pytest.mark.slow,
+    pytest.mark.skipif(bool(weaknesses()), reason="this kernel lacks sandbox support"),
+]
+JOB, BEHIND = "slope", ("behind-1", "behind-2")
+ADAM = TASK.replace("optim.SGD", "optim.Adam").replace(
+    "def loss(self, model, batch):",
+    "def loss(self, model, batch):\n        import time; time.sleep(0.02)",  # This spares the CPU.
+)
+
+
+def hear(fleet, node, topic, is_wanted, *said):
+    """Listen with a node's credential until a wanted message comes, and return that."""
+    (connection, events), found = fleet.connect(node, topic), []
+
+    def has_come():
+        while not events.empty():
+            match events.get():
+                case mqtt.Connected():
+                    connection.publish(said)
+                case mqtt.Received(_, frame) if is_wanted(message := unpack(frame)):
+                    found.append(message)
+        return bool(found)
+
+    try:
+        wait_until(has_come, f"a message on {topic}")
+    finally:
+        connection.stop()
+    return found[0]
+
+
+def kill_cloud(fleet):
+    lines = [line for line in fleet.logs("cloud").splitlines() if f"job {JOB}" in line]
+    aggregator = [each["pid"] for each in map(json.loads, lines) if "pid" in each][-1]
+    os.kill(aggregator, signal.SIGSTOP)  # It must not notice the end of its parent, and save.
+    fleet.processes["cloud"].kill()
+    with suppress(ProcessLookupError):
+        os.kill(aggregator, signal.SIGKILL)
+    fleet.processes["cloud"].wait(WAIT_SECONDS)
+
+
+def test_moments_pass_a_gateway_and_survive_a_killed_cloud_beside_an_agent_of_0_6(fleet, processes):
+    fleet.run("publisher", "create", "anna")
+    write_data(fleet.directory / "sample")
+    (options := fleet.directory / "job.toml").write_text('pacing = "fixed"\nkeep_journal = true')
+    create(fleet, JOB, ADAM, str(options))
+    processes.enrolled(fleet, TODAY, "edge", "edge-1")
+    processes.enrolled(fleet, extract("c47eadba"), "vehicle", "old")
+    processes.enrolled(fleet, TODAY, "vehicle", "direct")
+    for car in BEHIND:
+        cell = ("--cell", "edge-1", "--cell-patience-seconds", str(WAIT_SECONDS))
+        processes.enrolled(fleet, TODAY, "vehicle", car, *cell)
+
+    # The cloud publishes nothing without three summaries, and two must pass the gateway.
+    for car in BEHIND:
+        hear(fleet, "edge-1", topics.state(car, JOB, "edge-1"), lambda state: state.moments)
+    history, version = fleet.history(JOB), fleet.version(JOB)
+    wait_until(lambda: history.newest() > version and "old" in fleet_of(fleet, JOB), "all updates")
+    for node in ("edge-1", "direct", *BEHIND):  # Nobody is left who could report a summary.
+        assert "frame_refused" not in processes.log(node)
+        os.killpg(processes.started[node].pid, signal.SIGKILL)
+    kill_cloud(fleet)
+    killed_at = history.newest()
+
+    fleet.spawn("cloud", "cloud", "--log-json")
+    wait_until(lambda: history.newest() > killed_at + 2, "versions from the old agent's updates")
+    asking = pack(make_state("direct", job=JOB, moments=0))
+    heartbeat = Outgoing(topics.state("direct", JOB, "cloud"), asking)
+    inbox = topics.inbox("direct")
+    kept = hear(fleet, "direct", inbox, lambda each: isinstance(each, FleetMoments), heartbeat)
+    assert kept.version <= killed_at + 1, "the journal's last updates may make one more version"
+    assert kept.run_id == history.row(1)["run_id"]
+    assert kept.signature
+
+    assert "frame_refused" not in processes.log("old")
+    task = load_task(str(fleet.directory / f"{JOB}.py"))
+    found = replay(fleet.directory / "cloud" / "jobs" / JOB, layout_of(task, task.model(None)))
+    assert found.is_clean
+    assert found.first_version == 0 < killed_at < found.last_version
