@@ -260,7 +260,7 @@ def _train(driver: VehicleDriver, trainer: Trainer, steps: int) -> None:
         driver.handle(mqtt.Received(topics.inbox(uplink.state.node), pack(Pull())), 0.0)
         local = driver.worker.local.vector
         trainer.load(local[:], integers)
-        trainer.moment.follow(b"", 1.0, is_loaded=True)
+        trainer.moment.follow(b"", 1.0)
         began = time.monotonic()
         for _ in range(steps):
             trainer.step()

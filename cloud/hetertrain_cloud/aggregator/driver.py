@@ -534,6 +534,9 @@ class JobDriver:
             nodes = sorted(self.machine.members.older)[:OLDER_NAMED_MAX]
             self._log.warning("older_nodes_train", nodes=nodes, advice=advice)
         self._had_older = has_older
+        if malformed := self.machine.moments.malformed:
+            self._log.warning("moments_malformed", nodes=sorted(malformed)[:OLDER_NAMED_MAX])
+            malformed.clear()
         # One whose norm was refused is named, and changes nothing.
         num_merged = sum(weight > 0 for weight in new_version.weights)
         self._log.info(

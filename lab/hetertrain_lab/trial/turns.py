@@ -138,7 +138,7 @@ class TurnLoop:
             trainer.pull_towards(model.vector, work.options.strategy_config().proximal_mu)
             trainer.reset_optimizer()
             if work.options.sync_policy().awaits_merge:
-                trainer.moment.follow(self._moments.summary, rules.step_gain, is_loaded=True)
+                trainer.moment.follow(self._moments.summary, rules.turn_gain)
             trainer.num_steps = 0
             trainer.progress = replace(
                 self._progress.get(vehicle, Progress()), version=model.version

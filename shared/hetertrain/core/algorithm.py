@@ -130,7 +130,7 @@ def wanted_period(step_seconds: float, size: int, pace_steps: int | None, rules:
 
 def step_gain(period_steps: float, recipe: Recipe) -> float:
     """Return the factor on a node's steps with the fleet's second moment, if it makes this many
-    steps in a period. In a turn, all nodes have time for their steps, and the number is infinite.
+    steps in a period. A slow node's updates would otherwise count in proportion to its speed.
     """
     rules, lacking = recipe.second_moment, recipe.sending.period_steps / max(period_steps, 1.0)
     return rules.step_gain * min(sqrt(max(lacking, 1.0)), rules.slow_gain_max)

@@ -1,8 +1,8 @@
 """A *summary* of a model's mean squared gradients, from which Adam's second moment is rebuilt.
 
 Adam divides gradients by their own size. If each node did that, one that the model fits badly would
-move it no further than one that it fits well. So nodes share one scale, as in FedAdamW (Liu et al.
-2025, arXiv 2510.27486). ``aggregation.moment_pool`` combines their summaries.
+move it no further than one that it fits well. So nodes share one scale, as in FedAdamW (arXiv
+2510.27486). ``aggregation.moment_pool`` combines their summaries.
 
 A summary is a float32 vector with the means of each parameter's rows and columns, as Adafactor
 keeps them (Shazeer and Stern 2018). NaN stands for a tensor that the node has not trained.

@@ -255,31 +255,38 @@ class SecondMoment:
     """How nodes that train with Adam share one scale for their gradients (``moments``)."""
 
     seed_steps: int = 16
-    """A node that loads a model measures its gradient and returns to the fleet's moment, if it has
-    made this many steps since it last did. Doing so for each update would only cost bytes."""
+    """On a new version, a node measures its gradient and returns to the fleet's moment, if it has
+    made this many steps since it last did. Doing so more often only costs bytes and CPU time."""
     bytes_share: float = 0.05
     """After its first, a node's summaries take at most this share of its updates' bytes."""
     prior_steps: int = 200
     """The fleet's moment weighs as much as this many of the node's own gradients."""
+    warm_up: float = 0.7
+    """Step k of a new optimiser is shortened by this share to the power of k. Without momentum to
+    damp them, full steps would overshoot at a high learning rate."""
     step_gain: float = 1.5
     """Steps with the fleet's moment are this many times as long. That moment includes the
     differences between nodes, and lags behind a falling loss, so it would slow most nodes down."""
+    turn_gain: float = 1.75
+    """This replaces ``step_gain`` in turns, each of which loses steps to the warm-up."""
     slow_gain_max: float = 2.0
     """A node with fewer steps in a period than ``Sending.period_steps`` lengthens them by the root
     of that ratio, up to this factor. Its data would otherwise count for little."""
     step_rates_max: float = 5.0
     """A node raises a tensor's moment until its first step is at most this many learning rates, as
     a root mean square."""
-    foreign_factor: float = 1000.0
-    """A tensor whose squared gradients exceed the fleet's by this factor keeps its own scale, and
-    is left out of the fleet's."""
+    own_scale_factor: float = 1e5
+    """A tensor keeps its own scale if its squared gradients differ from the fleet's by this factor,
+    as with a sensor in the wrong unit. The first car in the frost must stay below it."""
+    outlier_factor: float = 1000.0
+    """The fleet's mean leaves out a tensor that exceeds the median by this factor."""
     pool_nodes: int = 16
     """The fleet's moment is a mean over this many nodes, which have reported last."""
     nodes_min: int = 3
     """With fewer nodes there is no majority, and each keeps its own moment."""
     node_medians: float = 2.0
     """One node adds at most this many medians to that mean."""
-    smoothing: float = 0.85
+    smoothing: float = 0.9
     """The running mean keeps this share of its value at each version with new summaries. A scale
     that followed the gradients at once would make a high learning rate oscillate."""
     drift_octaves: float = 0.5

@@ -8,7 +8,7 @@ state.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
 from contextlib import AbstractContextManager, nullcontext
 from inspect import unwrap
 from math import inf, isfinite, isnan, sqrt
@@ -38,8 +38,6 @@ MOMENTUM_RATES_MAX = 3.0
 """After seeding, the momentum from before moves a value by at most this many learning rates."""
 BIAS_MIN = 0.1
 """A first moment whose bias towards zero is below this share is no longer corrected."""
-OWN_STEPS = "own_steps"
-"""This key of a seeded state counts the gradients in its first moment, which ``step`` cannot."""
 
 Entries = dict[str, Any]
 """An optimiser's parameter group, or its state for one parameter."""
@@ -57,6 +55,8 @@ class SharedMoment:
         self._fleet: Means | None = None
         self._content, self._gain, self._has_news = b"", 0.0, False
         self._is_compiled = False
+        self._young: dict[Tensor, int] = {}
+        """The number of gradients in each seeded first moment that still has a bias."""
         self.rules = RECIPE.second_moment
         self.restart()
 
@@ -64,17 +64,20 @@ class SharedMoment:
         """Measure each tensor's next gradient, and seed its state again."""
         self._pending, self._steps = set(self._factors), 0
         self._optimizers: dict[Tensor, Optimizer] = {}
+        self._settled: set[Optimizer] = set()
+        """Optimisers whose steps need nothing more until the next restart."""
         self._own[:] = np.nan
 
-    def follow(self, summary: bytes, gain: float, *, is_loaded: bool) -> None:
+    def follow(self, summary: bytes, gain: float, *, is_new: bool = False) -> None:
         """Prepare for an order.
 
         Args:
             summary: the fleet's; if it is empty or malformed, optimisers keep their own moments.
             gain: the factor on steps with the fleet's moment; 0 turns off the summaries too.
-            is_loaded: whether the order starts from a newly loaded model.
+            is_new: whether the order starts from a new version. Later gradients would be too small,
+                because the model has adapted to the node's data by then.
         """
-        if (summary and not self._content) or (is_loaded and self._steps >= self.rules.seed_steps):
+        if (summary and not self._content) or (is_new and self._steps >= self.rules.seed_steps):
             self.restart()
         if summary != self._content:
             self._content, self._fleet = summary, decode_summary(summary, self._own.size)
@@ -97,7 +100,7 @@ class SharedMoment:
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
         if torch.compiler.is_compiling():  # Each step's hook would make it compile again.
             self._is_compiled = True
-        if self._is_compiled or not _is_supported(optimizer):
+        if self._is_compiled or optimizer in self._settled or not _is_supported(optimizer):
             return None
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is None:
@@ -111,13 +114,18 @@ class SharedMoment:
     def _prepare(self, optimizer: Optimizer) -> None:
         if getattr(optimizer, "found_inf", False):  # A GradScaler has a fused step skipped.
             return
-        for group, parameter in _trained(optimizer):
-            if parameter in self._factors:
+        is_settled = True
+        for group in optimizer.param_groups:
+            shared = [p for p in group["params"] if p in self._factors]
+            trained = [each for each in shared if _takes_moment(group, each)]
+            for parameter in trained:
                 self._claim(optimizer, parameter)
-            if parameter in self._pending:
-                self._start(optimizer, group, parameter)
-            if OWN_STEPS in (state := optimizer.state.get(parameter, {})):
-                _correct_bias(optimizer, group, parameter, state)
+                if parameter in self._pending:
+                    self._start(optimizer, group, parameter)
+            self._correct_bias(optimizer, group, trained)
+            is_settled &= not any(each in self._young or each in self._pending for each in shared)
+        if is_settled:
+            self._settled.add(optimizer)
 
     def _claim(self, optimizer: Optimizer, parameter: Tensor) -> None:
         """Give up a tensor that a second optimiser trains, because each loss has its own scale."""
@@ -140,14 +148,43 @@ class SharedMoment:
         fleet = self._fleet[factors.start : factors.end]
         if isnan(usual := _level(fleet, factors)):
             return
-        if level > rules.foreign_factor * usual:
+        if max(level, usual) > rules.own_scale_factor * min(level, usual):
             moment = _product(own, factors, parameter)
         else:
             moment = _product(fleet / self._gain**2, factors, parameter)
             if not isfinite(mean := float(moment.mean())):
                 return
             moment += max(0.0, level / rules.step_rates_max**2 - mean)
-        _seed(optimizer, group, parameter, moment, rules)
+        steps = _seed(optimizer, group, parameter, moment, rules)
+        if steps < rules.prior_steps and not isinstance(optimizer, optim.NAdam):
+            self._young[parameter] = steps
+
+    def _correct_bias(self, optimizer: Optimizer, group: Entries, trained: list[Tensor]) -> None:
+        """Scale young first moments so that they have only the bias of ``rules.warm_up``.
+
+        The raised step count turns off Adam's own correction, and a turn would end before its steps
+        had reached their full length.
+        """
+        beta, alike = float(group["betas"][0]), defaultdict[tuple[int, int], list[Tensor]](list)
+        for parameter in trained:
+            if (steps := self._young.pop(parameter, None)) is not None:
+                # A lower count shows a state that was reset since it was seeded.
+                count = int(optimizer.state[parameter].get("step", 0))
+                if beta ** (steps + 1) >= BIAS_MIN and count >= self.rules.prior_steps:
+                    self._young[parameter] = steps + 1
+                    alike[steps, count].append(parameter)
+        for (steps, count), parameters in alike.items():
+            before, after = (_boost(beta, steps + i, count + i, self.rules) for i in (0, 1))
+            moments = [optimizer.state[each]["exp_avg"] for each in parameters]
+            gradients = [_gradient(optimizer, group, each) for each in parameters]
+            torch._foreach_mul_(moments, after / before)
+            torch._foreach_add_(moments, gradients, alpha=(after - 1) * (1 - beta) / beta)
+
+
+def _boost(beta: float, steps: int, count: int, rules: SecondMoment) -> float:
+    """Return the factor on a first moment of ``steps`` gradients whose state says ``count``."""
+    warmed = 1 - min(beta, rules.warm_up) ** steps
+    return warmed * (1 - beta**count) / (1 - beta**steps) if steps else 1.0
 
 
 def _is_supported(optimizer: Optimizer) -> bool:
@@ -158,15 +195,12 @@ def _is_supported(optimizer: Optimizer) -> bool:
     return unwrap(type(optimizer).step) in _STEPS and not has_hooks
 
 
-def _trained(optimizer: Optimizer) -> Iterator[tuple[Entries, Tensor]]:
-    """Yield the tensors of this step whose state can take any moment. The fleet's may be zero,
-    which needs an ``eps``, or beyond the range of float16.
+def _takes_moment(group: Entries, parameter: Tensor) -> bool:
+    """Tell whether a tensor has a gradient, and a state that can take any moment. The fleet's may
+    be zero, which needs an ``eps``, or beyond the range of float16.
     """
-    for group in optimizer.param_groups:
-        for parameter in group["params"]:
-            is_dense = parameter.grad is not None and not parameter.grad.is_sparse
-            if is_dense and group["eps"] and parameter.dtype != torch.float16:
-                yield group, parameter
+    is_dense = parameter.grad is not None and not parameter.grad.is_sparse
+    return is_dense and bool(group["eps"]) and parameter.dtype != torch.float16
 
 
 def _gradient(optimizer: Optimizer, group: Entries, parameter: Tensor) -> Tensor:
@@ -203,8 +237,10 @@ def _product(means: Means, factors: Factors, parameter: Tensor) -> Tensor:
 
 def _seed(
     optimizer: Optimizer, group: Entries, parameter: Tensor, moment: Tensor, rules: SecondMoment
-) -> None:
-    """Make a state look as if ``rules.prior_steps`` gradients had led to this second moment."""
+) -> int:
+    """Make a state look as if ``rules.prior_steps`` gradients had led to this second moment, and
+    return the step count that it had.
+    """
     state = optimizer.state[parameter]
     first_beta, second_beta = map(float, group["betas"])
     seconds = ("exp_avg_sq", "max_exp_avg_sq") if group.get("amsgrad") else ("exp_avg_sq",)
@@ -214,32 +250,14 @@ def _seed(
         state.update({key: torch.zeros_like(parameter) for key in ("exp_avg", *seconds)})
         if isinstance(optimizer, optim.NAdam):
             state["mu_product"] = torch.ones_like(state["step"])
-    is_corrected_by_step = not isinstance(optimizer, optim.NAdam)
     if steps := int(state["step"]):
-        if is_corrected_by_step:
-            state["exp_avg"].mul_((1 - first_beta**rules.prior_steps) / (1 - first_beta**steps))
+        filled = 1 - first_beta**rules.prior_steps
+        if not isinstance(optimizer, optim.NAdam):  # Its bias correction does not read the count.
+            state["exp_avg"].mul_(_boost(first_beta, steps, rules.prior_steps, rules))
         # A rare row keeps its momentum for a while, but the fleet may have no scale for it.
-        bound = moment.sqrt().mul_(MOMENTUM_RATES_MAX).to(parameter)
+        bound = moment.sqrt().mul_(MOMENTUM_RATES_MAX * filled).to(parameter)
         state["exp_avg"].clamp_(-bound, bound)
-    if is_corrected_by_step:
-        state.setdefault(OWN_STEPS, torch.tensor(steps))
     state["step"].fill_(rules.prior_steps)
     for key in seconds:
-        state[key].copy_(moment).mul_(1 - second_beta**rules.prior_steps)
-
-
-def _correct_bias(optimizer: Optimizer, group: Entries, parameter: Tensor, state: Entries) -> None:
-    """Give the next gradient the weight in the first moment that a fresh optimiser would give it.
-
-    The raised step count turns off Adam's own correction, and a turn would end before its steps
-    had reached their full length.
-    """
-    beta, steps = float(group["betas"][0]), int(state[OWN_STEPS])
-    count = float(state["step"])
-    if beta ** (steps + 1) < BIAS_MIN or not count:  # The task may have reset the state.
-        del state[OWN_STEPS]
-        return
-    state[OWN_STEPS].fill_(steps + 1)
-    kept = (1 - beta**steps) / (1 - beta ** (steps + 1)) * (1 - beta ** (count + 1))
-    gradient, filled = _gradient(optimizer, group, parameter), 1 - beta**count
-    state["exp_avg"].mul_(kept / filled).add_(gradient, alpha=filled - kept)
+        state[key].copy_(moment * (1 - second_beta**rules.prior_steps))
+    return steps

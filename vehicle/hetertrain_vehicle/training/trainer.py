@@ -206,7 +206,8 @@ class Trainer:
         after a plateau. They are rewound after a long turn's extra steps, of which only a share
         counts; else they would run out too early.
         """
-        self.moment.follow(command.moments, command.moment_gain, is_loaded=command.has_start)
+        is_new = command.version != self.version
+        self.moment.follow(command.moments, command.moment_gain, is_new=is_new)
         if self._before_extra is not None and not command.is_extra:
             self.progress = self._before_extra
         version, is_other_run = max(command.version, 0), command.run_id != self._run_id

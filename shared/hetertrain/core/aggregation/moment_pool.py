@@ -32,6 +32,8 @@ class MomentPool:
     """The published mean; empty until enough nodes have reported."""
     version: int = 0
     """The version with which ``summary`` was published."""
+    malformed: set[str] = field(default_factory=set)
+    """Nodes whose summaries could not be read, until the driver has reported them."""
     _samples: dict[str, tuple[int, Vector]] = field(default_factory=dict)
     """Each node's newest summary with its base version, in the order of arrival."""
     _mean: Vector | None = None
@@ -41,11 +43,13 @@ class MomentPool:
         """Take the summary of a merged update in place of its node's last, if it is well-formed."""
         if not summary or base_version < self.first_base:
             return
-        if (values := decode_summary(summary, summary_size(self.plan))) is not None:
-            self._samples.pop(node, None)
-            self._samples[node], self._has_news = (base_version, values), True
-            if len(self._samples) > rules.pool_nodes:
-                del self._samples[next(iter(self._samples))]
+        if (values := decode_summary(summary, summary_size(self.plan))) is None:
+            self.malformed.add(node)
+            return
+        self._samples.pop(node, None)
+        self._samples[node], self._has_news = (base_version, values), True
+        if len(self._samples) > rules.pool_nodes:
+            del self._samples[next(iter(self._samples))]
 
     def publish(self, version: int, left_out: Collection[str], rules: SecondMoment) -> None:
         """Update the mean for a new version, and publish it if it has drifted or is getting old."""
@@ -57,7 +61,7 @@ class MomentPool:
         if self._mean is not None:
             # After the loss has changed, or most of the first nodes were faulty, it starts again.
             old, new = _levels(np.stack((self._mean, mean)), self.plan)
-            is_kept = _spread(old <= rules.foreign_factor * new, self.plan)
+            is_kept = _spread(old <= rules.outlier_factor * new, self.plan)
             mean += np.where(is_kept, rules.smoothing * (self._mean - mean), 0)
         self._mean, self._has_news = mean, False
         before = decode_summary(self.summary, mean.size)
@@ -102,7 +106,7 @@ def robust_mean(samples: Vector, plan: dict[str, Factors], rules: SecondMoment) 
     """
     levels = _levels(samples, plan)
     usual, has_quorum = _lower_median(levels), (levels >= 0).sum(axis=0) >= rules.nodes_min
-    is_counted = _spread((levels <= rules.foreign_factor * usual) & has_quorum, plan)
+    is_counted = _spread((levels <= rules.outlier_factor * usual) & has_quorum, plan)
     values, counts = np.where(is_counted, samples, np.nan), is_counted.sum(axis=0)
     medians = np.maximum(_lower_median(values), _spread(usual, plan))
     sums = np.nansum(np.minimum(values, rules.node_medians * counts * medians), axis=0)

@@ -512,8 +512,10 @@ class Worker:
     def _moment_gain(self) -> float:
         if not self.policy.awaits_merge:  # The other schemes stay as they were published.
             return 0.0
+        if self.duty is not Duty.PACED:
+            return self.recipe.second_moment.turn_gain
         steps, step_seconds = inf, self.cadence.step_seconds
-        if self.duty is Duty.PACED and self.policy.pace_steps is None and step_seconds:
+        if self.policy.pace_steps is None and step_seconds:
             steps = self._pace.period_seconds / step_seconds
         return algorithm.step_gain(steps, self.recipe)
 

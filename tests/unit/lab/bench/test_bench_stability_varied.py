@@ -149,3 +149,13 @@ def test_the_baseline_in_turns_learns_from_short_turns(monkeypatch: pytest.Monke
 
     assert outcome.final < outcome.first
     assert 0 < outcome.steps <= outcome.versions * RECIPE.schedule.turn_steps
+
+
+@pytest.mark.slow
+def test_a_task_stands_beside_pooled_training(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(FLEETS, "short", replace(FLEETS["short"], seconds=6))
+    jobs = [("climates", "short", side, 1) for side in SIDES]
+
+    (row,) = summary({job: run_task(*job) for job in jobs})["tasks"]
+
+    assert row["error_over_pooled"] == row["error"] / row["pooled_error"] > 1

@@ -139,7 +139,7 @@ def test_only_the_newest_reporters_count_and_none_of_long_ago():
     assert published([1, 1], pool, RULES.age_versions + 1) is None
 
 
-@pytest.mark.parametrize(("level", "versions"), [(2.0**-20, 1), (2.0**20, 10), (1 / 64, 40)])
+@pytest.mark.parametrize(("level", "versions"), [(2.0**-20, 1), (2.0**20, 15), (1 / 64, 60)])
 def test_the_scale_follows_a_loss_that_changes_on_all_cars(level, versions):
     published([1] * 3, pool := MomentPool(PLAN))
     found = [published([level] * 3, pool, 2 + each) for each in range(versions)]
@@ -179,7 +179,9 @@ def test_updates_from_before_other_parameters_or_another_run_set_no_scale(policy
 
 def test_an_update_with_a_malformed_summary_is_merged():
     update = replace(make_update("car", 1), moments=b"\xff")
-    assert not pooling_aggregator().handle(update, 0.0).verdict.is_refusal
+    cloud = pooling_aggregator()
+    assert not cloud.handle(update, 0.0).verdict.is_refusal
+    assert cloud.moments.malformed == {"car"}
 
 
 def test_a_partial_has_few_summaries_unpacked_and_only_those_of_its_contributors(monkeypatch):

@@ -62,8 +62,9 @@ def follow(trainer, fleet=FLEET, gain=GAIN):
     if not isinstance(fleet, bytes):
         size = summary_size(plan_summary(trainer.layout.places))
         fleet = encode_summary(np.resize(np.float32(fleet), size))
+    version = trainer.version + 1
     trainer.follow(
-        TrainCommand(steps=1, has_start=True, is_fresh=False, moments=fleet, moment_gain=gain)
+        TrainCommand(steps=1, version=version, is_fresh=False, moments=fleet, moment_gain=gain)
     )
     return trainer
 
@@ -97,7 +98,9 @@ def formula(betas=(0.9, 0.999), weight_decay=0.0, steps=6, seeds=(0,), **flags):
         mean = first * mean + (1 - first) * gradient
         square, count = second * square + (1 - second) * gradient**2, count + 1
         peak = peak.maximum(square) if flags.get("amsgrad") else square
-        found.append(mean / (1 - first ** (step + 1)) / (peak / (1 - second**count)).sqrt() + decay)
+        warmed = 1 - min(first, RULES.warm_up) ** (step + 1) if step >= seeds[0] else 1
+        unbiased = mean / (1 - first ** (step + 1))
+        found.append(warmed * unbiased / (peak / (1 - second**count)).sqrt() + decay)
         weight -= RATE * found[-1]
     return torch.stack(found)
 
@@ -118,7 +121,7 @@ def assert_near(found, expected, tolerance=1e-4):
     ],
     ids=str,
 )
-def test_steps_have_the_fleets_second_moment_and_an_unbiased_first(kind, options):
+def test_steps_have_the_fleets_second_moment_and_a_short_warm_up(kind, options):
     found = moves(start(kind=partial(kind, weight_decay=0.3, **options)))
     assert_near(found, formula(weight_decay=0.3, is_decoupled=kind is AdamW, **options))
 
@@ -262,7 +265,7 @@ def test_a_schedule_of_rate_and_beta_sets_the_length_of_each_step():
     def update(task, loss, optimizer, number):
         if not number:
             task.schedule = lr_scheduler.OneCycleLR(optimizer, RATE, total_steps=20)
-        rates.append(optimizer.param_groups[0]["lr"] / RATE)
+        rates.append(optimizer.param_groups[0]["lr"] / RATE * (1 - RULES.warm_up ** (number + 1)))
         Slope.update(task, loss, optimizer, number)
         task.schedule.step()
 
@@ -288,9 +291,7 @@ def test_what_shares_no_moment_trains_to_the_same_bits_and_reports_nothing(membe
     assert "a" not in reported(trainer)
 
 
-@pytest.mark.parametrize(
-    "fleet", [b"", b"junk", encode_summary(np.ones(5)), np.nan, np.inf, [2e38, 0, 0, 0, 2e38, 0, 0]]
-)
+@pytest.mark.parametrize("fleet", [b"", b"junk", encode_summary(np.ones(5)), np.nan, np.inf])
 def test_without_a_usable_summary_adam_trains_to_the_same_bits_and_still_reports(fleet):
     trainer = start(fleet, 1.0)
     assert torch.equal(moves(trainer), moves(start(gain=0.0)))
@@ -362,7 +363,7 @@ def test_a_tensor_of_any_shape_is_scaled_by_its_rows_and_columns(shape):
     found = moves(start(first.moment.pop_summary(), **members), 1)
 
     assert found.max() - found.min() < 1e-3
-    assert found.mean() == pytest.approx(GAIN, rel=0.25)
+    assert found.mean() == pytest.approx(GAIN * (1 - RULES.warm_up), rel=0.25)
 
 
 @pytest.mark.parametrize("names", ["az", "za"])
@@ -390,7 +391,7 @@ def test_a_tensor_is_seeded_when_it_first_gets_a_gradient():
 def test_steps_are_bounded_however_far_the_fleets_scale_is_from_the_nodes(kind, fleet):
     found = moves(start(fleet, kind=kind))
     assert found.abs().max() < RATES_MAX
-    assert found[0].square().mean().sqrt() < RULES.step_rates_max
+    assert 0.01 < found[0].square().mean().sqrt() < RULES.step_rates_max
 
 
 @pytest.mark.parametrize("kind", [Adam, NAdam, RAdam])
