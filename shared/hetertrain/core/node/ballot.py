@@ -31,6 +31,7 @@ class Ballot:
         self._loss_sum, self._loss_steps = 0.0, 0
         self._extra_sum, self._extra_steps = 0.0, 0
         """The part of these that is from a long turn's extra steps."""
+        self._shares_moments = False
 
     @property
     def wants_short_turns(self) -> bool:
@@ -57,6 +58,7 @@ class Ballot:
 
     def on_report(self, report: Trained, *, is_extra: bool) -> None:
         """Add a slice's loss to that of the next update."""
+        self._shares_moments |= bool(report.moments)
         if report.loss is None:
             return
         self._loss_sum += report.loss * report.steps
@@ -82,7 +84,9 @@ class Ballot:
             self._first = short_loss if self._first is None else self._first
             if extra >= self._rules.turn_steps:
                 losses = self._first, short_loss, self._extra_sum / extra
-                has_fitted = algorithm.has_fitted_at_once(*losses, self._rules)
+                has_fitted = algorithm.has_fitted_at_once(
+                    *losses, self._rules, shares_moments=self._shares_moments
+                )
                 self._num_fitted = self._num_fitted + 1 if has_fitted else 0
         if steps:
             for plateau in (self.plateau, self._long) if rests else (self.plateau,):
