@@ -33,7 +33,7 @@ class Schedule:
     turn_fitted_share: float = 0.2
     """Short turns suffice if a node begins its long ones with less than this share of its first
     loss, and their extra steps have less than this share of that loss again."""
-    turn_fitted_share_adam: float = 0.4
+    turn_fitted_share_adam: float = 0.3
     """This replaces the second share for a node that shares Adam's second moment. Its steps shrink
     with its gradients, so the extra ones gain less."""
     turn_seconds_max: float = 120.0
