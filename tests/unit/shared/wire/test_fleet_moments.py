@@ -1,4 +1,4 @@
-"""Who is sent the fleet's second moment, and which one a node keeps."""
+"""Tests of how the fleet's second moment is delivered, verified and replaced."""
 
 from dataclasses import replace
 
