@@ -409,7 +409,8 @@ class GatewayDriver:
         self._follow(invitation, now)
         self.cell.tick(now)
         if not self._stores.failure:
-            self.store.note(INVITATION_NOTE, json.dumps(asdict(invitation)), can_wait=True)
+            timeless = replace(invitation, sent_at=0)
+            self.store.note(INVITATION_NOTE, json.dumps(asdict(timeless)), can_wait=True)
 
     def _follow(self, invitation: Invitation, now: float) -> None:
         self.turns.follow(invitation, now)

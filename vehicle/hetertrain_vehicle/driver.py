@@ -427,6 +427,7 @@ class VehicleDriver(Driver):
                 mode=self.participation.mode,
                 need=self._need(),
                 wants_short_turns=self.participation.ballot.wants_short_turns,
+                worked_at=self.participation.worked_at,
                 awaits=worker.unmerged.awaited,
                 doing=doing or doing_now,
                 waiting_for=waiting_for[:500],
@@ -632,7 +633,7 @@ class VehicleDriver(Driver):
         content = pack(update)
         # One copy of the payload is enough.
         self.worker.in_flight = unpack_as(Update, content, is_verified=True)
-        self.participation.published()
+        self.participation.published(now)
         self._is_storing = True
         self._outbox.put(
             update.seq, content, self.uplink.state.cell if self.uplink.is_connected else ""

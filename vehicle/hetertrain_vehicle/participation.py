@@ -48,6 +48,10 @@ class Participation:
         self._offline_steps_max: int = noted.get("offline_steps_max", 0)
         self._offline_codec: int = noted.get("codec", uplink.codec)
         """What the aggregator of the last trip accepted."""
+        self.worked_at: int = noted.get("worked_at", 0)
+        """As in ``NodeState``."""
+        self._epoch: float | None = None
+        """The cloud's time when our clock showed 0; None: no invitation has told it."""
         self._path = store.path.with_name(MODEL_FILE)
         self._cache = ModelCache(self._path, store.write_file, log)
         self._keep_at, self._is_unkept = -inf, False
@@ -90,6 +94,8 @@ class Participation:
         if not self.takes_turns:
             return
         self.offline_at, self._awaits_model = inf, False
+        if invitation.sent_at:
+            self._epoch = invitation.sent_at - now
         self.ballot.on_decay(invitation.decayed_at)
         model, worker = self._uplink.model, self._worker
         if invitation.mode == Mode.REST:
@@ -143,7 +149,7 @@ class Participation:
         """Add a slice's loss to that of the next update."""
         self.ballot.on_report(report, is_extra=self._worker.turn.is_extra)
 
-    def published(self) -> None:
+    def published(self, now: float) -> None:
         """Judge the update that is being stored; the note goes into its transaction."""
         if not self.takes_turns:
             return
@@ -152,6 +158,8 @@ class Participation:
         has_loss = self.ballot.on_update(examples, rests=rests, is_short_turn=is_short_turn)
         if self._uplink.kept is not None:
             self._offline_steps = 0
+        if rests and self._epoch is not None:
+            self.worked_at = int(self._epoch + now)
         if rests or (has_loss and not self.plateau.window_updates):
             self._note()
 
@@ -180,6 +188,8 @@ class Participation:
             "offline_steps_max": self._offline_steps_max,
             "codec": self._offline_codec,
         }
+        if self.worked_at:
+            noted["worked_at"] = self.worked_at
         self._store.note(self._name, json.dumps(noted))
 
 

@@ -10,6 +10,7 @@ the same sums.
 
 from __future__ import annotations
 
+import json
 import sqlite3
 from collections import Counter
 from collections.abc import Callable
@@ -29,7 +30,7 @@ from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, Bundle, Content, NodeState, PartialSums
 from hetertrain.core.pacing.period import Period
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
-from hetertrain.core.recipe import RECIPE, Recipe
+from hetertrain.core.recipe import HOUR, RECIPE, Recipe
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
 from hetertrain.errors import FrameError, SettingsError
 from hetertrain.link.cell import Cell, Refusal
@@ -65,6 +66,7 @@ CHECKPOINT_CUTS_MAX = 50
 """A large model's checkpoints are spaced in time, but a restart repeats only this many versions."""
 FLEET_VERSIONS = 1024
 """After a restart, the fleet is whoever contributed to so many versions."""
+FLEET_NOTE = "fleet"
 VERSIONS_AHEAD_MAX = 32
 """How many versions are skipped after a power cut; fewer go out before they are durable."""
 STALLED_SECONDS = 15.0
@@ -110,7 +112,7 @@ class JobDriver:
         ``timings`` names the fields of ``policy`` that follow the fleet's step time.
 
         ``on_version`` hears of the first version and each new one. ``wall_seconds`` is the time of
-        day, in seconds since 1970; it is written down, and nothing depends on it. ``keep_journal``
+        day, in seconds since 1970; it is written down, and dates the turns. ``keep_journal``
         keeps every update, so that a replay can repeat the whole job. ``package``: the SHA-256 of
         what has the task's code, to be noted with each version. Where it, ``code_number`` or
         ``generation`` is not the newest version's, the job goes on as ``CodeChange`` says.
@@ -124,6 +126,7 @@ class JobDriver:
         try_strategy(strategy)
         self._strategy, self._weights, self._recipe = strategy, weights, recipe
         self._layout = layout
+        self._may_gather = "cut_seconds" in timings
         self.turns = downlink.turns
         """Decides which nodes train."""
         self.turns.recipe = downlink.broadcaster.recipe = recipe
@@ -259,9 +262,21 @@ class JobDriver:
         does.
         """
         self.store.start(writer, now)
+        self.turns.epoch, roster = self._wall_seconds() - now, self.turns.roster
+        roster.former_size, hours = json.loads(self.store.noted(FLEET_NOTE) or "[0, 0]")
+        roster.former_until = now + hours * HOUR
         for node, at in self.versions.history.contributors(FLEET_VERSIONS).items():
             self.turns.worked((node,), now - max(0.0, self._wall_seconds() - at))
         self.cell.announce(self.machine.model(), now)
+
+    def _note_fleet(self, now: float) -> None:
+        """Keep a large fleet's size for a restart, with the hours for which it is to count."""
+        roster, rules = self.turns.roster, self._recipe.schedule
+        is_complete = len(roster.members) >= roster.former_size
+        seconds = rules.fleet_seconds if is_complete else roster.former_until - now
+        text = json.dumps([roster.size, seconds // HOUR]) * (roster.size > rules.cohort_nodes)
+        if text != (self.store.noted(FLEET_NOTE) or ""):
+            self.store.note(FLEET_NOTE, text, can_wait=True)
 
     def take_over(self, before: Cell, now: float) -> None:
         """Copy the online nodes from the previous driver's cell on the same link; call after
@@ -433,6 +448,8 @@ class JobDriver:
             self._adapt_weights()
         # Agents of 0.2.0, which take no turns, may be behind a gateway, and need synchronisations.
         self.machine.skips_syncs = self.turns.is_apart and not self.machine.members.older
+        is_crowded = self.turns.is_apart and self.turns.is_large
+        self.machine.gather_turns(self._may_gather and is_crowded, now)
         accepted_into = self.machine.checkpoint.version
         ready = self.machine.handle(event, now)
         self._machine_wakes_at = ready.wake_at if ready.wake_at is not None else now + IDLE_SECONDS
@@ -476,6 +493,7 @@ class JobDriver:
             self._add_version(new_version, now)
             for node in (each.node for each in new_version.contributions):
                 self.turns.worked((node,), now, is_relayed=node not in new_version.senders)
+            self._note_fleet(now)
         save = self._take_snapshot(model, now)
         announce = partial(self.cell.announce, model)
 

@@ -178,7 +178,7 @@ class _Job:
         self._has_answered |= present
 
     def _is_together(self, now: float, crowd: int) -> bool:
-        if not algorithm.are_together(crowd, self._workload.vehicles, RULES):
+        if not algorithm.are_together(crowd, self._workload.vehicles):
             self._met_at = inf
             return False
         self._met_at = min(self._met_at, now)
@@ -223,7 +223,7 @@ class _Job:
                 self._done[index] += 1 / self._updates_to_plateau(steps, self._examples[index])
                 if self._plateau_at is not None:
                     age = worked_at - self._plateau_at
-                    self._pauses[index] = algorithm.plateau_pause(age, work.vehicles, grows, RULES)
+                    self._pauses[index] = algorithm.plateau_pause(age, grows, RULES)
                 day.turns += 1 / self._count
                 day.turn_steps += steps / self._count
 

@@ -90,7 +90,7 @@ class Costs:
     def continuous_text(self) -> str:
         """Sentences that say what continuous training costs, and which options bound it."""
         work, rate = self.workload, rounded(self.continuous_megabytes_per_hour)
-        crowd = min(work.vehicles // 2 + 1, RULES.cohort_nodes)
+        crowd = work.vehicles // 2 + 1
         limit = "The vehicle setting megabytes_per_month is a hard limit"
         if not work.options.turn_steps():
             return (
@@ -98,7 +98,7 @@ class Costs:
                 f"{limit}. Vehicles rest between turns if you leave the job options pacing, "
                 "policy, pace_seconds and max_versions unset."
             )
-        cohort = f" At most {crowd} train at a time." * (work.vehicles > 2 * RULES.cohort_nodes)
+        cohort = f" At most {RULES.cohort_nodes} train at a time." * (crowd > RULES.cohort_nodes)
         return (
             f"With at least {many(crowd, 'vehicle')} online, training is continuous until the loss "
             f"stops falling, and costs a vehicle {rate} MB an hour.{cohort} When the loss stops is "

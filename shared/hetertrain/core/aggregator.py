@@ -72,7 +72,7 @@ from hetertrain.core.messages import (
     Update,
     Verdict,
 )
-from hetertrain.core.pacing.period import UPDATES_PER_SECOND, Period
+from hetertrain.core.pacing.period import UPDATES_PER_SECOND, Period, gather_seconds
 from hetertrain.core.policy import JobConfig, Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.recipe import Recipe
 from hetertrain.core.strategies import StrategyConfig
@@ -218,6 +218,12 @@ class Aggregator(Collector):
             self._crowd = max(members.num_active, self._crowd if before else 0)
         elif members.sync is None:
             self._sync_due_at = None
+
+    def gather_turns(self, is_wanted: bool, now: float) -> None:
+        """Begin or end to space the versions of overlapping turns; see ``gather_seconds``."""
+        if self.period.gathers_turns and not is_wanted and self._cut_due_at is not None:
+            self._cut_due_at = now
+        self.period.gathers_turns = is_wanted
 
     def turn_weights(self, usual: WeightPolicy) -> WeightPolicy:
         """Return the weights for nodes that take turns."""
@@ -538,6 +544,8 @@ class Aggregator(Collector):
     def _next_cut_at(self, now: float) -> float:
         """Return when the open version, which has updates, will be cut if no more come."""
         num_nodes, due_at = self.open.num_nodes, self._cut_due_at
+        if self.period.gathers_turns and self.members.num_active and self._newest_at is not None:
+            return max(now, self._newest_at + gather_seconds(self.policy))
         if due_at is None:
             # What a replay brought back waits from now on.
             due_at = now + self.paced_policy.cut_seconds

@@ -7,7 +7,7 @@ The numbers are in ``recipe``. The state machines keep the state, and call these
     3. how an update counts     aggregation.update, aggregation.statistics
     4. how the server steps     aggregator, aggregation.fleet_step, aggregation.momentum
 
-A *fleet* is whoever took part lately. It is *together* while enough of it can train at once, and
+A *fleet* is whoever took part lately. It is *together* while most of it can train at once, and
 then trains continuously. Otherwise it is *apart*, and each node takes *turns* of one update. An
 update's *lag* is the number of versions made since the one that it started from.
 
@@ -36,11 +36,11 @@ FACTOR_GRID = 1 << 20
 # 1. Who trains
 
 
-def are_together(able: int, fleet: int, rules: Schedule) -> bool:
+def are_together(able: int, fleet: int) -> bool:
     """Tell whether ``able`` nodes may train continuously. Too few would overwrite what the rest of
     the ``fleet`` has learnt.
     """
-    return 2 * able > fleet or able >= rules.cohort_nodes
+    return 2 * able > fleet
 
 
 def long_turn_steps(examples: int, least: int, most: int, rules: Schedule) -> int:
@@ -91,8 +91,29 @@ def long_turn_stopping(rules: Stopping, schedule: Schedule) -> Stopping:
 
 
 def turn_interval(fleet: int, rules: Schedule) -> float:
-    """Return the most seconds until a node's next turn. A small fleet's turns can come sooner."""
-    return rules.turn_interval_seconds * max(1.0, fleet / rules.turn_nodes)
+    """Return the seconds until a node is due again while the job improves. They grow only in a
+    fleet so large that half of it is not admitted by then. A small fleet's can be fewer.
+    """
+    rate = turns_per_second(0.0, False, rules)
+    return max(rules.turn_interval_seconds, fair_interval(fleet, rate))
+
+
+def turns_per_second(pause: float, is_together: bool, rules: Schedule) -> float:
+    """Return how many turns a fleet of more than ``rules.turn_nodes`` may begin in a second.
+    ``pause`` is the ``plateau_pause``, or 0 while the job improves.
+    """
+    most = rules.cohort_nodes / rules.turn_seconds_max
+    if not pause:
+        return most
+    seconds = pause if is_together else max(pause, rules.turn_interval_seconds)
+    return min(rules.turn_nodes / seconds, most)
+
+
+def fair_interval(fleet: int, rate: float) -> float:
+    """Return the seconds in which half of a fleet has a turn, at this ``rate`` a second. A node
+    waits that long, so one that is always on gets at most twice its share.
+    """
+    return fleet / (2 * rate)
 
 
 def loss_scale(loss: float, first: float, rules: Stopping) -> float:
@@ -113,13 +134,13 @@ def is_plateau(learning: int, able: int, rules: Schedule) -> bool:
     return learning < rules.learning_share * able
 
 
-def plateau_pause(age: float, fleet: int, has_new_data: bool, rules: Schedule) -> float:
+def plateau_pause(age: float, has_new_data: bool, rules: Schedule) -> float:
     """Return the seconds between a node's turns, on a plateau that is ``age`` seconds old."""
     most = rules.pause_seconds_max
     if has_new_data:
         most = min(most, rules.pause_share * (age - rules.watchful_seconds))
     pause = rules.pause_seconds_min + rules.pause_share * age
-    return min(pause, max(turn_interval(fleet, rules), most))
+    return min(pause, max(rules.turn_interval_seconds, most))
 
 
 # 2. When a node sends, if it trains continuously
@@ -201,7 +222,7 @@ def turn_share(crowd: int, fleet: int, fleet_share: float, rules: Schedule) -> f
     only the ``crowd`` that trains at once counts; a large fleet has enough turns to average more.
     """
     share = max(1.0, fleet_share * crowd) / max(1, fleet)
-    return min(max(share, 1 / rules.turn_nodes), fleet_share)
+    return min(max(share, 2 / rules.cohort_nodes), fleet_share)
 
 
 def turn_rate(turns: float, norm: float, early_norm: float, fleet: int, rules: ServerStep) -> float:

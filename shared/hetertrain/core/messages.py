@@ -50,6 +50,8 @@ Digest = Annotated[str, Field(max_length=64)]
 PackageName = Annotated[str, Field(pattern="^([0-9a-f]{64})?$")]
 """A SHA-256, or empty. Unlike a ``Digest``, which is only compared, it becomes a file's name."""
 Count = Annotated[int, Field(ge=0, lt=1 << 62)]
+Timestamp = Annotated[int, Field(ge=0, lt=1 << 36)]
+"""Seconds since 1970, within the years that a calendar has."""
 Integer = Annotated[int, Field(ge=-(1 << 63), lt=1 << 63)]
 Seconds = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 Signature = Annotated[bytes, Field(max_length=128)]
@@ -262,6 +264,9 @@ class NodeState(_KeepsPeer):
     """Its vote that long turns do not pay."""
     moments: Count | None = field(default=None, metadata=SPARSE)
     """The ``version`` of the ``FleetMoments`` that it holds; 0: none yet; None: it wants none."""
+    worked_at: Count = field(default=0, metadata=SPARSE)
+    """When its last turn ended, by the clock of ``Invitation.sent_at``; 0: it is not known. A
+    vehicle keeps it over restarts, so that no other cell gives it a turn too soon."""
 
     @property
     def peer(self) -> Peer:
@@ -339,6 +344,11 @@ class Invitation(Message):
     decayed_at: Count = 0
     """When the job's release decayed, in seconds since 1970; 0: it has not. Once for each value, a
     vehicle says ``learning`` again until its loss has reached another plateau."""
+    able: Count = field(default=0, metadata=SPARSE)
+    """For gateways: about how many nodes of the whole fleet can train now. A cell's part of them is
+    its share of the turns."""
+    sent_at: Timestamp = field(default=0, metadata=SPARSE)
+    """The cloud's time, in seconds since 1970; 0: it is not needed, or not known."""
 
 
 @message(2)

@@ -43,12 +43,13 @@ class Schedule:
     counts as together. A vehicle without a link this long after its start takes a turn offline."""
     turn_interval_seconds: float = 4 * HOUR
     """A node's next turn is due after this time, even if no other node has had one."""
-    turn_nodes: int = 32
-    """A larger fleet has proportionally longer intervals, so its turns a day stay the same."""
+    turn_nodes: int = 10
+    """On a plateau, a larger fleet takes only as many turns as this many nodes would."""
     fleet_seconds: float = 7 * DAY
     """A node belongs to the fleet for this long after it was last heard."""
     cohort_nodes: int = 64
-    """This many nodes of a cell train at a time, which bounds the load on their aggregator."""
+    """This many nodes of a cell train at a time, which bounds the load on their aggregator.
+    The whole fleet has this many turns at a time, and begins as many in ``turn_seconds_max``."""
     shift_updates: int = 32
     """After this many updates, a node makes room in the cohort for one that waits."""
     apart_days: int = 7

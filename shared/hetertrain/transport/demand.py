@@ -84,7 +84,7 @@ class Fleet:
     @property
     def is_together(self) -> bool:
         """Whether enough vehicles are connected to train continuously, instead of in turns."""
-        return algorithm.are_together(self.online, self.vehicles, RECIPE.schedule)
+        return algorithm.are_together(self.online, self.vehicles)
 
     @property
     def cell_online(self) -> int:
@@ -94,7 +94,11 @@ class Fleet:
     @property
     def cell_training(self) -> int:
         """How many of ``cell_online`` train at the same time."""
-        return min(self.cell_online, RECIPE.schedule.cohort_nodes) if self.is_together else 1
+        rules = RECIPE.schedule
+        if self.is_together:
+            return min(self.cell_online, rules.cohort_nodes)
+        in_turn = self.online * rules.turn_seconds_max / DOWNLOAD_SECONDS  # Each trip has a turn.
+        return max(1, ceil(min(in_turn, rules.cohort_nodes) / max(self.gateways, 1)))
 
     @property
     def cell_downloading(self) -> int:

@@ -24,6 +24,8 @@ UPDATES_PER_SECOND = 100
 """What one aggregator asks for at most, where the pace is its own to choose."""
 SYNC_PERIODS_MIN = 2
 """An interval between synchronisations that the job has fixed holds at least this many periods."""
+SLOW_TURN_SECONDS = 1200.0
+"""With its download and upload, a turn on a slow link can take a whole trip."""
 TIMINGS = frozenset({"pace_seconds", "cut_seconds", "sync_seconds", "sync_deadline_seconds"})
 """The fields of a policy that can follow the step time."""
 
@@ -38,6 +40,8 @@ class Period:
     seconds: float = FIRST_SECONDS
     _training: dict[str, NodeState] = field(default_factory=dict)
     """The newest heartbeat of each node that trains, or whose cell does."""
+    gathers_turns: bool = False
+    """Whether a version may stay open for ``gather_seconds``."""
 
     def on_member(self, event: NodeState | NodeGone) -> None:
         """Note a node's heartbeat, or that it is gone."""
@@ -75,6 +79,8 @@ class Period:
         """Return the policy with this period. Deadlines grow with it, but never shrink: they also
         cover round trips.
         """
+        if self.gathers_turns:
+            return replace(policy, cut_seconds=gather_seconds(policy))
         changes: dict[str, Any] = {
             name: seconds * max(1.0, self.seconds / FIRST_SECONDS)
             for name in self.timings
@@ -96,6 +102,13 @@ class Period:
         airtime = max(tier.seconds_for(round(rules.enough_bytes * size)) for tier in tiers)
         needed = max(least, airtime / rules.budget_share, len(states) / UPDATES_PER_SECOND)
         return min(needed, FIRST_SECONDS)
+
+
+def gather_seconds(policy: SyncPolicy) -> float:
+    """Return the time between versions while a large fleet's turns overlap, so that a slow turn is
+    not stale. Nobody in a turn follows versions, and each costs several passes over the model.
+    """
+    return SLOW_TURN_SECONDS / max(1, policy.max_lag)
 
 
 def median_step_seconds(states: Iterable[NodeState], recipe: Recipe = RECIPE) -> float:

@@ -7,10 +7,11 @@
     apart       one turn, long while that pays,    short turns, ever further apart
                 until others have had theirs
 
-A fleet is *together* while most of it, or a whole cohort, can train. Otherwise the few that are
+A fleet is *together* while most of it can train. Otherwise the few that are
 online would overwrite what the others have learnt. A *turn* is one update, whose length the node
 chooses within its invitation (``node.turn``). The cloud tells gateways how the fleet stands, and
-each schedules its own cell.
+each schedules its own cell. In a *large* fleet, a node that is due also needs ``admission``, which
+goes to the one that has waited longest.
 
 No replay depends on this state: what it changes of the weights goes through the journal.
 """
@@ -19,12 +20,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from math import inf
+from math import ceil, inf
 
 from hetertrain.core import algorithm
 from hetertrain.core.events import Waiting
 from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import GATEWAY_ROLE, LEFT_OUT_MAX, Invitation, Mode, Need, NodeState
+from hetertrain.core.pacing.admission import Admission, retold
+from hetertrain.core.pacing.roster import Member, Roster
+from hetertrain.core.pacing.roster import Votes as Votes  # released here
 from hetertrain.core.recipe import DAY, HOUR, RECIPE, Recipe, Schedule, former_constants
 
 STUCK_SECONDS = 600.0
@@ -37,47 +41,6 @@ AWAITS_OTHERS = "its next turn: most of the fleet is away, and is to be heard fi
 AWAITS_DATA = "its next turn, or new data: the job has stopped improving"
 AWAITS_INCLUSION = "its inclusion: it is excluded or suspended, or has left the job"
 AWAITS_ROOM = "its next turn: enough others are training"
-
-
-@dataclass(frozen=True, slots=True)
-class Votes:
-    """How many nodes can train, how many of them still improve, and how many want short turns."""
-
-    able: int = 0
-    learning: int = 0
-    short: int = 0
-
-    @classmethod
-    def of(cls, state: NodeState) -> Votes:
-        """Read a heartbeat. A node that cannot tell counts as learning."""
-        if state.role == GATEWAY_ROLE and state.votes is not None:
-            return cls(state.votes[0], min(state.votes))
-        if not state.peer.takes_turns:
-            return cls(state.active, state.active)
-        is_able = state.need not in (Need.NOTHING, Need.REPAIR)
-        wants_short = is_able and state.wants_short_turns
-        return cls(int(is_able), int(state.need == Need.LEARNING), int(wants_short))
-
-    def replaced(self, old: Votes, new: Votes) -> Votes:
-        """Return the sum with one of its terms exchanged."""
-        return Votes(
-            self.able - old.able + new.able,
-            self.learning - old.learning + new.learning,
-            self.short - old.short + new.short,
-        )
-
-
-@dataclass(slots=True)
-class _Member:
-    """A node of the fleet, online or not."""
-
-    seen_at: float
-    worked_at: float = -inf
-    votes: Votes = field(default_factory=Votes)
-    is_direct: bool = False
-    """It has been connected here, and is not only known through a gateway."""
-    relayed_at: float = -inf
-    """When a gateway last relayed such a node's work, which brings the others' turns forward."""
 
 
 @dataclass(slots=True)
@@ -115,8 +78,9 @@ class Turns:
     """Those that ``exclusions`` leaves out: they rest, and are no part of the fleet."""
     _named: tuple[str, ...] = ()
     """Those of them that gateways are told of."""
-    _members: dict[str, _Member] = field(default_factory=dict)
-    _remembered: Votes = field(default_factory=Votes)
+    roster: Roster = field(default_factory=Roster, init=False)
+    epoch: float | None = field(default=None, init=False)
+    """The cloud's time, in seconds since 1970, when our clock showed 0; None: it is not known."""
     _guests: dict[str, _Guest] = field(default_factory=dict)
     _cohort: set[str] = field(default_factory=set)
     _untold: dict[str, None] = field(default_factory=dict)
@@ -132,7 +96,15 @@ class Turns:
     """When a fleet that is usually apart will have met for long enough; None: it does not meet."""
     _plateau_at: float | None = None
     _review_after: float = -inf
-    _prune_at: float = -inf
+    _admission: Admission = field(default_factory=Admission)
+    _turns_max: int = 0
+    """This cell's share of the turns that may run at once."""
+    _num_relayed: int = 0
+    """How many of the nodes that can train are behind gateways."""
+    _told_able: int = 0
+    _has_new_data: bool = False
+    """Whether any node had something to learn at the last review."""
+    _renewed_at: float = -inf
 
     @property
     def _rules(self) -> Schedule:
@@ -141,7 +113,17 @@ class Turns:
     @property
     def fleet_size(self) -> int:
         """How many nodes took part in the last week."""
-        return max(len(self._members), self.present.able, self.above.fleet if self.above else 0)
+        return max(self.roster.size, self.present.able, self.above.fleet if self.above else 0)
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the fleet could take more turns than the job can use."""
+        return bool(self.steps) and self.fleet_size > self._rules.turn_nodes
+
+    def stamp(self, now: float) -> int:
+        """Return ``Invitation.sent_at``."""
+        is_needed = self.is_large
+        return max(0, int(self.epoch + now)) if is_needed and self.epoch is not None else 0
 
     @property
     def is_apart(self) -> bool:
@@ -155,6 +137,8 @@ class Turns:
     def follow(self, above: Invitation, now: float) -> None:
         """Schedule a gateway's cell by what the cloud says."""
         self.above, self.steps, self.steps_max = above, above.steps, above.steps_max
+        if above.sent_at:
+            self.epoch = above.sent_at - now
         self.on_decay(above.decayed_at, now)
         self._changed(now)
 
@@ -164,13 +148,8 @@ class Turns:
         """
         self.exclusions, self.left_out = exclusions, exclusions.left_out()
         moved = exclusions.elsewhere - self._guests.keys()
-        for node in (self.left_out | moved) & self._members.keys():
-            self._drop(node)
+        self.roster.leave_out((self.left_out | moved) & self.roster.members.keys())
         self.tell_gateways(sorted(exclusions.distrusted()), now)
-
-    def _drop(self, node: str) -> None:
-        if (member := self._members.pop(node, None)) is not None:
-            self._remembered = self._remembered.replaced(member.votes, Votes())
 
     def tell_gateways(self, nodes: Iterable[str], now: float) -> None:
         """Name these first to gateways, if they are left out. All that have left are too many."""
@@ -185,10 +164,11 @@ class Turns:
 
     def renew(self, now: float) -> None:
         """Give every node a turn: those that rest have not seen a rollback, or new parameters."""
-        self._plateau_at = None
-        for member in self._members.values():
+        self._plateau_at, self._renewed_at = None, now
+        for member in self.roster.members.values():
+            member.is_outdated = True
             member.worked_at, member.votes = -inf, replace(member.votes, short=0)
-        self._remembered = replace(self._remembered, short=0)
+        self.roster.votes = replace(self.roster.votes, short=0)
         self._changed(now)
 
     def on_decay(self, decayed_at: int, now: float) -> None:
@@ -201,9 +181,9 @@ class Turns:
         before, self.decayed_at = self.decayed_at, decayed_at
         if decayed_at and decayed_at != before:
             # Parked nodes will resume when they hear of it, so their last votes are outdated.
-            for member in self._members.values():
+            for member in self.roster.members.values():
                 member.votes = Votes(member.votes.able, member.votes.able)
-            self._remembered = Votes(self._remembered.able, self._remembered.able)
+            self.roster.votes = Votes(self.roster.votes.able, self.roster.votes.able)
             self.renew(now)
 
     def on_heartbeat(self, state: NodeState, now: float) -> bool:
@@ -213,13 +193,15 @@ class Turns:
         guest = self._guests[state.node] = guest or _Guest(state)
         guest.state = state
         self._count(before, state, now)
-        if (member := self._members.get(state.node)) is not None:
+        if (member := self.roster.members.get(state.node)) is not None:
             member.is_direct = True
+            self._recall_turn(member, state, now)
         held = guest.invitation
         if state.mode == Mode.DONE and (
             held is None or (held.number, held.mode) == (state.invitation, Mode.TURN)
         ):
-            self._member(state.node, now).worked_at = now
+            member = self._member(state.node, now)
+            member.worked_at, member.is_outdated = now, False
             self._invite(guest, Mode.REST, now, self._due(guest)[1])
             self._changed(now)
         elif held is None or (before is not None and before.need != state.need):
@@ -234,18 +216,30 @@ class Turns:
 
     hear = on_heartbeat  # Its name up to 0.3.0.
 
+    def _recall_turn(self, member: Member, state: NodeState, now: float) -> None:
+        """Count a turn that the node had in another cell, or before a restart."""
+        if state.worked_at and self.epoch is not None:
+            at = state.worked_at - self.epoch
+            # A time in the future is from a wrong clock, and would bar the node until then.
+            if max(self._renewed_at, member.worked_at) < at < now + self._rules.outage_seconds:
+                member.worked_at, member.is_outdated = at, False
+
+    def _relayed(self, state: NodeState | None) -> int:
+        return self._votes(state).able if state and state.role == GATEWAY_ROLE else 0
+
     def _votes(self, state: NodeState | None) -> Votes:
         return Votes() if state is None or state.node in self.left_out else Votes.of(state)
 
     def _count(self, before: NodeState | None, state: NodeState, now: float) -> None:
         old, new = self._votes(before), self._votes(state)
+        self._num_relayed += self._relayed(state) - self._relayed(before)
         if new.able and not (state.peer.takes_turns or state.peer.schedules_cell):
             self._unscheduled.add(state.node)
         else:
             self._unscheduled.discard(state.node)
         if new.able and state.role != GATEWAY_ROLE:
             member = self._member(state.node, now)
-            self._remembered, member.votes = self._remembered.replaced(member.votes, new), new
+            self.roster.votes, member.votes = self.roster.votes.replaced(member.votes, new), new
         if before is None or old != new or before.need != state.need:
             self.present = self.present.replaced(old, new)
             self._changed(now)
@@ -253,9 +247,10 @@ class Turns:
     def gone(self, node: str, now: float) -> None:
         """A node is offline; it stays a member of the fleet, unless another job has it now."""
         if node in self.exclusions.elsewhere:
-            self._drop(node)
+            self.roster.drop(node)
         if (guest := self._guests.pop(node, None)) is not None:
             self.present = self.present.replaced(self._votes(guest.state), Votes())
+            self._num_relayed -= self._relayed(guest.state)
             self._cohort.discard(node)
             self._unscheduled.discard(node)
             self._untold.pop(node, None)
@@ -273,7 +268,7 @@ class Turns:
             if is_relayed and member.is_direct:
                 member.relayed_at = at
                 continue
-            member.worked_at = at
+            member.worked_at, member.is_outdated = at, False
             if (guest := self._guests.get(node)) is not None:
                 guest.moved_at, guest.num_updates = at, guest.num_updates + 1
         if self.steps:
@@ -312,11 +307,11 @@ class Turns:
             assert invitation is not None, "there is something to tell"
             yield node, invitation
 
-    def _member(self, node: str, at: float) -> _Member:
+    def _member(self, node: str, at: float) -> Member:
         has_moved = node in self.exclusions.elsewhere and node not in self._guests
         if node in self.left_out or has_moved:
-            return _Member(at)
-        member = self._members[node] = self._members.get(node) or _Member(at)
+            return Member(at)
+        member = self.roster.members[node] = self.roster.members.get(node) or Member(at)
         member.seen_at = max(member.seen_at, at)
         return member
 
@@ -336,17 +331,36 @@ class Turns:
         self._is_together = are_enough or is_told_so or now < self._together_until
         if self._is_together:
             self._apart_days.clear()
-        votes = self.present if self._is_together and able else self._remembered
+        votes = self.present if self._is_together and able else self.roster.votes
         learns = not algorithm.is_plateau(votes.learning, votes.able, self._rules)
         if learns or (is_told_so and above is not None and above.is_learning):
             self._plateau_at = None
         elif self._plateau_at is None:
             self._plateau_at = now
+        self._share_turns(now)
+
+    def _share_turns(self, now: float) -> None:
+        """Give this cell its share of the fleet's turns."""
+        able, rules = self.present.able, self._rules
+        self._told_able = retold(self._told_able, able)
+        everywhere = max(able, self.above.able if self.above else 0)
+        # While nobody can train, only the cloud saves up for a turn.
+        share = (able - self._num_relayed) / everywhere if everywhere else float(not self.above)
+        self._turns_max = max(1, ceil(share * rules.cohort_nodes))
+        pause = self._pause(now, has_new_data=self._has_new_data)
+        rate = share * algorithm.turns_per_second(pause, self._is_together, rules)
+        self._admission.set_rate(rate, 1 if pause else self._turns_max, now)
+
+    def _pause(self, at: float, *, has_new_data: bool) -> float:
+        """Return the plateau's pause after a turn at this time; 0 while the job improves."""
+        if self._plateau_at is None:
+            return 0.0
+        return algorithm.plateau_pause(max(0.0, at - self._plateau_at), has_new_data, self._rules)
 
     def _has_met(self, now: float) -> bool:
         """Tell whether enough nodes can train at once, and not just by chance."""
         able, size = self.present.able, self.fleet_size
-        are_enough = algorithm.are_together(able, size, self._rules)
+        are_enough = algorithm.are_together(able, size)
         if not are_enough or size == 1 or len(self._apart_days) < self._rules.apart_days:
             self._meeting_until = None
             return are_enough
@@ -358,6 +372,8 @@ class Turns:
         """Reschedule all nodes, starting with those that have waited longest."""
         self._review_after = now + REVIEW_SECONDS * (1 + len(self._guests) / REVIEW_NODES)
         self._prune(now)
+        needs = (guest.state.need for guest in self._guests.values())
+        self._has_new_data = any(need in (Need.LEARNING, Need.NEW_DATA) for need in needs)
         self._judge(now)
         self.wake_at = self._together_until if now < self._together_until else inf
         if self._meeting_until is not None and now < self._meeting_until:
@@ -371,12 +387,13 @@ class Turns:
         self.wake_at = max(self.wake_at, self._review_after)
 
     def _prune(self, now: float) -> None:
-        if now < self._prune_at:
+        if now < self.roster.pruned_at + HOUR:
             return
-        self._prune_at = now + HOUR
-        for node, member in list(self._members.items()):
-            if now > member.seen_at + self._rules.fleet_seconds:
-                self._drop(node)
+        votes, rules = self.present, self._rules
+        cells_rest = algorithm.is_plateau(votes.learning, votes.able, rules)
+        is_sampled = self.is_large and (cells_rest or self._plateau_at is not None)
+        has_cells = any(guest.state.role == GATEWAY_ROLE for guest in self._guests.values())
+        self.roster.prune(now, rules.fleet_seconds, hears_all=not (is_sampled and has_cells))
 
     def _make_room(self, now: float) -> None:
         for node in sorted(self._cohort):
@@ -388,7 +405,7 @@ class Turns:
                 self._invite(guest, Mode.REST, now, AWAITS_ROOM)
 
     def _worked_at(self, guest: _Guest) -> float:
-        member = self._members.get(guest.state.node)
+        member = self.roster.members.get(guest.state.node)
         return -inf if member is None else member.worked_at
 
     def _decide(self, guest: _Guest, now: float, *, has_room: bool) -> None:
@@ -406,31 +423,48 @@ class Turns:
             if now < due_at:
                 self.wake_at = min(self.wake_at, due_at)
                 self._invite(guest, Mode.REST, now, reason)
-            elif has_room and len(self._cohort) < self._rules.cohort_nodes:
+            elif self._admit(guest, now, has_room=has_room, is_turn=not learns):
                 self._invite(guest, Mode.CONTINUOUS if learns else Mode.TURN, now)
             else:
                 self._num_queued += 1
-                self._invite(guest, Mode.REST, now, AWAITS_ROOM)
+                is_resting = self.is_large and self._plateau_at is not None
+                self._invite(guest, Mode.REST, now, AWAITS_DATA if is_resting else AWAITS_ROOM)
+
+    def _admit(self, guest: _Guest, now: float, *, has_room: bool, is_turn: bool) -> bool:
+        """Let a node that is due begin, if the job can use it now."""
+        fits = len(self._cohort) < self._rules.cohort_nodes
+        if not (is_turn and self.is_large):
+            return has_room and fits
+        if guest.invitation is None and guest.state.mode == Mode.TURN:
+            return fits  # It was admitted before a tunnel or a restart.
+        if not has_room or len(self._cohort) >= self._turns_max:
+            return False
+        member = self.roster.members.get(guest.state.node)
+        must_vote = self._plateau_at is not None and member is not None and member.is_outdated
+        if must_vote or self._admission.admit(now):
+            return True
+        self.wake_at = min(self.wake_at, self._admission.opens_at)
+        return False
 
     def _due(self, guest: _Guest) -> tuple[float, str]:
         """Return when a node's next turn is due, and what it waits for until then."""
-        worked_at = self._worked_at(guest)
-        longest = algorithm.turn_interval(self.fleet_size, self._rules)
-        fair = 0.0 if self._is_together or self._were_others_heard(guest) else longest
-        pause = 0.0
-        if self._plateau_at is not None:
-            age = max(0.0, worked_at - self._plateau_at)
-            has_new_data = guest.state.need != Need.SETTLED
-            pause = algorithm.plateau_pause(age, self.fleet_size, has_new_data, self._rules)
+        worked_at, rules = self._worked_at(guest), self._rules
+        is_free = self._is_together or self._were_others_heard(guest)
+        fair = 0.0 if is_free else algorithm.turn_interval(self.fleet_size, rules)
+        pause = self._pause(worked_at, has_new_data=guest.state.need != Need.SETTLED)
+        # If turns before the plateau counted, no node of a large fleet would be due for days.
+        if self.is_large and self._plateau_at is not None and worked_at > self._plateau_at:
+            rate = algorithm.turns_per_second(pause, self._is_together, rules)
+            pause = max(pause, algorithm.fair_interval(self.fleet_size, rate))
         return worked_at + max(fair, pause), AWAITS_DATA if pause > fair else AWAITS_OTHERS
 
     def _were_others_heard(self, guest: _Guest) -> bool:
         """Tell whether those who have worked since this node make a majority with it."""
         # A majority that meets by chance would otherwise take turns without a pause.
-        if self.fleet_size > self._rules.turn_nodes or self._meeting_until is not None:
+        if self.is_large or self._meeting_until is not None:
             return False
         since = self._worked_at(guest)
-        rest = (member for node, member in self._members.items() if node != guest.state.node)
+        rest = (member for node, member in self.roster.members.items() if node != guest.state.node)
         others = sum(max(member.worked_at, member.relayed_at) > since for member in rest)
         return 2 * (others + 1) > self.fleet_size
 
@@ -461,6 +495,7 @@ class Turns:
                 steps=self.steps,
                 steps_max=self.steps_max if self.is_apart else 0,
                 fleet=self.fleet_size,
+                able=self._told_able if self.is_large else 0,
                 is_together=self._is_together,
                 is_learning=self._plateau_at is None,
                 decayed_at=self.decayed_at,
@@ -490,7 +525,7 @@ class Turns:
         """
         if not self.is_apart:
             return 0
-        votes = self._remembered
+        votes = self.roster.votes
         do_not_pay = algorithm.is_plateau(votes.able - votes.short, votes.able, self._rules)
         is_short = do_not_pay or self._plateau_at is not None
         return min(self.steps, self.steps_max) if is_short else self.steps_max

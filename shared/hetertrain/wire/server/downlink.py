@@ -379,7 +379,8 @@ class Downlink:
         for node, invitation in self.turns.due(now):
             # Not compared by ``turns``: each change would be a message to every node.
             fleet = invitation.fleet or len(self.nodes) * (invitation.mode == Mode.REST)
-            told = replace(invitation, run_id=run_id, version=version, fleet=fleet)
+            sent_at = self.turns.stamp(now)
+            told = replace(invitation, run_id=run_id, version=version, fleet=fleet, sent_at=sent_at)
             state = newest if newest and newest.node == node else self.nodes.get(node)
             if state is not None and invitation.mode != Mode.REST:
                 self.moments.tell(state, now)  # It must be there for a turn's first step.

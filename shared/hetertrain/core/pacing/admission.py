@@ -1,0 +1,53 @@
+"""Spreads a fleet's turns evenly over time, when more nodes are due than the job can use.
+
+Each cell has a token bucket, which fills at the cell's share of ``algorithm.turns_per_second``.
+That share is its part of the nodes that can train now, so the shares add up to one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import inf
+
+RETELL_FACTOR = 1.25
+"""Gateways learn how many nodes can train when that number has changed by this factor."""
+
+
+@dataclass(slots=True)
+class Admission:
+    """A token bucket whose rate may change. It starts full, and a turn takes one token."""
+
+    _per_second: float = 0.0
+    _capacity: float = inf
+    _tokens: float = inf
+    _filled_at: float = 0.0
+
+    @property
+    def opens_at(self) -> float:
+        """When the next turn may begin, at the present rate."""
+        if self._tokens >= 1:
+            return -inf
+        return self._filled_at + (1 - self._tokens) / self._per_second if self._per_second else inf
+
+    def set_rate(self, per_second: float, capacity: int, now: float) -> None:
+        """Admit this many turns a second from now on, and at most ``capacity`` at once."""
+        self._fill(now)
+        self._per_second, self._capacity = per_second, capacity
+        self._tokens = min(self._tokens, capacity)
+
+    def admit(self, now: float) -> bool:
+        """Take a token if there is one; return whether a turn may begin."""
+        if now < self.opens_at:
+            return False
+        self._fill(now)
+        self._tokens -= 1
+        return True
+
+    def _fill(self, now: float) -> None:
+        gained = max(0.0, now - self._filled_at) * self._per_second
+        self._tokens, self._filled_at = min(self._tokens + gained, self._capacity), now
+
+
+def retold(told: int, actual: int) -> int:
+    """Return the count to tell gateways. It lags, because each change is a message to them all."""
+    return told if told / RETELL_FACTOR < actual < told * RETELL_FACTOR else actual

@@ -1,0 +1,99 @@
+"""Who belongs to a fleet, online or not, and how they voted last."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from math import inf
+
+from hetertrain.core.messages import GATEWAY_ROLE, Need, NodeState
+
+
+@dataclass(frozen=True, slots=True)
+class Votes:
+    """How many nodes can train, how many of them still improve, and how many want short turns."""
+
+    able: int = 0
+    learning: int = 0
+    short: int = 0
+
+    @classmethod
+    def of(cls, state: NodeState) -> Votes:
+        """Read a heartbeat. A node that cannot tell counts as learning."""
+        if state.role == GATEWAY_ROLE and state.votes is not None:
+            return cls(state.votes[0], min(state.votes))
+        if not state.peer.takes_turns:
+            return cls(state.active, state.active)
+        is_able = state.need not in (Need.NOTHING, Need.REPAIR)
+        wants_short = is_able and state.wants_short_turns
+        return cls(int(is_able), int(state.need == Need.LEARNING), int(wants_short))
+
+    def replaced(self, old: Votes, new: Votes) -> Votes:
+        """Return the sum with one of its terms exchanged."""
+        return Votes(
+            self.able - old.able + new.able,
+            self.learning - old.learning + new.learning,
+            self.short - old.short + new.short,
+        )
+
+
+@dataclass(slots=True)
+class Member:
+    """A node of the fleet, online or not."""
+
+    seen_at: float
+    worked_at: float = -inf
+    votes: Votes = field(default_factory=Votes)
+    is_direct: bool = False
+    """It has been connected here, and is not only known through a gateway."""
+    relayed_at: float = -inf
+    """When a gateway last relayed such a node's work, which brings the others' turns forward."""
+    is_outdated: bool = False
+    """It has had no turn since a rollback or new parameters, so its vote may be outdated."""
+
+
+@dataclass(slots=True)
+class Roster:
+    """The members of one aggregator's fleet."""
+
+    members: dict[str, Member] = field(default_factory=dict)
+    votes: Votes = field(default_factory=Votes)
+    """The sum of the members' votes."""
+    former_size: int = 0
+    """The size before a restart. The history names only a large fleet's latest contributors, and
+    those that are online would pass for a majority of them."""
+    former_until: float = -inf
+    """By then, all that still belong to the fleet have been heard again."""
+    pruned_at: float = -inf
+
+    @property
+    def size(self) -> int:
+        """How many nodes belong to the fleet."""
+        return max(len(self.members), self.former_size)
+
+    def drop(self, node: str) -> None:
+        """Forget a node, if it is a member."""
+        if (member := self.members.pop(node, None)) is not None:
+            self.votes = self.votes.replaced(member.votes, Votes())
+
+    def leave_out(self, nodes: Collection[str]) -> None:
+        """Forget these members, and the same share of those whose names a restart has lost."""
+        self.former_size -= self.former_size * len(nodes) // max(1, len(self.members))
+        for node in nodes:
+            self.drop(node)
+
+    def prune(self, now: float, seconds: float, *, hears_all: bool) -> None:
+        """Forget the members that were not heard for ``seconds``.
+
+        A node behind a gateway is heard only when it has a turn. Unless the aggregator
+        ``hears_all``, the time since the last call does not count against any member.
+        """
+        excused = 0.0 if hears_all else min(now - self.pruned_at, seconds)
+        self.pruned_at = now
+        self.former_until = min(self.former_until + excused, now + seconds)
+        if now > self.former_until:
+            self.former_size = 0
+        for node, member in list(self.members.items()):
+            member.seen_at = min(member.seen_at + excused, now)
+            if now > member.seen_at + seconds:
+                self.drop(node)
