@@ -8,6 +8,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import Generic, TypeVar
 
@@ -15,20 +16,24 @@ from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.private import PRIVATE
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.results.evaluation import Headline
-from hetertrain.errors import HetertrainError, TaskError, TrainError
+from hetertrain.errors import HetertrainError, SettingsError, TaskError, TrainError
 from hetertrain.wire import topics
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, Trip, plan_trips
+from hetertrain_cloud.store.checkpoints import BEST, kept_versions
 from hetertrain_lab.sim.ignition import Ignition
 from hetertrain_lab.sim.invariants import ViolationError
 from hetertrain_lab.sim.processes import GatewayProcess, Process, Usage, Vehicle, between
 from hetertrain_lab.sim.processes.cloud import Cloud
 from hetertrain_lab.sim.scenario import NodePlan, Scenario, plan_gateways, plan_vehicles
+from hetertrain_lab.sim.trip_table import TripTable
 from hetertrain_lab.sim.world import Evaluation, World
 
 CALM_SECONDS = 60.0
 """At the end all troubles stop this long; then everything accepted must have been counted."""
 EVALUATIONS_MEAN = 3
 """A target is reached when the mean of this many evaluations has reached it."""
+TOTALS_SECONDS_MAX, TOTALS_MIN = 3600.0, 24
+"""The time between a timeline's entries, which shrinks so that a short run has this many."""
 
 
 C = TypeVar("C", bound=Cloud)
@@ -56,6 +61,17 @@ class Tally:
     lags: Mapping[int, int]
     refused: Mapping[str, int]
     privacy: PrivacyResult | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Totals:
+    """What all vehicles have done and transferred from the start until a time."""
+
+    seconds: float
+    steps: int
+    updates: int
+    bytes_up: int
+    bytes_down: int
 
 
 @dataclass(slots=True, kw_only=True)
@@ -92,6 +108,14 @@ class Result:
     """By all vehicles to their disks; None: not measured."""
     privacy: PrivacyResult | None = None
     """None: the job is plain."""
+    timeline: list[Totals] = field(default_factory=list)
+    """For each hour, or more often in a run of less than a day, and for the end."""
+    cloud_evaluations: list[Evaluation] = field(default_factory=list)
+    """What the job has received with ``learning.evaluates_in_cloud``."""
+    job_best_version: int | None = None
+    """The best by the job's own evaluation, in the cloud or on nodes; None: it has stored none."""
+    job_best_at: float | None = None
+    """When that version was made."""
 
     def monthly_megabytes(self, num_bytes: float) -> float:
         """Turn bytes of the whole fleet and run into megabytes of a mean vehicle in 30 days."""
@@ -132,6 +156,7 @@ class Fleet(World, Generic[C, V]):
         plans = plan_vehicles(scenario, topics.CLOUD_CELL)
         super().__init__(scenario, seed, directory, len(plans), is_checked=is_checked)
         self._on_progress = on_progress
+        self._timeline: list[Totals] = []
         self.cloud = self._make_cloud()
         self.gateways = [GatewayProcess(self, plan) for plan in plan_gateways(scenario)]
         self.vehicles = self._make_vehicles(plans)
@@ -155,11 +180,15 @@ class Fleet(World, Generic[C, V]):
     def _make_vehicles(self, plans: list[NodePlan]) -> list[V]:
         scenario = self.scenario
         trips: list[list[Trip] | None] = []
+        read = cache(TripTable)
         for number, group in enumerate(scenario.vehicles):
-            if group.schedule is None:
+            seed = f"{self.seed} {number}"
+            if group.trips is not None:
+                table = read(group.trips)
+                trips += table.deal(group.count, group.trips_from_day, scenario.seconds, seed)
+            elif group.schedule is None:
                 trips += [None] * group.count
             else:
-                seed = f"{self.seed} {number}"
                 trips += plan_trips(group.schedule, group.count, scenario.seconds, seed)
         return [
             self._make_vehicle(plan, i, own)
@@ -189,9 +218,13 @@ class Fleet(World, Generic[C, V]):
         for process in self.processes:
             process.begin_troubles()
         self._trouble_broker()
-        result = self._result(self._train())
-        if self.is_checked:
-            self._calm_down()
+        try:
+            result = self._result(self._train())
+            if self.is_checked:
+                self._calm_down()
+        finally:
+            if self.garage is not None:
+                self.garage.close()
         for process in self.processes:
             if process.is_up:
                 process.dismantle()
@@ -222,9 +255,12 @@ class Fleet(World, Generic[C, V]):
         reached_at: float | None = None
         num_seen = 0
         told = 0.0
+        spacing = min(TOTALS_SECONDS_MAX, scenario.seconds / TOTALS_MIN)
         while self.clock.now < scenario.seconds and not self.cloud.outcome:
             if not self._step(scenario.seconds):
                 break
+            while (due := spacing * (len(self._timeline) + 1)) < self.clock.now:
+                self._timeline.append(self._totals(due))
             if self._on_progress is not None and self.clock.now >= told:
                 told = self.clock.now + scenario.seconds / 200
                 self._on_progress(self.clock.now)
@@ -239,6 +275,16 @@ class Fleet(World, Generic[C, V]):
         self._evaluate_last()
         return reached_at
 
+    def _totals(self, seconds: float) -> Totals:
+        usages = [vehicle.usage() for vehicle in self.vehicles]
+        return Totals(
+            seconds,
+            self.num_steps,
+            sum(usage.updates for usage in usages),
+            sum(usage.bytes_up for usage in usages),
+            sum(usage.bytes_down for usage in usages),
+        )
+
     def _evaluate_last(self) -> None:
         if self.scenario.has_schedule:
             if self._last is not None and self._last.seconds < self.clock.now:
@@ -251,7 +297,7 @@ class Fleet(World, Generic[C, V]):
     def _step(self, until: float) -> bool:
         try:
             return self.clock.step(until)
-        except (ViolationError, TaskError, TrainError):
+        except (ViolationError, SettingsError, TaskError, TrainError):
             raise
         except (AssertionError, HetertrainError, ArithmeticError, LookupError, ValueError) as error:
             raise ViolationError(f"{type(error).__name__}: {error}") from error
@@ -268,8 +314,9 @@ class Fleet(World, Generic[C, V]):
         """End all troubles; then all that was accepted must be counted, and training go on."""
         calm_at = self.clock.now
         self.is_calm = self.broker.is_calm = True
-        for vehicle in self.vehicles:
-            if isinstance(vehicle, Ignition):
+        spare = len(self.vehicles) if self.garage is None else self.garage.vehicles_max
+        for index, vehicle in enumerate(self.vehicles):
+            if isinstance(vehicle, Ignition) and (vehicle.is_up or index < spare):
                 vehicle.stay_on()
         while self._step(calm_at + self.calm_seconds):
             pass
@@ -278,6 +325,7 @@ class Fleet(World, Generic[C, V]):
     def _result(self, reached_at: float | None) -> Result:
         tally = self._tally()
         usages = {vehicle.name: vehicle.usage() for vehicle in self.vehicles}
+        best = max(kept_versions(self.cloud.directory / BEST), default=None)
         return Result(
             scenario=self.scenario.name,
             policy=self.scenario.policy if tally.privacy is None else PRIVATE,
@@ -303,4 +351,8 @@ class Fleet(World, Generic[C, V]):
             best=self._best,
             last=self._last,
             privacy=tally.privacy,
+            timeline=[*self._timeline, self._totals(self.clock.now)],
+            cloud_evaluations=list(self.cloud_evaluations),
+            job_best_version=best,
+            job_best_at=None if best is None else self.made_at.get(best),
         )

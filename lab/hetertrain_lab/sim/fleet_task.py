@@ -29,6 +29,7 @@ from hetertrain.task import (
     read_tensors,
     write_tensors,
 )
+from hetertrain.task.evaluating import seeded
 from hetertrain.task.failures import describe
 from hetertrain.task.private import with_frozen
 from hetertrain.wire.topics import CLOUD_CELL
@@ -58,6 +59,11 @@ class FleetTask:
         kind = nn.modules.batchnorm._BatchNorm
         return any(isinstance(module, kind) for module in self._model.modules())
 
+    @property
+    def model_bytes(self) -> int:
+        """The size of the model's parameters, including those that do not travel."""
+        return sum(each.numel() * each.element_size() for each in self._model.parameters())
+
     def name(self, node: Node) -> str:
         """Return what messages call a vehicle."""
         return self._names.get(node.id, node.id)
@@ -83,6 +89,11 @@ class FleetTask:
             )
             check_node_model(trainer.layout, self.layout)
             return trainer
+
+    def trainer_again(self, node: Node, learning_rate: float | None = None) -> Trainer:
+        """Build a trainer that was dropped, and leave the global random generators as they are."""
+        with seeded(self._model):
+            return self.trainer(node, learning_rate)
 
     def in_cloud(self, checkpoint: Checkpoint) -> Result:
         """Evaluate a version on the cloud's held-out data."""

@@ -2,6 +2,7 @@
 
 Ignition off is a power cut: the vehicle saves nothing and tells nobody. A parked vehicle has one
 entry in the clock, its next start, and no session at the broker, as an agent starts with a new one.
+In a large fleet, it also gives up its memory, and its files wait in the ``garage``.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from functools import partial
 
 from hetertrain_cloud.forecast.schedule import Trip
 from hetertrain_lab.sim.network import WILL_SECONDS, VirtualLink
-from hetertrain_lab.sim.processes import Vehicle, VehicleProcess, mark_power_cut
+from hetertrain_lab.sim.processes import Vehicle, VehicleProcess, mark_power_cut, new_uplink
 from hetertrain_lab.sim.scenario import NodePlan
 from hetertrain_lab.sim.trainers import Learner
 from hetertrain_lab.sim.world import World
@@ -67,11 +68,17 @@ class Ignition(Vehicle):
             else:
                 self._disk.cut_power(self.dismantle)
         self.fleet.broker.end_session(self.name)
+        self._park()
         self.join()
+
+    def _park(self) -> None:
+        """Give up what only a running vehicle needs."""
 
     def start(self) -> None:
         """Start, unless the restart after a crash comes when the trip is over."""
         if self._is_on and not self.is_up:
+            if self.fleet.garage is not None:
+                self.fleet.garage.fetch(self.directory)
             super().start()
 
     def dismantle(self) -> None:
@@ -95,9 +102,37 @@ class Ignition(Vehicle):
 class ScheduledVehicle(Ignition, VehicleProcess):
     """A vehicle of a plain job with an ignition schedule."""
 
+    _counts: tuple[tuple[int, int], int] | None = None
+    """Its ``work`` and ``num_clamped``, while it is in the garage."""
+
+    @property
+    def num_clamped(self) -> int:
+        """The number of updates that the vehicle has clamped, over all of its lives."""
+        return super().num_clamped if self._counts is None else self._counts[1]
+
+    def work(self) -> tuple[int, int]:
+        """Return the steps and the updates of the present or last life."""
+        return super().work() if self._counts is None else self._counts[0]
+
+    def _park(self) -> None:
+        """In a large fleet, keep only the counts and the last heartbeat in memory."""
+        if (garage := self.fleet.garage) is None:
+            return
+        self._counts = self.work(), self.num_clamped
+        uplink = new_uplink(self, self._tier, "vehicle", self.cell)
+        uplink.state = self.driver.uplink.state
+        vars(self.driver).clear()
+        self.driver.uplink, self._disk = uplink, None
+        self.trainer.release(self.learner())
+        self.links[0].drop_queue()
+        self.fleet.lesson.park(self._index)
+        garage.put(self.directory)
+        garage.count_dropped()
+
     def build(self) -> None:
         """Recover, and tell the driver of this trip's data."""
         super().build()
+        self._counts = None
         examples = self.fleet.lesson.examples(self._index)
         self.driver.data_changed(examples, self.data_stamp(), self.fleet.clock.now)
 

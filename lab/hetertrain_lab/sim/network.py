@@ -231,6 +231,10 @@ class VirtualLink:
             self.on_publish(item)
             self._up.send(item.frame, self._arrival(item))
 
+    def drop_queue(self) -> None:
+        """Forget the frames of a client that has died."""
+        self._up.clear()
+
     def resubscribe(self, subscriptions: tuple[str, ...]) -> None:
         """Subscribe to these topics and no others."""
         self.subscriptions = subscriptions

@@ -100,18 +100,31 @@ class Vehicles(Group):
     roam_seconds: Positive | None = None
     """The mean time until a vehicle goes over to another gateway's cell; None: it stays."""
     schedule: Schedule | None = None
-    """When their ignition is on; None: always."""
+    """When their ignition is on; None: always, or during ``trips``."""
+    trips: Path | None = None
+    """A table of recorded trips (``trip_table``), relative to the scenario's file."""
+    trips_from_day: Annotated[int, Field(ge=0, strict=True)] = 0
+    """The table's day on which the run begins; 0 is that of its first trip."""
     pinned: bool = True
     """In a private job: their owners have pinned its key holder, so a turn takes a fixed time."""
     max_epsilon: Positive | None = None
     """In a private job: their owners' budget; None: the job's plan alone limits it."""
 
+    @property
+    def has_schedule(self) -> bool:
+        """Whether they are switched on and off."""
+        return self.schedule is not None or self.trips is not None
+
     @model_validator(mode="after")
     def _check(self) -> Self:
         if self.schedule is not None:
             self.schedule.check_fit(self.count)
-            if self.joins_within_seconds:
-                raise ValueError("joins_within_seconds does not go with a schedule")
+            if self.trips is not None:
+                raise ValueError("give schedule or trips, not both")
+        if self.has_schedule and self.joins_within_seconds:
+            raise ValueError("joins_within_seconds does not go with a schedule")
+        if self.trips_from_day and self.trips is None:
+            raise ValueError("trips_from_day needs trips")
         if self.max_epsilon is not None and not self.pinned:
             raise ValueError("max_epsilon needs pinned = true")
         return self
@@ -163,6 +176,8 @@ class Learning(_Part):
     """Has a folder with the data of each vehicle, by name; None: the task finds it elsewhere."""
     measures_on_nodes: bool = False
     """Versions are measured on all vehicles' held-out data, not on the cloud's."""
+    evaluates_in_cloud: bool = False
+    """The job itself gets results on the cloud's held-out data, and acts on them."""
     averages: bool = False
     """What is measured is the mean of the last versions, as in the cloud, not each one itself."""
     labels: dict[str, str] = {}
@@ -194,6 +209,8 @@ class Learning(_Part):
             raise ValueError("drift needs arrives = true, and does not apply to a data_directory")
         if self.whole_files and self.data_directory is None:
             raise ValueError("whole_files needs a data_directory")
+        if self.evaluates_in_cloud and self.task is None:
+            raise ValueError("evaluates_in_cloud needs a task")
         return self
 
     def nodes(self, num_vehicles: int, seed: int) -> tuple[Node, ...]:
@@ -299,12 +316,14 @@ class Scenario(_Part):
                 raise ValueError(f"{min(keys)} needs [privacy]")
         elif keys := given & {"sync", "weights", "installed"}:
             raise ValueError(f"a private job cannot have {min(keys)}")
+        elif self.learning.evaluates_in_cloud:
+            raise ValueError("a private job cannot have learning.evaluates_in_cloud")
         return self
 
     @property
     def has_schedule(self) -> bool:
         """Whether any vehicles are switched on and off."""
-        return any(group.schedule is not None for group in self.vehicles)
+        return any(group.has_schedule for group in self.vehicles)
 
     def options(self) -> JobOptions:
         """Return what the scenario chooses of a job's options.
@@ -343,8 +362,11 @@ class Scenario(_Part):
             return "it needs learning.task, without learning.task_parameters"
         if name.startswith("headline_") and not (has_task or on_nodes):
             return "it needs learning.task or evaluate_on_nodes"
-        if name == "stop_when" and not on_nodes:
-            return "the simulated cloud evaluates nothing: use evaluate_on_nodes or learning.target"
+        if name == "stop_when" and not (on_nodes or self.learning.evaluates_in_cloud):
+            return (
+                "the simulated cloud evaluates nothing: use evaluate_on_nodes, "
+                "learning.evaluates_in_cloud or learning.target"
+            )
         return REFUSED_OPTIONS.get(name, "")
 
     def policies(self, recipe: Recipe = RECIPE) -> tuple[SyncPolicy, WeightPolicy]:
@@ -477,7 +499,12 @@ def load_scenario(path: Path) -> Scenario:
     Raises:
         SettingsError: it cannot be read, or a key or value is wrong; the message names it.
     """
-    return parse_scenario({"name": path.stem} | read_toml(path, "the scenario"))
+    scenario = parse_scenario({"name": path.stem} | read_toml(path, "the scenario"))
+    groups = tuple(
+        group.model_copy(update={"trips": path.parent / group.trips}) if group.trips else group
+        for group in scenario.vehicles
+    )
+    return scenario.model_copy(update={"vehicles": groups})
 
 
 def parse_scenario(plain: dict[str, Any]) -> Scenario:

@@ -38,6 +38,10 @@ class SimulatedFleet(Fleet[CloudProcess, VehicleProcess], PlainWorld):
             return VehicleProcess(self, plan, index)
         return ScheduledVehicle(self, plan, index, trips)
 
+    def _evaluate_last(self) -> None:
+        super()._evaluate_last()
+        self.cloud.finish_evaluation()
+
     def _tally(self) -> Tally:
         driver = self.cloud.driver
         return Tally(driver.machine.checkpoint, driver.updates_by_lag, driver.cell.refused)
@@ -54,6 +58,7 @@ class SimulatedFleet(Fleet[CloudProcess, VehicleProcess], PlainWorld):
         idle = [
             v.name
             for v in self.vehicles
+            if v.is_up or self.garage is None
             if v.driver.worker.state is State.JOINING and not v.driver.participation.is_standby
         ]
         if idle:

@@ -29,7 +29,9 @@ from hetertrain.task import (
 )
 from hetertrain_lab.sim.arrival import GrowingFolder, with_share
 from hetertrain_lab.sim.fleet_task import FleetTask, attributed_to, copy_personal
+from hetertrain_lab.sim.garage import Garage
 from hetertrain_lab.sim.network import Clock
+from hetertrain_lab.sim.parked_trainer import ParkedTrainer
 from hetertrain_lab.sim.scenario import Learning, is_attacker
 from hetertrain_vehicle.training.batches import repeated
 from hetertrain_vehicle.training.trainer import Trainer
@@ -160,7 +162,11 @@ class Lesson:
         self._held: dict[int, _Held] = {}
         self._growing: dict[int, GrowingFolder] = {}
         self._trainers: dict[int, Trainer] = {}
-        self._judges: dict[int, Trainer] = {}
+        self._parked: dict[int, ParkedTrainer] = {}
+        self._judges: dict[int, Trainer | None] = {}
+        """None: it was built, and dropped."""
+        self.garage: Garage | None = None
+        """With one, only vehicles that run keep a model."""
         self._fleet: FleetTask | None = None
         self.task: Task | None = None
         if learning.task is None:
@@ -175,6 +181,11 @@ class Lesson:
             self.task, self.layout, self.initial = fleet.task, fleet.layout, fleet.initial
             if learning.arrives and learning.data_directory is None:
                 self._check_arrival(fleet)
+
+    @property
+    def model_bytes(self) -> int:
+        """The size of a vehicle's model."""
+        return max(self.initial.vector.nbytes, self._fleet.model_bytes if self._fleet else 0)
 
     def _check_arrival(self, fleet: FleetTask) -> None:
         if all(fleet.count(with_share(n, 0.5, 0.0)) == fleet.count(n) for n in self._nodes):
@@ -225,9 +236,16 @@ class Lesson:
             if (held := self._held.get(index)) is not None:
                 learner.aim(self._seed_of(index, 0), self._learning.drift * held.share)
             return learner
-        if life > 1 and (earlier := self._trainers.pop(index, None)) is not None:
-            self._trainer(index, life).continue_from(earlier)
+        if life > 1:
+            self.park(index)
+            if (earlier := self._parked.pop(index, None)) is not None:
+                earlier.hand_to(self._trainer(index, life))
         return self._trainer(index, life)
+
+    def park(self, index: int) -> None:
+        """Drop a vehicle's trainer, apart from what its next life goes on with."""
+        if index in self._trainers:
+            self._parked[index] = ParkedTrainer(self._trainers.pop(index))
 
     def _seed_of(self, index: int, life: int) -> int:
         return (self._seed * 1000 + index) * 1000 + life
@@ -235,23 +253,51 @@ class Lesson:
     def _trainer(self, index: int, life: int = 1) -> Trainer:
         """Return a vehicle's current trainer; version 0 is evaluated before the vehicle starts."""
         assert self._fleet is not None, "only a task has trainers"
-        if index not in self._trainers:
+        if index in self._parked:  # It has only evaluated so far.
+            self._trainers[index] = self._unpark(self._parked.pop(index))
+        elif index not in self._trainers:
             node = self._held[index].node if index in self._held else self._nodes[index]
             # The seed may decide a held-out split, so only the start differs between lives.
             node = replace(node, start=life if life > 1 else 0)
             self._trainers[index] = self._fleet.trainer(node, self._learning.learning_rate)
         return self._trainers[index]
 
+    def _unpark(self, parked: ParkedTrainer) -> Trainer:
+        assert self._fleet is not None, "only a task has trainers"
+        trainer = self._fleet.trainer_again(parked.node, self._learning.learning_rate)
+        trainer.examples = parked.examples
+        if parked.has_trained:
+            parked.hand_to(trainer)
+        return trainer
+
     def _judge(self, index: int) -> Trainer:
         """Return a vehicle with all of its data, so that each day is measured on the same."""
         assert self._fleet is not None, "only a task has trainers"
+        parked = self._parked.get(index)
         if not self._learning.arrives:
-            return self._trainer(index)
-        if index not in self._judges:
-            self._judges[index] = self._fleet.trainer(self._nodes[index])
+            return self._trainer(index) if parked is None else self._unpark(parked)
+        build = self._fleet.trainer_again if index in self._judges else self._fleet.trainer
+        judge = self._judges.get(index) or build(self._nodes[index])
+        self._judges[index] = None if self.garage else judge
         if index in self._trainers:
-            copy_personal(self._trainers[index], self._judges[index])
-        return self._judges[index]
+            copy_personal(self._trainers[index], judge)
+        elif parked is not None and judge.task.local:
+            copy_personal(self._unpark(parked), judge)
+        return judge
+
+    def _on_vehicle(self, checkpoint: Checkpoint, index: int) -> Result:
+        assert self._fleet is not None, "only a task is evaluated"
+        is_running = index in self._trainers
+        result = self._fleet.on_vehicle(checkpoint, self._judge(index))
+        if self.garage is not None and not is_running:
+            self.park(index)
+            self.garage.count_dropped()
+        return result
+
+    def in_cloud(self, checkpoint: Checkpoint) -> Result:
+        """Evaluate a version on the cloud's held-out data."""
+        assert self._fleet is not None, "only a task is evaluated"
+        return self._fleet.in_cloud(checkpoint)
 
     def examples(self, index: int) -> int:
         """Count the examples that a vehicle holds."""
@@ -266,9 +312,9 @@ class Lesson:
         if self._fleet is None:
             return []
         if not self._learning.measures_on_nodes:
-            return [self._fleet.in_cloud(checkpoint)]
+            return [self.in_cloud(checkpoint)]
         return [
-            self._fleet.on_vehicle(checkpoint, self._judge(index))
+            self._on_vehicle(checkpoint, index)
             for index, node in enumerate(self._nodes)
             if node.id not in self._learning.left_out
         ]
@@ -336,6 +382,11 @@ class SimulatedTrainer:
         """Die with the process."""
         self._command = None
         self._generation += 1
+
+    def release(self, learner: Callable[[], Learner]) -> None:
+        """Let go of all models, once stopped; ``learner`` would build another."""
+        self.learner, self._vector, self._version = learner, None, None
+        self.version = self.description = lambda: None
 
     def _finish_after(self, steps: int) -> None:
         self._generation += 1

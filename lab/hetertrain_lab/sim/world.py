@@ -27,6 +27,7 @@ from hetertrain_cloud.forecast.schedule import DAY_SECONDS
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_edge.updates.forwarding import Form
 from hetertrain_lab.sim.fleet_task import Selection
+from hetertrain_lab.sim.garage import Garage
 from hetertrain_lab.sim.invariants import Ledger, ViolationError
 from hetertrain_lab.sim.network import Clock, VirtualBroker
 from hetertrain_lab.sim.scenario import Scenario, plan_gateways
@@ -80,6 +81,14 @@ class World(ABC):
         learning = scenario.learning.model_copy(update={"task_parameters": parameters})
         self.lesson = Lesson(learning, num_vehicles, seed, directory / "data")
         self.layout, self.initial = self.lesson.layout, self.lesson.initial
+        garage = Garage(self.lesson.model_bytes)
+        num_scheduled = sum(group.count for group in scenario.vehicles if group.has_schedule)
+        is_large = num_scheduled > garage.vehicles_max and scenario.privacy is None
+        self.garage = self.lesson.garage = garage if is_large else None
+        """None: parked vehicles stay in memory."""
+        self.made_at = {0: 0.0}
+        """When each version was made."""
+        self.cloud_evaluations: list[Evaluation] = []
         task = self.lesson.task
         if task is not None and (options.headline_metric or options.headline_direction):
             self.options = options.with_headline(task.headline_metric, task.headline_direction)
@@ -129,6 +138,7 @@ class World(ABC):
     def measure_version(self, checkpoint: Checkpoint, nodes: Iterable[str]) -> None:
         """Take a new version, to which ``nodes`` contributed, and evaluate it if it is time."""
         self.on_version(checkpoint)
+        self.made_at.setdefault(checkpoint.version, self.clock.now)
         average = self._average
         self._newest = (
             checkpoint if average is None else average.add(checkpoint, nodes, self.clock.now)
@@ -242,6 +252,7 @@ class PlainWorld(World):
         super().disk_lost(name)
         if name == topics.CLOUD_CELL:
             self.ledger.restart()
+            self.made_at = {0: self.clock.now}
             # What gateways have accepted on versions that no longer exist has no model to go to.
             self._is_orphaned = bool(self.cells)
         for vehicle, cells in self.visited.items():

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from dataclasses import replace
 
 from hetertrain.core.aggregator import NewVersion
+from hetertrain.core.results.evaluation import summarise
+from hetertrain.errors import TaskError
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
 from hetertrain.wire.server.downlink import Downlink
@@ -12,10 +15,12 @@ from hetertrain.wire.signing import CLOUD_SIGNER
 from hetertrain_cloud.aggregator.assembly import Assembly
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.aggregator.private.driver import PrivateJobDriver
+from hetertrain_cloud.evaluation.evaluator import Evaluated
 from hetertrain_cloud.evaluation.job import EvaluationSetup
 from hetertrain_lab.sim.invariants import Ledger, check_aggregator
 from hetertrain_lab.sim.processes.base import JOB, Process
-from hetertrain_lab.sim.world import PlainWorld
+from hetertrain_lab.sim.processes.evaluator import SimulatedEvaluator
+from hetertrain_lab.sim.world import Evaluation, PlainWorld
 
 
 def assemble(cloud: Process, parked: Collection[str]) -> Assembly:
@@ -73,6 +78,7 @@ class CloudProcess(Cloud):
 
     fleet: PlainWorld
     driver: WatchedJobDriver
+    _evaluator: SimulatedEvaluator | None = None
 
     def build(self) -> None:
         """Recover the job from its directory."""
@@ -99,8 +105,6 @@ class CloudProcess(Cloud):
     def _build_driver(self) -> None:
         fleet = self.fleet
         assembly = assemble(self, parked=fleet.enrolled if self.num_starts == 1 else ())
-        # An evaluation also sends vehicles the job's description, which only these jobs need here.
-        is_described = fleet.options.evaluate_on_nodes or fleet.strategy.proximal_mu
         self.driver = assembly.plain_driver(
             WatchedJobDriver,
             fleet.clock.now,
@@ -108,12 +112,44 @@ class CloudProcess(Cloud):
             weights=fleet.weights,
             timings=fleet.scenario.adaptive_timings(),
             new_run=True,
-            evaluation=assembly.setup if is_described else None,
+            evaluation=self._evaluation(assembly.setup),
             on_version=fleet.version_made,
         )
         self.driver.ledger = fleet.ledger
         fleet.cloud_recovered(self.driver.machine)
         self.driver.start(fleet.clock.now, self.writer)
+
+    def _evaluation(self, setup: EvaluationSetup) -> EvaluationSetup | None:
+        fleet, task = self.fleet, self.fleet.lesson.task
+        if task is None or not fleet.scenario.learning.evaluates_in_cloud:
+            # An evaluation also sends vehicles the job's description, which only these jobs need.
+            return setup if fleet.options.evaluate_on_nodes or fleet.strategy.proximal_mu else None
+        if self._evaluator is not None:
+            self._evaluator.stop()
+        self._evaluator = SimulatedEvaluator(fleet, lambda it: self.act(lambda: self._take(it)))
+        options = setup.options.with_headline(task.headline_metric, task.headline_direction)
+        return replace(setup, options=options, in_cloud=self._evaluator.offer)
+
+    def _take(self, found: Evaluated) -> None:
+        fleet, version, summary = self.fleet, found.checkpoint.version, summarise([found.result])
+        assert self.driver.evaluation is not None, "it has asked for this result"
+        if not version and not summary.metrics:
+            reason = found.result.failure or "evaluate returned no finite metric"
+            raise TaskError(f"learning.evaluates_in_cloud needs data in the cloud: {reason}")
+        made_at = fleet.made_at.get(version, fleet.clock.now)
+        fleet.cloud_evaluations.append(Evaluation(made_at, version, summary.metrics, summary))
+        self.driver.evaluation.take_cloud(found, fleet.clock.now)
+        self.driver.tick(fleet.clock.now)
+
+    def finish_evaluation(self) -> None:
+        """Evaluate the last model and store the best, as a service does when it stops."""
+        if self._evaluator is None:
+            return
+        self._evaluator.finish()
+        evaluation, now = self.driver.evaluation, self.fleet.clock.now
+        assert evaluation is not None, "it has an evaluator"
+        self.act(lambda: evaluation.tick(now, is_last=True))
+        self.act(lambda: self.driver.tick(now))
 
     def check(self) -> None:
         """Check the open version too."""
