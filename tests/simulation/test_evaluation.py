@@ -18,6 +18,7 @@ from hetertrain.wire.server import evaluation_server
 from hetertrain_cloud.control.api.jobs import measurements
 from hetertrain_cloud.control.training.divergence import judge
 from hetertrain_cloud.control.training.models import best, model_file
+from hetertrain_cloud.evaluation import sampling
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.sim import processes
 from hetertrain_lab.sim.scenario import Scenario
@@ -87,6 +88,31 @@ def test_a_figure_is_of_the_kept_file_on_all_nodes_under_every_policy(make, poli
     assert best(fleet.folder) == min(rows, key=lambda row: row["metrics"]["mse"])["version"] > 0
     assert_true_figure(fleet, best(fleet.folder))
     assert "holds" in fleet.cloud.driver.evaluation.standing.outcome
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("gateways", [pytest.param(0, marks=pytest.mark.soak), 2])
+def test_cars_outside_the_sample_download_no_candidate(make, monkeypatch, gateways):
+    monkeypatch.setattr(sampling, "SAMPLE_NODES", 4)
+    fleet = make({"evaluation_seconds": 10}, {"count": 12}, gateways={"count": gateways})
+    fleet.lesson.learner = lambda index, _life: Car(index % 3)
+    asking, ask = set(), evaluation_server.EvaluationServer.ask
+
+    def note(server, request):
+        if (number := server.plan.candidates[0].version) > first and request.node in names:
+            asking.add((number, request.node))
+        ask(server, request)
+
+    run(fleet, 8, *fleet.processes)
+    first = fleet.cloud.driver.evaluation.on_nodes.rounds.challenger
+    names = {car.name for car in fleet.vehicles}
+    monkeypatch.setattr(evaluation_server.EvaluationServer, "ask", note)
+    run(fleet, 40)
+
+    records = [r for r in fleet.history.newest_evaluations("nodes", 9) if r.version > first]
+    assert {node for _, node in asking} == names
+    assert sum(record.is_complete for record in records) >= 3
+    assert len(asking) <= 5 * len(records)
 
 
 def test_a_candidate_waits_for_cars_that_are_never_online_together(make):

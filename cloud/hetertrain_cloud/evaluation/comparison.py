@@ -37,8 +37,9 @@ class Measured:
 
     def score(self, headline: Headline) -> Score | None:
         """Return the model's headline score, or None if no node has a finite value."""
-        values = (each.value(headline.name) for each in self.results.values())
-        return Score.of(self.summary.figures.get(headline.name), values)
+        values = [each.value(headline.name) for each in self.results.values()]
+        score = Score.of(self.summary.figures.get(headline.name), values)
+        return score.of_sample(values) if score and self.summary.sample else score
 
 
 class Comparisons:
@@ -95,7 +96,11 @@ class Comparisons:
         if headline is not None and self._first.get(version) is None:
             record = self._history.evaluations([version], self._source).get(version)
             if record is not None and record.is_complete:
-                found = self._history.results(version, limit=SPAN_NODES_MIN + len(record.left_out))
+                if sample := record.summary.sample:
+                    found = [r for r in self._history.results(version) if sample.counts(r.node)]
+                else:
+                    limit = SPAN_NODES_MIN + len(record.left_out)
+                    found = self._history.results(version, limit=limit)
                 results = {each.node: each for each in found if each.node not in record.left_out}
                 model = Measured(version, record.digest, results, record.summary)
                 self.remember(model, headline)

@@ -17,6 +17,8 @@ from hetertrain_cloud.store.suspects import Rollback, Suspect
 HARM_FACTOR = 2.0
 """A harmed version has at least this multiple of an earlier one's error."""
 ROLLBACKS_MAX = 100
+COMMON_SHARE_MIN = 0.25
+"""An earlier version is compared only if this share of a sample has evaluated it too."""
 
 
 def due_rollback(
@@ -56,8 +58,13 @@ def due_rollback(
     # The error of a node that is about to be suspended too would hide the others'.
     ignored = rounds.left_out | {node for node, each in suspects.items() if each.num_unrelated}
     new = {n: each for n, each in rounds.entries[newest].results.items() if n not in ignored}
+    olds = {version: results_of(version) for version in targets}
+    if rounds.sample is not None:
+        new = {node: each for node, each in new.items() if not rounds.is_watched(each)}
+        least = COMMON_SHARE_MIN * len(new)
+        olds = {v: old for v, old in olds.items() if len(new.keys() & old.keys()) >= least}
     ratio, to = max(
-        ((error_ratio(headline, new, results_of(v)), v) for v in targets), default=(0, 0)
+        ((error_ratio(headline, new, old), v) for v, old in olds.items()), default=(0, 0)
     )
     if ratio < HARM_FACTOR:
         return None

@@ -23,6 +23,7 @@ from hetertrain.wire.topics import CLOUD_CELL
 from hetertrain_cloud.evaluation.comparison import Comparisons, Measured
 from hetertrain_cloud.evaluation.evaluator import Average, Evaluated
 from hetertrain_cloud.evaluation.files import ModelFiles, Subject
+from hetertrain_cloud.evaluation.groups_file import groups_reader
 from hetertrain_cloud.evaluation.on_nodes import NodeEvaluation
 from hetertrain_cloud.evaluation.standing import EvaluationState
 from hetertrain_cloud.options import JobOptions
@@ -123,6 +124,7 @@ class JobEvaluation:
         self._is_writing = False
         """A best model is on its way to the disk. Behind a slow one, they would pile up."""
         self._released = released_reader(files.directory)
+        self._groups = groups_reader(files.directory)
         self.poll_released()  # Before any file is pruned.
 
     def wake(self) -> None:
@@ -130,7 +132,12 @@ class JobEvaluation:
         self.wakes_at, self._busy_at = self._soonest_at, inf
 
     def poll_released(self) -> ReleasedVersions:
-        """Read and return the supervisor's list of releases; a damaged file changes nothing."""
+        """Read the supervisor's files, and return the releases; a damaged file changes nothing."""
+        try:
+            if self.on_nodes is not None and (groups := self._groups.poll()) is not None:
+                self.on_nodes.sampler.groups = groups
+        except StoreError as error:
+            self._log.error("groups_unreadable", error=str(error))
         try:
             if (found := self._released.poll()) is not None:
                 self.take_released(found)

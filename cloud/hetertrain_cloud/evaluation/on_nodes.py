@@ -20,11 +20,12 @@ from functools import partial
 from hetertrain.core.aggregation.update import Checkpoint, Contribution
 from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import CELL_NODES_MAX, GATEWAY_ROLE, STANDBY
+from hetertrain.core.pacing.turns import Votes
 from hetertrain.core.results.evaluation import NAMED_MAX, Result
 from hetertrain.core.results.outliers import AGREEMENT, with_agreement
 from hetertrain.link.cell import Cell
 from hetertrain.storage.store import Store
-from hetertrain.wire.evaluation import Blob, Candidate, EvaluationPlan, EvaluationReport
+from hetertrain.wire.evaluation import Blob, Candidate, EvaluationReport
 from hetertrain.wire.events import FrameRefused
 from hetertrain_cloud.evaluation.comparison import Comparisons, Measured
 from hetertrain_cloud.evaluation.files import ModelFiles, Subject
@@ -38,6 +39,7 @@ from hetertrain_cloud.evaluation.rounds import (
     spacing_seconds,
 )
 from hetertrain_cloud.evaluation.routes import DIRECT, route_of
+from hetertrain_cloud.evaluation.sampling import PLATEAU_SPACING_SECONDS, Sampler, sample_size
 from hetertrain_cloud.evaluation.standing import EvaluationState
 from hetertrain_cloud.evaluation.watch import Watch
 from hetertrain_cloud.options import JobOptions
@@ -78,6 +80,7 @@ REOPEN_SECONDS = 86_400.0
 ROUND_NOTE = "present round"
 """The store's key for the current round's released versions, and for the wall-clock times at which
 the round was opened and completed."""
+SAMPLES_NOTE = "samples"
 
 
 class NodeEvaluation:
@@ -110,6 +113,11 @@ class NodeEvaluation:
         self._description = Blob(tail=files.description.to_bytes())
         self._blobs: dict[str, Blob] = {}
         self.rounds = Rounds(is_secured=cell.downlink.check is not None)
+        self.sampler = Sampler(self.rounds, sample_size(options.evaluation_nodes))
+        self._noted_samples = store.noted(SAMPLES_NOTE) or self.sampler.to_note()
+        self._contributors: list[str] = []
+        """The nodes whose updates were merged since the last tick."""
+        self._server.is_considered = self._is_considered
         self._next: Subject | None = None
         self._opening: int | None = None
         """The version that is on its way to the disk, to be the next challenger."""
@@ -125,7 +133,9 @@ class NodeEvaluation:
         self._is_last = self._is_over = False
         self._noted_suspects = read_suspects(store.noted(SUSPECTS_NOTE))
         suspects = dict(self._noted_suspects) if options.compares_nodes else {}
-        self.watch = Watch(options.outliers == "suspend", suspects, self.rounds.routes)
+        self.watch = Watch(
+            options.outliers == "suspend", suspects, self.rounds.routes, self.rounds.is_watched
+        )
         self.rollbacks = read_rollbacks(store.noted(ROLLBACKS_NOTE))
         self._followed = Exclusions()
         self._recover()
@@ -155,6 +165,8 @@ class NodeEvaluation:
         noted = json.loads(self._store.noted(ROUND_NOTE) or "[[], 0, 0]")
         released, self._opened_at, self._completed_at = noted
         rounds.released = self._load_released(v for v in released if v in rounds.entries)
+        if entries:
+            self.sampler.restore(self._noted_samples)
         if self._opened_at:
             age = self._comparisons.wall_seconds() - self._opened_at
             self._stopped_seconds = max(age - rounds.age(self._elapsed(0)), 0.0)
@@ -198,6 +210,9 @@ class NodeEvaluation:
             made = Entry(replace(candidate, request=request), model.digest(), 0.0, results=results)
             made.is_complete = bool(results)
             self.rounds.restore(made, history.routes(model.version))
+            record = history.evaluations([model.version], "nodes").get(model.version)
+            if record is not None and record.summary.sample is not None:
+                self.rounds.samples.setdefault(request, record.summary.sample)
         entry = self.rounds.entries[model.version]
         if not entry.results and model.version == self._best and self._standing.source == "nodes":
             entry.inherited = history.measured(model.version)
@@ -232,8 +247,10 @@ class NodeEvaluation:
             self._open(now)
 
     def count(self, contributions: Iterable[Contribution]) -> None:
-        """Learn how many training examples nodes have."""
-        self._examples.update((each.node, each.examples) for each in contributions)
+        """Learn how many training examples nodes have, and whose updates are merged."""
+        examples = {each.node: each.examples for each in contributions}
+        self._examples |= examples
+        self._contributors += examples
 
     def take(self, report: EvaluationReport, now: float) -> None:
         """Store results; they count from the next ``tick``."""
@@ -245,6 +262,8 @@ class NodeEvaluation:
             if result.request is not None:
                 if rounds.routes.hear(result.node, route, elapsed):
                     self._enlist(result.node, now)
+                if rounds.routes.is_usual(result.node, route):
+                    self.sampler.see(result.node, elapsed)
                 self._take(with_agreement(result), sender)
             elif rounds.takes_unsigned:
                 # No older agent measures an agreement, and a forged one could suspend a node.
@@ -294,7 +313,10 @@ class NodeEvaluation:
             self.watch.meet(node, self.rounds.challenger or 0)
         if node not in roster or at > roster[node] + FRESH_SECONDS:
             roster[node] = at
-            self._changed |= {entry.candidate.version for entry in self.rounds.on_offer}
+            if (sample := self.rounds.sample) is None or sample.asks(node):
+                self._changed |= {entry.candidate.version for entry in self.rounds.on_offer}
+            elif node in self._cell.downlink.nodes:
+                self.rounds.routes.hear(node, DIRECT, at)  # No result will show its route.
             self._store.write(partial(add_row, table="roster", row={"node": node, "at": at}))
 
     def finish(self) -> bool:
@@ -318,6 +340,9 @@ class NodeEvaluation:
         self._drop_unsigned()
         if rounds.is_open and self._stopped_seconds > REOPEN_SECONDS:
             self._begin(rounds.on_offer[0].candidate, rounds.on_offer[0].digest, now)
+        if self._draw(now):
+            self._offer()
+            self._cell.tick(now)
         if rounds.is_open and len(rounds.answered()) >= self._needed(now) and not self._awaits(now):
             for entry in rounds.on_offer:
                 self._forget_outdated(entry)
@@ -328,6 +353,36 @@ class NodeEvaluation:
         if self._changed:
             self._record(now)
         self._go_on(now)
+
+    def _draw(self, now: float) -> bool:
+        """Update and store who is asked in this round; return whether that may have changed."""
+        rounds, sampler, elapsed = self.rounds, self.sampler, self._elapsed(now)
+        gateways = (s for s in self._cell.downlink.nodes.values() if s.role == GATEWAY_ROLE)
+        num_in_cells = sum(max(Votes.of(s).able - s.num_older, 0) for s in gateways)
+        if rounds.sample is not None:
+            # A gateway's vehicles would leave the roster between two samples.
+            for node in filter(rounds.roster.__contains__, self._contributors):
+                self._enlist(node, now)
+        has_changed = sampler.draw(self.watch.suspects, num_in_cells, elapsed)
+        has_changed |= sampler.check(self._contributors, elapsed, is_on_plateau=self._rests(now))
+        self._contributors.clear()
+        self.watch.memory_seconds = ROSTER_SECONDS + (
+            PLATEAU_SPACING_SECONDS if rounds.sample else 0
+        )
+        if (note := sampler.to_note()) != self._noted_samples:
+            self._noted_samples = note
+            self._store.note(SAMPLES_NOTE, note)
+            self._changed |= {entry.candidate.version for entry in rounds.on_offer}
+        return has_changed
+
+    def _is_considered(self, node: str) -> bool:
+        """Hold back a crowd of new nodes until the next tick has drawn a sample of them."""
+        return node in self.rounds.roster or len(self._cell.downlink.nodes) <= self.sampler.size
+
+    def _rests(self, now: float) -> bool:
+        """Tell whether a large fleet has been on a plateau since before the present round."""
+        seconds = self._cell.downlink.turns.plateau_seconds(now)
+        return self.rounds.sample is not None and seconds > self.rounds.age(self._elapsed(now))
 
     def _forget_outdated(self, entry: Entry) -> None:
         """Drop a model's results of earlier rounds, which may be of other data."""
@@ -363,25 +418,31 @@ class NodeEvaluation:
         return [version for version in wanted if version not in self._unreadable]
 
     def _compare_released(self, now: float) -> None:
-        """Open a round without a new version, if the best lacks a comparison with a release."""
+        """Open a round without a new version, if the best lacks a comparison with a release.
+
+        A large fleet on a plateau may make no versions, so it also does this to notice drift.
+        """
         rounds, best = self.rounds, self._best
         if best is None or self._opening is not None or self.must_roll_back or rounds.is_open:
             return
         rivals, offered = self._rivals(best), {e.candidate.version for e in rounds.on_offer}
         is_old = self._comparisons.wall_seconds() - self._completed_at > REPEAT_SECONDS
         is_needed = rivals and (is_old or not offered.issuperset(rivals))
+        seeks_drift = rounds.sample is not None and self._cell.downlink.turns.plateau_seconds(now)
         if (
-            is_needed
+            (is_needed or seeks_drift)
             and rounds.winner(self._standing.headline) == best
-            and self._load_released(rivals)
+            and (self._load_released(rivals) or seeks_drift)
         ):
             self._begin(rounds.entries[best].candidate, rounds.entries[best].digest, now)
 
     def _needed(self, now: float) -> int:
         # A job that ends without a best version is better judged by few than by none.
-        by_default = (
-            1 if self._is_last and self._best is None else self.rounds.needed(self._elapsed(now))
-        )
+        if self._is_last and self._best is None:
+            return self._options.evaluation_nodes or 1
+        # Late answers can correct the best version, but not the end of a job.
+        may_hurry = self._options.stop_when is None
+        by_default = self.sampler.needed(self._elapsed(now), may_hurry=may_hurry)
         return self._options.evaluation_nodes or by_default
 
     def _awaits(self, now: float) -> bool:
@@ -420,6 +481,8 @@ class NodeEvaluation:
             spacing = max(spacing, min(elapsed / 2, SPACING_SECONDS_MAX))  # Nobody evaluates.
         # Rounds with released models are further apart, so that they add no traffic.
         spacing *= max(len(rounds.on_offer) / 2, 1)
+        if self._rests(now):
+            spacing = max(spacing, PLATEAU_SPACING_SECONDS)
         age = rounds.age(elapsed) + self._stopped_seconds
         return age >= (self._options.evaluation_seconds or spacing)
 
@@ -459,6 +522,7 @@ class NodeEvaluation:
         ended = {v: self._record_of(entry, now) for v, entry in before.items()}
         released = self._load_released(self._rivals(rounds.winner(headline)))
         released = tuple(version for version in released if version != candidate.version)
+        self.sampler.rotate(elapsed)
         rounds.begin(candidate, digest, headline, elapsed, released)
         offered = {entry.candidate.version for entry in rounds.on_offer}
         for version, record in ended.items():
@@ -480,6 +544,7 @@ class NodeEvaluation:
             forget_results(database, kept.union(*map(kept_versions, folders)), since)
 
         self._store.write(forget)
+        self._draw(now)
         self._save()
         self._offer()
         self._cell.tick(now)
@@ -496,9 +561,8 @@ class NodeEvaluation:
 
     def _offer(self) -> None:
         entries, name = self.rounds.on_offer, self._description.name()
-        candidates = tuple(entry.candidate for entry in entries)
-        self._blobs = {each.blob: self._blobs[each.blob] for each in candidates}
-        plan = EvaluationPlan(description=name, candidates=candidates)
+        plan = self.sampler.plan(name)
+        self._blobs = {each.blob: self._blobs[each.blob] for each in plan.candidates}
         self._server.offer(plan, self._blobs | {name: self._description})
         for entry in entries:
             self._server.note(r for n, r in entry.results.items() if entry.route(n) == DIRECT)
@@ -533,7 +597,7 @@ class NodeEvaluation:
         models = []
         for entry in rounds.on_offer:
             results = rounds.counted(entry, entry.current())
-            summary = standing.summarise(results.values())
+            summary = replace(standing.summarise(results.values()), sample=rounds.sample)
             version, request = entry.candidate.version, entry.candidate.request
             models.append(Measured(version, entry.digest, results, summary, request))
         if rounds.challenger != rounds.incumbent:
@@ -605,8 +669,9 @@ class NodeEvaluation:
             return None  # Crashes say nothing about a model that was evaluated before.
         if is_complete and standing.source == "nodes":
             standing.fix_headline(results.values())
-        absent = rounds.absent(found, self._elapsed(now))
-        summary = standing.summarise(results.values())
+        sample = rounds.sample_of(entry, found)
+        absent = rounds.absent(found, self._elapsed(now), sample)
+        summary = replace(standing.summarise(results.values()), sample=sample)
         if is_again:
             entry.rival = standing.score(summary)
         elif version == rounds.challenger and rounds.incumbent is not None:
@@ -623,6 +688,6 @@ class NodeEvaluation:
             needed=self._needed(now),
             num_absent=len(absent),
             absent=tuple(absent[:NAMED_MAX]),
-            left_out=tuple(sorted(found.keys() - results.keys())),
+            left_out=tuple(sorted((found.keys() - results.keys()) & rounds.left_out)),
             rival=entry.rival,
         )

@@ -11,7 +11,8 @@ again for the incumbent and the released versions, and only results of one round
 
 The *roster* lists recent participants, online or not, so a round may stay open for days. A
 complete round still takes late answers, which may change its winner. Times are the job's elapsed
-seconds: they stand still while it is stopped.
+seconds: they stand still while it is stopped. In a large fleet, a sample stands for the roster
+(``sampling``).
 
 An agent of 0.2.0 reports in its heartbeat, which a broker can forge. In a secured fleet such
 *unsigned* results, whose ``request`` is None, count only while the job knows no node that signs.
@@ -26,6 +27,7 @@ from dataclasses import dataclass, field, replace
 from hetertrain.core.messages import CELL_NODES_MAX
 from hetertrain.core.results.comparison import has_same_data
 from hetertrain.core.results.evaluation import Headline, Result, is_better
+from hetertrain.core.results.sample import Sample
 from hetertrain.wire.evaluation import Candidate
 from hetertrain_cloud.evaluation.routes import DIRECT, Routes
 from hetertrain_cloud.store.evaluation_record import ENTRIES_KEPT
@@ -102,6 +104,8 @@ class Rounds:
     is_secured: bool = True
     """Whether signatures are checked. If not, an unsigned result is as good as any other."""
     routes: Routes = field(default_factory=Routes)
+    samples: dict[int, Sample] = field(default_factory=dict)
+    """By the number of a request, its sample. A request without one went to all nodes."""
     _signers: set[str] = field(default_factory=set)
     """The nodes that have a signed result in ``entries``."""
 
@@ -123,6 +127,31 @@ class Rounds:
     def is_open(self) -> bool:
         """Whether a challenger waits for answers."""
         return self.challenger is not None and not self.entries[self.challenger].is_complete
+
+    @property
+    def sample(self) -> Sample | None:
+        """The present round's sample; None: all nodes are asked."""
+        if self.challenger is None:
+            return None
+        return self.samples.get(self.entries[self.challenger].candidate.request)
+
+    def set_sample(self, sample: Sample | None) -> None:
+        """Give all models of the present round the same sample."""
+        for entry in self.on_offer:
+            if sample is None:
+                self.samples.pop(entry.candidate.request, None)
+            else:
+                self.samples[entry.candidate.request] = sample
+
+    def sample_of(self, entry: Entry, results: Mapping[str, Result]) -> Sample | None:
+        """Return the sample of the round from which these results of an entry are."""
+        request = max((each.request or 0 for each in results.values()), default=0)
+        return self.samples.get(request or entry.candidate.request)
+
+    def is_watched(self, result: Result) -> bool:
+        """Tell whether a result is from outside its round's sample."""
+        sample = self.samples.get(result.request or 0)
+        return sample is not None and not sample.counts(result.node)
 
     def age(self, now: float) -> float:
         """Return the seconds since the present round opened."""
@@ -165,6 +194,9 @@ class Rounds:
         kept = {*sorted(self.entries)[-ENTRIES_KEPT:], self.incumbent, *self.released}
         self.entries = {version: e for version, e in self.entries.items() if version in kept}
         self._signers = {node for each in self.entries.values() for node in each.signers()}
+        used = {each.request for e in self.entries.values() for each in e.results.values()}
+        used |= {entry.candidate.request for entry in self.entries.values()}
+        self.samples = {n: each for n, each in self.samples.items() if n in used and n < first}
         self.routes.forget_before(now - ROSTER_SECONDS)
 
     def restore(self, entry: Entry, routes: Mapping[str, tuple[str, bool]]) -> None:
@@ -230,11 +262,12 @@ class Rounds:
         return dropped
 
     def counted(self, entry: Entry, results: Mapping[str, Result]) -> dict[str, Result]:
-        """Return ``results`` without those of the nodes in ``left_out``.
+        """Return ``results`` without those from outside the sample, or of nodes in ``left_out``.
 
         If that would leave a complete evaluation without results, only the ``distrusted`` nodes are
         removed. Otherwise, replacing a fleet's vehicles would undo the best version.
         """
+        results = {node: each for node, each in results.items() if not self.is_watched(each)}
         found = {node: each for node, each in results.items() if node not in self.left_out}
         if found or not entry.is_complete:
             return found
@@ -254,11 +287,17 @@ class Rounds:
             if result.request is None or all(node in other for other in others)
         }
 
-    def absent(self, answered: Collection[str], now: float) -> list[str]:
-        """Return the recently active nodes that count for this job and are not in ``answered``."""
+    def expected(self, now: float) -> set[str]:
+        """Return the recently active nodes that count for this job."""
         recent = {node for node, at in self.roster.items() if now - at <= ROSTER_SECONDS}
-        recent -= self.elsewhere
-        return sorted(node for node in recent if node not in answered and node not in self.left_out)
+        return recent - self.elsewhere - self.left_out
+
+    def absent(
+        self, answered: Collection[str], now: float, sample: Sample | None = None
+    ) -> list[str]:
+        """Return the expected nodes, of a sample or of the fleet, that are not in ``answered``."""
+        silent = self.expected(now).difference(answered)
+        return sorted(silent if sample is None else filter(sample.asks, silent))
 
     def needed(self, now: float) -> int:
         """Return how many answers a round needs by default: a majority of the expected nodes."""

@@ -12,11 +12,11 @@ latter repeats what is known, unless the node's last evidence is an hour old.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
 from math import inf
 
-from hetertrain.core.results.evaluation import Headline
+from hetertrain.core.results.evaluation import Headline, Result
 from hetertrain.core.results.outliers import Evidence, compare
 from hetertrain_cloud.evaluation.rounds import FRESH_SECONDS, ROSTER_SECONDS, Entry
 from hetertrain_cloud.evaluation.routes import Routes
@@ -35,6 +35,10 @@ class Watch:
     suspends: bool
     suspects: dict[str, Suspect] = field(default_factory=dict)
     routes: Routes = field(default_factory=Routes)
+    is_watched: Callable[[Result], bool] = field(default=lambda _result: False)
+    """Tells whether a result is from outside its round's sample."""
+    memory_seconds: float = ROSTER_SECONDS
+    """A suspect that is not suspended is forgotten after this time without new evidence."""
     _sound: dict[str, int] = field(default_factory=dict)
     """For each node, the newest evaluated version that the node cannot have harmed."""
     _newest: dict[str, tuple[int, int]] = field(default_factory=dict)
@@ -82,7 +86,8 @@ class Watch:
         for entry in sorted(entries, key=lambda each: each.candidate.version):
             if not entry.is_complete or not entry.candidate.version:
                 continue
-            for node, evidence in compare(headline, entry.results.values()).items():
+            watched = {node for node, each in entry.results.items() if self.is_watched(each)}
+            for node, evidence in compare(headline, entry.results.values(), watched).items():
                 # Any gateway can name a vehicle, so only the usual route suspends or readmits it.
                 is_usual = self.routes.is_usual(node, entry.route(node))
                 if not is_usual and node in self.suspects and self.suspects[node].is_suspended:
@@ -100,7 +105,7 @@ class Watch:
         self.suspects = {
             node: each
             for node, each in self.suspects.items()
-            if node not in trusted and (each.is_suspended or now - each.at <= ROSTER_SECONDS)
+            if node not in trusted and (each.is_suspended or now - each.at <= self.memory_seconds)
         }
 
     def _on_evidence(

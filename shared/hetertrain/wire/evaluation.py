@@ -13,6 +13,7 @@ altogether. So nodes evaluate *candidates*: exact models that stay on offer, nam
 
 A large candidate is rebuilt from the version that the node holds (``planes``).
 A gateway is both. An older node names no plan in its heartbeat, and is sent none of this.
+In a large fleet, a gateway gets a ``SampledPlan``, and most vehicles get a plan without candidates.
 
 Before a node sends statistics, it asks with an empty ``EvaluationReport``. ``StatisticsWanted``
 answers that a ``PooledReport`` is understood; an older aggregator's ``ReportTaken`` that it is not.
@@ -21,6 +22,7 @@ answers that a ``PooledReport`` is understood; an older aggregator's ``ReportTak
 from __future__ import annotations
 
 import hashlib
+from bisect import bisect_left
 from dataclasses import dataclass, field, replace
 from math import nan
 from typing import Annotated
@@ -35,12 +37,15 @@ from hetertrain.core.node.local_model import Memory, array
 from hetertrain.core.results.evaluation import Result
 from hetertrain.core.results.metrics import statistics_of, with_statistics
 from hetertrain.core.results.pooling import Statistic
+from hetertrain.core.results.sample import PLACES, distance, place_of
 from hetertrain.errors import FrameError
 from hetertrain.wire.files import FileChunk, FileName
 from hetertrain.wire.traffic import FLOAT_BYTES
 
 RESULTS_MAX = 24
 """In one report: it stays under 100 kB."""
+WATCHED_MAX = 4096
+Place = Annotated[int, Field(ge=0, lt=PLACES)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,6 +87,30 @@ class EvaluationPlan(Message):
         """A short name, for heartbeats."""
         text = " ".join([self.description, *(f"{c.request}:{c.blob}" for c in self.candidates)])
         return hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
+
+
+@message(39)
+class SampledPlan(EvaluationPlan):
+    """A gateway's plan for a round in which only some vehicles are asked."""
+
+    start: Place
+    width: Place
+    """The vehicles on this many places from ``start`` are asked; see ``results.sample``."""
+    watched: Annotated[tuple[Place, ...], Field(max_length=WATCHED_MAX)] = ()
+    """The places of further vehicles that are asked, in ascending order."""
+
+    @property
+    def digest(self) -> str:
+        """A short name, which also changes with the sample."""
+        plain = EvaluationPlan(description=self.description, candidates=self.candidates)
+        text = " ".join(map(str, (plain.digest, self.start, self.width, *self.watched)))
+        return hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
+
+    def asks(self, node: str) -> bool:
+        """Tell whether a vehicle is to evaluate the candidates."""
+        place = place_of(node)
+        index = bisect_left(self.watched, place)
+        return distance(self.start, place) < self.width or place in self.watched[index : index + 1]
 
 
 @message(26)

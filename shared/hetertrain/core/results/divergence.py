@@ -71,6 +71,8 @@ class Point:
     """The value is that of all examples together, and no mean of the nodes' values."""
     rival: float | None = None
     """The best version's value on the same data; None: it is not known."""
+    is_sample: bool = False
+    """Other evaluations are of other nodes, so only ``rival`` can be compared with it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +87,16 @@ class Score:
     is_median: bool
     values: tuple[float, ...] = ()
     """In a fleet so small that one node can move the median far, all of its values, sorted."""
+    interval: tuple[float, float] | None = None
+    """Of a sample: the 95 % confidence interval of the whole fleet's median."""
+
+    def of_sample(self, values: Iterable[float | None]) -> Score:
+        """Add the interval, from the order statistics of the sampled nodes' values."""
+        found = sorted(value for value in values if value is not None)
+        if len(found) < SPAN_NODES_MIN:
+            return self
+        rank = int(len(found) / 2 - sqrt(len(found)))
+        return replace(self, interval=(found[rank], found[-1 - rank]))
 
     @classmethod
     def of(cls, figure: Figure | None, values: Iterable[float | None] = ()) -> Score | None:
@@ -112,11 +124,16 @@ def has_drifted(headline: Headline, first: Score | None, now: Score | None) -> b
     best or the worst node, and for the best one unless the median of as many nodes says so:
     otherwise one node that has joined or failed would pass for drift. In a small fleet, a node that
     fails moves each other node one rank up, so some rank must have got worse by more than that.
+    Two samples have different nodes, so their medians must differ by more than chance instead.
     """
     if first is None or now is None:
         return False
     scale = _Scale.of(headline, [first.value], first.value)
     is_worse = replace(scale, is_young=scale.is_error).is_beyond_noise
+    if now.interval is not None:
+        whole = (first.least, first.most) if first.nodes < SPAN_NODES_MIN else (first.value,)
+        before = min(map(headline.score, first.interval or whole))
+        return is_worse(first.value, now.value) and max(map(headline.score, now.interval)) < before
     bests, worsts = zip(
         *(sorted((s.least, s.most), key=headline.score, reverse=True) for s in (first, now)),
         strict=True,
@@ -286,6 +303,9 @@ def _compare(
     """
     if point.value is None or not isfinite(point.value):
         return best_value, None, None
+    if point.is_sample and point.rival is not None:
+        is_behind = scale.is_worse(point.rival, point.value)
+        return (point.rival, point.value, point.nodes) if is_behind else None
     by_means = (best_value, point.value, None) if scale.is_worse(best_value, point.value) else None
     is_same_panel = point.panel == best.panel
     if is_same_panel and 2 * point.nodes < best.nodes:

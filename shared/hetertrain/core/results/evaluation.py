@@ -17,6 +17,7 @@ from pydantic import Field
 from hetertrain.core.messages import Count, MetricName, Name, RawMetrics, TensorNames, Text
 from hetertrain.core.results.metrics import EXAMPLES, METRICS_MAX, Reading
 from hetertrain.core.results.pooling import Kind, Statistic, pool
+from hetertrain.core.results.sample import Sample
 
 Direction = Literal["min", "max"]
 NAMED_MAX = 20
@@ -146,6 +147,8 @@ class Summary:
     nodes' own models."""
     non_finite: tuple[str, ...] | None = None
     """The metrics that are NaN or infinite on a node; None: stored without them."""
+    sample: Sample | None = None
+    """The part of a large fleet that the figures are of; None: all nodes were asked."""
 
     def is_non_finite(self, name: str) -> bool:
         """Tell whether a node that counts has found NaN or infinity for a metric."""
@@ -178,6 +181,8 @@ class Summary:
         nodes, examples = (0, 0) if figure is None else (figure.nodes, figure.examples)
         share = f"{nodes:,}" if nodes == self.answered else f"{nodes:,} of {self.answered:,}"
         text = f"{share} node{'s' * (self.answered != 1)}"
+        if self.sample is not None and self.sample.fleet > self.answered:
+            text = f"{text} sampled from about {self.sample.fleet:,}"
         if examples and self.is_held_out:
             text = f"{text}, {examples:,} examples"
         elif examples and nodes > 1:  # The task does not say how many examples it has evaluated.

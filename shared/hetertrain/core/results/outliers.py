@@ -9,7 +9,7 @@ the targets, and negative for contrary ones. For accuracy it is Cohen's kappa.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, fields
 from math import inf, isfinite, sqrt
 from statistics import median_high, median_low
@@ -92,23 +92,30 @@ def agreement(headline: Headline, value: float, chance: float) -> float | None:
     return round(max(1 - error / chance_error, -1.0), 3)
 
 
-def compare(headline: Headline, results: Iterable[Result]) -> dict[str, Evidence]:
+def compare(
+    headline: Headline, results: Iterable[Result], watched: Collection[str] = ()
+) -> dict[str, Evidence]:
     """Compare each node's result for one version with the fleet's medians.
+
+    The ``watched`` nodes are judged, but are no part of the medians: in a large fleet, the known
+    outliers can outnumber the sample.
 
     Returns:
         The evidence by node. A node without a finite value has none, and nobody has any if the
         nodes are too few or the metric has no known best value.
     """
     found = [(r, v) for r in results if (v := r.value(headline.name)) is not None]
-    if len(found) < NODES_MIN or (measured := _errors(headline, [v for _, v in found])) is None:
+    found.sort(key=lambda each: each[0].node in watched)
+    count = sum(result.node not in watched for result, _ in found)
+    if count < NODES_MIN or (measured := _errors(headline, [v for _, v in found], count)) is None:
         return {}
     errors, least = measured
     # Of two middle values, the one that accuses fewer nodes.
-    usual_error = median_high(errors)
+    usual_error = median_high(errors[:count])
     if max(usual_error, least) <= 0:
         return {}
     usual_value = found[errors.index(usual_error)][1]
-    agreements = [r.agreement for r, _ in found if isinstance(r, Probed)]
+    agreements = [r.agreement for r, _ in found[:count] if isinstance(r, Probed)]
     usual = median_low(agreements) if len(agreements) >= NODES_MIN else None
     evidence, worst_factor = {}, max(errors) / max(usual_error, least)
     for (result, value), error in zip(found, errors, strict=True):
@@ -175,13 +182,15 @@ def _judge(
     return has_none or is_weak, has_none and not may_be_victim
 
 
-def _errors(headline: Headline, values: list[float]) -> tuple[list[float], float] | None:
+def _errors(
+    headline: Headline, values: list[float], count: int | None = None
+) -> tuple[list[float], float] | None:
     """Return the distances from the metric's best possible value, and the least that is taken for
-    usual; None: that value is unknown. A minority cannot move it.
+    usual; None: that value is unknown. The majority of the first ``count`` values decides it.
     """
     if headline.direction == "min":
         return values, 0.0
-    ceiling = next((each for each in _CEILINGS if median_high(values) <= each), None)
+    ceiling = next((each for each in _CEILINGS if median_high(values[:count]) <= each), None)
     if ceiling is None:
         return None
     return [ceiling - value for value in values], SCORE_ERROR_MIN * ceiling

@@ -21,6 +21,7 @@ from hetertrain.wire.evaluation import (
     EvaluationPlan,
     EvaluationReport,
     ReportTaken,
+    SampledPlan,
     StatisticsWanted,
     key_of,
 )
@@ -41,21 +42,29 @@ class EvaluationServer:
     sign: Callable[[EvaluationPlan], EvaluationPlan]
     traffic: Traffic
     plan: EvaluationPlan | None = None
+    may_ask: Callable[[str], bool] = field(default=lambda _node: True)
+    """Tells whether a vehicle that the plan includes has the budget to download it."""
+    is_considered: Callable[[str], bool] = field(default=lambda _node: True)
+    """Tells whether the plan was made with a vehicle in mind. If not, it waits for the next."""
     _blobs: Mapping[str, Blob] = field(default_factory=dict)
     _answered: dict[Candidate, set[str]] = field(default_factory=dict)
-    _variants: dict[tuple[Candidate, ...], tuple[str, EvaluationPlan]] = field(default_factory=dict)
-    """Signed plans and their digests, by what a node owes."""
+    _variants: dict[tuple[Candidate, ...] | None, tuple[str, EvaluationPlan]] = field(
+        default_factory=dict
+    )
+    """Signed plans and their digests, by what a node owes; None stands for the sampled plan."""
     _told: dict[str, tuple[str, float]] = field(default_factory=dict)
     _sources: dict[str, Source] = field(default_factory=dict)
     _asking: dict[str, FileRequest | PlaneRequest] = field(default_factory=dict)
     _serve_at: float = 0.0
     _is_new: bool = False
+    _is_resampled: bool = False
 
     def offer(self, plan: EvaluationPlan, blobs: Mapping[str, Blob]) -> None:
         """Replace the plan; each node gets it in reply to its next heartbeat, or with the next
-        ``tick`` if it is on standby.
+        ``tick`` if it is on standby or the plan has a sample.
         """
         self._is_new = True
+        self._is_resampled = isinstance(plan, SampledPlan) or isinstance(self.plan, SampledPlan)
         self.plan, self._blobs, self._variants = plan, dict(blobs), {}
         self._sources = {n: self._sources.get(n) or Source(b.vector) for n, b in blobs.items()}
         self._answered = {c: self._answered.get(c, set()) for c in plan.candidates}
@@ -81,20 +90,24 @@ class EvaluationServer:
 
     def awaited(self) -> list[str]:
         """Name the nodes that are at work, or about to be, and have yet to answer."""
-        if self.plan is None:
+        if (plan := self.plan) is None:
             return []
-        digest = self.plan.digest
+        plain = EvaluationPlan(description=plan.description, candidates=plan.candidates)
+        digests = plan.digest, plain.digest
 
         def owes(state: NodeState) -> bool:
             if state.role == GATEWAY_ROLE:
-                return state.owes or (Votes.of(state).able > 0 and state.plan != digest)
-            return bool(
-                (state.active or state.doing in ("loading", STANDBY)) and self._owed(state.node)
-            )
+                return state.owes or (Votes.of(state).able > 0 and state.plan not in digests)
+            return bool((state.active or state.doing in ("loading", STANDBY)) and self._owed(state))
 
         return [name for name, s in self.nodes.items() if s.peer.fetches_candidates and owes(s)]
 
-    def _owed(self, node: str) -> tuple[Candidate, ...]:
+    def _owed(self, state: NodeState) -> tuple[Candidate, ...]:
+        node, plan = state.node, self.plan
+        is_asked = not isinstance(plan, SampledPlan) or plan.asks(node)
+        is_asked = is_asked and self.is_considered(node) and self.may_ask(node)
+        if state.role != GATEWAY_ROLE and not is_asked:
+            return ()
         return tuple(each for each, nodes in self._answered.items() if node not in nodes)
 
     def on_heartbeat(
@@ -118,16 +131,22 @@ class EvaluationServer:
 
     hear = on_heartbeat  # Its name up to 0.3.0.
 
-    def _tell(self, state: NodeState, now: float) -> None:
+    def _tell(self, state: NodeState, now: float, *, may_repeat: bool = True) -> None:
         if self.plan is None or not state.evaluates:
             return
-        owed = self._owed(state.node)
+        # Gateways learnt to read samples in the same release as moments.
+        reads_samples = state.role == GATEWAY_ROLE and state.peer.takes_moments
+        owed = None if reads_samples and isinstance(self.plan, SampledPlan) else self._owed(state)
         if owed not in self._variants:
-            plan = EvaluationPlan(description=self.plan.description, candidates=owed)
+            plan = self.plan
+            if owed is not None:
+                plan = EvaluationPlan(description=plan.description, candidates=owed)
             self._variants[owed] = plan.digest, self.sign(plan)
         digest, plan = self._variants[owed]
         told, again_at = self._told.get(state.node, ("", 0.0))
-        if state.plan != digest and (told != digest or now >= again_at):
+        # Without a new heartbeat, the plan that was sent last says more than the one echoed.
+        held = state.plan if may_repeat else told or state.plan
+        if held != digest and (told != digest or now >= again_at):
             self._told[state.node] = digest, now + RETRY_SECONDS_MIN
             self.publish(topics.inbox(state.node), plan)
 
@@ -158,7 +177,9 @@ class EvaluationServer:
         if self._is_new:
             self._is_new = False
             for state in self.nodes.values():
-                if state.doing == STANDBY:
+                if self._is_resampled and state.peer.fetches_candidates:
+                    self._tell(state, now, may_repeat=False)
+                elif state.doing == STANDBY:
                     self._tell(state, now)
         while self._asking and self._serve_at < now + SERVE_SECONDS:
             num_bytes = self._serve(self._asking.pop(next(iter(self._asking))))

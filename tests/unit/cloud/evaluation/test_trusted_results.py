@@ -143,9 +143,9 @@ def test_a_gateway_cannot_replace_the_result_of_a_vehicle_in_another_cell(job, v
     job.next_round()
     job.report("a", "rogue", 9.0)
     assert job.stored(2) == {"a": 18.0}, "it may have roamed"
-    assert job.driver.cell.evaluation._owed("a")
+    assert job.driver.cell.evaluation._owed(make_state("a"))
     job.restart()
-    assert job.driver.cell.evaluation._owed("a")
+    assert job.driver.cell.evaluation._owed(make_state("a"))
     job.report(CARS, via)
     job.report(CARS, "rogue", 9.0)
     assert job.stored(2) == dict.fromkeys(CARS, 2.0)
