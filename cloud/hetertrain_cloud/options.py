@@ -19,6 +19,7 @@ from pydantic import (
     model_validator,
 )
 
+from hetertrain.core.pacing.budget import Budget
 from hetertrain.core.pacing.period import TIMINGS
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS, SyncPolicy, WeightPolicy
 from hetertrain.core.private import STEPS_MAX, TURN_SECONDS_MAX, TURN_SECONDS_MIN
@@ -145,6 +146,16 @@ class JobOptions(BaseModel):
         jobs="plain",
         description="adaptive: vehicles take turns and rest; fixed: they train all the time; auto: "
         "adaptive with sap, unless pace_seconds or max_versions is set",
+    )
+    megabytes_per_month: float | None = option(
+        None,
+        Section.MERGING,
+        jobs="plain",
+        gt=0,
+        le=1e9,
+        allow_inf_nan=False,
+        description="the job's traffic for each vehicle, in both directions, which pacing spreads "
+        "over the month; unset: no limit",
     )
     compression: Literal["auto", "on", "off"] = option(
         "auto",
@@ -333,6 +344,31 @@ class JobOptions(BaseModel):
             limits = f"{TURN_SECONDS_MIN:g} to {TURN_SECONDS_MAX:g}"
             raise ValueError(f"a private job's pace_seconds is {limits}")
         return self
+
+    @model_validator(mode="after")
+    def _check_budget(self) -> Self:
+        if self.megabytes_per_month is not None and not self.turn_steps():
+            raise ValueError(
+                'megabytes_per_month needs pacing = "adaptive": with these options, vehicles train '
+                "all the time"
+            )
+        return self
+
+    def budget(self, size: int, recipe: Recipe = RECIPE) -> Budget | None:
+        """Return the traffic budget for a model of ``size`` values; None: the job has none.
+
+        Raises:
+            SettingsError: it does not pay for the first model and one turn.
+        """
+        if self.megabytes_per_month is None:
+            return None
+        return Budget.of(
+            self.megabytes_per_month,
+            size,
+            is_dense=self.sync_policy().is_dense,
+            evaluates=self.evaluate_on_nodes,
+            recipe=recipe,
+        )
 
     def lacks_metrics(self) -> str:
         """Name an option that has no metrics unless the cloud runs the task; empty: none."""

@@ -601,6 +601,7 @@ class GatewayDriver:
                 self.private.stated(now),
                 owes=bool(fetched.lacks or fetched.unsent or self.cell.evaluation.awaited()),
                 votes=(votes.able, votes.learning),
+                over_budget=self.turns.spending.num_held,
                 awaits=NO_UPDATE,
                 older=sum(each.num_older for each in nodes),
                 backlog_updates=backlog_updates,

@@ -34,6 +34,7 @@ _KEYS = {
         stop_when initial_model package code_number generation
         evaluation_seconds evaluation_nodes headline_metric
         headline_direction strategy strategy_options compression pace_seconds pacing outliers
+        megabytes_per_month
         parked_nodes deadline_days privacy key_holders_file own_key_holder_state plan_instance""",
     "broker": "port",
     "cell": """node control_url claim_file state_directory advertised_host advertised_port

@@ -43,6 +43,7 @@ SIMULATED = {
     "compression": ("off", {}, policy),
     "parameters": ({"learning_rate": 0.5}, {}, policy),
     "pacing": ("fixed", {}, lambda driver: driver.turns.steps),
+    "megabytes_per_month": (5, {}, lambda driver: driver.turns.spending.budget),
     "server_rate": (0.3, {}, lambda driver: driver.machine.weights),
     "strategy": ("fedadam", {}, lambda driver: driver._strategy),
     "strategy_options": ({"proximal_mu": 0.1}, {}, lambda driver: driver._strategy),

@@ -47,11 +47,13 @@ from hetertrain.transport import mqtt
 from hetertrain.transport.pipe import TrainerReady
 from hetertrain.wire import topics
 from hetertrain.wire.node.evaluation_client import Fetched
+from hetertrain.wire.node.received import Cause
 from hetertrain.wire.node.uplink import Heard, Uplink
 from hetertrain.wire.planes import Fetch
 from hetertrain_vehicle.evaluation import Evaluations
 from hetertrain_vehicle.interface import NO_JOB, Driver, TrainerPort
 from hetertrain_vehicle.participation import Participation
+from hetertrain_vehicle.rules.job_traffic import JobTraffic
 from hetertrain_vehicle.rules.permission import Circumstances  # noqa: F401  # released here
 from hetertrain_vehicle.saved_progress import SavedProgress
 
@@ -87,6 +89,7 @@ class VehicleDriver(Driver):
         self._worker_wakes_at: float | None = None
         self._evaluations = Evaluations(uplink.evaluation, worker, log)
         self.participation = Participation(worker, uplink, self.store, self._step, log)
+        self._traffic = JobTraffic(self.store, uplink.state.job, link.bytes_up + link.bytes_down)
         self._base_for: Fetch | None = None
         """The fetch whose base the trainer writes, while its activity is ``BUILDING``."""
         self._ready: TrainerReady | None = None
@@ -344,6 +347,7 @@ class VehicleDriver(Driver):
     def tick(self, now: float) -> None:
         """Do what is due."""
         self._silence = self.store.silence(now)
+        self._count_traffic(now)
         if now >= self.upstream.wakes_at:
             self.notice(now)
         if now >= self.participation.offline_at:
@@ -358,6 +362,12 @@ class VehicleDriver(Driver):
             self._step(Tick(), now)
         self._newest.tick(now)
         self._commit(now)
+
+    def _count_traffic(self, now: float) -> None:
+        link, received = self.upstream.link, self.circumstances.received
+        releases = 0 if received is None else received.of(Cause.RELEASE)
+        num_bytes = link.bytes_up + link.bytes_down - releases
+        self._traffic.count(num_bytes, self.participation.wall_seconds(now))
 
     def beat(self, doing: str | None, now: float) -> None:
         """Tell the aggregator at once what the vehicle does."""
@@ -428,6 +438,7 @@ class VehicleDriver(Driver):
                 need=self._need(),
                 wants_short_turns=self.participation.ballot.wants_short_turns,
                 worked_at=self.participation.worked_at,
+                spent=self._traffic.spent,
                 awaits=worker.unmerged.awaited,
                 doing=doing or doing_now,
                 waiting_for=waiting_for[:500],
@@ -477,6 +488,8 @@ class VehicleDriver(Driver):
                 self._follow(now)
             case Invitation():
                 self.participation.take_invitation(event, now)
+                self._traffic.budget_bytes = event.budget[0] if event.budget else 0
+                self._count_traffic(now)
                 self._follow(now, must_beat=True)
             case Fetched():
                 self._match_layout()

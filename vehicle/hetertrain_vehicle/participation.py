@@ -89,6 +89,10 @@ class Participation:
             return False
         return self.mode == Mode.TURN and invitation.steps_max > 0 and _is_named(model, invitation)
 
+    def wall_seconds(self, now: float) -> float | None:
+        """Return the cloud's time, in seconds since 1970; None: no invitation has told it."""
+        return None if self._epoch is None else self._epoch + now
+
     def take_invitation(self, invitation: Invitation, now: float) -> None:
         """Rest, or train as soon as the model is the one that the invitation names."""
         if not self.takes_turns:

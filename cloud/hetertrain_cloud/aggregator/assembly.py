@@ -59,6 +59,7 @@ class Assembly:
         turns = Turns(
             options.turn_steps(self.recipe), steps_max=options.turn_steps_max(self.recipe)
         )
+        turns.spending.budget = options.budget(self.layout.size, self.recipe)
         turns.expect(self.parked, now)
         build = partial(
             kind,

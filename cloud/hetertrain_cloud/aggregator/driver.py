@@ -185,6 +185,8 @@ class JobDriver:
                 wall_seconds,
             )
         )
+        is_asked, spending = downlink.evaluation.may_ask, self.turns.spending
+        downlink.evaluation.may_ask = lambda node: is_asked(node) and spending.may_evaluate(node)
         self._saved_version = self.machine.checkpoint.version
         self._durable_version = self._held_version = self.machine.checkpoint.version
         """The newest version on disk, and the newest that had to be there to be announced."""

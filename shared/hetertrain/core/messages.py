@@ -267,6 +267,11 @@ class NodeState(_KeepsPeer):
     worked_at: Count = field(default=0, metadata=SPARSE)
     """When its last turn ended, by the clock of ``Invitation.sent_at``; 0: it is not known. A
     vehicle keeps it over restarts, so that no other cell gives it a turn too soon."""
+    spent: tuple[Count, Count] | None = field(default=None, metadata=SPARSE)
+    """Under ``Invitation.budget``: the day since 1970 on which it began to count this month, and
+    the job's bytes since then, without releases. None: ``month_bytes`` counts instead."""
+    over_budget: Count = field(default=0, metadata=SPARSE)
+    """Of a gateway: how many of the nodes that can train rest because of the job's budget."""
 
     @property
     def peer(self) -> Peer:
@@ -349,6 +354,9 @@ class Invitation(Message):
     its share of the turns."""
     sent_at: Timestamp = field(default=0, metadata=SPARSE)
     """The cloud's time, in seconds since 1970; 0: it is not needed, or not known."""
+    budget: tuple[Count, Count, bool] | None = field(default=None, metadata=SPARSE)
+    """The job's bytes for a vehicle and month, the part reserved for the last turn, and whether
+    they pay for continuous training. A vehicle only has to report ``spent``."""
 
 
 @message(2)

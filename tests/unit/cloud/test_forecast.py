@@ -26,8 +26,8 @@ def days_of(vehicles, minutes=40, days=4, options=(), **given):
     return project(work, LIKELY, days, 1)
 
 
-@pytest.mark.parametrize(("vehicles", "least", "most"), [(10, 1.3, 2), (300, 0.3, 0.65)])
-def test_a_fleet_that_is_apart_takes_fewer_turns_the_larger_it_is(vehicles, least, most):
+@pytest.mark.parametrize(("vehicles", "least", "most"), [(10, 1.3, 2), (300, 1.3, 2)])
+def test_a_fleet_that_is_apart_takes_turns_daily_at_any_size(vehicles, least, most):
     days = days_of(vehicles, days=8)
     assert least < np.mean([day.turns for day in days]) < most
     assert [day.online_seconds for day in days] == pytest.approx([2400] * 8)
@@ -41,7 +41,7 @@ def test_a_fleet_that_is_together_rests_until_its_data_has_grown():
 
 
 def test_only_a_cohort_of_a_large_fleet_trains_at_a_time():
-    (day,) = days_of(100_000, days=1)
+    (day,) = days_of(100_000, 900, days=1)
     assert 100_000 * day.continuous_seconds == pytest.approx(64 * 16 * 3600, rel=0.25)
 
 

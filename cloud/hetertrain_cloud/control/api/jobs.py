@@ -204,6 +204,7 @@ def _check(plane: ControlPlane, wanted: rules.JobSpecification) -> None:
         check_key_holder(plane.key_holders, wanted.privacy)
     if wanted.task is not None and wanted.parameters:
         check_parameters(wanted.task, _package(plane, wanted.package), wanted.parameters)
+    job_code.check_budget(plane, wanted)
 
 
 def _package(plane: ControlPlane, name: str | None) -> StoredPackage | None:

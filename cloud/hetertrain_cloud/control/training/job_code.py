@@ -15,7 +15,7 @@ from pathlib import Path
 from hetertrain.arrays import load_initial
 from hetertrain.core.description import ModelDescription
 from hetertrain.core.layout import ParameterLayout
-from hetertrain.errors import FrameError, HetertrainError, StoreError, TaskError
+from hetertrain.errors import FrameError, HetertrainError, SettingsError, StoreError, TaskError
 from hetertrain_cloud.control.db.problems import ProblemError, conflict
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.ota.stored_package import StoredPackage
@@ -54,6 +54,19 @@ def check_metrics(plane: ControlPlane, job: Job, wanted: JobSpecification) -> No
     if name and is_changed and not _builds_task(plane, wanted):
         text = f"{name} needs metrics, and the cloud does not run this task: set evaluate_on_nodes"
         raise ProblemError(422, "metrics_missing", text)
+
+
+def check_budget(plane: ControlPlane, wanted: JobSpecification) -> None:
+    """Refuse a ``megabytes_per_month`` that does not pay for the first model and one turn.
+
+    Raises:
+        ProblemError: 422, naming the least that does.
+    """
+    if wanted.megabytes_per_month is not None:
+        try:
+            wanted.budget(layout_of(plane, wanted).size)
+        except SettingsError as error:
+            raise ProblemError(422, "budget_too_small", str(error)) from error
 
 
 def check_change(plane: ControlPlane, job: Job, wanted: JobSpecification) -> None:

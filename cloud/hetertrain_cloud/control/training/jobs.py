@@ -51,7 +51,7 @@ FILE_OPTIONS = ("package", "initial_model")
 Action = Literal["start", "pause", "stop"]
 WANTED_BY_ACTION = {"start": "running", "pause": "paused", "stop": "stopped"}
 OWN_REASONS = (
-    *("turns", "reports", "key_holder", "opening"),
+    *("turns", "budget", "reports", "key_holder", "opening"),
     *("fleet_small", "reports_spent", "reports_overdue"),
 )
 """What an aggregator may wait for while no node trains."""

@@ -19,7 +19,7 @@ No replay depends on this state: what it changes of the weights goes through the
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import astuple, dataclass, field, replace
 from math import ceil, inf
 
 from hetertrain.core import algorithm
@@ -27,6 +27,7 @@ from hetertrain.core.events import Waiting
 from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import GATEWAY_ROLE, LEFT_OUT_MAX, Invitation, Mode, Need, NodeState
 from hetertrain.core.pacing.admission import Admission, retold
+from hetertrain.core.pacing.budget import Budget, Spending
 from hetertrain.core.pacing.roster import Member, Roster
 from hetertrain.core.pacing.roster import Votes as Votes  # released here
 from hetertrain.core.recipe import DAY, HOUR, RECIPE, Recipe, Schedule, former_constants
@@ -40,6 +41,7 @@ REVIEW_SECONDS, REVIEW_NODES = 0.25, 500
 AWAITS_OTHERS = "its next turn: most of the fleet is away, and is to be heard first"
 AWAITS_DATA = "its next turn, or new data: the job has stopped improving"
 AWAITS_INCLUSION = "its inclusion: it is excluded or suspended, or has left the job"
+AWAITS_BUDGET = "another day: it has used its share of the job's megabytes_per_month"
 AWAITS_ROOM = "its next turn: enough others are training"
 
 
@@ -79,6 +81,7 @@ class Turns:
     _named: tuple[str, ...] = ()
     """Those of them that gateways are told of."""
     roster: Roster = field(default_factory=Roster, init=False)
+    spending: Spending = field(default_factory=Spending, init=False)
     epoch: float | None = field(default=None, init=False)
     """The cloud's time, in seconds since 1970, when our clock showed 0; None: it is not known."""
     _guests: dict[str, _Guest] = field(default_factory=dict)
@@ -122,7 +125,7 @@ class Turns:
 
     def stamp(self, now: float) -> int:
         """Return ``Invitation.sent_at``."""
-        is_needed = self.is_large
+        is_needed = self.is_large or self.spending.budget is not None
         return max(0, int(self.epoch + now)) if is_needed and self.epoch is not None else 0
 
     @property
@@ -137,6 +140,7 @@ class Turns:
     def follow(self, above: Invitation, now: float) -> None:
         """Schedule a gateway's cell by what the cloud says."""
         self.above, self.steps, self.steps_max = above, above.steps, above.steps_max
+        self.spending.budget = Budget(*above.budget) if above.budget else None
         if above.sent_at:
             self.epoch = above.sent_at - now
         self.on_decay(above.decayed_at, now)
@@ -192,7 +196,10 @@ class Turns:
         before = None if guest is None else guest.state
         guest = self._guests[state.node] = guest or _Guest(state)
         guest.state = state
+        has_crossed = self._judge_spending(state, now)
         self._count(before, state, now)
+        if has_crossed:
+            self._changed(now)
         if (member := self.roster.members.get(state.node)) is not None:
             member.is_direct = True
             self._recall_turn(member, state, now)
@@ -204,7 +211,7 @@ class Turns:
             member.worked_at, member.is_outdated = now, False
             self._invite(guest, Mode.REST, now, self._due(guest)[1])
             self._changed(now)
-        elif held is None or (before is not None and before.need != state.need):
+        elif held is None or has_crossed or (before is not None and before.need != state.need):
             self._decide(guest, now, has_room=not self._num_queued)
         elif (held.number, held.mode) != (state.invitation, state.mode):
             # A greater number is that of an aggregator before this one.
@@ -215,6 +222,12 @@ class Turns:
         return not rests and state.node not in self.left_out
 
     hear = on_heartbeat  # Its name up to 0.3.0.
+
+    def _judge_spending(self, state: NodeState, now: float) -> bool:
+        if self.spending.budget is None and not self.spending.num_held:
+            return False
+        wall_seconds = None if self.epoch is None else self.epoch + now
+        return self.spending.judge(state, self._votes(state).able, wall_seconds)
 
     def _recall_turn(self, member: Member, state: NodeState, now: float) -> None:
         """Count a turn that the node had in another cell, or before a restart."""
@@ -250,6 +263,7 @@ class Turns:
             self.roster.drop(node)
         if (guest := self._guests.pop(node, None)) is not None:
             self.present = self.present.replaced(self._votes(guest.state), Votes())
+            self.spending.forget(node)
             self._num_relayed -= self._relayed(guest.state)
             self._cohort.discard(node)
             self._unscheduled.discard(node)
@@ -288,6 +302,10 @@ class Turns:
     def waiting_for(self, now: float) -> Waiting | None:
         """Say why nodes that could train rest; None: they do not, or all are stuck in a turn."""
         able, size = self.present.able, self.fleet_size
+        if (budget := self.spending.budget) is not None and self.spending.num_held:
+            limit = f"megabytes_per_month = {budget.month_bytes / 1e6:g}"
+            text = f"{limit} holds back {self.spending.num_held} of {able} nodes until another day"
+            return Waiting("budget", text)
         obedient = (g for g in self._guests.values() if g.state.need or g.state.votes)
         are_well = any(g.mode != Mode.TURN or now < g.moved_at + STUCK_SECONDS for g in obedient)
         if not self.steps or not able or not are_well:
@@ -295,6 +313,8 @@ class Turns:
         if self._plateau_at is not None:
             return Waiting("turns", "the job has stopped improving: nodes rest between turns")
         text = f"nodes take turns: {able} of the {size} of the last week can train now"
+        if budget is not None and not budget.pays_continuous and algorithm.are_together(able, size):
+            text = "nodes take turns: megabytes_per_month does not pay for continuous training"
         return None if self._is_together else Waiting("turns", text)
 
     def due(self, now: float) -> Iterator[tuple[str, Invitation]]:
@@ -360,7 +380,8 @@ class Turns:
     def _has_met(self, now: float) -> bool:
         """Tell whether enough nodes can train at once, and not just by chance."""
         able, size = self.present.able, self.fleet_size
-        are_enough = algorithm.are_together(able, size)
+        is_paid = self.spending.budget is None or self.spending.budget.pays_continuous
+        are_enough = is_paid and algorithm.are_together(able - self.spending.num_held, size)
         if not are_enough or size == 1 or len(self._apart_days) < self._rules.apart_days:
             self._meeting_until = None
             return are_enough
@@ -372,12 +393,16 @@ class Turns:
         """Reschedule all nodes, starting with those that have waited longest."""
         self._review_after = now + REVIEW_SECONDS * (1 + len(self._guests) / REVIEW_NODES)
         self._prune(now)
+        for guest in self._guests.values():
+            self._judge_spending(guest.state, now)
         needs = (guest.state.need for guest in self._guests.values())
         self._has_new_data = any(need in (Need.LEARNING, Need.NEW_DATA) for need in needs)
         self._judge(now)
         self.wake_at = self._together_until if now < self._together_until else inf
         if self._meeting_until is not None and now < self._meeting_until:
             self.wake_at = min(self.wake_at, self._meeting_until)
+        if self.spending.num_held and self.epoch is not None:
+            self.wake_at = min(self.wake_at, now + DAY - (self.epoch + now) % DAY)
         self._make_room(now)
         self._num_queued = 0
         for guest in sorted(self._guests.values(), key=self._worked_at):
@@ -416,6 +441,11 @@ class Turns:
             self._invite(guest, Mode.FIXED, now)
         elif state.need == Need.NOTHING:
             self._invite(guest, Mode.REST, now, AWAITS_ROOM)
+        elif self.spending.holds(state.node):
+            if guest.mode != Mode.TURN:  # A turn that has begun has paid for its model.
+                is_resumed = guest.invitation is None and state.mode == Mode.TURN
+                mode, reason = (Mode.TURN, "") if is_resumed else (Mode.REST, AWAITS_BUDGET)
+                self._invite(guest, mode, now, reason)
         elif learns and guest.mode in (Mode.TURN, Mode.CONTINUOUS):
             self._invite(guest, Mode.CONTINUOUS, now)
         elif guest.mode != Mode.TURN:
@@ -475,6 +505,8 @@ class Turns:
         wanted = self._invitation(state, mode, reason, held.number if held else heard)
         if state.role == GATEWAY_ROLE:
             wanted = replace(wanted, left_out=self._named)
+        if self.spending.budget is not None:
+            wanted = replace(wanted, budget=astuple(self.spending.budget))
         # A gateway may remember another one from before its restart.
         is_default = wanted == Invitation(number=0, mode=Mode.FIXED)
         if wanted == held or (is_default and not state.peer.schedules_cell):

@@ -44,6 +44,10 @@ class ReceivedBytes:
         """The bytes of each ``Cause``."""
         return tuple(self._bytes.values())
 
+    def of(self, cause: Cause) -> int:
+        """Return the bytes of one cause."""
+        return self._bytes[cause]
+
     def count(self, topic: str, frame: bytes) -> None:
         """Add a frame, which may be malformed, to its cause."""
         if (cause := self._cause_of(topic, frame)) is not None:

@@ -182,6 +182,7 @@ class Downlink:
             self._publish,
             lambda plan: signed(plan, self.job, self.cell, self.sign),
             self.traffic,
+            may_ask=self.turns.spending.may_evaluate,
         )
         self.moments = MomentServer(
             self._publish, lambda moments: signed(moments, self.job, self.cell, self.sign)

@@ -151,6 +151,12 @@ def test_a_change_that_would_fail_the_running_job_is_refused(bench, option):
     assert code(change(client, code_of(bench, "old") | option)) == "metrics_missing"
 
 
+def test_a_budget_that_pays_for_no_turn_is_refused(bench):
+    client = begin(bench, megabytes_per_month=1)
+    wanted = code_of(bench, "old") | {"megabytes_per_month": 0.01}
+    assert code(change(client, wanted)) == "budget_too_small"
+
+
 def test_a_new_job_takes_uploaded_code_with_its_options_and_keeps_what_was_typed(bench):
     record = {"signals": ["Speed"], "rate": 5}
     client = begin(bench, evaluate_on_nodes=True, record=record, max_versions=9, generation=2)

@@ -1,0 +1,37 @@
+"""A job's ``megabytes_per_month`` bounds the bytes on simulated links, through power cuts."""
+
+import pytest
+
+from hetertrain_lab.sim.scenario import parse_scenario
+from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
+from tests.support.simulation.trips import run
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("megabytes", "more"), [(1, {}), (1, {"gateways": {"count": 1}})], ids=["cloud", "gateway"]
+)
+def test_cars_that_charge_together_spend_one_share_and_a_restart_gives_no_more(megabytes, more):
+    cars = {"count": 2, "step_seconds": (0.2, 0.2), "restart_seconds": (1e9, 1e9)}
+    plain = {"name": "depot", "vehicles": [cars], "learning": {"parameters": 2000}} | more
+    scenario = parse_scenario(
+        plain | {"job": {"megabytes_per_month": megabytes, "evaluate_on_nodes": True}}
+    )
+    with memory_directory() as directory:
+        fleet = SimulatedFleet(scenario, 1, directory)
+        servers, car = (fleet.cloud, *fleet.gateways), fleet.vehicles[0]
+        for process in (*servers, *fleet.vehicles):
+            process.start()
+        run(fleet, 120)
+        used = car.usage()
+        assert 1 < (used.bytes_up + used.bytes_down) / (megabytes * 1e6 / 33) < 2
+
+        for process in (*servers, car):
+            process.crash()
+        run(fleet, 70)
+        car.start()
+        run(fleet, 60)
+        assert car.usage().steps == used.steps
+        assert fleet.gateways or not fleet.cloud.driver.cell.evaluation.may_ask(car.name)
+        assert "megabytes_per_month" in car.driver.uplink.state.waiting_for
+        assert fleet.cloud.driver.status(fleet.clock.now, {}).waiting_code == "budget"

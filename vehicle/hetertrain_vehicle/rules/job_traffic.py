@@ -1,0 +1,43 @@
+"""Counts one job's bytes in the month, for ``core.pacing.budget``, and keeps them over restarts."""
+
+from __future__ import annotations
+
+import json
+
+from hetertrain.core.pacing.budget import month_of
+from hetertrain.core.recipe import DAY
+from hetertrain.storage.store import Store
+
+UNSAVED_SHARE = 0.0002
+"""A power cut loses at most this share of the budget, for about 5,000 writes a month."""
+
+
+class JobTraffic:
+    """The count begins when an invitation names a budget, and follows the cloud's calendar."""
+
+    def __init__(self, store: Store, job: str, link_bytes: int) -> None:
+        """``link_bytes`` is what the link has counted before this job."""
+        self._store, self._name, self._link_bytes = store, f"traffic {job}", link_bytes
+        self._since, self._bytes, self.budget_bytes = json.loads(
+            store.noted(self._name) or "[0, 0, 0]"
+        )
+        self._saved = self._since, self._bytes, self.budget_bytes
+        self._month = month_of(self._since) if self._since else range(0)
+
+    @property
+    def spent(self) -> tuple[int, int] | None:
+        """As in ``NodeState``."""
+        return (self._since, self._bytes) if self.budget_bytes and self._since else None
+
+    def count(self, link_bytes: int, wall_seconds: float | None) -> None:
+        """Take the link's running total, and the cloud's time if it is known."""
+        more, self._link_bytes = link_bytes - self._link_bytes, link_bytes
+        if self.budget_bytes and wall_seconds and int(wall_seconds // DAY) not in self._month:
+            self._since, self._bytes = int(wall_seconds // DAY), 0
+            self._month = month_of(self._since)
+        self._bytes += max(more, 0)
+        since, saved_bytes, budget_bytes = self._saved
+        is_behind = 0 < UNSAVED_SHARE * budget_bytes < self._bytes - saved_bytes
+        if is_behind or (since, budget_bytes) != (self._since, self.budget_bytes):
+            self._saved = self._since, self._bytes, self.budget_bytes
+            self._store.note(self._name, json.dumps(self._saved))
