@@ -113,6 +113,7 @@ UNSPOKEN = {
     "from gateways and aggregators to the cloud; not described here": (
         "PartialSums Bundle AggregatorStatus CellMembers Member ReportBundle"
     ),
+    "from the cloud to gateways; not described here": "SampledPlan",
     "within one machine; never sent": (
         "TrainCommand InterruptCommand TrainerReady Trained TrainFailed MemoryShared SavedVector "
         "SavedResidual ModelBuilt AnchorGiven DataChanged PrivateCommand ChosenBatch ClosedBatch "

@@ -8,10 +8,11 @@ last one within the month's budget.
 
 from __future__ import annotations
 
-from calendar import monthrange
 from dataclasses import dataclass, field
-from datetime import date, timedelta
+from functools import lru_cache
 from math import ceil
+
+import numpy as np
 
 from hetertrain.core.messages import GATEWAY_ROLE, NodeState
 from hetertrain.core.recipe import DAY, RECIPE, Recipe
@@ -121,11 +122,12 @@ class Spending:
         return self.budget is None or node in self._free_on
 
 
+@lru_cache(maxsize=4)
 def month_of(day: int) -> range:
     """Return the days of the month that has this one. All count from 1970."""
-    today = date(1970, 1, 1) + timedelta(days=day)
-    first = day - today.day + 1
-    return range(first, first + monthrange(today.year, today.month)[1])
+    month = np.array([day], "datetime64[D]").astype("datetime64[M]")
+    bounds = month + np.array([0, 1], "timedelta64[M]")
+    return range(*bounds.astype("datetime64[D]").astype(np.int64).tolist())
 
 
 def _account(state: NodeState, budget: Budget, today: int | None) -> tuple[int, float]:
