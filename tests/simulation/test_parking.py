@@ -23,14 +23,14 @@ class Personal(Task):
 
     local = ("1.bias",)
 
-    def model(self, node):
+    def model(self):
         MODELS.add(model := nn.Sequential(nn.Dropout(), nn.Linear(8, 1)))
         return model
 
     def examples(self, node):
         return int(100 * float(node.labels.get("arrived", 1)))
 
-    def train_batches(self, node):
+    def train_batches(self, _node):
         return torch.utils.data.DataLoader(torch.eye(8)[:7])
 
     def loss(self, model, batch):
@@ -39,7 +39,7 @@ class Personal(Task):
     def optimizer(self, model):
         return torch.optim.SGD(model.parameters(), 0.01)
 
-    def evaluate(self, model, node):
+    def evaluate(self, model, _node):
         return {"loss": self.loss(model, torch.eye(8)).item()}
 
 

@@ -14,7 +14,8 @@ from pathlib import Path
 from hetertrain.errors import SettingsError
 
 MEMORY_BYTES = 512 << 20
-"""A fleet that needs no more than this stays in memory, which is faster."""
+"""A fleet that needs no more than this stays in memory, which is faster. So does this much of a
+larger fleet's files."""
 MODEL_COPIES, VEHICLE_BYTES = 15, 1 << 20
 """A vehicle needs about this many times its model, and this much beside it."""
 DISK = "/var/tmp"  # noqa: S108  # Unlike /tmp, it is on a disk on all usual systems.
@@ -28,19 +29,25 @@ class Garage:
         """How many vehicles fit into ``MEMORY_BYTES``; at least one."""
         self._folder: tempfile.TemporaryDirectory[str] | None = None
         self._num_dropped = 0
+        self._spare_bytes = MEMORY_BYTES
+        self._unmoved_bytes: dict[Path, int] = {}
 
     def put(self, directory: Path) -> None:
-        """Move a vehicle's directory to the disk.
+        """Move a vehicle's directory to the disk, unless there is memory to spare for it.
 
         Raises:
             SettingsError: the disk is full or not writable.
         """
+        num_bytes = sum(path.stat().st_size for path in directory.rglob("*"))
+        if num_bytes <= self._spare_bytes:
+            self._spare_bytes -= num_bytes
+            self._unmoved_bytes[directory] = num_bytes
+            return
         try:
             if self._folder is None:
                 parent = DISK if "TMPDIR" not in os.environ and os.access(DISK, os.W_OK) else None
                 self._folder = tempfile.TemporaryDirectory(prefix="hetertrain-parked-", dir=parent)
-            if directory.exists():
-                shutil.move(directory, self._folder.name)
+            shutil.move(directory, self._folder.name)
         except OSError as error:
             raise SettingsError(
                 f"cannot store the parked {directory.name}: {error}. Set TMPDIR to a disk with room"
@@ -48,6 +55,7 @@ class Garage:
 
     def fetch(self, directory: Path) -> None:
         """Move a vehicle's directory back, if it is here."""
+        self._spare_bytes += self._unmoved_bytes.pop(directory, 0)
         if self._folder is not None and (kept := Path(self._folder.name, directory.name)).exists():
             shutil.move(kept, directory)
 

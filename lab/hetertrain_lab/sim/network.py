@@ -333,7 +333,8 @@ class VirtualBroker:
         self._dead: dict[str, VirtualLink] = {}
         """The broken connections that the broker has not noticed yet."""
         self._sessions: dict[str, _Pipe] = {}
-        self._retained: dict[str, bytes] = {}
+        self._retained: dict[str, tuple[int, bytes]] = {}
+        """Each topic's place in the order of delivery, and its frame."""
         self._subscribers = _Subscribers()
         self._digest = hashlib.blake2b(digest_size=16)
 
@@ -364,8 +365,12 @@ class VirtualBroker:
             self._publish_will(dead)  # A takeover ends the session.
         self._online[link.client_id] = self._known[link.client_id] = link
         self._subscribers.put(link.client_id, link.subscriptions)
-        for topic in filter(_matcher(link.subscriptions), self._retained):
-            self._deliver(link.client_id, topic, self._retained[topic])
+        found = {topic for topic in link.subscriptions if topic in self._retained}
+        for pattern in link.subscriptions:
+            if "+" in pattern:  # Only then does it walk over the whole fleet's heartbeats.
+                found.update(topic for topic in self._retained if matches(pattern, topic))
+        for topic in sorted(found, key=self._retained.__getitem__):
+            self._deliver(link.client_id, topic, self._retained[topic][1])
 
     def end_session(self, client_id: str) -> None:
         """Keep nothing more for a client that will come back with a clean start."""
@@ -408,7 +413,8 @@ class VirtualBroker:
     def route(self, item: Outgoing) -> None:
         """Pass a frame to all subscribers of its topic, or keep it for them."""
         if item.retain:
-            self._retained[item.topic] = item.frame
+            place, _ = self._retained.get(item.topic) or (len(self._retained), b"")
+            self._retained[item.topic] = place, item.frame
         for client_id in self._subscribers.of(item.topic):
             self._deliver(client_id, item.topic, item.frame)
 
@@ -420,15 +426,6 @@ class VirtualBroker:
                 link.receive(mqtt.Received(topic, frame))
 
         self._sessions[client_id].send(frame, arrive)
-
-
-@lru_cache(maxsize=1 << 14)
-def _matcher(patterns: tuple[str, ...]) -> Callable[[str], bool]:
-    """Return a test for topics; most clients have no wildcard, and then it is one look-up."""
-    exact, wild = frozenset(patterns), [pattern for pattern in patterns if "+" in pattern]
-    if not wild:
-        return exact.__contains__
-    return lambda topic: topic in exact or any(matches(pattern, topic) for pattern in wild)
 
 
 @lru_cache(maxsize=1 << 16)

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import math
 import random
+import unicodedata
 from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
-from hetertrain.errors import TableError
+from hetertrain.csv_file.cells import MISSING
+from hetertrain.errors import ColumnError, TableError
 from hetertrain.tables import Row, iter_data_rows
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, DAYS_MAX, STOP_SECONDS_MIN, Trip
 
@@ -77,15 +79,26 @@ class TripTable:
 
 
 def _parse(row: Row, where: str) -> tuple[str, float, float]:
-    vehicle = "" if row["vehicle"] is None else str(row["vehicle"]).strip()
-    if not vehicle:
-        raise TableError(f"{where}: 'vehicle' is empty")
-    start, seconds = row.number("start_s"), row.number("seconds")
+    vehicle = unicodedata.normalize("NFKC", str(row["vehicle"])).strip()
+    if row["vehicle"] is None or vehicle.lower() in MISSING:
+        raise TableError(f"{where}: 'vehicle' is missing")
+    start, seconds = _number(row, "start_s"), _number(row, "seconds")
     if abs(start) > START_SECONDS_MAX:
         raise TableError(f"{where}: 'start_s' is {start:g}, which is no time in seconds")
     if not 0 <= seconds <= TRIP_SECONDS_MAX:
         raise TableError(f"{where}: 'seconds' must be between 0 and a week, not {seconds:g}")
     return vehicle, start, seconds
+
+
+def _number(row: Row, name: str) -> float:
+    try:
+        return row.number(name)
+    except ColumnError:
+        raise
+    except TableError as error:  # Its advice is for the authors of tasks.
+        where, column, problem = str(error).rpartition(repr(name))
+        advice = "write seconds as in 1234.5, in one column"
+        raise TableError(f"{where}{column}{problem.partition(':')[0]}: {advice}") from error
 
 
 def _joined(spans: Iterable[tuple[float, float]]) -> list[Trip]:
