@@ -1,5 +1,5 @@
-"""Keeps the files up to date from which each aggregator learns who does not count in its job, and
-which of its versions are released.
+"""Keeps the files up to date from which each aggregator learns who does not count in its job,
+which vehicles share a label, and which of its versions are released.
 """
 
 from __future__ import annotations
@@ -14,6 +14,9 @@ from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import AuditHead, Job
 from hetertrain_cloud.control.ota.released_versions import released_versions
 from hetertrain_cloud.control.training.exclusion import exclusions_of
+from hetertrain_cloud.control.training.groups import group_places
+from hetertrain_cloud.evaluation.groups_file import write_groups
+from hetertrain_cloud.evaluation.sampling import GroupPlaces
 from hetertrain_cloud.store.exclusions_file import write_exclusions
 from hetertrain_cloud.store.released_file import ReleasedVersions, write_released
 
@@ -28,7 +31,7 @@ class ExclusionsWriter:
 
     def __init__(self, database: Database, jobs_directory: Path) -> None:
         self._database, self._directory = database, jobs_directory
-        self._written: dict[str, tuple[Exclusions, ReleasedVersions, int, float]] = {}
+        self._written: dict[str, tuple[Exclusions, ReleasedVersions, GroupPlaces, int, float]] = {}
         """By job, with the newest audit entry at the time, and the soonest next reading."""
 
     def update(self, name: str, *, is_starting: bool) -> None:
@@ -41,7 +44,9 @@ class ExclusionsWriter:
         began = time.monotonic()
         if is_starting:
             self._written.pop(name, None)
-        before, known, entry, due_at = self._written.get(name, (None, None, -1, began))
+        before, known, places, entry, due_at = self._written.get(
+            name, (None, None, None, -1, began)
+        )
         if began < due_at:
             return
         with self._database.read() as transaction:
@@ -49,9 +54,12 @@ class ExclusionsWriter:
             if newest == entry or (job := transaction.get(Job, name)) is None:
                 return
             found, released = exclusions_of(transaction, job), released_versions(transaction, job)
+            groups = group_places(transaction, job)
         due_at = began + (time.monotonic() - began) / CORE_SHARE
         if found != before:
             write_exclusions(self._directory / name, found)
         if released != known:
             write_released(self._directory / name, released)
-        self._written[name] = found, released, newest, due_at
+        if groups != places:
+            write_groups(self._directory / name, groups)
+        self._written[name] = found, released, groups, newest, due_at

@@ -226,7 +226,7 @@ def _gain(
     if labels and ours.request:
         new, old = _results_with_labels(plane, history, (ours, theirs), labels)
         if new is None or old is None:
-            raise _not_compared(job, pair, age, " in the round that is open")
+            raise _not_compared(job, pair, age, " on these vehicles in the newest round")
         # Vehicles that do not train have no results, so the whole fleet speaks for them.
         gain = gain_over(headline, new, old) if new else gain
     if gain is None:
@@ -255,16 +255,19 @@ def _results_with_labels(
     plane: ControlPlane, history: JobResults, models: Sequence[Compared], labels: Mapping[str, str]
 ) -> list[dict[str, Result] | None]:
     """Return each model's results on the nodes with these labels; None: a later round has begun to
-    replace them.
+    replace them, or the round's sample has missed all that take part.
     """
     with plane.database.read() as transaction:
         rows = transaction.execute(select(Node.name, Node.labels).where(Node.state == "active"))
         names = {name for name, own in rows if labels.items() <= own.items()}
+    is_sample = False
     for record in history.evaluations((each.version for each in models), "nodes").values():
         names -= set(record.left_out)
+        is_sample |= record.summary.sample is not None
     found: list[dict[str, Result] | None] = []
     for model in models:
         results = {each.node: each for each in history.results(model.version) if each.node in names}
         is_replaced = any((each.request or 0) > model.request for each in results.values())
-        found.append(None if is_replaced else results)
+        is_missed = is_sample and not results and not names.isdisjoint(history.roster())
+        found.append(None if is_replaced or is_missed else results)
     return found

@@ -153,6 +153,7 @@ def _point(record: Record, headline: Headline, results: JobHistory | None) -> Po
         },
         is_pooled=bool(figure.pooled) and not score.is_median,
         rival=record.rival,
+        is_sample=summary.sample is not None,
     )
 
 

@@ -12,13 +12,16 @@ from dataclasses import replace
 from typing import Any
 
 from sqlalchemy import select
+from sqlalchemy.orm import Session as Transaction
 
+from hetertrain.core.messages import GATEWAY_ROLE
 from hetertrain.core.results.evaluation import Result, summarise
+from hetertrain.core.results.sample import place_of
 from hetertrain.core.rules.comparison import Comparison, holds, split_ending
 from hetertrain.ota.release import WatchRule
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.problems import conflict
-from hetertrain_cloud.control.db.tables import Node, VersionGroups
+from hetertrain_cloud.control.db.tables import Job, Node, VersionGroups
 from hetertrain_cloud.store.history import JobHistory
 
 VALUES_MAX = 50
@@ -56,6 +59,18 @@ def read_groups(database: Database, history: JobHistory, job: str, version: int)
         if len(values) <= VALUES_MAX
         for value, found in sorted(values.items())
     }
+
+
+def group_places(transaction: Transaction, job: Job) -> tuple[tuple[int, ...], ...]:
+    """Return the places of each group's vehicles, so that no sample of a job misses a group."""
+    query = select(Node.name, Node.labels).where(Node.state == "active", Node.role != GATEWAY_ROLE)
+    by_label: defaultdict[str, dict[str, list[int]]] = defaultdict(dict)
+    for name, labels in transaction.execute(query):
+        if not job.missing(labels):
+            for key, value in labels.items():
+                by_label[key].setdefault(value, []).append(place_of(name))
+    kept = (values for values in by_label.values() if len(values) <= VALUES_MAX)
+    return tuple(sorted({tuple(sorted(each)) for values in kept for each in values.values()}))
 
 
 def _group(results: list[Result]) -> dict[str, Any]:

@@ -5,11 +5,13 @@ import pytest
 
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.exclusions import Exclusions
+from hetertrain.core.results.sample import place_of
 from hetertrain.errors import StoreError
 from hetertrain_cloud.control.db.tables import Job
 from hetertrain_cloud.control.training.jobs import end_rollback, wanted_jobs
 from hetertrain_cloud.control.training.models import kept
 from hetertrain_cloud.control.training.yielding import Yielding
+from hetertrain_cloud.evaluation.groups_file import groups_reader
 from hetertrain_cloud.server import exclusions
 from hetertrain_cloud.store.checkpoints import CheckpointStore
 from hetertrain_cloud.store.code_record import Code, CodeRecord, note_codes
@@ -98,6 +100,14 @@ def test_no_version_from_before_a_new_model_is_suggested(bench, client):
     excluded = send(client, "exclude", "car-2", "car-3")["excluded"]
 
     assert [each["sound_version"] for each in excluded] == [None, 40, None]
+
+
+def test_an_aggregator_learns_which_vehicles_share_a_label(bench, client):
+    enrol(bench, client, ["bus"], labels={"region": "south"})
+    folder = bench.directory / "jobs"
+    exclusions.ExclusionsWriter(bench.plane.database, folder).update("fleet", is_starting=True)
+    small, large = sorted(groups_reader(folder / "fleet").poll(), key=len)
+    assert (small, len(large)) == ((place_of("bus"),), 4)
 
 
 def test_a_running_aggregator_learns_who_is_excluded_and_who_has_left(bench, client, monkeypatch):
