@@ -6,6 +6,7 @@ import io
 import json
 import os
 import signal
+import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from datetime import timedelta
@@ -21,8 +22,15 @@ from hetertrain.ota.released import find_release
 from hetertrain.ota.sandbox import weaknesses
 from hetertrain.transport import mqtt
 from hetertrain.wire import topics
+from hetertrain_cloud.cluster.lease import LEASE_SECONDS
 from hetertrain_cloud.control.db.database import Database
-from hetertrain_cloud.control.shared.tables import HISTORY, StoredName, StoredObject, Supervisor
+from hetertrain_cloud.control.shared.tables import (
+    HISTORY,
+    Placement,
+    StoredName,
+    StoredObject,
+    Supervisor,
+)
 from hetertrain_cloud.store import bucket
 from hetertrain_cloud.store.bucket import S3Bucket, StoreSettings
 from tests.support.cloud.control import PASSWORD
@@ -208,6 +216,17 @@ def test_a_job_goes_from_creation_to_a_release_through_a_move_and_a_takeover(
     assert SECRET_KEY not in json.dumps(fleet.get("control", "/settings"))
 
 
+def pause_between_sends(fleet: Fleet, supervisor: int, aggregator: int) -> None:
+    """Frames that the MQTT client already holds would leave after the pause. So block the lease's
+    confirmation first, which lets the client send them and gives it no others.
+    """
+    with closing(Database(str(fleet.database_url))) as database, database.begin() as transaction:
+        transaction.get(Placement, "slope", with_for_update=True)
+        os.kill(supervisor, signal.SIGSTOP)
+        time.sleep(LEASE_SECONDS)
+        os.kill(aggregator, signal.SIGSTOP)
+
+
 def take_over_from_a_paused_aggregator(fleet: Fleet, s3: Seaweed) -> None:
     # The job goes to a supervisor that runs nothing, so whatever is sent is the old aggregator's.
     with closing(Database(str(fleet.database_url))) as database, database.begin() as transaction:
@@ -218,11 +237,10 @@ def take_over_from_a_paused_aggregator(fleet: Fleet, s3: Seaweed) -> None:
     def num_frames() -> int:
         return sum(isinstance(event, mqtt.Received) for event in list(events.queue))
 
-    paused = supervisor, aggregator = fleet.processes["b"].pid, fleet.aggregator("b")
+    supervisor, aggregator = fleet.processes["b"].pid, fleet.aggregator("b")
     try:
         wait_until(num_frames, "the aggregator's frames")
-        for pid in paused:
-            os.kill(pid, signal.SIGSTOP)
+        pause_between_sends(fleet, supervisor, aggregator)
         wait_until(lambda: fleet.job()["state"] == "silent", "the silence")
         moved = fleet.json("job", "move", "slope", "--to", "idle", "--force")
         assert "continues from the checkpoint of version" in moved["warnings"][0]
