@@ -600,7 +600,8 @@ class GatewayDriver:
             replace(
                 self.private.stated(now),
                 owes=bool(fetched.lacks or fetched.unsent or self.cell.evaluation.awaited()),
-                votes=(votes.able, votes.learning),
+                votes=(votes.able, votes.learning + votes.deferring),
+                deferring=votes.deferring,
                 over_budget=self.turns.spending.num_held,
                 awaits=NO_UPDATE,
                 older=sum(each.num_older for each in nodes),

@@ -7,9 +7,7 @@ import pytest
 from hetertrain.core.gateway import BatchPolicy, Gateway
 
 RENAMED = {
-    "hetertrain.core.node.plateau:Plateau": (
-        "take_terms=on_terms take_data=on_data take_loss=on_loss"
-    ),
+    "hetertrain.core.node.plateau:Plateau": "take_terms=on_terms take_data=on_data",
     "hetertrain.core.node.worker:Worker": "take_up=restore",
     "hetertrain.core.pacing.clocks:Clocks": "hear=on_heartbeat",
     "hetertrain.core.pacing.members:Members": "take=handle",

@@ -12,7 +12,7 @@ from hetertrain.core.recipe import RECIPE
 from hetertrain_lab.sim.scenario import parse_scenario
 from hetertrain_lab.sim.simulator import SimulatedFleet, memory_directory
 
-OWN_MOMENTS = RECIPE.vary(second_moment={"nodes_min": 99})
+OWN_MOMENTS = RECIPE.vary(second_moment={"pool_nodes": 1})
 SPEEDS = torch.linspace(-1, 1, 32)[:, None]
 
 

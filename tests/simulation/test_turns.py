@@ -1,7 +1,12 @@
 """Cars that drive in turns, with the drivers of production in virtual time."""
 
+from dataclasses import replace
+
 import pytest
 
+from hetertrain.core import algorithm
+from hetertrain.core.messages import Need
+from hetertrain.core.node.ballot import Ballot
 from hetertrain.core.recipe import RECIPE
 from hetertrain_cloud.store.history import JobHistory
 from hetertrain_lab.sim.scenario import parse_scenario
@@ -55,7 +60,25 @@ def test_a_decay_resumes_a_resting_car_once_although_its_power_is_cut(make, monk
     assert trip(fleet, car, 60)[0] == RECIPE.schedule.turn_steps
     assert orders[-1].is_resumed
     car.start()
-    assert car.driver.participation.plateau.resumption.decayed_at == 7
+    assert car.driver.participation.plateau.decayed_at == 7
+
+
+@pytest.mark.parametrize("gateways", [0, 1])
+def test_the_cloud_settles_a_job_by_its_cars_losses_and_remembers_that(make, gateways, monkeypatch):
+    on_report = Ballot.on_report
+    monkeypatch.setattr(
+        Ballot, "on_report", lambda own, said, **kind: on_report(own, replace(said, loss=2), **kind)
+    )
+    monkeypatch.setattr(algorithm, "window_updates", lambda *_: 8)
+    fleet = make(gateways={"count": gateways}, learning={"parameters": 8})
+    for car in fleet.vehicles:
+        car.start()
+    run(fleet, 40)
+    assert fleet.cloud.driver.turns.plateau_seconds(fleet.clock.now) > 0
+    assert {car.driver.participation.plateau.need for car in fleet.vehicles} == {Need.SETTLED}
+    fleet.cloud.crash()
+    fleet.cloud.start()
+    assert fleet.cloud.driver.turns.is_settled
 
 
 def test_a_restarted_cloud_remembers_the_parked_cars(make):

@@ -24,6 +24,7 @@ from hetertrain.core.messages import (
     JobOrder,
     Mode,
     Need,
+    News,
     Outcome,
     TrainCommand,
     Trained,
@@ -266,7 +267,7 @@ class VehicleDriver(Driver):
             self._step_seconds = report.seconds / report.steps
         self.participation.take_report(report)
         if report.examples and report.examples != self.worker.examples:
-            self.participation.ballot.on_data(report.examples, str(report.examples))
+            self.participation.plateau.on_data(report.examples, str(report.examples))
         if is_news and self._step_seconds:
             self.beat(None, now)
         self._step(report, now)
@@ -275,7 +276,7 @@ class VehicleDriver(Driver):
     def data_changed(self, examples: int, stamp: str, now: float) -> None:
         """Learn how many examples the node holds; ``stamp`` changes whenever they do."""
         self.worker.examples = examples
-        self.participation.ballot.on_data(examples, stamp)
+        self.participation.plateau.on_data(examples, stamp)
         self.notice(now)
 
     def await_trainer(self) -> None:
@@ -437,6 +438,7 @@ class VehicleDriver(Driver):
                 mode=self.participation.mode,
                 need=self._need(),
                 wants_short_turns=self.participation.ballot.wants_short_turns,
+                deferring=int(self.participation.plateau.news is not News.MUCH),
                 worked_at=self.participation.worked_at,
                 spent=self._traffic.spent,
                 awaits=worker.unmerged.awaited,
@@ -610,7 +612,7 @@ class VehicleDriver(Driver):
         elif slot.waiting is not None:
             command, vector, slot.waiting = slot.waiting, self.worker.local.vector, None
             command = self.worker.with_start(command) if slot.holds_other_model else command
-            if self.participation.plateau.resumption.is_resumed:
+            if self.participation.plateau.is_resumed:
                 command = replace(command, is_resumed=True)
         else:
             return
@@ -643,10 +645,9 @@ class VehicleDriver(Driver):
 
     def _publish(self, update: Update, now: float) -> None:
         """Store an update, and then offer it."""
-        content = pack(update)
+        content = pack(self.participation.published(update, now))
         # One copy of the payload is enough.
         self.worker.in_flight = unpack_as(Update, content, is_verified=True)
-        self.participation.published(now)
         self._is_storing = True
         self._outbox.put(
             update.seq, content, self.uplink.state.cell if self.uplink.is_connected else ""

@@ -6,10 +6,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from dataclasses import replace
 from math import inf
 
 from hetertrain.core.aggregation.update import Model
-from hetertrain.core.messages import Invitation, Mode, Trained
+from hetertrain.core.messages import Invitation, Mode, Trained, Update
 from hetertrain.core.node.ballot import Ballot
 from hetertrain.core.node.worker import Dismissed, Event, Invited, Worker
 from hetertrain.core.recipe import RECIPE, former_constants
@@ -42,7 +43,6 @@ class Participation:
         noted = json.loads(store.noted(self._name) or "{}")
         self.ballot = Ballot(noted, worker.recipe)
         self.plateau = self.ballot.plateau
-        self._may_be_long = False
         self._offline_steps: int = noted.get("offline_steps", 0)
         """The steps of a turn on the kept model; 0 if it was taken, or the job has no turns."""
         self._offline_steps_max: int = noted.get("offline_steps_max", 0)
@@ -100,7 +100,8 @@ class Participation:
         self.offline_at, self._awaits_model = inf, False
         if invitation.sent_at:
             self._epoch = invitation.sent_at - now
-        self.ballot.on_decay(invitation.decayed_at)
+        self.plateau.on_decay(invitation.decayed_at)
+        self.plateau.on_verdict(is_settled=invitation.is_settled)
         model, worker = self._uplink.model, self._worker
         if invitation.mode == Mode.REST:
             self._step(Dismissed(), now)
@@ -133,7 +134,6 @@ class Participation:
             self._step(Invited(is_bounded=True), now)
 
     def _begin_turn(self, steps: int, steps_max: int, now: float) -> None:
-        self._may_be_long = steps_max > steps
         self._step(Invited(steps, is_bounded=True, steps_max=steps_max), now)
 
     def begin_offline(self, now: float, *, is_able: bool) -> Model | None:
@@ -153,19 +153,26 @@ class Participation:
         """Add a slice's loss to that of the next update."""
         self.ballot.on_report(report, is_extra=self._worker.turn.is_extra)
 
-    def published(self, now: float) -> None:
-        """Judge the update that is being stored; the note goes into its transaction."""
+    def published(self, update: Update, now: float) -> Update:
+        """Return an update that is about to be stored, with its ``progress`` if the job is paced.
+        The note goes into its transaction.
+        """
         if not self.takes_turns:
-            return
-        examples, rests = self._worker.examples, self._worker.is_dismissed
-        is_short_turn = self.mode == Mode.DONE and not self._may_be_long
-        has_loss = self.ballot.on_update(examples, rests=rests, is_short_turn=is_short_turn)
+            return update
+        before, rests = self.ballot.to_plain(), self._worker.is_dismissed
+        progress = self.ballot.on_update(self._worker.examples)
         if self._uplink.kept is not None:
             self._offline_steps = 0
         if rests and self._epoch is not None:
             self.worked_at = int(self._epoch + now)
-        if rests or (has_loss and not self.plateau.window_updates):
+        if rests or self.ballot.to_plain() != before:
             self._note()
+        invitation = self._uplink.invitation
+        return (
+            replace(update, progress=progress)
+            if rests or (invitation and invitation.steps)
+            else update
+        )
 
     def may_keep(self, now: float) -> bool:
         """Tell whether to call ``keep_model``: no version follows, or a power cut costs much."""

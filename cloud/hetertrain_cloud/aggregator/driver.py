@@ -29,6 +29,7 @@ from hetertrain.core.frames import pack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.messages import GATEWAY_ROLE, STANDBY, Bundle, Content, NodeState, PartialSums
 from hetertrain.core.pacing.period import Period
+from hetertrain.core.pacing.progress import Progress
 from hetertrain.core.policy import SyncPolicy, WeightPolicy
 from hetertrain.core.recipe import HOUR, RECIPE, Recipe
 from hetertrain.core.strategies import FEDAVG, StrategyConfig
@@ -66,7 +67,7 @@ CHECKPOINT_CUTS_MAX = 50
 """A large model's checkpoints are spaced in time, but a restart repeats only this many versions."""
 FLEET_VERSIONS = 1024
 """After a restart, the fleet is whoever contributed to so many versions."""
-FLEET_NOTE = "fleet"
+FLEET_NOTE, PROGRESS_NOTE = "fleet", "progress"
 VERSIONS_AHEAD_MAX = 32
 """How many versions are skipped after a power cut; fewer go out before they are durable."""
 STALLED_SECONDS = 15.0
@@ -166,6 +167,9 @@ class JobDriver:
         self._must_sync, self._stalled_at = False, inf
         self.machine = self._recover(initial, policy, weights)
         self.machine.adapts_pace = bool(self.turns.steps)
+        noted, terms = self.store.noted(PROGRESS_NOTE), self.machine.model().config.terms_digest
+        self.turns.progress = Progress.from_plain(json.loads(noted or "{}"), terms, recipe)
+        self._noted_window = self.turns.progress.window
         self.machine.period = Period(timings, downlink.tiers)
         self._first_version = self.machine.checkpoint.version
         self._must_sync |= self._parameters != policy.parameters
@@ -280,6 +284,13 @@ class JobDriver:
         if text != (self.store.noted(FLEET_NOTE) or ""):
             self.store.note(FLEET_NOTE, text, can_wait=True)
 
+    def _note_progress(self, *, is_last: bool = False) -> None:
+        """Keep the job's progress for a restart. A crash loses only the open window."""
+        progress = self.turns.progress
+        if progress.window != self._noted_window or (is_last and progress.sums):
+            self._noted_window = progress.window
+            self.store.note(PROGRESS_NOTE, json.dumps(progress.to_plain()), can_wait=True)
+
     def take_over(self, before: Cell, now: float) -> None:
         """Copy the online nodes from the previous driver's cell on the same link; call after
         ``start``. Otherwise each update would cut its own version until the next heartbeats.
@@ -385,6 +396,7 @@ class JobDriver:
         if self.evaluation is not None:
             self.evaluation.tick(now, is_last=True)
         self._refusals.flush(now, is_last=True)
+        self._note_progress(is_last=True)
         self.store.close(now)
 
     def _note_refusal(self, refusal: Refusal) -> None:
@@ -461,6 +473,8 @@ class JobDriver:
             self.cell.send_receipts((ready.receipt,), now)
         if ready.verdict is not None:
             verdict = ready.verdict
+            self.turns.on_evidence(ready.evidence, now)
+            self._note_progress()
             if verdict.known:
                 self.turns.tell_gateways((node for node, _ in verdict.known), now)
             self.store.then(lambda now: self.cell.answer(verdict, now), now)

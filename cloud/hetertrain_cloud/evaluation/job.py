@@ -12,6 +12,7 @@ from math import inf
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.aggregator import NewVersion
 from hetertrain.core.description import Fingerprint
+from hetertrain.core.results.comparison import gain_over
 from hetertrain.core.results.evaluation import Result, is_better
 from hetertrain.errors import StoreError
 from hetertrain.link.cell import Cell
@@ -255,6 +256,8 @@ class JobEvaluation:
         self._seen, headline = measured.version, standing.headline
         rival = standing.score(standing.summarise(self._best.values()))
         standing.record(self._record_of(measured, rival))
+        if headline is not None and (gain := gain_over(headline, measured.results, self._best)):
+            self._cell.on_result(gain.share, now)
         if headline is not None and is_better(headline, measured.results, self._best):
             self._best, self._best_model = dict(measured.results), found.checkpoint
             wanted = self.comparisons.kept

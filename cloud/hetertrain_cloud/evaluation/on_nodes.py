@@ -21,6 +21,7 @@ from hetertrain.core.aggregation.update import Checkpoint, Contribution
 from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import CELL_NODES_MAX, GATEWAY_ROLE, STANDBY
 from hetertrain.core.pacing.turns import Votes
+from hetertrain.core.results.comparison import gain_over
 from hetertrain.core.results.evaluation import NAMED_MAX, Result
 from hetertrain.core.results.outliers import AGREEMENT, with_agreement
 from hetertrain.link.cell import Cell
@@ -122,7 +123,7 @@ class NodeEvaluation:
         self._opening: int | None = None
         """The version that is on its way to the disk, to be the next challenger."""
         self._changed: set[int] = set()
-        self._best = files.best
+        self._best, self._paced_request = files.best, -1
         self._older: dict[str, tuple[Result, str]] = {}
         """Each older agent's newest report and its sender; it may come before its round opens."""
         self._unsigned: set[str] = set()
@@ -578,7 +579,7 @@ class NodeEvaluation:
         for version in sorted(changed):
             self._record_entry(rounds.entries[version], now)
         best = rounds.winner(standing.headline)
-        self._note_comparison(best)
+        self._note_comparison(best, now)
         # The initial model is the best only once it has beaten a trained one.
         trained = (entry for v, entry in rounds.entries.items() if v not in rounds.untrained)
         is_earned = best not in rounds.untrained or any(each.is_complete for each in trained)
@@ -587,8 +588,8 @@ class NodeEvaluation:
             mark_best = partial(self._mark_best, best)
             self._store.then(lambda now: self._store.write_file(mark_best, now), now)
 
-    def _note_comparison(self, best: int | None) -> None:
-        """Store how the models of a complete round compare."""
+    def _note_comparison(self, best: int | None, now: float) -> None:
+        """Store how the models of a complete round compare, and tell pacing once."""
         rounds, standing, headline = self.rounds, self._standing, self._standing.headline
         if best is None or headline is None or rounds.challenger is None or rounds.is_open:
             return
@@ -602,6 +603,11 @@ class NodeEvaluation:
             models.append(Measured(version, entry.digest, results, summary, request))
         if rounds.challenger != rounds.incumbent:
             self._comparisons.remember(models[0], headline)
+            new, old = models[0], next((m for m in models if m.version == rounds.incumbent), None)
+            is_untold = new.request != self._paced_request
+            if is_untold and old and (gain := gain_over(headline, new.results, old.results)):
+                self._paced_request = new.request
+                self._cell.on_result(gain.share if best == new.version else 0.0, now)
         self._comparisons.note(headline, best, models, self._completed_at, rounds.challenger)
 
     def _compare_nodes(self, versions: Iterable[int], now: float) -> None:

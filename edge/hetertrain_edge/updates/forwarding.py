@@ -33,7 +33,7 @@ from hetertrain.core.aggregation.update import Contribution, Group, Partial
 from hetertrain.core.frames import Message, Payload, message, pack, unpack, unpack_as
 from hetertrain.core.gateway import Batch, Gateway
 from hetertrain.core.layout import Vector
-from hetertrain.core.messages import Count, Digest, Outcome, PartialSums
+from hetertrain.core.messages import CELL_NODES_MAX, Count, Digest, Outcome, PartialSums
 from hetertrain.core.policy import Statistics
 from hetertrain.core.queue import SUMS_BYTES_MAX
 from hetertrain.core.recipe import RECIPE, Recipe
@@ -78,6 +78,7 @@ class Passage:
     recipe: Recipe = RECIPE
     moments: dict[str, tuple[str, int, bytes]] = field(default_factory=dict)
     """By node, the entries of ``PartialSums.moments``: no more than the cloud's pool holds."""
+    progress: list[tuple[str, int, float, int]] = field(default_factory=list)
 
     @property
     def is_empty(self) -> bool:
@@ -136,6 +137,8 @@ class Forwarding:
                 passage.frames.append(bytes(update.frame))
             else:
                 machine.add_to(passage.partial, update)
+                if update.progress is not None:
+                    passage.progress.append((update.node, update.seq, *update.progress))
                 if update.moments:
                     passage.moments[update.node] = update.node, update.seq, update.moments
                 if len(passage.moments) > passage.recipe.second_moment.pool_nodes:
@@ -161,7 +164,11 @@ class Forwarding:
         if passage.form is Form.ENCODED:
             payloads = self._encode(passage, statistics, budget_bytes, tensors)
         sums = sums_of(self._node, seq, batch.sync, passage.partial, batch.run_id, payloads)
-        return pack(replace(sums, moments=tuple(passage.moments.values())))
+        moments, progress = (
+            tuple(passage.moments.values()),
+            tuple(passage.progress[-CELL_NODES_MAX:]),
+        )
+        return pack(replace(sums, moments=moments, progress=progress))
 
     def leaves_out(self, content: bytes) -> bool:
         """Tell whether a content in flight has left out some of its sums."""

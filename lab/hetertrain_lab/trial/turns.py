@@ -1,7 +1,7 @@
 """What a fleet of any size learns in turns: a plain loop over the sample's vehicles.
 
-The loop has the task's real gradients, and the share and rate of each turn as in a job. It leaves
-out messages, compression and stale updates, which cost far more to simulate than they change.
+The loop has the task's real gradients, and the share and momentum of each turn as in a job. It
+leaves out messages, compression and stale updates, which cost more to simulate than they change.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ import numpy as np
 
 from hetertrain.core import algorithm
 from hetertrain.core.aggregation.moment_pool import MomentPool
+from hetertrain.core.aggregation.momentum import blocks_of, push_turns
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.layout import Vector
 from hetertrain.core.moments import plan_summary
 from hetertrain.core.recipe import RECIPE
 from hetertrain.core.results.evaluation import summarise
-from hetertrain.core.strategies import AUTO
+from hetertrain.core.strategies import AUTO, State
 from hetertrain_cloud.evaluation.evaluator import Average
 from hetertrain_cloud.forecast.activity import Day, Workload
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS
@@ -56,7 +57,7 @@ class TurnLoop:
         self._model, self._average = self._lesson.initial, Average()
         self._progress: dict[int, Progress] = {}
         self._moments = MomentPool(plan_summary(self._lesson.layout.places))
-        self._norm = self._early_norm = 0.0
+        self._blocks, self._state = blocks_of(self._lesson.layout.places), State()
         self.num_steps = 0
 
     @property
@@ -138,7 +139,7 @@ class TurnLoop:
             trainer.pull_towards(model.vector, work.options.strategy_config().proximal_mu)
             trainer.reset_optimizer()
             if work.options.sync_policy().awaits_merge:
-                trainer.moment.follow(self._moments.summary, rules.turn_gain)
+                trainer.moment.follow(self._moments.summary, rules.step_gain)
             trainer.num_steps = 0
             trainer.progress = replace(
                 self._progress.get(vehicle, Progress()), version=model.version
@@ -150,8 +151,10 @@ class TurnLoop:
         self._moments.publish(model.version + 1, (), rules)
         share = algorithm.sent_share(steps, _norm(delta), short_norm, RECIPE.schedule)
         delta *= np.float32(share * self._weight(index, work))
-        delta *= np.float32(self._rate(_norm(delta), work))
-        self._model = Checkpoint(model.version + 1, model.vector + delta, trainer.vector()[1])
+        vector = model.vector + delta
+        if work.options.strategy_config().name == AUTO:
+            self._state = push_turns(vector, delta, self._state, self._blocks, RECIPE.server_step)
+        self._model = Checkpoint(model.version + 1, vector, trainer.vector()[1])
 
     def _train(self, trainer: Trainer, steps: int) -> Vector:
         """Make steps, and return how far the trainer then is from the model."""
@@ -167,15 +170,6 @@ class TurnLoop:
         mean = fmean(self._probe.examples.values())
         own = self._probe.examples[self._trainers[index].node.id]
         return (work.options.server_rate or 1.0) * own / max(own, share * fleet * mean)
-
-    def _rate(self, norm: float, work: Workload) -> float:
-        rules, turns = RECIPE.server_step, self.num_turns + 1
-        self._norm = rules.smoothing * (self._norm or norm) + (1 - rules.smoothing) * norm
-        if turns <= rules.early_turns:
-            self._early_norm = _norm(self._model.vector)
-        if work.options.strategy_config().name != AUTO:
-            return 1.0
-        return algorithm.turn_rate(turns, self._norm, self._early_norm, self._heard(work), rules)
 
     def _heard(self, work: Workload) -> int:
         """Count the vehicles that the server's statistics remember."""

@@ -73,6 +73,7 @@ from hetertrain.core.messages import (
     Verdict,
 )
 from hetertrain.core.pacing.period import UPDATES_PER_SECOND, Period, gather_seconds
+from hetertrain.core.pacing.progress import Evidence
 from hetertrain.core.policy import JobConfig, Statistics, SyncPolicy, WeightPolicy
 from hetertrain.core.recipe import Recipe
 from hetertrain.core.strategies import StrategyConfig
@@ -116,6 +117,8 @@ class Ready:
     """When to send a Tick; None: nothing is pending."""
     receipt: Receipt | None = None
     """Goes out at once, ahead of the disk and of the version that it names."""
+    evidence: tuple[Evidence, ...] = ()
+    """Of the updates that were merged."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -144,6 +147,7 @@ class Aggregator(Collector):
     """The name of the recipe that it was given. During a replay, ``recipe`` is the journal's."""
     _variances: NDArray[np.intp] = field(init=False)
     _refused: list[Verdict] = field(default_factory=list)
+    _evidence: list[Evidence] = field(default_factory=list)
     _relayed: Relayed = field(default_factory=Relayed)
     _checks_relayed: bool = True
     """It is False only during the replay of an earlier release's journal."""
@@ -203,8 +207,10 @@ class Aggregator(Collector):
             attendance = new_version.attendance
             persist.append(CutRecord(model.version, model.sync, attendance, self.recipe.name))
             pulls = self.laggards(self.checkpoint.version)
-        wake_at = self._wake_at()
-        return Ready(tuple(persist), verdict, refused, sync, new_version, pulls, wake_at, receipt)
+        wake_at, evidence, self._evidence = self._wake_at(), tuple(self._evidence), []
+        return Ready(
+            tuple(persist), verdict, refused, sync, new_version, pulls, wake_at, receipt, evidence
+        )
 
     def _receipt(self, node: str, seq: int, *, is_open: bool) -> Receipt:
         return Receipt(node=node, seq=seq, version=self.checkpoint.version + is_open)
@@ -302,6 +308,7 @@ class Aggregator(Collector):
             case Content():
                 self._accept(record)
                 self._refused.clear()  # They were reported when the bundle arrived.
+                self._evidence.clear()
                 return None
             case ConfigRecord():
                 self._configure(record)
@@ -371,6 +378,10 @@ class Aggregator(Collector):
         self.open.vacate((key,))
         self.open.add(update, delta, usual, self.recipe)
         self._pool(update, update.moments)
+        if update.progress is not None:
+            self._evidence.append(
+                Evidence(update.node, update.steps, update.examples, *update.progress)
+            )
         return self.open.contributions[key]
 
     def _pool(self, work: Update | Contribution, summary: bytes) -> None:
@@ -489,10 +500,19 @@ class Aggregator(Collector):
         self._relayed.add(sums.node, items.values())
         for key in items:
             self.seen.add(key)
+        self._read_reports(sums, items)
+        return accept(sums)
+
+    def _read_reports(
+        self, sums: PartialSums, items: Mapping[tuple[str, int], Contribution]
+    ) -> None:
+        """Take what the merged ``items`` of a partial say beside their deltas."""
         for node, seq, summary in sums.moments[-self.recipe.second_moment.pool_nodes :]:
             if (node, seq) in items:
                 self._pool(items[node, seq], summary)
-        return accept(sums)
+        for node, seq, loss, news in sums.progress[: len(items)]:
+            if (item := items.get((node, seq))) is not None:
+                self._evidence.append(Evidence(node, item.steps, item.examples, loss, news))
 
     def _sync_is_due(self, now: float) -> bool:
         if self.members.sync is not None:

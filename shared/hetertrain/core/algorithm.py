@@ -2,7 +2,7 @@
 
 The numbers are in ``recipe``. The state machines keep the state, and call these functions::
 
-    1. who trains               pacing.turns, node.turn, node.ballot, node.plateau
+    1. who trains               pacing.turns, pacing.progress, node.turn, node.ballot, node.plateau
     2. when a node sends        pacing.period, node.worker, node.unmerged
     3. how an update counts     aggregation.update, aggregation.statistics
     4. how the server steps     aggregator, aggregation.fleet_step, aggregation.momentum
@@ -16,7 +16,6 @@ Journals are replayed with parts 3 and 4, so a change there needs a new name for
 
 from __future__ import annotations
 
-from dataclasses import replace
 from math import inf, sqrt
 
 from hetertrain.core.recipe import (
@@ -24,7 +23,6 @@ from hetertrain.core.recipe import (
     Recipe,
     Schedule,
     Sending,
-    ServerStep,
     Stopping,
     Weighing,
 )
@@ -83,13 +81,6 @@ def has_fitted_at_once(
     return short_loss < rules.turn_fitted_share * first and 0 <= extra_loss < share * short_loss
 
 
-def long_turn_stopping(rules: Stopping, schedule: Schedule) -> Stopping:
-    """Return the rules by which a node votes that long turns have stopped paying. They are those of
-    a plateau, but a window has only as many steps as a plateau's window of short turns.
-    """
-    return replace(rules, window_updates=1, window_steps=rules.window_updates * schedule.turn_steps)
-
-
 def turn_interval(fleet: int, rules: Schedule) -> float:
     """Return the seconds until a node is due again while the job improves. They grow only in a
     fleet so large that half of it is not admitted by then. A small fleet's can be fewer.
@@ -116,22 +107,34 @@ def fair_interval(fleet: int, rate: float) -> float:
     return fleet / (2 * rate)
 
 
-def loss_scale(loss: float, first: float, rules: Stopping) -> float:
-    """Return what a change of ``loss`` is a share of, given the node's ``first`` loss."""
-    return max(abs(loss), rules.least_loss * first)
-
-
-def has_improved(loss: float, best: float, first: float, is_worn: bool, rules: Stopping) -> bool:
-    """Tell whether a window's mean ``loss`` passes the plateau's threshold. A node votes that it
-    has stopped learning after ``rules.patience_windows`` windows that do not.
+def window_updates(fleet: int, is_together: bool, rules: Stopping) -> float:
+    """Return the fewest updates in a window over which a job's progress is judged. Turns build on
+    each other, so a larger fleet needs fewer of each node, down to one.
     """
-    threshold = rules.gain * loss_scale(best, first, rules)
-    return best - loss > (rules.worn_factor if is_worn else 1) * threshold
+    if is_together:
+        return rules.window_updates * fleet
+    return max(rules.window_updates * sqrt(fleet), fleet)
 
 
-def is_plateau(learning: int, able: int, rules: Schedule) -> bool:
+def has_improved(level: float, best: float, is_worn: bool, rules: Stopping) -> bool:
+    """Tell whether a window's loss passes the plateau's threshold. Both ``level`` and ``best`` are
+    shares of the job's first loss.
+    """
+    threshold = rules.gain * max(best, rules.least_loss)
+    return best - level > (rules.worn_factor if is_worn else 1) * threshold
+
+
+def has_risen(level: float, best: float, updates: int, rules: Stopping) -> bool:
+    """Tell whether the median ``level`` of this many updates ends a plateau. Few updates are noisy,
+    so their loss must rise further, but at most double.
+    """
+    share = min(rules.rise * rules.window_updates / updates, 1.0)
+    return level - best > share * max(best, rules.least_loss)
+
+
+def is_plateau(learning: int, able: int) -> bool:
     """Tell whether too few of the ``able`` nodes still learn. All then take ever rarer turns."""
-    return learning < rules.learning_share * able
+    return 2 * learning < able
 
 
 def plateau_pause(age: float, has_new_data: bool, rules: Schedule) -> float:
@@ -219,17 +222,8 @@ def divisor(own: float, concurrent: float, fleet: float, fleet_share: float) -> 
 
 def turn_share(crowd: int, fleet: int, fleet_share: float, rules: Schedule) -> float:
     """Return a turn's divisor as a share of the ``fleet``'s examples. Turns build on each other, so
-    only the ``crowd`` that trains at once counts; a large fleet has enough turns to average more.
+    only the ``crowd`` that trains at once counts. A small fleet has few turns and needs each in
+    full. In a large one, half of a turn counts at once, and momentum adds the rest.
     """
-    share = max(1.0, fleet_share * crowd) / max(1, fleet)
-    return min(max(share, 2 / rules.cohort_nodes), fleet_share)
-
-
-def turn_rate(turns: float, norm: float, early_norm: float, fleet: int, rules: ServerStep) -> float:
-    """Return the share of a turn's step that is taken. Turns are mostly noise, so it falls until a
-    random walk of all ``turns``, each of the usual ``norm``, stays within the model's early norm.
-    """
-    if turns <= rules.early_turns or not norm:
-        return 1.0
-    wanted = rules.reach * early_norm / (norm * sqrt(turns))
-    return min(max(wanted, rules.pass_turns / fleet, rules.rate_min), 1.0)
+    nodes = max(1.0, min(fleet / rules.turn_nodes, 2), fleet_share * crowd)
+    return min(nodes / max(1, fleet), fleet_share)

@@ -9,7 +9,7 @@ node's own disk.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from enum import StrEnum
+from enum import IntEnum, StrEnum
 from functools import cache
 from typing import Annotated
 
@@ -76,6 +76,8 @@ EncodedStatistics = Annotated[dict[MetricName, bytes], Field(max_length=METRICS_
 """By metric, a ``pooling.Statistic``."""
 Summary = Annotated[bytes, Field(max_length=1 << 15)]
 """Mean squared gradients, as ``moments.encode_summary`` writes them."""
+LOSS_MAX = 1e9
+Loss = Annotated[float, Field(ge=-LOSS_MAX, le=LOSS_MAX, allow_inf_nan=False)]
 TENSORS_NAMED_MAX = 4
 TensorNames = Annotated[tuple[ShortText, ...], Field(max_length=TENSORS_NAMED_MAX)]
 
@@ -110,15 +112,21 @@ class Need(StrEnum):
     """What a node has to learn."""
 
     LEARNING = "learning"
-    """Its loss still falls."""
+    """The job still improves, or the node has much new data."""
     NEW_DATA = "new_data"
-    """Its loss no longer falls, but its data has changed since its last update."""
+    """The job has stopped improving, but the node's data has changed since its last update."""
     SETTLED = "settled"
-    """Its loss has reached a plateau."""
+    """The job has stopped improving."""
     NOTHING = "nothing"
     """Its rules or its job do not let it train."""
     REPAIR = "repair"
     """Its trainer fails; a version with other parameters may repair it."""
+
+
+class News(IntEnum):
+    """How much of a node's data the job has yet to learn; see ``Update.progress``."""
+
+    NONE, SOME, MUCH = range(3)
 
 
 class Mode(StrEnum):
@@ -272,6 +280,9 @@ class NodeState(_KeepsPeer):
     the job's bytes since then, without releases. None: ``month_bytes`` counts instead."""
     over_budget: Count = field(default=0, metadata=SPARSE)
     """Of a gateway: how many of the nodes that can train rest because of the job's budget."""
+    deferring: Count = field(default=0, metadata=SPARSE)
+    """How many of the nodes that can train leave it to the cloud whether they still learn. A
+    vehicle does so if it sends ``Update.progress``, and has not much new data."""
 
     @property
     def peer(self) -> Peer:
@@ -348,7 +359,7 @@ class Invitation(Message):
     """For gateways: vehicles that get no turn, and whose updates are refused."""
     decayed_at: Count = 0
     """When the job's release decayed, in seconds since 1970; 0: it has not. Once for each value, a
-    vehicle says ``learning`` again until its loss has reached another plateau."""
+    vehicle says ``learning`` again, as if all its data were new."""
     able: Count = field(default=0, metadata=SPARSE)
     """For gateways: about how many nodes of the whole fleet can train now. A cell's part of them is
     its share of the turns."""
@@ -357,6 +368,8 @@ class Invitation(Message):
     budget: tuple[Count, Count, bool] | None = field(default=None, metadata=SPARSE)
     """The job's bytes for a vehicle and month, the part reserved for the last turn, and whether
     they pay for continuous training. A vehicle only has to report ``spent``."""
+    is_settled: bool = field(default=False, metadata=SPARSE)
+    """The cloud's verdict that the job has stopped improving."""
 
 
 @message(2)
@@ -659,6 +672,10 @@ class Update(Content):
     """The range of values that the node trains, without its end. The delta is zero elsewhere."""
     moments: Summary = field(default=b"", metadata=SPARSE)
     """A summary of the node's recent squared gradients, or empty. A malformed one is ignored."""
+    progress: tuple[Loss, Count] | None = field(default=None, metadata=SPARSE)
+    """The mean training loss, without a long turn's extra steps, as a multiple of the node's first.
+    Then 2 if a quarter of its data is new since it last trained while the job improved, 1 if any is
+    new since its last update, and otherwise 0."""
 
 
 @message(17)
@@ -678,6 +695,8 @@ class PartialSums(Content):
     """Of each group's payload of the codec; empty: the sums are exact."""
     moments: tuple[tuple[Name, Count, Summary], ...] = field(default=(), metadata=SPARSE)
     """The node, ``seq`` and ``Update.moments`` of a sample of the contributions."""
+    progress: tuple[tuple[Name, Count, Loss, Count], ...] = field(default=(), metadata=SPARSE)
+    """The node, ``seq`` and ``Update.progress`` of the contributions that have one."""
 
 
 @message(19)

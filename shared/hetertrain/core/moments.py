@@ -19,6 +19,8 @@ import numpy as np
 
 from hetertrain.core.layout import Role, TensorPlace, Vector
 
+AGE_VERSIONS = 64
+"""After this many versions, a node's summary expires, and the cloud renews the fleet's."""
 VALUES_MAX = 32_000
 """A summary has at most this many values, so that it fits into one message."""
 _MANTISSA_BITS, _UNKNOWN = 23, 255

@@ -52,13 +52,9 @@ class Schedule:
     The whole fleet has this many turns at a time, and begins as many in ``turn_seconds_max``."""
     shift_updates: int = 32
     """After this many updates, a node makes room in the cohort for one that waits."""
-    apart_days: int = 7
-    """A fleet that has only taken turns on this many days is usually apart."""
     meeting_seconds: float = HOUR
     """A fleet that is usually apart must meet for this long to be together. A small fleet's trips
     overlap by chance, and one such meeting would cost more traffic than a month of turns."""
-    learning_share: float = 0.5
-    """A job is on a plateau when less than this share of its nodes still improves."""
     pause_share: float = 0.25
     """On a plateau, the pause between a node's turns grows by this share of the plateau's age."""
     pause_seconds_min: float = 5.0
@@ -69,38 +65,35 @@ class Schedule:
     """For this long on a plateau, a node with new data keeps the usual interval between turns. A
     node that records always has new data, so it must back off later, or it would never rest."""
 
+    @property
+    def apart_days(self) -> int:
+        """A fleet is usually apart if it has only taken turns for as long as it remembers nodes."""
+        return round(self.fleet_seconds / DAY)
+
 
 @dataclass(frozen=True, slots=True)
 class Stopping:
-    """When a node has reached a plateau of its training loss, and when it leaves it."""
+    """When a job has stopped improving, and when it resumes (``pacing.progress``)."""
 
     gain: float = 0.01
-    """The plateau's threshold: a window improves if it beats the best loss by this share."""
+    """A window improves if it beats the best held-out error, or else loss, by this share."""
     least_loss: float = 0.1
-    """As the base of a threshold, a loss counts as at least this share of the node's first loss. A
-    node that memorises its data lowers its loss by a constant factor for ever."""
+    """As the base of a threshold, a loss counts as at least this share of the job's first loss. A
+    model that memorises its data lowers its loss by a constant factor for ever."""
     patience_windows: int = 2
-    """A node is on a plateau after this many windows without an improvement."""
-    window_updates: int = 16
-    """A window averages the losses of at least this many updates."""
-    window_steps: int = 256
-    """A window has at least this many steps, or one for each example if that is fewer."""
+    """A job has settled after this many windows without an improvement."""
+    window_updates: int = 24
+    """A window has at least this many updates of each node that trains continuously."""
     window_share: float = 0.25
     """A window has at least this share of all updates so far, because later progress is slower."""
     worn_steps: int = 8
-    """A node's data is worn after this many steps for each example."""
+    """The fleet's data is worn after this many steps for each example."""
     worn_factor: float = 10
     """On worn data, an improvement must be this many times as large."""
     new_share: float = 0.25
-    """A plateau ends when this share of the examples has been added, deleted or replaced."""
-    growth_smoothing: float = 0.9
-    """The running mean of how many examples arrive at a time keeps this share of its value."""
-    jump: float = 1.0
-    """A plateau ends when new data raises a turn's loss by this share of the turn before."""
-    block_updates: int = 8
-    """On a plateau, drift is measured on blocks of this many updates."""
+    """A plateau ends when this share of most nodes' examples is new, or has been deleted."""
     rise: float = 0.25
-    """A plateau ends when a block's loss exceeds that of its first block by this share."""
+    """A plateau ends when new data raises the fleet's loss by this share."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,12 +118,6 @@ class Sending:
     values_per_second: float = 4e6
     """A period lasts at least the model's size over this, in seconds, so that an agent spends only
     about a tenth of it on one update and one version."""
-    slice_seconds: float = 0.25
-    """A node orders this much training at a time. A new version interrupts it after a step."""
-    slice_values_per_second: float = 1e6
-    """A slice lasts at least the model's size over this, in seconds: each ends with a copy."""
-    slice_seconds_max: float = 10.0
-    """A large model's slice lasts at most this time."""
     settle_periods: float = 0.6
     """Before its next update, a node trains for this share of a period on the version that holds
     its last one."""
@@ -221,17 +208,8 @@ class ServerStep:
     part_share_min: float = 0.25
     """Values that only some nodes train are divided by at least this share of all nodes' examples,
     or those few nodes would throw them far."""
-    early_turns: int = 32
-    """This many turns count in full, and give the model its early norm."""
-    reach: float = 0.5
-    """Later turns count so little that their random walk stays within this share of that norm."""
-    pass_turns: int = 10
-    """A pass over the fleet counts as at least this many whole turns: a small fleet has few turns
-    a day, and needs them all."""
-    rate_min: float = 0.25
-    """At least this share of a turn counts."""
-    smoothing: float = 0.9
-    """The running mean of the turns' norms keeps this share of its value at each turn."""
+    turn_span: int = 16
+    """The momentum of turns repeats each step once more, spread over about this many versions."""
     decay: float = 0.4
     """Momentum forgets this share of its velocity in one pass over the fleet."""
     fade_steps: int = 5
@@ -261,8 +239,6 @@ class SecondMoment:
     seed_steps: int = 16
     """On a new version, a node measures its gradient and returns to the fleet's moment, if it has
     made this many steps since it last did. Doing so more often only costs bytes and CPU time."""
-    bytes_share: float = 0.05
-    """After its first, a node's summaries take at most this share of its updates' bytes."""
     prior_steps: int = 200
     """The fleet's moment weighs as much as this many of the node's own gradients."""
     warm_up: float = 0.7
@@ -271,8 +247,6 @@ class SecondMoment:
     step_gain: float = 1.5
     """Steps with the fleet's moment are this many times as long. That moment includes the
     differences between nodes, and lags behind a falling loss, so it would slow most nodes down."""
-    turn_gain: float = 1.75
-    """This replaces ``step_gain`` in turns, each of which loses steps to the warm-up."""
     slow_gain_max: float = 2.0
     """A node with fewer steps in a period than ``Sending.period_steps`` lengthens them by the root
     of that ratio, up to this factor. Its data would otherwise count for little."""
@@ -286,8 +260,6 @@ class SecondMoment:
     """The fleet's mean leaves out a tensor that exceeds the median by this factor."""
     pool_nodes: int = 16
     """The fleet's moment is a mean over this many nodes, which have reported last."""
-    nodes_min: int = 3
-    """With fewer nodes there is no majority, and each keeps its own moment."""
     node_medians: float = 2.0
     """One node adds at most this many medians to that mean."""
     smoothing: float = 0.9
@@ -295,15 +267,13 @@ class SecondMoment:
     that followed the gradients at once would make a high learning rate oscillate."""
     drift_octaves: float = 0.5
     """The cloud publishes the mean when its values have moved this far on average."""
-    age_versions: int = 64
-    """After this many versions, a node's summary expires, and the mean is published anyway."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
     """One setting of the learning method."""
 
-    name: str = "0.6"
+    name: str = "0.7"
     """What journals call it: the release that introduced its weights and its server step."""
     schedule: Schedule = Schedule()
     stopping: Stopping = Stopping()
@@ -315,6 +285,8 @@ class Recipe:
     """Replaces ``momentum.push`` in a recipe that only replays old journals. It returns the whole
     next state."""
     second_moment: SecondMoment = SecondMoment()
+    old_turn_step: Callable[..., Any] | None = None
+    """In a recipe for old journals, it replaces the whole step of a fleet that takes turns."""
 
     def vary(self, **parts: dict[str, float]) -> Recipe:
         """Return a recipe with other numbers, as in ``vary(schedule={"turn_steps": 32})``.

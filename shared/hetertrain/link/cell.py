@@ -102,6 +102,11 @@ class Cell:
         self.downlink.turns.on_decay(decayed_at, now)
         self.wakes_at = min(self.wakes_at, self.downlink.turns.wake_at)
 
+    def on_result(self, gain: float, now: float) -> None:
+        """Tell pacing by what share a new model's held-out error is below the best one's."""
+        self.downlink.turns.on_result(gain, now)
+        self.wakes_at = min(self.wakes_at, self.downlink.turns.wake_at)
+
     def answer(self, verdict: Verdict, now: float) -> None:
         """Acknowledge a content; what the verdict says is durable by now."""
         self.note(verdict)

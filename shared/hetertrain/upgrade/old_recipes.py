@@ -7,15 +7,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from math import sqrt
 
 import numpy as np
 
 from hetertrain import codec
-from hetertrain.core.aggregation.fleet_step import EARLY_NORM, VELOCITY, norm_of
+from hetertrain.core.aggregation.fleet_step import EARLY_NORM, VELOCITY, Apart, norm_of
 from hetertrain.core.aggregation.momentum import (
     AGE,
     MOMENTUM,
     TRUST,
+    TURNS,
     Block,
     Together,
     accumulate,
@@ -86,11 +88,28 @@ def _push_of_0_5(
     return state | {MOMENTUM: velocity, TRUST: trust, AGE: age}
 
 
-_OF_0_5 = replace(RECIPE, name="0.5", old_push=_push_of_0_5)
+def _turn_step_of_0_6(weights: Vector, delta: Vector, state: State, cut: Apart) -> State:
+    """Take a share of a turn's step, which falls until a random walk of all turns stays within half
+    of the model's early norm. The state has their number, their mean norm, and that early norm.
+    """
+    norm, rate = norm_of(delta), 1.0
+    count, usual, early_norm = map(float, state.get(TURNS, (0.0, norm, 0.0)))
+    count, usual = count + 1, 0.9 * usual + (1 - 0.9) * norm
+    if count <= 32:
+        early_norm = norm_of(weights)
+    elif usual:
+        rate = min(max(0.5 * early_norm / (usual * sqrt(count)), 10 / cut.num_nodes, 0.25), 1.0)
+    for run in codec.runs(delta.size):
+        weights[run] += np.float32(rate) * delta[run]
+    return {TURNS: np.array([count, usual, early_norm])}
+
+
+_OF_0_6 = replace(RECIPE, name="0.6", old_turn_step=_turn_step_of_0_6)
+_OF_0_5 = replace(_OF_0_6, name="0.5", old_push=_push_of_0_5)
 _OF_0_4 = replace(
-    RECIPE.vary(weighing={"norm_rises_at_once": False}), name="0.4", old_push=_push_of_0_4
+    _OF_0_6.vary(weighing={"norm_rises_at_once": False}), name="0.4", old_push=_push_of_0_4
 )
-RECIPES = {recipe.name: recipe for recipe in (_OF_0_4, _OF_0_5, RECIPE)}
+RECIPES = {recipe.name: recipe for recipe in (_OF_0_4, _OF_0_5, _OF_0_6, RECIPE)}
 """All recipes that a release's journal can name."""
 
 

@@ -78,7 +78,7 @@ def server_steps() -> Results:
     """docs/reference/reliability.md and strategies.md: a journal replays to the same bits."""
     together = Together(0.7, 0.9, is_first_pass=False, steps=10, examples=1000)
     cases = [("auto", together, recipe) for recipe in RECIPES]
-    cases += [("auto", Apart(5), max(RECIPES))]
+    cases += [("auto", Apart(5), recipe) for recipe in ("0.6", max(RECIPES))]
     cases += [(name, None, max(RECIPES)) for name in ("fedavgm", "fedadam", "fedyogi")]
     drift = np.zeros(LAYOUT.size, np.float32)
     drift[: 256 * 900] = np.outer(noise("rows", 0.1, 256), noise("columns", 1, 900)).ravel()

@@ -1,8 +1,7 @@
 """The default strategy, ``auto``: a server step that follows how the fleet attends.
 
-*Together*, the plain step is followed by a push (``momentum``).
-
-*Apart*, each step is one vehicle's turn, of which only a part is taken (``algorithm.turn_rate``).
+The plain step is followed by a push (``momentum``), whose clock is a pass over a fleet that is
+*together*, and a version of one that is *apart*.
 """
 
 from __future__ import annotations
@@ -10,18 +9,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-import numpy as np
-
 from hetertrain import codec
-from hetertrain.core import algorithm
-from hetertrain.core.aggregation.momentum import AGE, Block, Together, push
+from hetertrain.core.aggregation.momentum import (
+    AGE,
+    TURN_MOMENTUM,
+    TURNS,
+    Block,
+    Together,
+    push,
+    push_turns,
+)
 from hetertrain.core.layout import Vector
-from hetertrain.core.recipe import RECIPE, Recipe, ServerStep, former_constants
+from hetertrain.core.recipe import RECIPE, Recipe, former_constants
 from hetertrain.core.strategies import State
 
-VELOCITY, EARLY_NORM, TURNS = "velocity", "early_norm", "turns"
-"""Keys of the state. Only the recipe of 0.4.0 writes the first two; the last has the number of
-turns, their mean norm, and the model's early norm."""
+VELOCITY, EARLY_NORM = "velocity", "early_norm"
+"""Keys of the state that only the recipe of 0.4.0 writes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,13 +60,18 @@ def fleet_step(
     Returns:
         The next state.
     """
-    if isinstance(phase, Apart):
-        return without_momentum(state) | _anneal(weights, delta, state, phase, recipe.server_step)
+    if isinstance(phase, Apart) and recipe.old_turn_step is not None:
+        annealed: State = recipe.old_turn_step(weights, delta, state, phase)
+        return without_momentum(state) | annealed
     weights += delta
+    if isinstance(phase, Apart):
+        pushed = push_turns(weights, delta, state, blocks, recipe.server_step)
+        return without_momentum(state) | pushed
     if recipe.old_push is not None:
         old: State = recipe.old_push(weights, delta, state, phase, blocks)
         return old
-    state = {key: array for key, array in state.items() if key not in (VELOCITY, EARLY_NORM)}
+    outdated = VELOCITY, EARLY_NORM, TURN_MOMENTUM
+    state = {key: array for key, array in state.items() if key not in outdated}
     return state | push(weights, delta, state, phase, blocks, recipe.server_step)
 
 
@@ -72,21 +80,17 @@ def without_momentum(state: State) -> State:
     return {key: state[key] for key in (TURNS, AGE) if key in state}
 
 
-def _anneal(weights: Vector, delta: Vector, state: State, cut: Apart, rules: ServerStep) -> State:
-    norm = norm_of(delta)
-    count, usual, early_norm = map(float, state.get(TURNS, (0.0, norm, 0.0)))
-    count, usual = count + 1, rules.smoothing * usual + (1 - rules.smoothing) * norm
-    if count <= rules.early_turns:
-        early_norm = norm_of(weights)
-    rate = algorithm.turn_rate(count, usual, early_norm, cut.num_nodes, rules)
-    for run in codec.runs(delta.size):
-        weights[run] += np.float32(rate) * delta[run]
-    return {TURNS: np.array([count, usual, early_norm])}
-
-
 def norm_of(vector: Vector) -> float:
     """Return a vector's L2 norm, rounded so that all machines agree."""
     return codec.Decoded(vector.size, vector).norm()
 
 
-__getattr__ = former_constants(__name__, RECIPE.server_step)
+__getattr__ = former_constants(
+    __name__,
+    RECIPE.server_step,
+    EARLY_TURNS=32,
+    REACH=0.5,
+    PASS_TURNS=10,
+    RATE_MIN=0.25,
+    SMOOTHING=0.9,
+)

@@ -15,9 +15,18 @@ from numpy.typing import NDArray
 
 from hetertrain.core.layout import Vector
 from hetertrain.core.messages import FleetMoments
-from hetertrain.core.moments import Factors, decode_summary, encode_summary, summary_size
+from hetertrain.core.moments import (
+    AGE_VERSIONS,
+    Factors,
+    decode_summary,
+    encode_summary,
+    summary_size,
+)
 from hetertrain.core.policy import JobConfig
 from hetertrain.core.recipe import SecondMoment
+
+NODES_MIN = 3
+"""With fewer nodes there is no majority, and each keeps its own moment."""
 
 
 @dataclass(slots=True)
@@ -53,9 +62,9 @@ class MomentPool:
 
     def publish(self, version: int, left_out: Collection[str], rules: SecondMoment) -> None:
         """Update the mean for a new version, and publish it if it has drifted or is getting old."""
-        oldest, known = version - rules.age_versions, sorted(self._samples.items())
+        oldest, known = version - AGE_VERSIONS, sorted(self._samples.items())
         samples = [each for node, (base, each) in known if base >= oldest and node not in left_out]
-        if not self._has_news or len(samples) < rules.nodes_min:
+        if not self._has_news or len(samples) < NODES_MIN:
             return
         mean = robust_mean(np.stack(samples), self.plan, rules)
         if self._mean is not None:
@@ -105,7 +114,7 @@ def robust_mean(samples: Vector, plan: dict[str, Factors], rules: SecondMoment) 
         The mean, shape ``(size,)``. It is NaN for tensors that too few nodes train.
     """
     levels = _levels(samples, plan)
-    usual, has_quorum = _lower_median(levels), (levels >= 0).sum(axis=0) >= rules.nodes_min
+    usual, has_quorum = _lower_median(levels), (levels >= 0).sum(axis=0) >= NODES_MIN
     is_counted = _spread((levels <= rules.outlier_factor * usual) & has_quorum, plan)
     values, counts = np.where(is_counted, samples, np.nan), is_counted.sum(axis=0)
     medians = np.maximum(_lower_median(values), _spread(usual, plan))

@@ -1,4 +1,4 @@
-"""Server momentum for a fleet that trains continuously (formulas: docs/explanation/algorithm.md).
+"""Server momentum (formulas: docs/explanation/algorithm.md).
 
 After the plain step, each *block* of parameters is pushed along its velocity. In a weight matrix, a
 few directions hold most of that velocity, and local steps are slow in all the others. So it gets a
@@ -33,6 +33,8 @@ SUM_TERMS = 8192
 """All versions of numpy add up to so many terms in the same order; longer sums differ."""
 MOMENTUM, TRUST, AGE = "momentum", "trust", "age"
 """Keys of the state: the velocity, each block's trust, and the passes and median steps so far."""
+TURN_MOMENTUM, TURNS = "turn_momentum", "turns"
+"""Those of turns: their velocity, and an array that begins with the number of their versions."""
 
 Floats = NDArray[np.float32]
 
@@ -140,6 +142,31 @@ def push(
                 gain = push_orthogonally(moved, own, rate * youth * youth, cut.share, rules)
         moved += np.float32(rate * (1 - rules.decay) * agreement - gain) * own
     return {MOMENTUM: velocity, TRUST: trust, AGE: age}
+
+
+def push_turns(
+    weights: Vector, delta: Vector, state: State, blocks: Sequence[Block], rules: ServerStep
+) -> State:
+    """Add the momentum of turns to a model in place; arguments and result are as for ``push``.
+
+    A single turn is mostly its node's own direction, so its agreement with the velocity says
+    nothing. Later turns undo that direction, and the velocity keeps what they have in common.
+    ``rules.turn_span`` versions count as a pass. A model with BatchNorm is not pushed, because what
+    its turns have in common includes their reliance on one node's batch statistics.
+    """
+    if any(block.normalised_values for block in blocks):
+        return {}
+    share, count = 1 / rules.turn_span, float(state.get(TURNS, [0])[0]) + 1
+    rate = share * unit(rules.young_passes / (share * count))
+    velocity = np.float32(1 - share) * state.get(TURN_MOMENTUM, np.zeros_like(delta))
+    velocity += delta
+    for block in blocks:
+        own, moved, gain = block.of(velocity), block.of(weights), 0.0
+        if len(own) > 1 and own.any():
+            with one_thread():
+                gain = push_orthogonally(moved, own, rate, rate, rules)
+        moved += np.float32(share - gain) * own
+    return {TURN_MOMENTUM: velocity, TURNS: np.array([count])}
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,11 @@ from hetertrain.core.policy import HOLD_SECONDS, SyncPolicy
 from hetertrain.core.recipe import RECIPE, Recipe
 from hetertrain.core.retry import RetryDelay
 
+SLICE_SECONDS = 0.25
+"""A node orders this much training at a time. A new version interrupts it after a step."""
+SLICE_VALUES_PER_SECOND, SLICE_SECONDS_MAX = 1e6, 10.0
+"""A large model has longer slices, because each ends with a copy of it."""
+
 
 @dataclass(frozen=True, slots=True)
 class Pace:
@@ -38,7 +43,7 @@ class Cadence:
     """The aggregator has asked for an update ahead of the pace."""
     fills_link: bool = False
     """The next update does not wait for a version (``algorithm.fills_link``)."""
-    step_seconds: float = RECIPE.sending.slice_seconds
+    step_seconds: float = SLICE_SECONDS
     """The time of one step in the trainer's last report; a guess before the first."""
     _store_delay: RetryDelay = field(default_factory=RetryDelay)
     _store_at: float = 0.0
@@ -75,9 +80,8 @@ class Cadence:
         """Return how many steps to order at once for a model of ``num_values``. The slice ends
         when the next update is due, so that nodes which are alike stay in step.
         """
-        rules = self.recipe.sending
-        by_size = min(num_values / rules.slice_values_per_second, rules.slice_seconds_max)
-        seconds = max(rules.slice_seconds, by_size)
+        by_size = min(num_values / SLICE_VALUES_PER_SECOND, SLICE_SECONDS_MAX)
+        seconds = max(SLICE_SECONDS, by_size)
         left = max(self.ready_at(pace), self._paced_at(pace)) - now
         if 0 < left < seconds:
             seconds = left + self.step_seconds / 2

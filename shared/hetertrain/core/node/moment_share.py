@@ -6,8 +6,10 @@ from dataclasses import dataclass
 
 from hetertrain.core.aggregation.update import Model
 from hetertrain.core.messages import FleetMoments
-from hetertrain.core.recipe import SecondMoment
+from hetertrain.core.moments import AGE_VERSIONS
 
+BYTES_SHARE = 0.05
+"""After its first, a node's summaries take at most this share of its updates' bytes."""
 UPDATE_OVERHEAD_BYTES = 1000
 """An update's headers, announcement and acknowledgements take about this much."""
 EXPIRY_AGES = 4
@@ -27,7 +29,6 @@ def is_outdated(moments: FleetMoments, model: Model) -> bool:
 class MomentShare:
     """The summaries (``core.moments``) that pass through one worker."""
 
-    rules: SecondMoment
     fleet: FleetMoments | None = None
     """The newest that the node has received; the driver keeps it current."""
     own: bytes = b""
@@ -47,14 +48,14 @@ class MomentShare:
 
     def summary_for(self, version: int) -> bytes:
         """Return the fleet's summary if it applies to this version, and otherwise nothing."""
-        fleet, oldest = self.fleet, version - EXPIRY_AGES * self.rules.age_versions
+        fleet, oldest = self.fleet, version - EXPIRY_AGES * AGE_VERSIONS
         if fleet is None or fleet.terms != self._terms or fleet.version < oldest:
             return b""
         return fleet.summary
 
     def pop_own(self, payload_bytes: int) -> bytes:
         """Return the summary for an update of this size, or nothing. Each is sent at most once."""
-        self._owed_bytes -= self.rules.bytes_share * (payload_bytes + UPDATE_OVERHEAD_BYTES)
+        self._owed_bytes -= BYTES_SHARE * (payload_bytes + UPDATE_OVERHEAD_BYTES)
         if self._owed_bytes > 0:
             return b""
         own, self.own, self._owed_bytes = self.own, b"", len(self.own)

@@ -153,8 +153,8 @@ class Worker:
         rules = self.unmerged.rules = self._large.rules = self.recipe.sending
         self.work = UnsentWork(self.local, rules)
         self.turn = Turn(self.work, self.recipe.schedule)
-        self.moments = MomentShare(self.recipe.second_moment)
-        self.cadence = Cadence(self.unmerged, self.recipe, step_seconds=rules.slice_seconds)
+        self.moments = MomentShare()
+        self.cadence = Cadence(self.unmerged, self.recipe)
 
     def handle(self, event: Event, now: float) -> Ready:
         """Take one event at time ``now`` (seconds of any monotonic clock)."""
@@ -513,7 +513,7 @@ class Worker:
         if not self.policy.awaits_merge:  # The other schemes stay as they were published.
             return 0.0
         if self.duty is not Duty.PACED:
-            return self.recipe.second_moment.turn_gain
+            return self.recipe.second_moment.step_gain
         steps, step_seconds = inf, self.cadence.step_seconds
         if self.policy.pace_steps is None and step_seconds:
             steps = self._pace.period_seconds / step_seconds
@@ -544,4 +544,12 @@ class Worker:
                 return Waiting("version", f"the version after {self.version}")
 
 
-__getattr__ = former_constants(__name__, RECIPE.sending, RECIPE.schedule, FRESH_LAG=16)
+__getattr__ = former_constants(
+    __name__,
+    RECIPE.sending,
+    RECIPE.schedule,
+    FRESH_LAG=16,
+    SLICE_SECONDS=0.25,
+    SLICE_VALUES_PER_SECOND=1e6,
+    SLICE_SECONDS_MAX=10.0,
+)

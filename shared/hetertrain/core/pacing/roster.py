@@ -6,6 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from math import inf
 
+from hetertrain.core import algorithm
 from hetertrain.core.messages import GATEWAY_ROLE, Need, NodeState
 
 
@@ -15,18 +16,29 @@ class Votes:
 
     able: int = 0
     learning: int = 0
+    """These have reasons of their own: much new data, or an older agent's falling loss."""
     short: int = 0
+    deferring: int = 0
+    """These learn until the cloud finds that the job has settled."""
 
     @classmethod
     def of(cls, state: NodeState) -> Votes:
         """Read a heartbeat. A node that cannot tell counts as learning."""
         if state.role == GATEWAY_ROLE and state.votes is not None:
-            return cls(state.votes[0], min(state.votes))
+            deferring = min(*state.votes, state.deferring)
+            return cls(state.votes[0], min(state.votes) - deferring, deferring=deferring)
         if not state.peer.takes_turns:
             return cls(state.active, state.active)
         is_able = state.need not in (Need.NOTHING, Need.REPAIR)
         wants_short = is_able and state.wants_short_turns
-        return cls(int(is_able), int(state.need == Need.LEARNING), int(wants_short))
+        defers = is_able and state.deferring > 0
+        learns = state.need == Need.LEARNING and not defers
+        return cls(int(is_able), int(learns), int(wants_short), int(defers))
+
+    def is_plateau(self, *, is_settled: bool) -> bool:
+        """Tell whether most nodes have stopped learning, given the cloud's verdict."""
+        learning = self.learning + (0 if is_settled else self.deferring)
+        return algorithm.is_plateau(learning, self.able) if self.able else is_settled
 
     def replaced(self, old: Votes, new: Votes) -> Votes:
         """Return the sum with one of its terms exchanged."""
@@ -34,6 +46,7 @@ class Votes:
             self.able - old.able + new.able,
             self.learning - old.learning + new.learning,
             self.short - old.short + new.short,
+            self.deferring - old.deferring + new.deferring,
         )
 
 

@@ -28,6 +28,7 @@ from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import GATEWAY_ROLE, LEFT_OUT_MAX, Invitation, Mode, Need, NodeState
 from hetertrain.core.pacing.admission import Admission, retold
 from hetertrain.core.pacing.budget import Budget, Spending
+from hetertrain.core.pacing.progress import Evidence, Progress
 from hetertrain.core.pacing.roster import Member, Roster
 from hetertrain.core.pacing.roster import Votes as Votes  # released here
 from hetertrain.core.recipe import DAY, HOUR, RECIPE, Recipe, Schedule, former_constants
@@ -81,6 +82,8 @@ class Turns:
     _named: tuple[str, ...] = ()
     """Those of them that gateways are told of."""
     roster: Roster = field(default_factory=Roster, init=False)
+    progress: Progress = field(default_factory=Progress, init=False)
+    """Only the cloud's gets evidence."""
     spending: Spending = field(default_factory=Spending, init=False)
     epoch: float | None = field(default=None, init=False)
     """The cloud's time, in seconds since 1970, when our clock showed 0; None: it is not known."""
@@ -132,6 +135,27 @@ class Turns:
     def is_apart(self) -> bool:
         """Whether most of the fleet is away, and all work comes in turns."""
         return bool(self.steps) and not self._is_together and not self._unscheduled
+
+    @property
+    def is_settled(self) -> bool:
+        """The cloud's verdict that the job has stopped improving."""
+        return (self.above or self.progress).is_settled
+
+    def on_evidence(self, updates: Iterable[Evidence], now: float) -> None:
+        """Judge the job's progress by merged updates."""
+        was_settled, is_together = self.is_settled, not self.is_apart
+        fleet = max(1, self.present.able if is_together else self.fleet_size)
+        for update in updates:
+            self.progress.on_update(update, fleet, is_together=is_together)
+        if self.is_settled != was_settled:
+            self._changed(now)
+
+    def on_result(self, gain: float, now: float) -> None:
+        """Judge the job's progress by a held-out result, as ``Progress.on_result`` does."""
+        was_settled = self.is_settled
+        self.progress.on_result(gain)
+        if self.is_settled != was_settled:
+            self._changed(now)
 
     def plateau_seconds(self, now: float) -> float:
         """Return for how long nodes have rested because the job has stopped improving, or 0."""
@@ -352,7 +376,7 @@ class Turns:
         if self._is_together:
             self._apart_days.clear()
         votes = self.present if self._is_together and able else self.roster.votes
-        learns = not algorithm.is_plateau(votes.learning, votes.able, self._rules)
+        learns = not votes.is_plateau(is_settled=self.is_settled)
         if learns or (is_told_so and above is not None and above.is_learning):
             self._plateau_at = None
         elif self._plateau_at is None:
@@ -414,11 +438,12 @@ class Turns:
     def _prune(self, now: float) -> None:
         if now < self.roster.pruned_at + HOUR:
             return
-        votes, rules = self.present, self._rules
-        cells_rest = algorithm.is_plateau(votes.learning, votes.able, rules)
+        cells_rest, rules = self.present.is_plateau(is_settled=self.is_settled), self._rules
         is_sampled = self.is_large and (cells_rest or self._plateau_at is not None)
         has_cells = any(guest.state.role == GATEWAY_ROLE for guest in self._guests.values())
         self.roster.prune(now, rules.fleet_seconds, hears_all=not (is_sampled and has_cells))
+        if not self.roster.former_size:
+            self.progress.keep(self.roster.members)
 
     def _make_room(self, now: float) -> None:
         for node in sorted(self._cohort):
@@ -525,11 +550,12 @@ class Turns:
                 number=number,
                 mode=mode,
                 steps=self.steps,
-                steps_max=self.steps_max if self.is_apart else 0,
+                steps_max=self._paying_steps,
                 fleet=self.fleet_size,
                 able=self._told_able if self.is_large else 0,
                 is_together=self._is_together,
                 is_learning=self._plateau_at is None,
+                is_settled=self.is_settled,
                 decayed_at=self.decayed_at,
             )
         if mode == Mode.FIXED:
@@ -547,6 +573,7 @@ class Turns:
             steps_max=self._allowed_steps if mode == Mode.TURN else 0,
             reason=reason,
             heartbeat_seconds=QUIET_SECONDS if is_quiet else 0.0,
+            is_settled=self.is_settled,
             decayed_at=self.decayed_at,
         )
 
@@ -558,9 +585,15 @@ class Turns:
         if not self.is_apart:
             return 0
         votes = self.roster.votes
-        do_not_pay = algorithm.is_plateau(votes.able - votes.short, votes.able, self._rules)
+        do_not_pay = algorithm.is_plateau(votes.able - votes.short, votes.able)
         is_short = do_not_pay or self._plateau_at is not None
-        return min(self.steps, self.steps_max) if is_short else self.steps_max
+        return min(self.steps, self.steps_max) if is_short else self._paying_steps
+
+    @property
+    def _paying_steps(self) -> int:
+        """The most steps of a turn in any cell. Turns are short after a window without a gain."""
+        most = self.steps_max if self.is_apart else 0
+        return min(self.steps, most) if self.progress.num_flat else most
 
 
 __getattr__ = former_constants(
@@ -568,4 +601,6 @@ __getattr__ = former_constants(
     RECIPE.schedule,
     TURN_SECONDS="turn_interval_seconds",
     TOGETHER_SECONDS="outage_seconds",
+    APART_DAYS=7,
+    LEARNING_SHARE=0.5,
 )

@@ -108,7 +108,7 @@ def _gist(state: NodeState) -> object:
     return (
         [text.translate(_NO_NUMBERS) for text in texts],
         [(r.release, r.state, r.is_good, r.reports.bit_length()) for r in state.releases],
-        (state.need, state.invitation, state.backlog_updates, state.measured),
+        (state.need, state.deferring, state.invitation, state.backlog_updates, state.measured),
         dict(state.refused_jobs),
         state.recording,
     )

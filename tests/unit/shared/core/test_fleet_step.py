@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from hashlib import sha256
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from hetertrain.core.aggregation.fleet_step import TURNS, Apart
-from hetertrain.core.aggregation.momentum import MOMENTUM, Together
+from hetertrain.core.aggregation.fleet_step import Apart, fleet_step
+from hetertrain.core.aggregation.momentum import MOMENTUM, TURN_MOMENTUM, TURNS, Block, Together
 from hetertrain.core.aggregation.server_step import ServerOptimizer, server_step
 from hetertrain.core.events import Attendance, CutRecord
 from hetertrain.core.layout import VARIANCE
 from hetertrain.core.policy import SYNC_PRESETS
-from hetertrain.core.recipe import RECIPE
 from hetertrain.core.strategies import StrategyConfig
+from hetertrain.upgrade.old_recipes import RECIPES
 from hetertrain_cloud.aggregator.driver import JobDriver
 from hetertrain_cloud.aggregator.journal import read_record, write_record
 from hetertrain_cloud.aggregator.replay import replay
@@ -55,7 +56,7 @@ def test_crashes_and_a_replay_give_the_same_bits(is_apart: bool, tmp_path: Path)
     found = replay(tmp_path / "killed", LAYOUT)
 
     assert bits(killed) == bits(whole)
-    assert (TURNS if is_apart else MOMENTUM) in bits(whole)[1]
+    assert (TURN_MOMENTUM if is_apart else MOMENTUM) in bits(whole)[1]
     assert (found.is_clean, found.last_version) == (True, 55)
 
 
@@ -104,7 +105,7 @@ def test_buffers_move_by_the_mean_and_count_in_no_norm(phase: Together | Apart) 
     def stepped(buffer: float) -> np.ndarray:
         optimizer = ServerOptimizer(AUTO, np.array([0, 1, VARIANCE], np.uint8))
         vector, mean = np.array([1, buffer, buffer], np.float32), np.array([0.5, buffer, buffer])
-        for _ in range(RECIPE.server_step.early_turns + 9):
+        for _ in range(41):
             mean[0] *= -1
             pieces = [(slice(0, 3), mean)]
             vector = server_step(vector, pieces, 1.0, optimizer=optimizer, phase=phase)
@@ -113,7 +114,7 @@ def test_buffers_move_by_the_mean_and_count_in_no_norm(phase: Together | Apart) 
     small, large = stepped(1.0), stepped(512.0)
 
     assert small[0] == large[0] != 0.5
-    assert large[1:].tolist() == [512 * (RECIPE.server_step.early_turns + 10)] * 2
+    assert large[1:].tolist() == [512 * 42] * 2
 
 
 @pytest.mark.parametrize("phase", [None, Apart(50)])
@@ -127,4 +128,35 @@ def test_the_velocity_ends_when_the_fleet_parts_or_older_nodes_join(phase: Apart
     after = server_step(vector, mean, 1.0, optimizer=optimizer, phase=phase)
 
     assert MOMENTUM not in optimizer.state
-    assert after.tolist() == (vector + 1).tolist()
+    assert after.tolist() == (vector + 1 + (phase is not None) / 16).tolist()
+
+
+def after_turns(deltas, *, normalised_values=0, state=None):
+    """Return how far turns move a matrix of two by two large weights."""
+    block = Block(slice(0, 4), 2, slice(0, 2), slice(0, 2), normalised_values)
+    weights, state = np.full(4, 100, np.float32), state or {}
+    for delta in deltas:
+        state = fleet_step(weights, np.float32(delta), state, Apart(50), [block])
+    return weights - 100
+
+
+def test_momentum_doubles_a_turn_and_raises_its_weak_direction_while_the_job_is_young():
+    turns = [[1, 0, 0, 0.2], *[[0] * 4] * 120]
+    old = {TURNS: np.array([5000.0, 0.1, 9.0])}  # As 0.6.0 has stored it.
+
+    assert after_turns(turns) == pytest.approx([2, 0, 0, 2], abs=0.05)
+    assert after_turns(turns, state=old) == pytest.approx([2, 0, 0, 0.4], abs=0.01)
+    assert after_turns(turns, normalised_values=4) == pytest.approx(turns[0], abs=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("recipe", "digest"), [("0.6", "e6eedc92960badba"), ("0.7", "250eff017e2a215e")]
+)
+def test_turns_replay_to_the_bits_of_their_release(recipe, digest):
+    block = Block(slice(0, 12), 3, slice(0, 3), slice(0, 4))
+    weights, state = np.ones(12, np.float32), {}
+    for turn in range(400):
+        delta = np.float32((np.arange(12) ** 2 + 5 * turn) % 17 - 8) / np.float32(50)
+        state = fleet_step(weights, delta, state, Apart(20 + turn % 40), [block], RECIPES[recipe])
+
+    assert sha256(weights).hexdigest()[:16] == digest

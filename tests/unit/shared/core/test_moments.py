@@ -14,13 +14,19 @@ from hetertrain.core.aggregation.relay import sums_of
 from hetertrain.core.frames import pack, unpack
 from hetertrain.core.layout import ParameterLayout
 from hetertrain.core.moments import (
+    AGE_VERSIONS,
     VALUES_MAX,
     Factors,
     decode_summary,
     encode_summary,
     plan_summary,
 )
-from hetertrain.core.node.moment_share import EXPIRY_AGES, UPDATE_OVERHEAD_BYTES, MomentShare
+from hetertrain.core.node.moment_share import (
+    BYTES_SHARE,
+    EXPIRY_AGES,
+    UPDATE_OVERHEAD_BYTES,
+    MomentShare,
+)
 from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.core.recipe import RECIPE
 from tests.support.builders import make_aggregator, make_model, make_moments, make_update
@@ -136,7 +142,7 @@ def test_only_the_newest_reporters_count_and_none_of_long_ago():
     assert (published([64] * 40 + [1] * RULES.pool_nodes) == 1).all()
     pool = MomentPool(PLAN)
     pool.add("parked", 0, summary(1), RULES)
-    assert published([1, 1], pool, RULES.age_versions + 1) is None
+    assert published([1, 1], pool, AGE_VERSIONS + 1) is None
 
 
 @pytest.mark.parametrize(("level", "versions"), [(2.0**-20, 1), (2.0**20, 15), (1 / 64, 60)])
@@ -148,10 +154,10 @@ def test_the_scale_follows_a_loss_that_changes_on_all_cars(level, versions):
 
 def test_a_steady_scale_is_published_again_only_when_it_gets_old():
     pool, versions = MomentPool(PLAN), set()
-    for version in range(1, RULES.age_versions + 9):
+    for version in range(1, AGE_VERSIONS + 9):
         published([1] * 3, pool, version)
         versions.add(pool.version)
-    assert versions == {1, RULES.age_versions + 2}
+    assert versions == {1, AGE_VERSIONS + 2}
 
 
 def pooling_aggregator():
@@ -198,14 +204,14 @@ def test_a_partial_has_few_summaries_unpacked_and_only_those_of_its_contributors
 
 @pytest.fixture
 def share():
-    made = MomentShare(RULES, make_moments(5))
+    made = MomentShare(make_moments(5))
     made.on_model(make_model(5))
     made.own = b"own"
     return made
 
 
 def test_a_node_uses_the_fleets_summary_until_it_expires_and_sends_its_own_once(share):
-    last = 5 + EXPIRY_AGES * RULES.age_versions
+    last = 5 + EXPIRY_AGES * AGE_VERSIONS
     share.on_model(make_model(last))
     assert [share.summary_for(last), share.summary_for(last + 1)] == [share.fleet.summary, b""]
     assert [share.pop_own(100), share.pop_own(100)] == [b"own", b""]
@@ -224,6 +230,6 @@ def test_after_the_first_a_nodes_summaries_keep_to_their_share_of_the_bytes(shar
     for _ in range(200):
         share.own = bytes(700)
         sent.append(len(share.pop_own(500)))
-    allowed = RULES.bytes_share * 200 * (500 + UPDATE_OVERHEAD_BYTES)
+    allowed = BYTES_SHARE * 200 * (500 + UPDATE_OVERHEAD_BYTES)
     assert sent[0] == 700
     assert allowed / 2 < sum(sent[1:]) <= allowed

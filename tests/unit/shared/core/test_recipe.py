@@ -35,6 +35,10 @@ def test_each_number_has_a_sentence(part):
     assert all(text[0].isupper() and text.endswith(".") for text in sentences)
 
 
+def test_a_new_number_replaces_an_old_one():
+    assert sum(len(fields(part)) for part in PARTS) <= 82
+
+
 def test_the_formulas_hide_no_number():
     """Only the 2 of a majority may stand in one."""
     nodes = ast.walk(ast.parse(inspect.getsource(algorithm)))
@@ -59,7 +63,7 @@ def test_a_recipe_that_journals_name_keeps_its_numbers():
 
 
 def test_a_variation_has_its_own_name_and_refuses_unknown_numbers():
-    assert UNCLIPPED.name == "0.6 weighing.norm_limit_medians=1000000000.0"
+    assert UNCLIPPED.name == "0.7 weighing.norm_limit_medians=1000000000.0"
     assert replace(UNCLIPPED, name=RECIPE.name, weighing=RECIPE.weighing) == RECIPE
     with pytest.raises(TypeError, match="turn_length"):
         RECIPE.vary(schedule={"turn_length": 1})
@@ -107,7 +111,7 @@ def test_a_journal_is_replayed_by_its_recipe_and_continued_by_todays(monkeypatch
 def test_a_journal_of_an_unknown_recipe_is_refused():
     journal = train(machine_of(UNCLIPPED), [1.0])
 
-    with pytest.raises(FormatError, match=r"the learning recipe '0\.6 weighing"):
+    with pytest.raises(FormatError, match=r"the learning recipe '0\.7 weighing"):
         replayed(machine_of(RECIPE), journal)
 
 
@@ -132,7 +136,7 @@ def test_the_cuts_of_earlier_releases_get_their_recipes(text, expected):
         ("plateau", "GAIN", RECIPE.stopping.gain),
         ("policy", "NORM_LIMIT_MEDIANS", RECIPE.weighing.norm_limit_medians),
         ("statistics", "SMOOTHING", RECIPE.weighing.smoothing),
-        ("aggregation.fleet_step", "SMOOTHING", RECIPE.server_step.smoothing),
+        ("aggregation.fleet_step", "SMOOTHING", 0.9),
         ("pacing.period", "SECONDS_MAX", RECIPE.sending.period_seconds_max),
         ("policy", "FLUSH_FACTOR", 2.0),
         ("aggregation.momentum", "DEEP_STEPS", 50),

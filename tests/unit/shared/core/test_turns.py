@@ -1,4 +1,4 @@
-"""Who trains when, what counts as a plateau, and how often a resting node speaks."""
+"""Who trains when, and how often a resting node speaks."""
 
 import json
 from collections import Counter
@@ -12,7 +12,6 @@ from pydantic import ValidationError
 from hetertrain.core.frames import pack
 from hetertrain.core.messages import GATEWAY_ROLE, Mode, Need, Trained
 from hetertrain.core.node.ballot import Ballot
-from hetertrain.core.node.plateau import Plateau
 from hetertrain.core.pacing.turns import STUCK_SECONDS, Turns
 from hetertrain.core.recipe import DAY, HOUR, RECIPE
 from hetertrain.wire.node.heartbeat import Heartbeat
@@ -63,18 +62,17 @@ def test_turns_are_long_until_most_cars_vote_for_short_ones_and_again_after_a_ro
         ([(9.0, 1.0), (1.0, 0.1), (0.9, 0.3), (0.8, 0.1)], False),
         ([(1.0, 0.1), (0.9, 0.05), (0.8, 0.02)], False),
         ([(-1.0, -2.0), (-2.0, -3.0)], False),
-        ([(1.0, 0.9)] * 6, True),
         ([(1 / n, 0.9 / n) for n in range(1, 30)], False),
     ],
-    ids=["fitted at once", "not in a row", "memorised", "negative", "flat", "falling"],
+    ids=["fitted at once", "not in a row", "memorised", "negative", "falling"],
 )
-def test_a_car_votes_for_short_turns_if_they_suffice_or_its_loss_is_flat(losses, is_short):
+def test_a_car_votes_for_short_turns_if_they_suffice(losses, is_short):
     noted = {}
     for short, extra in losses:
         ballot = Ballot(json.loads(json.dumps(noted)), RECIPE)  # Each turn has its own trip.
         ballot.on_report(Trained(steps=8, seconds=8, loss=short), is_extra=False)
         ballot.on_report(Trained(steps=67, seconds=67, loss=extra), is_extra=True)
-        ballot.on_update(1200, rests=True, is_short_turn=False)
+        ballot.on_update(1200)
         noted = ballot.to_plain()
     assert (ballot.wants_short_turns, ballot.plateau.need) == (is_short, Need.LEARNING)
     ballot.on_terms("another run")
@@ -205,74 +203,6 @@ def test_options_keep_their_meaning(options, steps):
 def test_a_synchronous_policy_refuses_turns():
     with pytest.raises(ValidationError, match="waits for every node"):
         JobOptions(policy="fedavg", pacing="adaptive")
-
-
-def after(losses, examples):
-    plateau = Plateau()
-    plateau.on_data(examples, "first")
-    for loss in losses:
-        plateau.on_loss(loss, 20, is_turn=True)
-    return plateau
-
-
-def test_slow_and_noisy_progress_is_no_plateau_but_memorising_is():
-    noise = np.random.default_rng(1).normal(1, 0.05, 3000)
-    assert after(noise * np.arange(1, 3001) ** -0.1, 50_000).need is Need.LEARNING
-    assert after(0.9 ** np.arange(120), 50).need is Need.SETTLED
-
-
-@pytest.mark.parametrize(
-    ("examples", "need"), [(100, Need.NEW_DATA), (130, Need.LEARNING), (70, Need.LEARNING)]
-)
-def test_much_new_or_deleted_data_ends_a_plateau(examples, need):
-    plateau = after([1.0] * 48, 100)
-    plateau.on_data(examples, "second")
-    assert plateau.need is need
-
-
-@pytest.mark.parametrize(("loss", "need"), [(1.2, Need.SETTLED), (3.0, Need.LEARNING)])
-def test_data_of_a_new_kind_ends_a_plateau(loss, need):
-    plateau = after([1.0] * 48, 100)
-    plateau.on_data(100, "second")
-    plateau.on_loss(loss, 20, is_turn=True)
-    assert plateau.need is need
-
-
-@pytest.mark.parametrize(
-    ("rise", "has_new_data", "resumes"),
-    [(0.01, True, True), (0, True, False), (0.01, False, False)],
-)
-def test_slow_drift_ends_a_plateau_although_the_number_of_examples_stays(
-    rise, has_new_data, resumes
-):
-    plateau, needs = after([1.0] * 3000, 100), set()
-    for day, noise in enumerate(np.random.default_rng(1).normal(0, 0.1, 60)):
-        plateau.on_data(100, str(day) if has_new_data else "first")
-        plateau.on_loss(1 + rise * day + noise, RECIPE.schedule.turn_steps, is_turn=True)
-        needs.add(plateau.need)
-    assert (Need.LEARNING in needs) == resumes
-
-
-def test_a_plateau_ends_when_a_full_disk_has_replaced_a_quarter_of_the_data():
-    plateau = Plateau()
-    for trip in range(1, 101):
-        plateau.on_data(10 * trip, str(trip))
-    for _ in range(48):
-        plateau.on_loss(1.0, 20, is_turn=True)
-    for trip in range(1, 26):
-        assert plateau.need is Need.SETTLED
-        plateau.on_data(1000, f"in place of {trip}")
-        plateau.on_loss(1.0, 20, is_turn=True)
-    assert plateau.need is Need.LEARNING
-
-
-def test_each_decay_ends_a_plateau_once():
-    plateau = after([1.0] * 48, 100)
-    for decayed_at, resumes in ((0, False), (7, True), (7, False), (0, False), (5, True)):
-        plateau.on_decay(decayed_at)
-        assert (plateau.need is Need.LEARNING) == plateau.resumption.is_resumed == resumes
-        for _ in range(48):
-            plateau.on_loss(1.0, 20, is_turn=True)
 
 
 def test_a_car_that_always_has_new_data_rests_on_a_long_plateau():
