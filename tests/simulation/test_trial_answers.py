@@ -226,7 +226,7 @@ def test_an_option_that_cannot_take_effect_is_refused_before_training(run, runs,
 
 @pytest.mark.slow
 def test_three_folders_forecast_500_vehicles_that_train_continuously(run):
-    found = run(f"{SHORT} --vehicles 500 --minutes-a-day 360 --json", forecasts=True)
+    found = run(f"{SHORT} --vehicles 500 --minutes-a-day 720 --json", forecasts=True)
     ahead = found["forecast"]
     first, cloud = ahead["first_month_megabytes"], ahead["cloud_first_month_megabytes"]
 
@@ -235,7 +235,7 @@ def test_three_folders_forecast_500_vehicles_that_train_continuously(run):
     assert cloud["likely"] == pytest.approx(500 * first["likely"])
     assert found["megabytes_per_node_month"] == pytest.approx(first["likely"], rel=0.01)
     assert ahead["days_to_95_percent"]["likely"] == 1
-    assert "megabytes_per_month" in ahead["notes"][0]
+    assert "megabytes_per_month" in ahead["notes"][1]
 
 
 @pytest.mark.slow

@@ -1,9 +1,8 @@
-"""How much a job's vehicles train and evaluate on each day: the rules of pacing on a coarse clock.
+"""How much a job's mean vehicle trains and evaluates on each day.
 
-A simulation of every message takes hours for a large fleet. Here up to ``FOLLOWED`` vehicles are
-followed from tick to tick, and the others only count as the crowd that is online. The rules are
-those of ``core.pacing.turns``, and ``bench fidelity`` compares the result with full simulations.
-No loss is computed, so the length of training until a plateau is an input.
+A simulation of every message takes hours for a large fleet. Here the rules of ``core.algorithm``
+give rates, which are integrated over the fleet's ``presence``. ``bench fidelity`` compares the
+result with full simulations. No loss is computed, so the training until a plateau is an input.
 """
 
 from __future__ import annotations
@@ -11,23 +10,16 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from math import inf
 
-import numpy as np
-from numpy.typing import NDArray
-
 from hetertrain.core import algorithm
 from hetertrain.core.pacing.period import UPDATES_PER_SECOND
-from hetertrain.core.recipe import RECIPE
+from hetertrain.core.recipe import HOUR, RECIPE
 from hetertrain_cloud.evaluation.rounds import spacing_seconds
-from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, Schedule, plan_trips
+from hetertrain_cloud.evaluation.sampling import round_share
+from hetertrain_cloud.forecast.presence import Presence
+from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS, Schedule
 from hetertrain_cloud.options import JobOptions
 
-FOLLOWED = 64
-TICK_SECONDS = 300.0
-TICKS_A_DAY = round(DAY_SECONDS / TICK_SECONDS)
 RULES, STOPPING = RECIPE.schedule, RECIPE.stopping
-
-Values = NDArray[np.float64]
-Mask = NDArray[np.bool_]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,175 +60,160 @@ class Learner:
     """How long a task keeps improving, after its start and after each time that it resumes."""
 
     windows: float
-    """It trains for at least this many of the windows over which a vehicle averages its loss."""
+    """It trains until this ``Progress.age``."""
+    first_windows: float
+    """In turns, it reaches its first plateau only at this age."""
     steps_per_example: float
-    """It also trains until it has made this many steps for each example."""
+    """In continuous training, it also makes this many steps for each example."""
     takes_long_turns: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Prices:
+    """A vehicle's bytes for each thing that it does."""
+
+    trip: float
+    online_second: float
+    turn: float
+    continuous_second: float
+    evaluation: float
 
 
 @dataclass(slots=True)
 class Day:
     """What a mean vehicle does in one day."""
 
-    trips: float = 0.0
     online_seconds: float = 0.0
     turns: float = 0.0
     turn_steps: float = 0.0
     continuous_seconds: float = 0.0
-    evaluations: float = 0.0
-    """Models that it downloads and evaluates."""
+    num_bytes: float = 0.0
+    is_held: bool = False
+    """The job's ``megabytes_per_month`` holds it back."""
 
 
-def project(workload: Workload, learner: Learner, days: int, seed: int) -> list[Day]:
-    """Return a mean vehicle's activity on each of a job's first ``days``."""
-    schedule, count = workload.schedule, min(workload.vehicles, FOLLOWED)
-    online, starts = _presence(schedule, count, days, seed)
-    usual = online.reshape(days, TICKS_A_DAY, count).mean((0, 2)) / TICK_SECONDS
-    others = (workload.vehicles - count) * usual * (not schedule.never_together)
-    job, found = _Job(workload, learner, count), [Day() for _ in range(days)]
-    for tick in np.flatnonzero(online.any(1)).tolist():
-        crowd = round(online[tick].sum() / TICK_SECONDS + others[tick % TICKS_A_DAY])
-        day = found[tick // TICKS_A_DAY]
-        job.advance(tick * TICK_SECONDS, online[tick], starts[tick], max(crowd, 1), day)
-    return found
+class Projection:
+    """The course of one job. Its vehicles are alike, so they all vote as the mean one does."""
 
+    def __init__(self, work: Workload, learner: Learner, prices: Prices, fleet: Presence) -> None:
+        self._work, self._learner, self._prices, self._fleet = work, learner, prices, fleet
+        self._steps, self._steps_max = work.options.turn_steps(), work.options.turn_steps_max()
+        self._update_seconds, self._budget = work.update_seconds, work.options.budget(work.size)
+        self._grows = work.first_examples < work.examples
+        self._examples = self._learnt = float(work.first_examples)
+        """What a vehicle holds now, and what it held when the job last improved."""
+        self._done, self._windows = 0.0, learner.first_windows
+        """The job settles when it has done 1, which takes this many windows of turns."""
+        self._plateau_at = self._online_seconds = self._together_at = 0.0
+        self._met_at = self._met_until = -inf
 
-def _presence(schedule: Schedule, count: int, days: int, seed: int) -> tuple[Values, Values]:
-    """Return each vehicle's seconds online and its starts, both of shape ``(ticks, count)``."""
-    edges = np.arange(days * TICKS_A_DAY + 1) * TICK_SECONDS
-    online, starts = np.zeros((2, len(edges) - 1, count))
-    # The simulator derives the same trips from this seed.
-    for index, trips in enumerate(plan_trips(schedule, count, days * DAY_SECONDS, f"{seed} 0")):
-        if spans := [(trip.link_at, trip.end) for trip in trips if trip.link_at is not None]:
-            times = np.array(spans)
-            ends = np.cumsum(times[:, 1] - times[:, 0])
-            totals = np.c_[np.r_[0.0, ends[:-1]], ends]
-            online[:, index] = np.diff(np.interp(edges, times.ravel(), totals.ravel()))
-            starts[:, index] = np.histogram(times[:, 0], edges)[0]
-    return online, starts
+    def month(self, number: int) -> list[Day]:
+        """Return the days of the job's next month, which has this ``number`` from 0."""
+        days, spent = [Day() for _ in range(MONTH_DAYS)], 0.0
+        for index, day in enumerate(days):
+            date, allowed = number * MONTH_DAYS + index, self._allowed_bytes(index + 1) - spent
+            for spell in self._fleet.days[date % len(self._fleet.days)]:
+                now, end = date * DAY_SECONDS + spell.start, date * DAY_SECONDS + spell.end
+                is_together = spell.is_majority and self._has_met(now, end)
+                while now < end:
+                    now = self._advance(now, end, spell.share, is_together, allowed, day)
+            spent += day.num_bytes
+        return days
 
+    def _allowed_bytes(self, days: int) -> float:
+        """A month's first turn is always given, and on average half of a later one overdraws."""
+        if self._budget is None:
+            return inf
+        turn = min(self._prices.turn, self._budget.reserve_bytes)
+        return max(self._budget.allowed_bytes(days, MONTH_DAYS) + turn / 2, turn)
 
-class _Job:
-    """The aggregator's schedule, and the votes of the vehicles that are followed."""
-
-    def __init__(self, workload: Workload, learner: Learner, count: int) -> None:
-        self._workload, self._learner, self._count = workload, learner, count
-        options = workload.options
-        self._steps, self._steps_max = options.turn_steps(), options.turn_steps_max()
-        self._update_seconds = workload.update_seconds
-        self._update_steps = self._update_seconds / workload.step_seconds
-        self._trips = np.zeros(count)
-        self._examples, self._held = np.ones((2, count))
-        """What each vehicle holds now, and what it held when it was last learning."""
-        self._done = np.zeros(count)
-        """How far each vehicle is on its way to a plateau, which it reaches at 1."""
-        self._worked_at, self._pauses = np.full(count, -inf), np.zeros(count)
-        self._plateau_at: float | None = None
-        self._together_at, self._met_at = 0.0, inf
-        self._round_at, self._has_answered = 0.0, np.zeros(count, bool)
-
-    def advance(self, now: float, online: Values, starts: Values, crowd: int, day: Day) -> None:
-        """Add one tick to ``day``. ``crowd`` counts the vehicles online in the whole fleet."""
-        present = online > 0
-        day.online_seconds += online.sum() / self._count
-        if starts.any():
-            day.trips += starts.sum() / self._count
-            self._receive_data(starts)
-        if self._workload.options.evaluate_on_nodes:
-            self._evaluate(now, present, day)
-        if not self._steps:
-            day.continuous_seconds += online.sum() / self._count
-            return
-        begin, is_together = now, self._is_together(now, crowd)
-        voters = present if is_together else self._trips > 0
-        if is_together and self._learns(voters):
-            begin += self._train_continuously(now, online, crowd, day)
-        if self._learns(voters):
-            self._plateau_at, self._pauses[:] = None, 0.0
-        elif self._plateau_at is None:
-            self._plateau_at = begin
-        if not is_together or self._plateau_at is not None:
-            self._take_turns(begin, now + TICK_SECONDS, present, is_together, day)
-
-    def _receive_data(self, starts: Values) -> None:
-        work = self._workload
-        self._trips += starts
-        share = self._trips / (MONTH_DAYS * work.schedule.trips_a_day)
-        grows = work.first_examples < work.examples
-        self._examples = np.maximum(grows * share * work.examples, work.first_examples)
-        has_grown = self._examples >= (1 + STOPPING.new_share) * self._held
-        self._done[has_grown & (self._done >= 1)] = 0.0
-        self._held = np.where(self._done < 1, self._examples, self._held)
-
-    def _evaluate(self, now: float, present: Mask, day: Day) -> None:
-        options = self._workload.options
-        spacing = options.evaluation_seconds or spacing_seconds(now)
-        if 2 * self._has_answered.sum() > self._count and now >= self._round_at + spacing:
-            self._round_at, self._has_answered[:] = now, False
-        models = 2 if self._round_at else 1  # The candidate, and after version 0 the best so far.
-        day.evaluations += models * (present & ~self._has_answered).sum() / self._count
-        self._has_answered |= present
-
-    def _is_together(self, now: float, crowd: int) -> bool:
-        if not algorithm.are_together(crowd, self._workload.vehicles):
-            self._met_at = inf
-            return False
-        self._met_at = min(self._met_at, now)
+    def _has_met(self, now: float, end: float) -> bool:
+        self._met_at, self._met_until = self._met_at if now == self._met_until else now, end
         is_usually_apart = now > self._together_at + RULES.apart_days * DAY_SECONDS
-        if is_usually_apart and now < self._met_at + RULES.meeting_seconds:
+        if is_usually_apart and end <= self._met_at + RULES.meeting_seconds:
             return False
-        self._together_at = now
-        return True
+        self._together_at = end
+        return self._budget is None or self._budget.pays_continuous
 
-    def _learns(self, voters: Mask) -> bool:
-        return not algorithm.is_plateau((self._done[voters] < 1).sum(), voters.sum(), RULES)
+    def _advance(
+        self, now: float, end: float, share: float, is_together: bool, allowed: float, day: Day
+    ) -> float:
+        """Add to ``day`` for as long as the rates are about constant; return until when."""
+        work, prices, fleet = self._work, self._prices, self._fleet
+        recorded = work.examples * self._online_seconds / (MONTH_DAYS * fleet.seconds)
+        self._examples = max(self._grows * recorded, work.first_examples)
+        if self._done >= 1 and self._examples >= (1 + STOPPING.new_share) * self._learnt:
+            self._done, self._windows = 0.0, self._learner.windows
+        learns, steps = self._done < 1, self._turn_steps()
+        age = now if learns else now - self._plateau_at
+        seconds = min(end - now, age + RULES.pause_seconds_min)
+        turns = duty = pace = 0.0
+        if not self._steps:
+            duty = share
+        elif learns and is_together:
+            duty = min(share, RULES.cohort_nodes / work.vehicles)
+            pace = duty / share / self._continuous_seconds()
+        else:
+            pause = 0 if learns else algorithm.plateau_pause(age + seconds / 2, self._grows, RULES)
+            turns = self._turn_rate(pause, steps * work.step_seconds, share, is_together)
+            window = self._window_updates(work.vehicles, steps, is_together=False)
+            pace = learns * turns / (self._windows * window)
+        cost = turns * prices.turn + duty * prices.continuous_second
+        cost += share * self._evaluation_rate(now + seconds / 2, is_together) * prices.evaluation
+        paid = min(seconds, max(allowed - day.num_bytes, 0.0) / cost)
+        if learns and self._done + pace * paid >= 1:
+            seconds = paid = (1 - self._done) / pace
+            self._done, self._plateau_at, self._learnt = 1.0, now + seconds, self._examples
+        self._done += pace * paid
+        self._online_seconds += share * seconds
+        idle = prices.online_second + prices.trip * fleet.trips / fleet.seconds
+        day.num_bytes += cost * paid + idle * share * seconds
+        day.online_seconds += share * seconds
+        day.turns += turns * paid
+        day.turn_steps += turns * paid * steps
+        day.continuous_seconds += duty * paid
+        day.is_held |= paid < seconds
+        return now + seconds
 
-    def _updates_to_plateau(self, steps: float, examples: Values) -> Values:
-        """Return how many updates of this many ``steps`` take a vehicle to its plateau."""
-        learner, window_steps = self._learner, np.minimum(examples, STOPPING.window_steps)
-        window = np.maximum(window_steps / steps, STOPPING.window_updates)
-        fitting = np.minimum(learner.steps_per_example * examples, self._workload.plateau_steps)
-        return np.maximum(learner.windows * window, fitting / steps)
+    def _window_updates(self, fleet: int, steps: float, *, is_together: bool) -> float:
+        """Return each vehicle's updates in a window. Those of very few steps count less."""
+        updates = algorithm.window_updates(fleet, is_together, STOPPING)
+        return updates / fleet * max(RULES.turn_steps / steps, 1.0)
 
-    def _train_continuously(self, now: float, online: Values, crowd: int, day: Day) -> float:
-        """Train until the tick ends or most vehicles are on a plateau; return those seconds."""
-        present, duty = online > 0, min(RULES.cohort_nodes / crowd, 1.0)
-        whole = self._updates_to_plateau(self._update_steps, self._examples)
-        rate = duty * online / TICK_SECONDS / self._update_seconds
-        left = np.sort((1 - self._done[present]) * whole[present] / rate[present])
-        seconds = min(float(left[len(left) // 2]) + 1, TICK_SECONDS)
-        self._done += seconds * rate / whole
-        self._worked_at[present] = now + seconds
-        day.continuous_seconds += seconds * duty * online.sum() / TICK_SECONDS / self._count
-        return seconds
+    def _continuous_seconds(self) -> float:
+        """Return for how long each vehicle that is online must train until the job settles."""
+        work, learner, period = self._work, self._learner, self._update_seconds
+        window = self._window_updates(work.vehicles, period / work.step_seconds, is_together=True)
+        fitting = min(learner.steps_per_example * self._examples, work.plateau_steps)
+        return max(learner.windows * window * period, fitting * work.step_seconds)
 
-    def _take_turns(
-        self, begin: float, end: float, present: Mask, is_together: bool, day: Day
-    ) -> None:
-        """Give turns until ``end``. Only the first pauses of a plateau are shorter than a tick."""
-        work = self._workload
-        grows = work.first_examples < work.examples
-        while (due := present & ((times := self._due_at(is_together).clip(begin)) < end)).any():
-            for index in np.flatnonzero(due).tolist():
-                steps = self._turn_steps(index)
-                self._worked_at[index] = worked_at = times[index] + steps * work.step_seconds
-                self._done[index] += 1 / self._updates_to_plateau(steps, self._examples[index])
-                if self._plateau_at is not None:
-                    age = worked_at - self._plateau_at
-                    self._pauses[index] = algorithm.plateau_pause(age, grows, RULES)
-                day.turns += 1 / self._count
-                day.turn_steps += steps / self._count
+    def _turn_steps(self) -> int:
+        steps = self._steps
+        if self._done < 1 and self._learner.takes_long_turns:
+            steps = algorithm.long_turn_steps(round(self._examples), steps, self._steps_max, RULES)
+        return min(steps, max(round(RULES.turn_seconds_max / self._work.step_seconds), 1))
 
-    def _turn_steps(self, index: int) -> int:
-        steps, examples = self._steps, round(self._examples[index])
-        if self._plateau_at is None and self._learner.takes_long_turns:
-            steps = algorithm.long_turn_steps(examples, steps, self._steps_max, RULES)
-        return min(steps, max(round(RULES.turn_seconds_max / self._workload.step_seconds), 1))
+    def _turn_rate(self, pause: float, length: float, share: float, is_together: bool) -> float:
+        """Return a vehicle's turns of this ``length`` in a second."""
+        vehicles, (first, last), most = self._work.vehicles, self._work.schedule.hours, inf
+        fair = 0.0 if is_together else algorithm.turn_interval(vehicles, RULES)
+        if vehicles > RULES.turn_nodes:
+            most = algorithm.turns_per_second(pause, is_together, RULES)
+            pause = pause and max(pause, algorithm.fair_interval(vehicles, most))
+        else:  # It is also due once half of the others have begun a trip.
+            fair = min(fair, (last - first) * HOUR / (2 * self._fleet.trips))
+        return min(share * self._fleet.rate(length + max(fair, pause)), most / vehicles)
 
-    def _due_at(self, is_together: bool) -> Values:
-        vehicles, worked_at = self._workload.vehicles, self._worked_at
-        fair = np.full(self._count, 0 if is_together else algorithm.turn_interval(vehicles, RULES))
-        if vehicles <= RULES.turn_nodes:
-            others = (worked_at > worked_at[:, None]).sum(1)
-            fair[2 * (others + 1) > vehicles] = 0
-        return np.asarray(worked_at + np.maximum(fair, self._pauses))
+    def _evaluation_rate(self, now: float, is_together: bool) -> float:
+        """Return a vehicle's rounds in a second online. A round waits for those that are away."""
+        options, fleet = self._work.options, self._fleet
+        if not options.evaluate_on_nodes:
+            return 0.0
+        spacing = max(options.evaluation_seconds or spacing_seconds(now), self._update_seconds)
+        asked = round_share(
+            self._work.vehicles,
+            spacing,
+            is_on_plateau=self._done >= 1 and not options.evaluation_seconds,
+            evaluation_nodes=options.evaluation_nodes,
+        )
+        return asked * min(fleet.rate(spacing), inf if is_together else fleet.trips / fleet.seconds)

@@ -11,24 +11,27 @@ from dataclasses import dataclass
 from math import inf
 
 from hetertrain.codec.planes import MODEL_VALUES_MIN
+from hetertrain.core.pacing.budget import CANDIDATES
 from hetertrain.core.pacing.turns import QUIET_SECONDS
 from hetertrain.text import many
 from hetertrain.wire.node.heartbeat import PACED_SECONDS_MAX
-from hetertrain_cloud.forecast.activity import RULES, Day, Learner, Workload, project
+from hetertrain_cloud.forecast.activity import RULES, Day, Learner, Prices, Projection, Workload
+from hetertrain_cloud.forecast.presence import Presence
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 
-MONTHS = 3
-"""The last of this many months stands for the later ones."""
+MONTHS = 6
+"""A later month is the mean of these but the first. New data wakes a job about once a month, so a
+single month would depend on the dates that are guessed for that."""
 CASES = (
-    (Learner(windows=4, steps_per_example=16), 1.0),
-    (Learner(windows=3, steps_per_example=0, takes_long_turns=False), 0.7),
-    (Learner(windows=inf, steps_per_example=inf), 1.4),
+    (Learner(windows=4, first_windows=12, steps_per_example=16), 1.0),
+    (Learner(windows=3, first_windows=3, steps_per_example=0, takes_long_turns=False), 0.7),
+    (Learner(windows=inf, first_windows=inf, steps_per_example=inf), 1.4),
 )
 """The likely, a cheap and a costly task, each with a factor for the projection's own error. The
 loss of the costly one never stops falling, as when a large model memorises its data."""
 FLOAT_BYTES = 4
 HEARTBEAT_BYTES, HEARTBEAT_SECONDS = 490, 2.0
-TRIP_BYTES, TURN_BYTES, EVALUATION_BYTES, PERIOD_BYTES = 1200, 3300, 900, 800
+TRIP_BYTES, TURN_BYTES, EVALUATION_BYTES, PERIOD_BYTES = 2300, 3300, 900, 800
 """The small messages that come with a trip, a turn, an evaluation and a continuous update."""
 SMALL_UPDATE_BYTES = 4300
 """The codec does not shrink a payload below about this size."""
@@ -68,11 +71,13 @@ class Costs:
     """The likely activity."""
     first_megabytes: Span
     later_megabytes: Span
-    """Of a month, once the job is ``MONTHS`` old."""
+    """Of a mean month, from the second until the job is ``MONTHS`` old."""
     cpu_minutes: Span
     """Of training in a day of the first month, at the median vehicle's step time."""
     continuous_megabytes_per_hour: float
     trains_continuously: bool
+    may_be_held: bool = False
+    """Whether the job's ``megabytes_per_month`` binds anywhere in the range."""
 
     @property
     def traffic_text(self) -> str:
@@ -87,40 +92,64 @@ class Costs:
         )
 
     @property
+    def budget_text(self) -> str:
+        """A sentence that says what bounds the traffic, and whether the job's bound binds."""
+        options = self.workload.options
+        if not options.turn_steps():
+            return "The vehicle setting megabytes_per_month is a hard limit."
+        if options.megabytes_per_month is None:
+            return "The job option megabytes_per_month bounds each vehicle's traffic."
+        limit = f"The job's megabytes_per_month = {options.megabytes_per_month:g}"
+        if held := [number for number, day in enumerate(self.days, 1) if day.is_held]:
+            return (
+                f"{limit} will probably hold vehicles back on {len(held)} of the first "
+                f"{len(self.days)} days, beginning on day {held[0]}."
+            )
+        if self.may_be_held:
+            return f"{limit} holds vehicles back only towards the top of the range."
+        return f"{limit} is not expected to hold vehicles back."
+
+    @property
     def continuous_text(self) -> str:
         """Sentences that say what continuous training costs, and which options bound it."""
         work, rate = self.workload, rounded(self.continuous_megabytes_per_hour)
         crowd = work.vehicles // 2 + 1
-        limit = "The vehicle setting megabytes_per_month is a hard limit"
+        if (budget := work.options.budget(work.size)) and not budget.pays_continuous:
+            return "The budget does not pay for continuous training, so vehicles always take turns."
         if not work.options.turn_steps():
             return (
                 f"With these options, a vehicle trains whenever it is on, at {rate} MB an hour. "
-                f"{limit}. Vehicles rest between turns if you leave the job options pacing, "
+                "Vehicles rest between turns if you leave the job options pacing, "
                 "policy, pace_seconds and max_versions unset."
             )
         cohort = f" At most {RULES.cohort_nodes} train at a time." * (crowd > RULES.cohort_nodes)
         return (
             f"With at least {many(crowd, 'vehicle')} online, training is continuous until the loss "
             f"stops falling, and costs a vehicle {rate} MB an hour.{cohort} When the loss stops is "
-            f"a rough guess, and the top of each range assumes that it never does. {limit}, and "
-            "the job option stop_when ends the job at a target."
+            "a rough guess, and the top of each range assumes that it never does. "
+            "The job option stop_when ends the job at a target."
         )
 
 
 def estimate(workload: Workload, seed: int = 1) -> Costs:
-    """Project a job's costs. ``seed`` decides the vehicles' trips."""
-    runs = [
-        (project(workload, learner, MONTHS * MONTH_DAYS, seed + number), factor)
-        for number, (learner, factor) in enumerate(CASES)
-    ]
-    first, later = slice(MONTH_DAYS), slice(-MONTH_DAYS, None)
+    """Project a job's costs. ``seed`` decides the vehicles' trips.
+
+    Raises:
+        SettingsError: the job's ``megabytes_per_month`` does not pay for one turn.
+    """
+    runs = []
+    for number, (learner, factor) in enumerate(CASES):
+        fleet = Presence(workload.schedule, workload.vehicles, seed + number)
+        job = Projection(workload, learner, _prices(workload, factor), fleet)
+        runs.append(([day for month in range(MONTHS) for day in job.month(month)], factor))
+    first, later = slice(MONTH_DAYS), slice(MONTH_DAYS, None)
 
     def span(figure: Callable[[Day, float], float], month: slice) -> Span:
         sums = [sum(figure(day, factor) for day in days[month]) for days, factor in runs]
         return Span(float(sums[0]), float(min(sums)), float(max(sums)))
 
-    def megabytes(day: Day, factor: float) -> float:
-        return factor * _bytes_of(day, workload) / 1e6
+    def megabytes(day: Day, _: float) -> float:
+        return day.num_bytes / 1e6
 
     def minutes(day: Day, factor: float) -> float:
         seconds = day.turn_steps * workload.step_seconds + day.continuous_seconds
@@ -132,14 +161,15 @@ def estimate(workload: Workload, seed: int = 1) -> Costs:
         workload=workload,
         days=runs[0][0],
         first_megabytes=first_megabytes,
-        later_megabytes=span(megabytes, later),
+        later_megabytes=span(megabytes, later).times(1 / (MONTHS - 1)),
         cpu_minutes=span(minutes, first),
         continuous_megabytes_per_hour=3600 * rate,
-        trains_continuously=bool(continuous >= CONTINUOUS_SHARE * first_megabytes.likely),
+        trains_continuously=continuous > CONTINUOUS_SHARE * first_megabytes.likely,
+        may_be_held=any(day.is_held for days, _ in runs for day in days),
     )
 
 
-def _bytes_of(day: Day, work: Workload) -> float:
+def _prices(work: Workload, factor: float) -> Prices:
     whole = up = down = evaluated = float(FLOAT_BYTES * work.size)
     if not work.options.sync_policy().is_dense:
         up = _compressed(work.size, TURN_UP)
@@ -147,12 +177,12 @@ def _bytes_of(day: Day, work: Workload) -> float:
         down = min(whole, work.vehicles * up)
         if work.size >= MODEL_VALUES_MIN:
             down, evaluated = REBUILD * work.size, REBUILD_CANDIDATE * work.size
-    return (
-        day.trips * (TRIP_BYTES + (0.0 if work.options.turn_steps() else down))
-        + day.online_seconds / QUIET_SECONDS * HEARTBEAT_BYTES
-        + day.turns * (up + down + TURN_BYTES)
-        + day.evaluations * (evaluated + EVALUATION_BYTES)
-        + day.continuous_seconds * _continuous_rate(work)
+    return Prices(
+        trip=factor * (TRIP_BYTES + (0.0 if work.options.turn_steps() else down)),
+        online_second=factor * HEARTBEAT_BYTES / QUIET_SECONDS,
+        turn=factor * (up + down + TURN_BYTES),
+        continuous_second=factor * _continuous_rate(work),
+        evaluation=factor * CANDIDATES * (evaluated + EVALUATION_BYTES),
     )
 
 

@@ -7,6 +7,8 @@ from math import prod
 from pathlib import Path
 from typing import Any
 
+from hetertrain.errors import SettingsError
+
 
 def count_values(initial_model: Path) -> int:
     """Count the values in a job's initial model, without loading them."""
@@ -42,12 +44,15 @@ def traffic_lines(job: Mapping[str, Any], size: int | None) -> list[str]:
         options = JobOptions.model_validate(specification)
     except ValidationError:  # The job exists, so its cloud is newer than this command.
         return ["traffic: not estimated for options that this version does not know"]
-    costs = estimate(Workload(vehicles=vehicles, size=size, options=options))
+    try:
+        costs = estimate(Workload(vehicles=vehicles, size=size, options=options))
+    except SettingsError as error:
+        return [f"traffic: {error}"]
     month = costs.traffic_text
     if options.max_versions is not None:
         month = f"The job ends at version {options.max_versions:,}, so no month is estimated."
     return [
-        f"traffic: {month} Packages and releases come on top.",
+        f"traffic: {month} Packages and releases come on top. {costs.budget_text}",
         f"traffic: {costs.continuous_text} These figures assume a second a step; hetertrain try "
         "forecasts your task, for any fleet.",
     ]

@@ -66,7 +66,7 @@ class Forecast:
             "Traffic counts both directions and evaluations, but no package or release."
         )
         continuous = (costs.continuous_text,) * costs.trains_continuously
-        return (*continuous, projected, self.duration.basis)
+        return (*continuous, costs.budget_text, projected, self.duration.basis)
 
     def part(self) -> Part:
         """Return the forecast's table and notes."""

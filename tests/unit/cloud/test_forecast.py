@@ -3,27 +3,27 @@
 from __future__ import annotations
 
 import argparse
-from dataclasses import replace
+from dataclasses import astuple, replace
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from hetertrain.arrays import save_initial
-from hetertrain_cloud.forecast.activity import Workload, project
-from hetertrain_cloud.forecast.costs import CASES, estimate, rounded
+from hetertrain_cloud.forecast.activity import Workload
+from hetertrain_cloud.forecast.costs import estimate, rounded
 from hetertrain_cloud.forecast.schedule import Schedule
 from hetertrain_cloud.operator.job_requests import create_job
 from hetertrain_cloud.operator.traffic import traffic_lines
 from hetertrain_cloud.options import JobOptions
 
-LIKELY = CASES[0][0]
+RESNET = 11_200_000
 
 
 def days_of(vehicles, minutes=40, days=4, options=(), **given):
     schedule, options = Schedule(minutes_a_day=minutes), JobOptions(**dict(options))
     work = Workload(vehicles=vehicles, size=1000, schedule=schedule, options=options, **given)
-    return project(work, LIKELY, days, 1)
+    return estimate(work).days[:days]
 
 
 @pytest.mark.parametrize(("vehicles", "least", "most"), [(10, 1.3, 2), (300, 1.3, 2)])
@@ -32,6 +32,42 @@ def test_a_fleet_that_is_apart_takes_turns_daily_at_any_size(vehicles, least, mo
     assert least < np.mean([day.turns for day in days]) < most
     assert [day.online_seconds for day in days] == pytest.approx([2400] * 8)
     assert not any(day.continuous_seconds for day in days)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "evaluates"), [(5000, False), (RESNET, True)])
+def test_no_vehicle_pays_a_tenth_more_than_in_a_smaller_fleet(size, evaluates):
+    options, fleets = JobOptions(evaluate_on_nodes=evaluates), (30, 300, 2000, 100_000)
+    found = [estimate(Workload(vehicles=n, size=size, options=options)) for n in fleets]
+    months = np.array([astuple(c.first_megabytes) + astuple(c.later_megabytes) for c in found])
+    assert (months <= 1.1 * np.minimum.accumulate(months)).all()
+
+
+def test_a_large_fleet_on_a_plateau_shares_few_turns_and_evaluations():
+    plain, evaluated = (
+        days_of(3000, days=30, first_examples=1000, options={"evaluate_on_nodes": each})[-1]
+        for each in (False, True)
+    )
+    assert 0 < 3000 * plain.turns < 5
+    assert plain.num_bytes < evaluated.num_bytes < 1.05 * plain.num_bytes
+
+
+@pytest.mark.parametrize(
+    ("minutes", "megabytes", "text"),
+    [
+        (40, 200, "beginning on day 1"),
+        (900, 200, "beginning on day 1"),
+        (40, 700, "only towards the top"),
+        (40, 9000, "not expected"),
+    ],
+)
+def test_a_jobs_budget_bounds_the_range_and_says_when_it_binds(minutes, megabytes, text):
+    options = JobOptions(megabytes_per_month=megabytes, evaluate_on_nodes=megabytes == 200)
+    schedule = Schedule(minutes_a_day=minutes)
+    costs = estimate(Workload(vehicles=12, size=RESNET, schedule=schedule, options=options))
+    assert 100 < max(costs.first_megabytes.high, costs.later_megabytes.high) <= megabytes
+    assert text in costs.budget_text
+    assert not costs.trains_continuously
 
 
 def test_a_fleet_that_is_together_rests_until_its_data_has_grown():
@@ -63,7 +99,7 @@ def test_a_fleet_that_trains_continuously_is_told_the_cost_and_its_bounds():
     assert fixed.first_megabytes.likely > 20 * fixed.continuous_megabytes_per_hour
     assert turns.first_megabytes.low < turns.first_megabytes.likely < turns.first_megabytes.high
     assert fixed.cpu_minutes.high == pytest.approx(40)
-    assert "megabytes_per_month" in fixed.continuous_text
+    assert "megabytes_per_month" in fixed.budget_text
 
 
 def test_job_create_prints_the_estimate_for_the_enrolled_fleet(tmp_path, capsys):
@@ -81,6 +117,7 @@ def test_job_create_prints_the_estimate_for_the_enrolled_fleet(tmp_path, capsys)
     [
         ({}, 0, 10, "until vehicles are enrolled"),
         ({}, 5, None, "without --task"),
+        ({"megabytes_per_month": 1}, 5, RESNET, "does not pay"),
         ({"privacy": {}}, 5, 10, "private job"),
         ({"policy": "of a newer cloud"}, 5, 10, "does not know"),
     ],

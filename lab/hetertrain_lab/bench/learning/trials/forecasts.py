@@ -10,7 +10,10 @@ from time import process_time
 from typing import Any
 
 from hetertrain.task import find_task, make_task
+from hetertrain_cloud.forecast.activity import Workload
+from hetertrain_cloud.forecast.costs import estimate, rounded
 from hetertrain_cloud.forecast.schedule import DAY_SECONDS, MONTH_DAYS
+from hetertrain_cloud.options import JobOptions
 from hetertrain_lab.bench.harness import Bench, Results
 from hetertrain_lab.bench.learning.trials import tasks
 from hetertrain_lab.sim.folders import find_folders
@@ -34,6 +37,7 @@ FLEETS: dict[tuple[int, int], tuple[str, dict[str, Any], bool]] = {
 QUICK = (4, 10)
 OTHER = ("Clusters", WIDE, True)
 """The task of any other fleet."""
+RESNET_VALUES, SIZES = 11_200_000, (10, 30, 300, 1000, 3000, 10_000, 100_000)
 
 
 def measure(bench: Bench, seeds: Sequence[int]) -> Results:
@@ -41,11 +45,21 @@ def measure(bench: Bench, seeds: Sequence[int]) -> Results:
     found = bench.run_cases(compare, bench.choose(list(FLEETS), [QUICK]), seeds)
     return {
         "forecasts": [row for rows in found.values() for row in rows],
+        "resnet_forecasts": list(map(resnet_forecast, SIZES)),
         "forecast_500_cpu_seconds": max(
             _run(500, minutes, seeds[0], is_full=False)["cpu_seconds"]
-            for minutes in bench.choose((40, 360), (360,))
+            for minutes in bench.choose((40, 720), (720,))
         ),
     }
+
+
+def resnet_forecast(vehicles: int) -> Results:
+    """Return what ``job create`` forecasts for ResNet-18, with evaluation on the vehicles."""
+    options = JobOptions(evaluate_on_nodes=True)
+    costs = estimate(Workload(vehicles=vehicles, size=RESNET_VALUES, options=options))
+    months = {"first_megabytes": costs.first_megabytes, "later_megabytes": costs.later_megabytes}
+    row: Results = {"vehicles": vehicles, "turns_a_day": round(costs.days[0].turns, 2)}
+    return row | {key: f"{rounded(s.likely)} ({s.range_text})" for key, s in months.items()}
 
 
 def compare(vehicles: int, minutes: int, seed: int) -> Results:
