@@ -32,6 +32,21 @@ def test_cars_that_charge_together_spend_one_share_and_a_restart_gives_no_more(m
         car.start()
         run(fleet, 60)
         assert car.usage().steps == used.steps
-        assert fleet.gateways or not fleet.cloud.driver.cell.evaluation.may_ask(car.name)
+        assert fleet.gateways or not fleet.cloud.driver.cell.evaluation.may_ask(car.name, True)
         assert "megabytes_per_month" in car.driver.uplink.state.waiting_for
         assert fleet.cloud.driver.status(fleet.clock.now, {}).waiting_code == "budget"
+
+
+@pytest.mark.slow
+def test_evaluation_leaves_half_of_a_tight_budget_to_training():
+    cars = {"count": 2, "step_seconds": (0.2, 0.2), "restart_seconds": (1e9, 1e9)}
+    job = {"megabytes_per_month": 24, "evaluate_on_nodes": True, "evaluation_seconds": 1}
+    plain = {"name": "depot", "vehicles": [cars], "learning": {"parameters": 5000}, "job": job}
+    with memory_directory() as directory:
+        fleet = SimulatedFleet(parse_scenario(plain), 1, directory)
+        for process in (fleet.cloud, *fleet.vehicles):
+            process.start()
+        run(fleet, 400)
+        said = fleet.vehicles[0].driver.uplink.state
+        assert fleet.cloud.driver.turns.spending.num_held
+        assert said.spent_evaluating / said.spent[1] == pytest.approx(0.5, abs=0.07)

@@ -1,6 +1,7 @@
 """Cars that drive in turns, with the drivers of production in virtual time."""
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -79,6 +80,27 @@ def test_the_cloud_settles_a_job_by_its_cars_losses_and_remembers_that(make, gat
     fleet.cloud.crash()
     fleet.cloud.start()
     assert fleet.cloud.driver.turns.is_settled
+
+
+def test_a_car_without_a_turn_on_a_plateau_remembers_the_verdict_and_its_new_data(make):
+    fleet = make(learning={"parameters": 8})
+    car, progress = fleet.vehicles[3], fleet.cloud.driver.turns.progress
+    progress.num_flat = RECIPE.stopping.patience_windows
+    assert trip(fleet, car, 20)[0] == 0
+    for stamp in "abc":
+        car.start()
+        assert car.driver.participation.plateau.is_settled
+        run(fleet, 5)
+        car.act(
+            partial(car.driver.data_changed, car.driver.worker.examples, stamp, fleet.clock.now)
+        )
+        run(fleet, 15)
+        car.crash()
+    progress.num_flat = 0
+    car.start()
+    run(fleet, 20)
+    assert car.driver.participation.plateau.arrived >= 3
+    assert car.driver.participation.plateau.is_resumed
 
 
 def test_a_restarted_cloud_remembers_the_parked_cars(make):

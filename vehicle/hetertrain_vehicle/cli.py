@@ -345,6 +345,7 @@ def _show_privacy(privacy: dict[str, Any]) -> None:
 
 def _show(report: dict[str, Any]) -> None:
     """Print what ``describe`` returned, for people."""
+    from hetertrain.core.messages import News
     from hetertrain.wire.node.uplink import HEARTBEAT_SECONDS
 
     update, payload, stays = report["update"], report["payload"], report["stays"]
@@ -352,6 +353,9 @@ def _show(report: dict[str, Any]) -> None:
     shown = ", ".join(map(str, integers[:INTEGERS_SHOWN]))
     more = len(integers) - INTEGERS_SHOWN
     update |= {"integers": f"{shown} and {more} more" if more > 0 else shown or "none"}
+    if update["progress"] is not None:
+        loss, news = update["progress"]
+        update["progress"] = f"loss: {loss:g} times its first; new data: {News(news).name.lower()}"
     payload |= {"values_kept": f"{payload['values_kept']} of {payload.pop('values')}"}
     _print(f"The update, from {report['source']}", update | payload)
     _print("One batch's mean squared gradients", _moment_rows(report["moments"]))

@@ -213,6 +213,8 @@ class VehicleDriver(Driver):
                 return
             case mqtt.Disconnected():
                 self._connecting = None
+            case mqtt.Received(_, frame):
+                self._traffic.on_frame(frame)
         self.upstream.take(event, now)
 
     take = handle  # Its name up to 0.3.0.
@@ -276,7 +278,7 @@ class VehicleDriver(Driver):
     def data_changed(self, examples: int, stamp: str, now: float) -> None:
         """Learn how many examples the node holds; ``stamp`` changes whenever they do."""
         self.worker.examples = examples
-        self.participation.plateau.on_data(examples, stamp)
+        self.participation.take_data(examples, stamp)
         self.notice(now)
 
     def await_trainer(self) -> None:
@@ -441,6 +443,7 @@ class VehicleDriver(Driver):
                 deferring=int(self.participation.plateau.news is not News.MUCH),
                 worked_at=self.participation.worked_at,
                 spent=self._traffic.spent,
+                spent_evaluating=self._traffic.evaluation_bytes,
                 awaits=worker.unmerged.awaited,
                 doing=doing or doing_now,
                 waiting_for=waiting_for[:500],

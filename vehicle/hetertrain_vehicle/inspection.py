@@ -29,7 +29,15 @@ from hetertrain.core.aggregation.relay import plain_integers
 from hetertrain.core.aggregation.update import Checkpoint, Model
 from hetertrain.core.frames import header_of, pack, unpack, unpack_as
 from hetertrain.core.layout import ParameterLayout, Role
-from hetertrain.core.messages import NodeState, Pull, TrainCommand, Trained, Update
+from hetertrain.core.messages import (
+    Invitation,
+    Mode,
+    NodeState,
+    Pull,
+    TrainCommand,
+    Trained,
+    Update,
+)
 from hetertrain.core.moments import decode_summary, plan_summary, summary_size
 from hetertrain.core.node.local_model import Memory
 from hetertrain.core.node.worker import Worker
@@ -257,13 +265,14 @@ def _train(driver: VehicleDriver, trainer: Trainer, steps: int) -> None:
         )
         vector, integers = trainer.vector()
         driver.hold(Model(Checkpoint(0, vector, integers), config), 0.0)
+        # Only a job with adaptive pacing, which is the default, gets ``Update.progress``.
+        uplink.invitation = Invitation(number=1, mode=Mode.CONTINUOUS, steps=steps)
         driver.handle(mqtt.Received(topics.inbox(uplink.state.node), pack(Pull())), 0.0)
         local = driver.worker.local.vector
         trainer.load(local[:], integers)
         trainer.moment.follow(b"", 1.0)
         began = time.monotonic()
-        for _ in range(steps):
-            trainer.step()
+        loss = sum(trainer.step() for _ in range(steps))
         seconds = time.monotonic() - began
     except HetertrainError:
         raise
@@ -273,6 +282,7 @@ def _train(driver: VehicleDriver, trainer: Trainer, steps: int) -> None:
     report = Trained(
         steps=steps,
         seconds=seconds,
+        loss=loss / steps if steps else None,
         integers=plain_integers(integers),
         covers=trainer.covers,
         moments=trainer.moment.pop_summary(),

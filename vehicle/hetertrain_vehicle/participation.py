@@ -100,8 +100,11 @@ class Participation:
         self.offline_at, self._awaits_model = inf, False
         if invitation.sent_at:
             self._epoch = invitation.sent_at - now
+        before = self.plateau.decayed_at, self.plateau.is_settled
         self.plateau.on_decay(invitation.decayed_at)
         self.plateau.on_verdict(is_settled=invitation.is_settled)
+        if (self.plateau.decayed_at, self.plateau.is_settled) != before:
+            self._note()
         model, worker = self._uplink.model, self._worker
         if invitation.mode == Mode.REST:
             self._step(Dismissed(), now)
@@ -148,6 +151,13 @@ class Participation:
         self._uplink.codec = self._offline_codec
         self._begin_turn(self._offline_steps, self._offline_steps_max, now)
         return model
+
+    def take_data(self, examples: int, stamp: str) -> None:
+        """Note a change of the data. On a plateau, the next update may be many trips away."""
+        is_new = stamp != self.plateau.stamp
+        self.plateau.on_data(examples, stamp)
+        if is_new and self.plateau.is_settled:
+            self._note()
 
     def take_report(self, report: Trained) -> None:
         """Add a slice's loss to that of the next update."""

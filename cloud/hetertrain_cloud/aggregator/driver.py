@@ -59,7 +59,7 @@ from hetertrain_cloud.store.checkpoints import (
     write_pause_seconds,
 )
 from hetertrain_cloud.store.code_record import Code
-from hetertrain_cloud.store.history import forget_versions
+from hetertrain_cloud.store.history import PROGRESS_NOTE, forget_versions
 from hetertrain_cloud.store.thinning import Thinning
 
 CHECKPOINT_CUTS = 10
@@ -67,7 +67,7 @@ CHECKPOINT_CUTS_MAX = 50
 """A large model's checkpoints are spaced in time, but a restart repeats only this many versions."""
 FLEET_VERSIONS = 1024
 """After a restart, the fleet is whoever contributed to so many versions."""
-FLEET_NOTE, PROGRESS_NOTE = "fleet", "progress"
+FLEET_NOTE = "fleet"
 VERSIONS_AHEAD_MAX = 32
 """How many versions are skipped after a power cut; fewer go out before they are durable."""
 STALLED_SECONDS = 15.0
@@ -189,8 +189,6 @@ class JobDriver:
                 wall_seconds,
             )
         )
-        is_asked, spending = downlink.evaluation.may_ask, self.turns.spending
-        downlink.evaluation.may_ask = lambda node: is_asked(node) and spending.may_evaluate(node)
         self._saved_version = self.machine.checkpoint.version
         self._durable_version = self._held_version = self.machine.checkpoint.version
         """The newest version on disk, and the newest that had to be there to be announced."""

@@ -12,8 +12,8 @@ from pydantic import TypeAdapter
 from hetertrain.storage.files import write_whole
 from hetertrain_cloud.evaluation.sampling import GroupPlaces
 from hetertrain_cloud.store.exclusions_file import FileFollower
+from hetertrain_cloud.store.history import GROUPS_FILE
 
-GROUPS_FILE = "groups.json"
 _GROUPS: TypeAdapter[GroupPlaces] = TypeAdapter(GroupPlaces)
 
 

@@ -26,7 +26,13 @@ from hetertrain.storage.database import (
 )
 from hetertrain.storage.notes import seal, unseal
 from hetertrain.storage.store import FILE, LOG_BYTES
-from hetertrain_cloud.store.history import ALIAS_PREFIX, LADDER, RESTORED_FILE
+from hetertrain_cloud.store.history import (
+    ALIAS_PREFIX,
+    GROUPS_FILE,
+    LADDER,
+    PROGRESS_NOTE,
+    RESTORED_FILE,
+)
 from hetertrain_cloud.store.suspects import ROLLBACKS_NOTE, SUSPECTS_NOTE
 
 ERASED = "erased"
@@ -75,6 +81,8 @@ def erase_history(directory: Path, nodes: Iterable[str], publish: Callable[[], o
     Raises:
         StoreError: the disk is full or broken, or a reader does not finish.
     """
+    with store_errors(f"erase in {directory}"):
+        (directory / GROUPS_FILE).unlink(missing_ok=True)  # Each start of the job writes it.
     if not (path := directory / FILE).exists():
         return
     with store_errors(f"erase in {path}"):
@@ -111,12 +119,16 @@ def _erase_rows(database: sqlite3.Connection, node: str, alias: str) -> None:
         with suppress(ValueError):  # No reader takes a damaged row.
             record = json.dumps(in_record(json.loads(text), node, alias))
             database.execute("UPDATE evaluations SET record = ? WHERE rowid = ?", (record, row))
-    notes = "SELECT name, text FROM notes WHERE name IN (?, ?)"
-    for name, sealed in database.execute(notes, (SUSPECTS_NOTE, ROLLBACKS_NOTE)).fetchall():
+    notes = "SELECT name, text FROM notes WHERE name IN (?, ?, ?)"
+    names = SUSPECTS_NOTE, ROLLBACKS_NOTE, PROGRESS_NOTE
+    for name, sealed in database.execute(notes, names).fetchall():
         if text := unseal(sealed):
             noted = json.loads(text)
             if name == SUSPECTS_NOTE:
                 noted.pop(node, None)
+            elif name == PROGRESS_NOTE:
+                noted["known"].pop(node, None)
+                noted["sums"].pop(node, None)
             text = seal(json.dumps(in_record(noted, node, alias)))
             database.execute("UPDATE notes SET text = ? WHERE name = ?", (text, name))
 

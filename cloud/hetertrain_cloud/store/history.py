@@ -65,6 +65,8 @@ VERSIONS_BYTES_MAX = 256 << 20
 NEWEST_FILE = "newest"
 """Run and number of the newest version. A write-ahead log that lost its end looks whole, and a lost
 database says nothing: this file tells that there was more."""
+GROUPS_FILE, PROGRESS_NOTE = "groups.json", "progress"
+"""Both identify vehicles, so ``erasure`` covers them."""
 RESTORED_FILE = "restored"
 """Marks a folder that comes from a backup, until its owner has started."""
 ALIAS_PREFIX = "forgotten-"

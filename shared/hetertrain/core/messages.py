@@ -278,6 +278,8 @@ class NodeState(_KeepsPeer):
     spent: tuple[Count, Count] | None = field(default=None, metadata=SPARSE)
     """Under ``Invitation.budget``: the day since 1970 on which it began to count this month, and
     the job's bytes since then, without releases. None: ``month_bytes`` counts instead."""
+    spent_evaluating: Count = field(default=0, metadata=SPARSE)
+    """The bytes in ``spent`` with which it has downloaded models to evaluate."""
     over_budget: Count = field(default=0, metadata=SPARSE)
     """Of a gateway: how many of the nodes that can train rest because of the job's budget."""
     deferring: Count = field(default=0, metadata=SPARSE)

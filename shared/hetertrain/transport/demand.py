@@ -149,7 +149,7 @@ def demands(fleet: Fleet, packet_bytes_max: int | None = None) -> dict[str, Dema
     admitted = algorithm.turns_per_second(0.0, False, RECIPE.schedule) / max(fleet.gateways, 1)
     senders = training if fleet.is_together else min(training, ceil(admitted * seconds))
     cell = Demand(versions + answers * senders, update * senders + beats)
-    cell += _serving(catch_up, training)
+    cell += _serving(link.downloads(is_rotating / shift_seconds * senders / training), training)
     status = _small(1 / AGGREGATOR_STATUS_SECONDS)
     found = {"vehicle": Demand(update + beat, versions + answers) + catch_up + release}
     if not fleet.gateways:

@@ -237,6 +237,7 @@ def test_a_dry_run_shows_what_would_leave_and_leaves_no_trace(run: Run, tmp_path
 
     assert shown["source"] == "a dry run of 3 steps"
     assert shown["moments"] is None
+    assert shown["update"]["progress"] == [1, 2]
     assert (shown["update"]["steps"], shown["update"]["examples"]) == (3, 100 * len(CANARY))
     assert (shown["heartbeat"]["steps"], shown["heartbeat"]["label"]) == (3, "marked")
     assert set(shown["heartbeat"]) == set(NodeState.__dataclass_fields__)

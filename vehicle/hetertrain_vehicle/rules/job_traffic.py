@@ -7,6 +7,7 @@ import json
 from hetertrain.core.pacing.budget import month_of
 from hetertrain.core.recipe import DAY
 from hetertrain.storage.store import Store
+from hetertrain.wire.node.received import is_for_evaluation
 
 UNSAVED_SHARE = 0.0002
 """A power cut loses at most this share of the budget, for about 5,000 writes a month."""
@@ -18,8 +19,8 @@ class JobTraffic:
     def __init__(self, store: Store, job: str, link_bytes: int) -> None:
         """``link_bytes`` is what the link has counted before this job."""
         self._store, self._name, self._link_bytes = store, f"traffic {job}", link_bytes
-        self._since, self._bytes, self.budget_bytes = json.loads(
-            store.noted(self._name) or "[0, 0, 0]"
+        self._since, self._bytes, self.budget_bytes, self.evaluation_bytes = json.loads(
+            store.noted(self._name) or "[0, 0, 0, 0]"
         )
         self._saved = self._since, self._bytes, self.budget_bytes
         self._month = month_of(self._since) if self._since else range(0)
@@ -29,15 +30,20 @@ class JobTraffic:
         """As in ``NodeState``."""
         return (self._since, self._bytes) if self.budget_bytes and self._since else None
 
+    def on_frame(self, frame: bytes) -> None:
+        """Count a received frame towards ``NodeState.spent_evaluating``, if it belongs there."""
+        if self.budget_bytes and is_for_evaluation(frame):
+            self.evaluation_bytes += len(frame)
+
     def count(self, link_bytes: int, wall_seconds: float | None) -> None:
         """Take the link's running total, and the cloud's time if it is known."""
         more, self._link_bytes = link_bytes - self._link_bytes, link_bytes
         if self.budget_bytes and wall_seconds and int(wall_seconds // DAY) not in self._month:
-            self._since, self._bytes = int(wall_seconds // DAY), 0
+            self._since, self._bytes, self.evaluation_bytes = int(wall_seconds // DAY), 0, 0
             self._month = month_of(self._since)
         self._bytes += max(more, 0)
         since, saved_bytes, budget_bytes = self._saved
         is_behind = 0 < UNSAVED_SHARE * budget_bytes < self._bytes - saved_bytes
         if is_behind or (since, budget_bytes) != (self._since, self.budget_bytes):
             self._saved = self._since, self._bytes, self.budget_bytes
-            self._store.note(self._name, json.dumps(self._saved))
+            self._store.note(self._name, json.dumps([*self._saved, self.evaluation_bytes]))

@@ -21,6 +21,8 @@ from hetertrain.errors import SettingsError
 
 CANDIDATES, CANDIDATE_SHARE = 2, 0.25
 """An evaluation has two models. A large one is rebuilt, for which this share is reserved."""
+EVALUATION_SHARE = 0.5
+"""A vehicle joins no further round while evaluation has used this share of its allowance."""
 PERIOD_MESSAGES = 3
 """In continuous training, a vehicle receives about two versions for each update."""
 CONTROL_BYTES = 16_000
@@ -85,10 +87,13 @@ class Spending:
     _held: dict[str, int] = field(default_factory=dict)
     _free_on: dict[str, int | None] = field(default_factory=dict)
     """The day on which a vehicle was last within its share, if it may still evaluate."""
+    _only_training: set[str] = field(default_factory=set)
+    """The vehicles whose evaluations have used their ``EVALUATION_SHARE``."""
 
     def judge(self, state: NodeState, able: int, wall_seconds: float | None) -> bool:
         """Take the heartbeat of ``able`` nodes; return whether the number held has changed."""
         node, held = state.node, 0
+        self._only_training.discard(node)
         if self.budget is not None and state.role == GATEWAY_ROLE:
             held = min(state.over_budget, able)
         elif self.budget is not None:
@@ -99,6 +104,9 @@ class Spending:
                 self._free_on[node] = today
             elif spent > most or self._free_on.get(node) != today:
                 self._free_on.pop(node, None)
+            # In a new month, ``spent`` is 0 before the vehicle has reset its counts.
+            if min(state.spent_evaluating, spent) > EVALUATION_SHARE * allowed:
+                self._only_training.add(node)
             held = able if spent > allowed and state.peer.takes_turns else 0
         before = self._held.pop(node, 0)
         if held:
@@ -110,16 +118,18 @@ class Spending:
         """Forget a node that is offline."""
         self.num_held -= self._held.pop(node, 0)
         self._free_on.pop(node, None)
+        self._only_training.discard(node)
 
     def holds(self, node: str) -> bool:
         """Tell whether a vehicle must rest until another day."""
         return node in self._held
 
-    def may_evaluate(self, node: str) -> bool:
-        """Tell whether a vehicle may download candidates. It may beside the turn that overdraws its
-        share, so that neither training nor evaluation starves the other.
+    def may_evaluate(self, node: str, has_begun: bool = False) -> bool:
+        """Tell whether a vehicle may download a round's candidates. It may beside the turn that
+        overdraws its share, and it finishes a round that it ``has_begun``.
         """
-        return self.budget is None or node in self._free_on
+        has_share = has_begun or node not in self._only_training
+        return self.budget is None or (node in self._free_on and has_share)
 
 
 @lru_cache(maxsize=4)

@@ -62,7 +62,8 @@ class Member:
     relayed_at: float = -inf
     """When a gateway last relayed such a node's work, which brings the others' turns forward."""
     is_outdated: bool = False
-    """It has had no turn since a rollback or new parameters, so its vote may be outdated."""
+    """It has had no turn since a rollback or new parameters. An agent up to 0.6.0 ignores the
+    fleet's verdict, and needs that turn to change its vote."""
 
 
 @dataclass(slots=True)

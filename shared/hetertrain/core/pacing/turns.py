@@ -28,6 +28,7 @@ from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import GATEWAY_ROLE, LEFT_OUT_MAX, Invitation, Mode, Need, NodeState
 from hetertrain.core.pacing.admission import Admission, retold
 from hetertrain.core.pacing.budget import Budget, Spending
+from hetertrain.core.pacing.meeting import Meeting
 from hetertrain.core.pacing.progress import Evidence, Progress
 from hetertrain.core.pacing.roster import Member, Roster
 from hetertrain.core.pacing.roster import Votes as Votes  # released here
@@ -55,6 +56,8 @@ class _Guest:
     moved_at: float = 0.0
     """When it was invited, or last delivered an update."""
     num_updates: int = 0
+    basis: object = None
+    """What its invitation was last built from, so that a review need not build it again."""
 
     @property
     def mode(self) -> str:
@@ -94,12 +97,7 @@ class Turns:
     _crowd: int = 0
     _unscheduled: set[str] = field(default_factory=set)
     """Nodes that train, and take no turns."""
-    _is_together: bool = False
-    _together_until: float = -inf
-    _apart_days: set[int] = field(default_factory=set)
-    """Up to ``apart_days`` days on which nodes have worked since the fleet was last together."""
-    _meeting_until: float | None = None
-    """When a fleet that is usually apart will have met for long enough; None: it does not meet."""
+    _meeting: Meeting = field(default_factory=Meeting)
     _plateau_at: float | None = None
     _review_after: float = -inf
     _admission: Admission = field(default_factory=Admission)
@@ -134,7 +132,7 @@ class Turns:
     @property
     def is_apart(self) -> bool:
         """Whether most of the fleet is away, and all work comes in turns."""
-        return bool(self.steps) and not self._is_together and not self._unscheduled
+        return bool(self.steps) and not self._meeting.is_together and not self._unscheduled
 
     @property
     def is_settled(self) -> bool:
@@ -301,8 +299,7 @@ class Turns:
         """
         for node in nodes:
             member = self._member(node, at)
-            if len(self._apart_days) < self._rules.apart_days:
-                self._apart_days.add(int(at // DAY))
+            self._meeting.on_work(at, self._rules)
             if is_relayed and member.is_direct:
                 member.relayed_at = at
                 continue
@@ -339,7 +336,7 @@ class Turns:
         text = f"nodes take turns: {able} of the {size} of the last week can train now"
         if budget is not None and not budget.pays_continuous and algorithm.are_together(able, size):
             text = "nodes take turns: megabytes_per_month does not pay for continuous training"
-        return None if self._is_together else Waiting("turns", text)
+        return None if self._meeting.is_together else Waiting("turns", text)
 
     def due(self, now: float) -> Iterator[tuple[str, Invitation]]:
         """Yield the invitations to send now, each with its node."""
@@ -365,17 +362,14 @@ class Turns:
 
     def _judge(self, now: float) -> None:
         """Decide whether the fleet is together, and whether it still learns."""
-        able, above = self.present.able, self.above
-        are_enough = self._has_met(now)
-        if are_enough and able > 1:
-            self._together_until = inf
-        else:
-            self._together_until = min(self._together_until, now + self._rules.outage_seconds)
+        able, size, above = self.present.able, self.fleet_size, self.above
+        is_paid = self.spending.budget is None or self.spending.budget.pays_continuous
+        are_enough = is_paid and algorithm.are_together(able - self.spending.num_held, size)
         is_told_so = above is not None and above.is_together
-        self._is_together = are_enough or is_told_so or now < self._together_until
-        if self._is_together:
-            self._apart_days.clear()
-        votes = self.present if self._is_together and able else self.roster.votes
+        self._meeting.judge(
+            now, self._rules, are_enough=are_enough, is_alone=size == 1, is_told_so=is_told_so
+        )
+        votes = self.present if self._meeting.is_together and able else self.roster.votes
         learns = not votes.is_plateau(is_settled=self.is_settled)
         if learns or (is_told_so and above is not None and above.is_learning):
             self._plateau_at = None
@@ -392,7 +386,7 @@ class Turns:
         share = (able - self._num_relayed) / everywhere if everywhere else float(not self.above)
         self._turns_max = max(1, ceil(share * rules.cohort_nodes))
         pause = self._pause(now, has_new_data=self._has_new_data)
-        rate = share * algorithm.turns_per_second(pause, self._is_together, rules)
+        rate = share * algorithm.turns_per_second(pause, self._meeting.is_together, rules)
         self._admission.set_rate(rate, 1 if pause else self._turns_max, now)
 
     def _pause(self, at: float, *, has_new_data: bool) -> float:
@@ -400,18 +394,6 @@ class Turns:
         if self._plateau_at is None:
             return 0.0
         return algorithm.plateau_pause(max(0.0, at - self._plateau_at), has_new_data, self._rules)
-
-    def _has_met(self, now: float) -> bool:
-        """Tell whether enough nodes can train at once, and not just by chance."""
-        able, size = self.present.able, self.fleet_size
-        is_paid = self.spending.budget is None or self.spending.budget.pays_continuous
-        are_enough = is_paid and algorithm.are_together(able - self.spending.num_held, size)
-        if not are_enough or size == 1 or len(self._apart_days) < self._rules.apart_days:
-            self._meeting_until = None
-            return are_enough
-        if self._meeting_until is None:
-            self._meeting_until = now + self._rules.meeting_seconds
-        return now >= self._meeting_until
 
     def _review(self, now: float) -> None:
         """Reschedule all nodes, starting with those that have waited longest."""
@@ -422,9 +404,7 @@ class Turns:
         needs = (guest.state.need for guest in self._guests.values())
         self._has_new_data = any(need in (Need.LEARNING, Need.NEW_DATA) for need in needs)
         self._judge(now)
-        self.wake_at = self._together_until if now < self._together_until else inf
-        if self._meeting_until is not None and now < self._meeting_until:
-            self.wake_at = min(self.wake_at, self._meeting_until)
+        self.wake_at = self._meeting.changes_at(now)
         if self.spending.num_held and self.epoch is not None:
             self.wake_at = min(self.wake_at, now + DAY - (self.epoch + now) % DAY)
         self._make_room(now)
@@ -443,7 +423,7 @@ class Turns:
         has_cells = any(guest.state.role == GATEWAY_ROLE for guest in self._guests.values())
         self.roster.prune(now, rules.fleet_seconds, hears_all=not (is_sampled and has_cells))
         if not self.roster.former_size:
-            self.progress.keep(self.roster.members)
+            self.progress.keep(self.roster.members.keys() | self.exclusions.elsewhere)
 
     def _make_room(self, now: float) -> None:
         for node in sorted(self._cohort):
@@ -459,7 +439,7 @@ class Turns:
         return -inf if member is None else member.worked_at
 
     def _decide(self, guest: _Guest, now: float, *, has_room: bool) -> None:
-        state, learns = guest.state, self._is_together and self._plateau_at is None
+        state, learns = guest.state, self._meeting.is_together and self._plateau_at is None
         if state.peer.takes_turns and state.node in self.left_out:
             self._invite(guest, Mode.REST, now, AWAITS_INCLUSION)
         elif not (state.peer.takes_turns and self.steps):
@@ -504,19 +484,19 @@ class Turns:
     def _due(self, guest: _Guest) -> tuple[float, str]:
         """Return when a node's next turn is due, and what it waits for until then."""
         worked_at, rules = self._worked_at(guest), self._rules
-        is_free = self._is_together or self._were_others_heard(guest)
+        is_free = self._meeting.is_together or self._were_others_heard(guest)
         fair = 0.0 if is_free else algorithm.turn_interval(self.fleet_size, rules)
         pause = self._pause(worked_at, has_new_data=guest.state.need != Need.SETTLED)
         # If turns before the plateau counted, no node of a large fleet would be due for days.
         if self.is_large and self._plateau_at is not None and worked_at > self._plateau_at:
-            rate = algorithm.turns_per_second(pause, self._is_together, rules)
+            rate = algorithm.turns_per_second(pause, self._meeting.is_together, rules)
             pause = max(pause, algorithm.fair_interval(self.fleet_size, rate))
         return worked_at + max(fair, pause), AWAITS_DATA if pause > fair else AWAITS_OTHERS
 
     def _were_others_heard(self, guest: _Guest) -> bool:
         """Tell whether those who have worked since this node make a majority with it."""
         # A majority that meets by chance would otherwise take turns without a pause.
-        if self.is_large or self._meeting_until is not None:
+        if self.is_large or self._meeting.confirmed_at is not None:
             return False
         since = self._worked_at(guest)
         rest = (member for node, member in self.roster.members.items() if node != guest.state.node)
@@ -527,6 +507,11 @@ class Turns:
         state, held, heard = guest.state, guest.invitation, guest.state.invitation or 0
         if not state.peer.gets_invitations:
             return
+        job = self.steps, self.is_settled, self.decayed_at, self.spending.budget
+        basis = mode, reason, state.need, job
+        if basis == guest.basis and mode == Mode.REST:
+            return
+        guest.basis = basis
         wanted = self._invitation(state, mode, reason, held.number if held else heard)
         if state.role == GATEWAY_ROLE:
             wanted = replace(wanted, left_out=self._named)
@@ -553,7 +538,7 @@ class Turns:
                 steps_max=self._paying_steps,
                 fleet=self.fleet_size,
                 able=self._told_able if self.is_large else 0,
-                is_together=self._is_together,
+                is_together=self._meeting.is_together,
                 is_learning=self._plateau_at is None,
                 is_settled=self.is_settled,
                 decayed_at=self.decayed_at,

@@ -66,6 +66,11 @@ class ReceivedBytes:
             return None
 
 
+def is_for_evaluation(frame: bytes) -> bool:
+    """Tell whether a frame, which may be malformed, has a plan or a part of a candidate."""
+    return len(frame) >= HEAD.size and _INBOX.get(HEAD.unpack_from(frame)[2]) is Cause.EVALUATION
+
+
 def by_cause(state: NodeState) -> dict[str, int] | None:
     """Split a heartbeat's ``bytes_down`` exactly; None: it has no counts, or impossible ones."""
     counts = {cause.value: each for cause, each in zip(Cause, state.received, strict=False)}

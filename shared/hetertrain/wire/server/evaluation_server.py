@@ -42,12 +42,14 @@ class EvaluationServer:
     sign: Callable[[EvaluationPlan], EvaluationPlan]
     traffic: Traffic
     plan: EvaluationPlan | None = None
-    may_ask: Callable[[str], bool] = field(default=lambda _node: True)
-    """Tells whether a vehicle that the plan includes has the budget to download it."""
+    may_ask: Callable[[str, bool], bool] = field(default=lambda _node, _has_begun: True)
+    """Tells whether a vehicle has the budget for the plan, given whether it was asked before."""
     is_considered: Callable[[str], bool] = field(default=lambda _node: True)
     """Tells whether the plan was made with a vehicle in mind. If not, it waits for the next."""
     _blobs: Mapping[str, Blob] = field(default_factory=dict)
     _answered: dict[Candidate, set[str]] = field(default_factory=dict)
+    _asked: set[str] = field(default_factory=set)
+    """The nodes that were sent the present candidates."""
     _variants: dict[tuple[Candidate, ...] | None, tuple[str, EvaluationPlan]] = field(
         default_factory=dict
     )
@@ -65,6 +67,8 @@ class EvaluationServer:
         """
         self._is_new = True
         self._is_resampled = isinstance(plan, SampledPlan) or isinstance(self.plan, SampledPlan)
+        if self.plan is not None and plan.candidates != self.plan.candidates:
+            self._asked.clear()
         self.plan, self._blobs, self._variants = plan, dict(blobs), {}
         self._sources = {n: self._sources.get(n) or Source(b.vector) for n, b in blobs.items()}
         self._answered = {c: self._answered.get(c, set()) for c in plan.candidates}
@@ -105,7 +109,7 @@ class EvaluationServer:
     def _owed(self, state: NodeState) -> tuple[Candidate, ...]:
         node, plan = state.node, self.plan
         is_asked = not isinstance(plan, SampledPlan) or plan.asks(node)
-        is_asked = is_asked and self.is_considered(node) and self.may_ask(node)
+        is_asked = is_asked and self.is_considered(node) and self.may_ask(node, node in self._asked)
         if state.role != GATEWAY_ROLE and not is_asked:
             return ()
         return tuple(each for each, nodes in self._answered.items() if node not in nodes)
@@ -137,6 +141,8 @@ class EvaluationServer:
         # Gateways learnt to read samples in the same release as moments.
         reads_samples = state.role == GATEWAY_ROLE and state.peer.takes_moments
         owed = None if reads_samples and isinstance(self.plan, SampledPlan) else self._owed(state)
+        if owed:
+            self._asked.add(state.node)
         if owed not in self._variants:
             plan = self.plan
             if owed is not None:

@@ -50,6 +50,15 @@ def test_a_turn_and_its_evaluation_may_overdraw_the_share():
     assert "megabytes_per_month" in cell.told["a"].reason
 
 
+def test_a_car_finishes_the_evaluation_that_passes_half_of_its_share_and_begins_no_other():
+    cell = cell_on(10, parked=4)
+    assert cell.say("a", spent=(JANUARY, 7 * MB), spent_evaluating=6 * MB) == Mode.TURN
+    assert cell.turns.spending.may_evaluate("a", has_begun=True)
+    assert not cell.turns.spending.may_evaluate("a")
+    cell.wait(2 * DAY), cell.say("a")
+    assert cell.turns.spending.may_evaluate("a")
+
+
 def test_a_depot_leaves_no_minority_training_and_resumes_at_midnight():
     cell = cell_on(1)
     for node, spent in zip("abcab", (0, 0, 0, MB + 1, MB + 1), strict=True):

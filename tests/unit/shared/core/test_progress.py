@@ -6,11 +6,12 @@ from itertools import cycle, islice
 import numpy as np
 import pytest
 
+from hetertrain.core.exclusions import Exclusions
 from hetertrain.core.messages import GATEWAY_ROLE, Mode, Need, News, Trained
 from hetertrain.core.node.ballot import Ballot
 from hetertrain.core.node.plateau import Plateau
 from hetertrain.core.pacing.progress import Evidence, Progress
-from hetertrain.core.recipe import RECIPE
+from hetertrain.core.recipe import DAY, RECIPE
 from tests.support.nodes.schedule import Cell
 
 
@@ -117,6 +118,14 @@ def test_the_verdict_passes_through_a_gateway_and_older_agents_keep_their_vote(d
     assert behind.say("a", deferring=deferring) == Mode.TURN
     assert (behind.told["a"].is_settled, behind.told["a"].steps_max) == (True, 8)
     assert bool(behind.turns.plateau_seconds(behind.now + 1)) == rests
+
+
+def test_cars_that_another_job_had_meanwhile_still_notice_harder_data():
+    cell = Cell()
+    cell.turns.progress = settled(3)
+    cell.turns.leave_out(Exclusions(elsewhere=frozenset("012")), cell.now)
+    cell.wait(DAY)
+    assert passes(cell.turns.progress, 3, [3.0], news=News.SOME) == [False]
 
 
 def resting_car(*sizes):

@@ -12,7 +12,7 @@ from hetertrain.errors import SettingsError
 from hetertrain.transport import mqtt
 from hetertrain.transport.broker_properties import Outcome
 from hetertrain.transport.burst import Load, Record
-from hetertrain.transport.demand import Fleet
+from hetertrain.transport.demand import Fleet, demands
 from hetertrain.transport.load_check import RATE_MAX, Path, Trial, judge, plan
 
 LOAD = Load(count=2000, message_bytes=1000, seconds=10)
@@ -100,3 +100,8 @@ def test_a_bad_fleet_is_refused(
 ) -> None:
     assert cli.main(["broker", "check", *flags.split()]) == SettingsError.exit_code
     assert message in capsys.readouterr().err
+
+
+def test_a_road_fleet_downloads_no_more_models_than_it_begins_turns():
+    fleet = Fleet(vehicles=100_000, online=10_000, model_bytes=100_000)
+    assert demands(fleet)["aggregator"].sends.bytes < 5 * fleet.model_bytes

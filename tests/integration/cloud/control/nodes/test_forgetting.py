@@ -18,6 +18,7 @@ from hetertrain.core.messages import ReleaseState
 from hetertrain.core.policy import SYNC_PRESETS
 from hetertrain.core.results.evaluation import Headline, Result
 from hetertrain.core.results.outliers import Evidence
+from hetertrain.core.results.sample import place_of
 from hetertrain.errors import StoreError
 from hetertrain.service import ConnectionSettings
 from hetertrain.storage.store import FILE
@@ -33,6 +34,7 @@ from hetertrain_cloud.control.db.tables import Job, Release, Table
 from hetertrain_cloud.control.nodes import enrolment
 from hetertrain_cloud.control.settings import CloudSettings
 from hetertrain_cloud.control.training.exclusion import exclusions_of
+from hetertrain_cloud.evaluation.groups_file import write_groups
 from hetertrain_cloud.evaluation.rounds import Entry, Rounds
 from hetertrain_cloud.operator import calls, forget_command
 from hetertrain_cloud.server import erasing
@@ -245,6 +247,21 @@ def test_an_update_that_waits_for_its_version_enters_it_under_an_alias(tmp_path)
     names = sorted(node for node, *_ in JobHistory(tmp_path).row(1)["contributions"])
     assert [name.partition("-")[0] for name in names] == ["forgotten", "n0"]
     assert replay(tmp_path, LAYOUT).is_clean
+
+
+def test_neither_the_record_of_progress_nor_the_groups_keep_a_vehicle(tmp_path):
+    driver = start(tmp_path)
+    driver.turns.progress.sums = {CAR: (1.0, 1, 0.1)}
+    driver.turns.progress.known = {CAR: (1.0, 1.0), "n0": (1.0, 1.0)}
+    driver.close(1.0)
+    write_groups(tmp_path, ((place_of(CAR),),))
+    erasure.erase_history(tmp_path, [CAR], lambda: None)
+
+    (tmp_path / "keys").mkdir()
+    assert not places_with(tmp_path, CAR) | places_with(tmp_path, str(place_of(CAR)))
+    driver = start(tmp_path)
+    driver.close(2.0)
+    assert list(driver.turns.progress.known) == ["n0"]
 
 
 def forget_in(world, name, monkeypatch):
