@@ -177,7 +177,7 @@ class JobOptions(BaseModel):
         jobs="plain",
         max_length=200,
         description=f"the optimisation method: {', '.join(BUILT_IN)}, or module:Class; auto: "
-        "momentum or an annealed rate with sap, unless server_rate is set, else fedavg",
+        "momentum with sap, unless server_rate is set, else fedavg",
     )
     strategy_options: dict[str, StrategyOption] = option(
         {},

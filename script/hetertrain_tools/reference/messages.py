@@ -47,7 +47,7 @@ UP, DOWN, BOTH = "from the vehicle", "to the vehicle", "both ways"
 SECTIONS = {
     "Presence": (
         "See [heartbeats](../protocol.md#heartbeats), and "
-        "[how a long turn is scaled](../../explanation/algorithm.md#the-rate-of-turns).",
+        "[how a long turn is scaled](../../explanation/algorithm.md#turns).",
         {"NodeState": UP, "Invitation": DOWN, "TierConfirmed": DOWN, "CodecAccepted": DOWN},
     ),
     "Transfers": (

@@ -60,6 +60,9 @@ class Progress:
     trusts_results: bool = False
     """Held-out results have shown a gain. A metric that never moves, such as the accuracy on a rare
     class at first, says nothing."""
+    resting_level: float | None = 0.0
+    """The level of the first turns after continuous training, whose losses were lower. None: they
+    are still to come."""
     recipe: Recipe = RECIPE
     _has_results: bool = False
     _has_gained: bool = False
@@ -92,6 +95,7 @@ class Progress:
         rules = self.recipe.stopping
         if not self.is_settled:
             self._recent, self._renewed = deque(), 0
+            self.resting_level = None if is_together else 0.0
         elif self._has_woken(update, fleet):
             self.best, self.num_flat, self.sums, self._has_results = None, 0, {}, False
             self.age = self.opened_at = self.wear = 0.0
@@ -109,10 +113,14 @@ class Progress:
         recent.append((self._level_of(update.node, update.loss), update.news))
         if len(recent) > rules.window_updates:
             recent.popleft()
+        if self.resting_level is None and len(recent) == rules.window_updates:
+            self.resting_level = median(level for level, _ in recent)
+        usual = max(self.best or 0.0, self.resting_level or 0.0)
         # A small fleet notices a jump within one pass, and a slow drift within several.
         for count in {min(fleet, rules.window_updates), rules.window_updates}:
             levels = [level for level, _ in recent][-count:]
-            has_risen = algorithm.has_risen(median_low(levels), self.best or 0.0, count, rules)
+            counted = 1 if self.resting_level is None else count
+            has_risen = algorithm.has_risen(median_low(levels), usual, counted, rules)
             if has_risen and len(levels) == count and any(news for _, news in recent):
                 return True
         # Newcomers are first in line for a plateau's few turns, but must not wake a large fleet.

@@ -100,6 +100,14 @@ def test_new_data_wakes_a_job_once_half_of_the_fleet_has_it(renewed, wakes):
     assert progress.is_settled != wakes
 
 
+def test_the_higher_loss_of_turns_does_not_wake_a_depot():
+    progress, cars = Progress(), cycle(map(str, range(20)))
+    while not progress.is_settled:
+        progress.on_update(Evidence(next(cars), 20, 5000, 1.0, 0), 20, is_together=True)
+    assert all(passes(progress, 20, [1.5] * 5, news=News.SOME, is_together=True))
+    assert not passes(progress, 20, [2.0], news=News.SOME, is_together=True)[-1]
+
+
 def test_the_record_outlives_a_restart_but_not_a_rollback():
     plain = json.loads(json.dumps(settled(10).to_plain()))
     assert passes(Progress.from_plain(plain, "", RECIPE), 10, [1, 3], news=1) == [True, False]
