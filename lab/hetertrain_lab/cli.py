@@ -388,7 +388,10 @@ def add_bench_arguments(parser: argparse.ArgumentParser) -> None:
         "--seeds", type=_seeds, metavar="K,L,M", help="run these seeds instead of the benchmark's"
     )
     parser.add_argument(
-        "--tune", action="store_true", help="rivals: search for the baselines' settings again"
+        "--tune", action="store_true", help="rivals, month --race: tune the baselines again"
+    )
+    parser.add_argument(
+        "--race", action="store_true", help="month: run only the race of 30 to 3,000 cars"
     )
     parser.add_argument(
         "--output", type=Path, metavar="DIR", help="output directory for plots (runs/bench/NAME)"
@@ -408,8 +411,10 @@ def run_bench(arguments: argparse.Namespace) -> int:
         raise SettingsError("only 'bench month' and 'bench site' take --table")
     if (logs := getattr(arguments, "logs", None)) is not None and name != "month":
         raise SettingsError("only 'bench month' takes --logs")
-    if (is_tuning := getattr(arguments, "tune", False)) and name != "rivals":
-        raise SettingsError("only 'bench rivals' takes --tune")
+    if (is_race := getattr(arguments, "race", False)) and (name != "month" or table_file or logs):
+        raise SettingsError("only 'bench month' takes --race, and then neither --table nor --logs")
+    if (is_tuning := getattr(arguments, "tune", False)) and name != "rivals" and not is_race:
+        raise SettingsError("only 'bench rivals' and 'bench month --race' take --tune")
     try:
         module = importlib.import_module(f"hetertrain_lab.bench.{BENCHES[name]}")
     except ModuleNotFoundError as error:
@@ -420,7 +425,9 @@ def run_bench(arguments: argparse.Namespace) -> int:
     bench = Bench(directory=directory, is_quick=arguments.quick, table=table_file, seeds=seeds)
     with track(name, 1.0) as on_progress:
         results = module.run(
-            replace(bench, logs=logs, is_tuning=is_tuning, on_progress=on_progress)
+            replace(
+                bench, logs=logs, is_tuning=is_tuning, is_race_only=is_race, on_progress=on_progress
+            )
         )
     if arguments.json:
         _print_json(name, {"quick": arguments.quick} | ({"seeds": seeds} if seeds else {}), results)

@@ -169,6 +169,7 @@ def test_the_benchmark_reports_its_figures_and_keeps_each_run(tmp_path, monkeypa
     monkeypatch.setattr(month, "QUICK_POOLED_STEPS", 20)
     monkeypatch.setattr(year, "QUICK_POOLED_STEPS", 20)
     monkeypatch.setattr(year, "QUICK", {"cars": 4, "year_days": 6, "days": 6})
+    monkeypatch.setattr(month.race, "DEBIAN_DIRECTORY", tmp_path)
     monkeypatch.setattr(decay, "QUICK_FLEETS", 1)
     monkeypatch.setattr(verdicts, "QUICK_SIZE", (1, 1))
     monkeypatch.setattr(Bench, "run_all", lambda _, do, jobs: (do(*job) for job in jobs))
@@ -183,5 +184,6 @@ def test_the_benchmark_reports_its_figures_and_keeps_each_run(tmp_path, monkeypa
     assert all(row["releases"] and math.isfinite(row["summer"]) for row in found["year"])
     assert "traffic" in {each["target"] for each in found["failures"]}, "six days show nothing"
     assert [row["data"] for row in found["verdicts"]] == ["generated", "generated trips"]
+    assert "dataset-fashion-mnist" in found["race_left_out"]
     assert found["shadow_cost"][0]["added_megabytes"] > 0
     assert Path(found["report"]).with_name("year_table_season.png").exists()

@@ -53,6 +53,8 @@ class Bench:
     """Whether jobs run two at a time in processes of their own, or in turn in this one."""
     is_tuning: bool = False
     """Whether a benchmark that stores the settings of its baselines searches for them again."""
+    is_race_only: bool = False
+    """Whether ``month`` runs nothing but its race."""
 
     def choose(self, whole: T, quick: T) -> T:
         """Return how much of something is measured."""

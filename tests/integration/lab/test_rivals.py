@@ -242,7 +242,7 @@ def test_only_this_benchmark_takes_the_flag_to_tune(capsys, monkeypatch) -> None
     assert cli.main(["bench", "rivals", "--tune", "--json"]) == 0
     assert '"is_tuning": true' in capsys.readouterr().out
     assert cli.main(["bench", "tables", "--tune"]) != 0
-    assert "only 'bench rivals' takes --tune" in capsys.readouterr().err
+    assert "only 'bench rivals' and 'bench month --race' take --tune" in capsys.readouterr().err
 
 
 def test_a_peer_that_cannot_be_installed_is_named_with_its_log(tmp_path, monkeypatch) -> None:

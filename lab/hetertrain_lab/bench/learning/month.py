@@ -2,25 +2,28 @@
 
 ``pilot`` has 10 cars that never drive together, ``city`` 300. Jobs have their defaults. Quality is
 that of the averaged model at midnight, on data that no car holds. Figures are medians over seeds.
-A simulated year with seasons follows, which ``year`` describes. Then releases are judged.
+A simulated year with seasons follows, which ``year`` describes. Then releases are judged, and
+large fleets ``race`` tuned baselines.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from hetertrain.errors import TableError
+from hetertrain.errors import TableError, TaskError
 from hetertrain_cloud.forecast.schedule import MONTH_DAYS
 from hetertrain_lab.bench.harness import Bench, Results, medians, tables
 from hetertrain_lab.bench.learning import calibration, decay, shadow_cost, verdicts, year
 from hetertrain_lab.bench.learning.month_run import FLEETS, POOLED_STEPS, pooled_quality, run_one
 from hetertrain_lab.bench.learning.month_tasks import read_minutes
+from hetertrain_lab.bench.learning.race import runs as race
+from hetertrain_lab.bench.learning.race import standings
 from hetertrain_lab.page import BLUE, ORANGE, draw, image, section, write_page
 
 SEEDS = (1, 2, 3, 4, 5)
@@ -28,15 +31,31 @@ QUICK_DAYS = {"pilot": 4, "city": 1}
 QUICK_POOLED_STEPS = 3000
 COST_TASKS = ("404kb", "404kb_evaluated")
 COSTS = ("megabytes_per_node_month", "written_megabytes_per_node_month")
+RACE_BYTES = "ours are all frames of a mean car; the baselines' are dense float32 models"
 FIGURES = ("quality", "quality_pooled", "worst_late", "worst_late_raw", *COSTS)
 
 
 def run(bench: Bench) -> Results:
-    """Run every fleet, task and seed; then run the years.
+    """Run every fleet, task and seed; then run the years and the race.
 
     Raises:
         LogError, TableError: the logs or the table cannot be used.
+        TaskError: only the race is asked for, and Fashion-MNIST is not there.
     """
+    if bench.is_race_only:
+        jobs, directory = race.plan(bench.part(0, 0)), bench.new_directory()
+        races = _run_and_keep(bench, race.measure, jobs, directory / "race.jsonl")
+        return report_race(directory, races)
+    return _run_all(bench.part(0, 0.7), bench.part(0.7, 1))
+
+
+def report_race(directory: Path, races: list[Results]) -> Results:
+    """Sum up runs of the race, such as the rows of ``race.jsonl``, and write their page."""
+    results = {"race_bytes": RACE_BYTES} | standings.summarise(races)
+    return _with_report(directory, "A race of large fleets", standings.plots(races), results)
+
+
+def _run_all(bench: Bench, racing: Bench) -> Results:
     tasks, trial_jobs = ["driving", "digits"], verdicts.plan(bench)
     if bench.table is not None:
         (_, targets), _ = read_minutes(str(bench.table))
@@ -73,10 +92,17 @@ def run(bench: Bench) -> Results:
         verdicts.summarise(trials, is_quick=bench.is_quick),
         shadow_cost.run(bench.part(1, 1)),
     ]
+    try:
+        race_jobs, note = race.plan(racing), {"race_bytes": RACE_BYTES}
+    except TaskError as error:
+        race_jobs, note = [], {"race_left_out": str(error)}
+    races = _run_and_keep(racing, race.measure, race_jobs, directory / "race.jsonl")
+    parts.append(note | standings.summarise(races))
     failures = [each for part in parts for each in part.pop("failures")]
     results |= {key: value for part in parts for key, value in part.items()}
     results["failures"] = failures
-    return results | {"report": str(_write_report(directory, runs, year_runs, tasks, results))}
+    plots = [*_plots(runs, year_runs, tasks), *standings.plots(races)]
+    return _with_report(directory, "A month and a year of driving", plots, results)
 
 
 def _run_and_keep(
@@ -125,11 +151,7 @@ def _medians(runs: list[Results], fleet: str, task: str, keys: tuple[str, ...]) 
     return {key: own[0][key] for key in ("task", "metric", "days")} | medians(own, keys)
 
 
-def _write_report(
-    directory: Path, runs: list[Results], years: list[Results], tasks: list[str], results: Results
-) -> Path:
-    title = "A month and a year of driving"
-    parts = [f"<h1>{title}</h1><p>Lines are medians; bands span all seeds.</p>"]
+def _plots(runs: list[Results], years: list[Results], tasks: list[str]) -> Sequence[standings.Plot]:
     plots = [(t, f"quality of {t} by day", partial(_draw, runs=runs, task=t)) for t in tasks]
     for data in sorted({each["data"] for each in years}):
         own = [each for each in years if (each["case"], each["data"]) == (year.PLAIN, data)]
@@ -138,13 +160,20 @@ def _write_report(
             plots.append((f"year_{data}_{key}", "error of the released model by day", plot))
         plot = partial(year.draw_traffic, runs=own)
         plots.append((f"year_{data}_traffic", "traffic by month", plot))
+    return plots
+
+
+def _with_report(
+    directory: Path, title: str, plots: Iterable[standings.Plot], results: Results
+) -> Results:
+    parts = [f"<h1>{title}</h1><p>Figures are medians; bands span all seeds.</p>"]
     for name, text, plot in plots:
         png = draw(plot, (8.6, 3.9))
         (directory / f"{name}.png").write_bytes(png)
         parts.append(f"<section>{image(png, text)}</section>")
     page = directory / "month.html"
     write_page(page, title, [*parts, *map(section, tables("month", results))])
-    return page
+    return results | {"report": str(page)}
 
 
 def _draw(axes: Any, runs: list[Results], task: str) -> None:

@@ -1,0 +1,1 @@
+"""The part of ``bench month`` in which large fleets race tuned baselines."""
