@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from hetertrain.core import algorithm
+from hetertrain.core.pacing.budget import EVALUATION_SHARE
 from hetertrain.core.pacing.period import UPDATES_PER_SECOND
 from hetertrain.core.recipe import HOUR, RECIPE
 from hetertrain_cloud.evaluation.rounds import spacing_seconds
@@ -159,7 +160,9 @@ class Projection:
             window = self._window_updates(work.vehicles, steps, is_together=False)
             pace = learns * turns / (self._windows * window)
         cost = turns * prices.turn + duty * prices.continuous_second
-        cost += share * self._evaluation_rate(now + seconds / 2, is_together) * prices.evaluation
+        rounds = share * self._evaluation_rate(now + seconds / 2, is_together)
+        monthly = EVALUATION_SHARE * self._allowed_bytes(MONTH_DAYS)
+        cost += min(rounds * prices.evaluation, share * monthly / (MONTH_DAYS * fleet.seconds))
         paid = min(seconds, max(allowed - day.num_bytes, 0.0) / cost)
         if learns and self._done + pace * paid >= 1:
             seconds = paid = (1 - self._done) / pace

@@ -85,7 +85,7 @@ class Stopping:
     window_updates: int = 24
     """A window has at least this many updates of each node that trains continuously."""
     window_share: float = 0.25
-    """A window has at least this share of all updates so far, because later progress is slower."""
+    """A window has at least this share of all earlier updates, because later progress is slower."""
     worn_steps: int = 8
     """The fleet's data is worn after this many steps for each example."""
     worn_factor: float = 10

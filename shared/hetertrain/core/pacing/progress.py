@@ -42,13 +42,13 @@ class Progress:
     """The run and the parameters that the record is of."""
     level: float = 1.0
     best: float | None = None
-    """The level at the last gain; None: no window has closed since training began or resumed."""
+    """The level at the loss's last gain; None: no window has closed since training began or resumed."""
     num_flat: int = 0
     """The windows in a row without a gain."""
     age: float = 0.0
     """The updates since training began or resumed, in windows of the least length."""
     opened_at: float = 0.0
-    """The age at which the open window began."""
+    """The age at which the open window began. A held-out gain begins it anew."""
     sums: dict[str, tuple[float, int, float]] = field(default_factory=dict)
     """By node, the open window's sum of losses, its updates, and its steps for each example."""
     known: dict[str, tuple[float, float]] = field(default_factory=dict)
@@ -65,8 +65,7 @@ class Progress:
     are still to come."""
     recipe: Recipe = RECIPE
     _has_results: bool = False
-    _has_gained: bool = False
-    """These two are about the held-out results in the open window."""
+    """The open window has had held-out results, none of them a gain."""
     _recent: deque[tuple[float, int]] = field(default_factory=deque)
     """The level and the ``News`` of the latest updates since the job has settled."""
     _renewed: int = 0
@@ -87,8 +86,8 @@ class Progress:
         self._has_results = True
         self.gain += max(gain, 0.0)
         if self.gain > self.recipe.stopping.gain:
-            self.gain, self.num_flat = 0.0, 0
-            self._has_gained = self.trusts_results = True
+            self.gain, self.num_flat, self.opened_at = 0.0, 0, self.age
+            self.trusts_results, self._has_results = True, False
 
     def on_update(self, update: Evidence, fleet: int, *, is_together: bool) -> None:
         """Take an update of one of ``fleet`` nodes."""
@@ -104,7 +103,7 @@ class Progress:
         self.sums[update.node] = total + update.loss, count + 1, wear
         weight = min(update.steps / self.recipe.schedule.turn_steps, 1.0)
         self.age += weight / algorithm.window_updates(fleet, is_together, rules)
-        if self.age - self.opened_at >= max(1.0, rules.window_share * self.age):
+        if self.age - self.opened_at >= max(1.0, rules.window_share * self.opened_at):
             self._close_window()
 
     def _has_woken(self, update: Evidence, fleet: int) -> bool:
@@ -144,14 +143,13 @@ class Progress:
         self.wear += median(wear for *_, wear in self.sums.values())
         is_worn, best = self.wear > rules.worn_steps, self.best
         has_fallen = best is None or algorithm.has_improved(self.level, best, is_worn, rules)
-        if has_fallen or self._has_gained:
+        if has_fallen:
             self.best = self.level
-        if best is not None and self._has_results and self.trusts_results:
-            self.num_flat = 0 if self._has_gained else self.num_flat + 1
+        if self._has_results and self.trusts_results:
+            self.num_flat += 1
         elif levels:
             self.num_flat = 0 if has_fallen else self.num_flat + 1
-        self.opened_at, self.sums = self.age, {}
-        self._has_results = self._has_gained = False
+        self.opened_at, self.sums, self._has_results = self.age, {}, False
 
     def keep(self, nodes: Container[str]) -> None:
         """Forget all other nodes."""
