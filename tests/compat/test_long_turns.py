@@ -59,4 +59,5 @@ def test_a_killed_long_turn_is_merged_and_so_are_a_whole_one_and_an_older_agents
     wait_until(lambda: "model 3 " in processes.log("reader"), "the model with all three turns")
     model = json.loads(re.findall(r"model 3 (\[.*\])", processes.log("reader"))[0])
     sent = [sqrt(8 * kept) + 8, 8, sqrt(8 * 120)]
-    assert model[:3] == pytest.approx(weights * sent, rel=0.05)
+    pushed = 2 - (15 / 16) ** np.array([3, 2, 1])
+    assert model[:3] == pytest.approx(weights * sent * pushed, rel=0.05)

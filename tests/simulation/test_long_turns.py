@@ -6,6 +6,7 @@ from math import sqrt
 import numpy as np
 import pytest
 
+from hetertrain.core import algorithm
 from hetertrain.core.frames import unpack
 from hetertrain.core.messages import Begin, NodeState, Sync, Update
 from hetertrain.core.node import worker
@@ -136,7 +137,7 @@ def test_the_last_will_tells_of_a_car_that_dies_in_a_turn(make):
 @pytest.mark.parametrize("is_parked", [False, True])
 @pytest.mark.parametrize("seconds", [12, 25, 42, 70, 100])
 def test_a_trip_that_ends_within_a_turn_keeps_most_of_its_work(make, seconds, is_parked):
-    fleet = make()
+    fleet = make(server_rate=1.0)  # Without momentum.
     car = fleet.vehicles[0]
     car.start()
     run(fleet, seconds)
@@ -246,7 +247,8 @@ def test_the_first_trip_of_a_car_with_an_installed_model_is_one_long_turn():
 
 
 @pytest.mark.slow
-def test_turns_become_short_when_long_ones_no_longer_lower_the_loss():
+def test_turns_become_short_when_long_ones_no_longer_lower_the_loss(monkeypatch):
+    monkeypatch.setattr(algorithm, "window_updates", lambda *_: 9)
     schedule = {"minutes_a_day": 8, "trips_a_day": 8, "never_together": True}
     cars = {"count": 3, "step_seconds": (0.01, 0.01), "schedule": schedule}
     learning = {"task": "tests.support.tasks.exact:ExactTask"}

@@ -11,11 +11,12 @@ import numpy as np
 import pytest
 
 from hetertrain import codec
-from hetertrain.core.aggregation.momentum import Block, Together, push
+from hetertrain.core.aggregation.momentum import TURNS, Block, Together, push, push_turns
 from hetertrain.core.aggregation.update import Checkpoint
 from hetertrain.core.events import Tick
 from hetertrain.core.node.local_model import LocalModel
 from hetertrain.core.policy import SYNC_PRESETS, WEIGHT_PRESETS
+from hetertrain.core.recipe import RECIPE
 from hetertrain.core.strategies import AUTO, StrategyConfig
 from hetertrain.core.tiers import TIERS
 from hetertrain_cloud.evaluation.evaluator import Average
@@ -199,24 +200,22 @@ def test_a_matrix_follows_the_formulas(size: float, steps: int) -> None:
         assert error < 0.05 * np.linalg.norm(expected) + 0.02 * np.linalg.norm(g)
 
 
-@pytest.mark.parametrize(("nodes", "floor"), [(6, 1), (20, 0.5), (50, 0.25)])
-def test_turns_follow_the_formulas(nodes: int, floor: float) -> None:
-    rng, machine = np.random.default_rng(0), make_aggregator()
-    machine.optimizer.adopt(StrategyConfig(AUTO))
-    machine.weights = replace(machine.weights, fleet_share=0.0)  # So each turn is its own mean.
-    machine.is_apart, x, usual, rates = True, np.zeros(SIZE), 0.0, []
-    for k in range(1, 300):
-        d = rng.normal(size=SIZE).astype(np.float32)
-        update = make_update(f"n{k % nodes}", k, d, base_version=k - 1)
-        made = machine.handle(update, k).new_version.model
-        usual = 0.9 * (usual or np.linalg.norm(d)) + 0.1 * np.linalg.norm(d)
-        if k <= 32:
-            early, rate = np.linalg.norm(x), 1.0
-        else:
-            rate = min(1, max(0.5 * early / (usual * k**0.5), 10 / min(k, nodes), 1 / 4))
-        x, rates = x + rate * d, [*rates, rate]
-        np.testing.assert_allclose(made.checkpoint.vector, x, atol=1e-3)
-    assert min(rates) == floor
+@pytest.mark.parametrize(("first", "scale"), [(1, 100), (1, 1), (900, 100), (2001, 100)])
+def test_turns_follow_the_formulas(first: int, scale: float) -> None:
+    rng, block = np.random.default_rng(0), Block(slice(0, 400), 8, slice(0, 8), slice(0, 50))
+    x, u, state = scale * rng.normal(size=(8, 50)), 0, {TURNS: np.array([first - 1.0])}
+    for k in range(first, first + 20):
+        d = rng.normal(0.2, 1, size=(8, 50))
+        u = 15 / 16 * u + d
+        left, sigma, right = np.linalg.svd(u, full_matrices=False)
+        o, rank = sigma[0] * left @ right, np.sum(u**2) / sigma[0] ** 2
+        g = min(2 * np.clip(2 - rank / 4, 0, 1), np.linalg.norm(x) / (6 * np.linalg.norm(o)))
+        expected = u / 16 + (k <= 2000) * min(320 / k, 1) / 16 * g * (o - u)
+        weights = np.float32(x).ravel()
+        state = push_turns(weights, np.float32(d).ravel(), state, [block], RECIPE.server_step)
+        assert np.linalg.norm(weights.reshape(8, 50) - x - expected) < 0.1 * np.linalg.norm(
+            expected
+        )
 
 
 def test_a_node_follows_the_formulas() -> None:

@@ -42,7 +42,7 @@ class Progress:
     """The run and the parameters that the record is of."""
     level: float = 1.0
     best: float | None = None
-    """The level at the loss's last gain; None: no window has closed since training began or resumed."""
+    """The level at the loss's last gain; None: training began or resumed in this window."""
     num_flat: int = 0
     """The windows in a row without a gain."""
     age: float = 0.0
