@@ -53,8 +53,8 @@ def test_a_negative_loss_that_falls_is_progress():
 
 def test_latecomers_that_begin_with_a_small_loss_do_not_keep_the_fleet_training():
     progress = Progress()
-    passes(progress, 1, np.geomspace(1, 1e-3, 96), is_together=True)
-    memorising = (0.99**n * np.array([1e-3, 1, 1, 1]) for n in range(150))
+    passes(progress, 1, np.geomspace(1, 1e-4, 96), is_together=True)
+    memorising = (0.99**n * np.array([1e-4, 1, 1, 1]) for n in range(150))
     assert passes(progress, 4, memorising, is_together=True)[-1]
 
 
