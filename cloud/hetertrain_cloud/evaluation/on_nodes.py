@@ -356,7 +356,7 @@ class NodeEvaluation:
         self._go_on(now)
 
     def _draw(self, now: float) -> bool:
-        """Update and store who is asked in this round; return whether that may have changed."""
+        """Update and store this round's sample. Return True if the plan must be offered again."""
         rounds, sampler, elapsed = self.rounds, self.sampler, self._elapsed(now)
         gateways = (s for s in self._cell.downlink.nodes.values() if s.role == GATEWAY_ROLE)
         num_in_cells = sum(max(Votes.of(s).able - s.num_older, 0) for s in gateways)

@@ -36,7 +36,7 @@ class Evidence(NamedTuple):
 
 @dataclass(slots=True)
 class Progress:
-    """One job's record. Its public fields but ``recipe`` are kept over restarts."""
+    """One job's record. All public fields except ``recipe`` survive a restart."""
 
     terms: str = ""
     """The run and the parameters that the record is of."""
@@ -48,7 +48,7 @@ class Progress:
     age: float = 0.0
     """The updates since training began or resumed, in windows of the least length."""
     opened_at: float = 0.0
-    """The age at which the open window began. A held-out gain begins it anew."""
+    """The age at which the open window began. A better held-out result restarts the window."""
     sums: dict[str, tuple[float, int, float]] = field(default_factory=dict)
     """By node, the open window's sum of losses, its updates, and its steps for each example."""
     known: dict[str, tuple[float, float]] = field(default_factory=dict)
