@@ -1,0 +1,90 @@
+"""The phases of a release in the cloud, and the transitions between them.
+
+::
+
+    exporting -> unsigned -> [waiting_for_approval] -> rolling_out -> complete
+        '-> failed                ^       '-> shadow        '-----------'-> taken_back
+                                  '-------------'
+
+A shadow is signed and approved twice: to run beside the active model, and for its promotion.
+``TRANSITIONS`` is complete; the diagram leaves out that a release can be taken back in any phase
+until it has ended.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum, StrEnum, auto
+
+
+class Phase(StrEnum):
+    """The state of a release. The values are stored in the database and returned by the API.
+
+    Clients compare the API's text with these members and do not convert it, because a newer cloud
+    may have more phases.
+    """
+
+    EXPORTING = "exporting"
+    UNSIGNED = "unsigned"
+    WAITING_FOR_APPROVAL = "waiting_for_approval"
+    SHADOW = "shadow"
+    ROLLING_OUT = "rolling_out"
+    COMPLETE = "complete"
+    TAKEN_BACK = "taken_back"
+    FAILED = "failed"
+
+
+class Cause(Enum):
+    """Why a release changes its phase."""
+
+    EXPORTED = auto()
+    EXPORT_FAILED = auto()
+    APPROVAL_REQUESTED = auto()
+    SHADOW_BEGUN = auto()
+    ROLLOUT_BEGUN = auto()
+    STAGE_ENDED = auto()
+    LAST_STAGE_ENDED = auto()
+    TAKEN_BACK = auto()
+
+
+OFFERED = (Phase.ROLLING_OUT, Phase.COMPLETE)
+"""In these phases, vehicles may activate the release."""
+UNDER_WAY = (
+    Phase.EXPORTING,
+    Phase.UNSIGNED,
+    Phase.WAITING_FOR_APPROVAL,
+    Phase.SHADOW,
+    Phase.ROLLING_OUT,
+)
+"""A model has at most one release in these phases."""
+ENDED = (Phase.TAKEN_BACK, Phase.FAILED)
+"""No transition leaves these phases."""
+
+_APPROVAL = {Cause.APPROVAL_REQUESTED: Phase.WAITING_FOR_APPROVAL}
+_BEGINNINGS = {Cause.SHADOW_BEGUN: Phase.SHADOW, Cause.ROLLOUT_BEGUN: Phase.ROLLING_OUT}
+_TAKE_BACK = {Cause.TAKEN_BACK: Phase.TAKEN_BACK}
+TRANSITIONS: Mapping[Phase, Mapping[Cause, Phase]] = {
+    Phase.EXPORTING: {
+        Cause.EXPORTED: Phase.UNSIGNED,
+        Cause.EXPORT_FAILED: Phase.FAILED,
+        **_TAKE_BACK,
+    },
+    Phase.UNSIGNED: {**_APPROVAL, **_BEGINNINGS, **_TAKE_BACK},
+    Phase.WAITING_FOR_APPROVAL: {**_BEGINNINGS, **_TAKE_BACK},
+    Phase.SHADOW: {**_APPROVAL, Cause.ROLLOUT_BEGUN: Phase.ROLLING_OUT, **_TAKE_BACK},
+    Phase.ROLLING_OUT: {
+        Cause.STAGE_ENDED: Phase.ROLLING_OUT,
+        Cause.LAST_STAGE_ENDED: Phase.COMPLETE,
+        **_TAKE_BACK,
+    },
+    Phase.COMPLETE: _TAKE_BACK,
+    Phase.TAKEN_BACK: {},
+    Phase.FAILED: {},
+}
+
+
+def after(phase: Phase, cause: Cause) -> Phase:
+    """Return the phase that follows. An unlisted transition is a programming error."""
+    following = TRANSITIONS[phase].get(cause)
+    assert following is not None, f"{cause.name} is illegal in the phase {phase}"
+    return following
