@@ -5,15 +5,22 @@ from __future__ import annotations
 from hetertrain.core.frames import unpack
 from hetertrain.core.messages import ReleaseState
 from hetertrain_cloud.control import alerts
+from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.tables import Release
 from hetertrain_cloud.control.ota import releases, shadows
 from hetertrain_cloud.control.ota.rollouts import Rollouts
 from tests.support.cloud.control import Bench, enrol, say
 from tests.support.nodes.releases import as_shadow, make_release
 
-ORIGIN = {"digest": "", "package": None, "num_contributors": 0} | {
-    name: {} for name in ("parameters", "metrics", "groups", "contributors")
-}
+ORIGIN = Origin(
+    digest="",
+    package=None,
+    num_contributors=0,
+    parameters={},
+    metrics={},
+    groups={},
+    contributors={},
+)
 
 
 class Cloud:
@@ -32,7 +39,7 @@ class Cloud:
     def release(self, watch="error <= 0.2 for 5s", **wanted) -> bytes:
         with self.bench.plane.change("test") as change:
             new = releases.NewRelease(job="slope", watch=watch, **wanted)
-            row = releases.create(change, new, 1, ORIGIN | {"is_shadow": new.shadow})
+            row = releases.create(change, new, 1, ORIGIN.changed(is_shadow=new.shadow))
             self.digests[row.number], signed, _ = make_release(self.store, row.number, watch)
             releases.end_export(change, row.name, signed.manifest.decode(), signed.packed, "")
             self._signed = signed

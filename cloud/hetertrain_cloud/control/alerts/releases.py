@@ -12,8 +12,8 @@ from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.orm import load_only
 
 from hetertrain.core.messages import NodeState
+from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.ota.release import FAILED, RECALLED, SILENT
-from hetertrain.ota.rollout import OFFERED
 from hetertrain_cloud.control.alerts.catalogue import Alert, first_sentence, raised
 from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import Job, Node, Release, ReleaseVerdict
@@ -67,11 +67,11 @@ def _in_the_field(transaction: Transaction) -> Iterator[Alert]:
 
 def _releases(transaction: Transaction, now: datetime) -> Iterator[Alert]:
     """Look for releases that wait for somebody, and for those that were taken back lately."""
-    waiting = Release.state.in_(("unsigned", "waiting_for_approval"))
-    ended = (Release.state == "taken_back") & (Release.state_at > now - TAKEN_BACK)
+    waiting = Release.state.in_((Phase.UNSIGNED, Phase.WAITING_FOR_APPROVAL))
+    ended = (Release.state == Phase.TAKEN_BACK) & (Release.state_at > now - TAKEN_BACK)
     for release in transaction.scalars(select(Release).where(or_(waiting, ended))):
         name, since = release.name, release.state_at
-        if release.state == "taken_back":
+        if release.state == Phase.TAKEN_BACK:
             # A release without an ended stage was taken back by hand.
             if release.stages and not _has_successor(transaction, release):
                 result = aftermath(transaction, release)
@@ -79,7 +79,7 @@ def _releases(transaction: Transaction, now: datetime) -> Iterator[Alert]:
                 summary = f"{name} was taken back, and now {result}."
                 yield raised("release_taken_back", text, name=name, since=since, summary=summary)
         elif release.state_at < now - UNSIGNED:
-            waits = "a signature" if release.state == "unsigned" else "approval"
+            waits = "a signature" if release.state == Phase.UNSIGNED else "approval"
             yield raised(
                 "release_waiting", f"{release.name} waits for {waits}.", name=name, since=since
             )
@@ -88,7 +88,9 @@ def _releases(transaction: Transaction, now: datetime) -> Iterator[Alert]:
 def _has_successor(transaction: Transaction, release: Release) -> bool:
     """Tell whether a later release of its name is complete, for at least the same vehicles."""
     later = select(Release.labels).where(
-        Release.model == release.model, Release.number > release.number, Release.state == "complete"
+        Release.model == release.model,
+        Release.number > release.number,
+        Release.state == Phase.COMPLETE,
     )
     return any(labels.items() <= release.labels.items() for labels in transaction.scalars(later))
 
@@ -97,7 +99,9 @@ def release_alerts(
     transaction: Transaction, states: Iterable[NodeState], now: datetime
 ) -> Iterator[Found]:
     """Look at rollouts, at stored verdicts, and at the vehicles' last heartbeats."""
-    for release in transaction.scalars(select(Release).where(Release.state == "rolling_out")).all():
+    for release in transaction.scalars(
+        select(Release).where(Release.state == Phase.ROLLING_OUT)
+    ).all():
         step = releases.next_step(transaction, release, now)
         if step.is_stalled:
             yield "release_stalled", release.name, f"{release.name} is stalled: {step.reason}."

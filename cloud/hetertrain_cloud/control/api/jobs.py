@@ -10,7 +10,7 @@ from fastapi import APIRouter, Path, Query, Response
 from sqlalchemy import func, select
 
 from hetertrain.core.results.evaluation import NAMED_MAX, Headline
-from hetertrain.ota.release import SHADOW
+from hetertrain.ota.lifecycle import Phase
 from hetertrain_cloud.control.api.convention import (
     Caller,
     IfMatch,
@@ -386,7 +386,7 @@ def job_shown(plane: ControlPlane, job: Job) -> JobShown:
         privacy=None if cost is None else PrivacyShown.of(cost),
         best=top,
         code_since=code_at(history).first_version,
-        released=list(dict.fromkeys(each.version for each in used if each.state != SHADOW)),
+        released=list(dict.fromkeys(each.version for each in used if each.state != Phase.SHADOW)),
         releases_in_use=[each.name for each in used],
         headline=None if headline is None else HeadlineShown.of(headline),
         best_metrics={} if top is None else history.measured(top),
@@ -440,7 +440,7 @@ def _in_use(plane: ControlPlane, job: Job) -> list[Release]:
         return []
     with plane.database.read() as transaction:
         own = releases_of(transaction, job)
-        return [each for each in own if each.state == SHADOW] + in_use_of(transaction, own)
+        return [each for each in own if each.state == Phase.SHADOW] + in_use_of(transaction, own)
 
 
 def _split(plane: ControlPlane, job: Job, census: Census) -> list[PartShown]:

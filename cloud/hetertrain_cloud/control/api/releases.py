@@ -15,11 +15,10 @@ from sqlalchemy.orm import Session as Transaction
 from hetertrain.core.frames import unpack_as
 from hetertrain.errors import HetertrainError
 from hetertrain.ota.field_error import Window
+from hetertrain.ota.lifecycle import OFFERED, UNDER_WAY, Phase
 from hetertrain.ota.messages import Publishers
 from hetertrain.ota.messages import Release as SignedRelease
 from hetertrain.ota.packages import check_release, digest_of
-from hetertrain.ota.release import SHADOW
-from hetertrain.ota.rollout import OFFERED
 from hetertrain.ota.shadow import Paired
 from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.control.api.convention import (
@@ -37,6 +36,7 @@ from hetertrain_cloud.control.api.evaluations import (
     evaluation_shown,
 )
 from hetertrain_cloud.control.api.job_bodies import PrivacyShown
+from hetertrain_cloud.control.db import origin as stored
 from hetertrain_cloud.control.db.database import find
 from hetertrain_cloud.control.db.fields import Body, LongLine, Name, like
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, not_found
@@ -297,25 +297,25 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
     warnings = _check_not_taken_back(plane, job, version, digest, is_default=body.version is None)
     evidence = evidence_for(plane, job, version, digest, is_waived=body.without_metrics)
     if body.if_better is not None:
-        origin["improvement"] = check_better(plane, job, body, version, evidence)
+        origin = origin.changed(improvement=check_better(plane, job, body, version, evidence))
     wanted = job.specification.get("release_metrics", ())
     if not body.without_metrics:
         check_carried(evidence, version, wanted)
-    succession, of_line = succession_of(plane, job, body, version)
+    current, parent, of_line = succession_of(plane, job, body, version)
     if body.worst is not None:
-        check_worst(evidence.groups, body.worst, (succession["current"] or {}).get("groups"))
+        check_worst(evidence.groups, body.worst, current.groups if current else None)
     span = plane.fleet.census(plane.now()).recording_span(job)
     if metadata_of(model_file(models, version, is_promoted=True))["digest"] != digest:
         raise conflict("version_changed", f"version {version} was evaluated just now: try again")
     shown, headline = evaluation_shown(evidence.record), history.headline()
-    origin |= {
-        "digest": digest,
-        "metrics": evidence.metrics,
-        "groups": evidence.groups,
-        "headline": headline and HeadlineShown.of(headline).model_dump(),
-        "evaluation": shown and shown.model_dump(),
-        "caveat": evidence.caveat,
-        "doubts": [
+    origin = origin.changed(
+        digest=digest,
+        metrics=evidence.metrics,
+        groups=evidence.groups,
+        headline=headline and HeadlineShown.of(headline).model_dump(),
+        evaluation=shown and shown.model_dump(),
+        caveat=evidence.caveat,
+        doubts=[
             *reversed_rule("--watch", body.watch, headline),
             *reversed_rule("--worst", body.worst, headline),
             *warnings,
@@ -323,12 +323,13 @@ def create_release(body: rules.NewRelease, caller: Caller, plane: Plane) -> Rele
             *release_doubts(history, body.job, version, best=history.best()),
             *figure_doubts(history, body.job, evidence.metrics, evidence.record, wanted),
         ],
-        "without_metrics": body.without_metrics,
-        "is_shadow": body.shadow,
-        "other_interface": body.other_interface,
-        "data": span and span.model_dump(),
-        **succession,
-    }
+        without_metrics=body.without_metrics,
+        is_shadow=body.shadow,
+        other_interface=body.other_interface,
+        data=span and span.model_dump(),
+        current=current,
+        parent=parent,
+    )
     with plane.change(caller.name) as change:
         promote(change, body.job, version)
         release = rules.create(change, body, version, origin)
@@ -351,9 +352,7 @@ def _check_not_taken_back(
     with plane.database.read() as transaction:
         withdrawn = taken_back(releases_of(transaction, job)).values()
     # A rollback gives the same model another version's number.
-    same = (
-        each for each in withdrawn if version == each.version or digest == each.origin["digest"]
-    )
+    same = (each for each in withdrawn if version == each.version or digest == each.origin.digest)
     if (release := next(same, None)) is None:
         return []
     text = f"version {version} was taken back as {release.name} ({release.reason})"
@@ -363,7 +362,7 @@ def _check_not_taken_back(
     return [text]
 
 
-def _origin(history: JobResults, version: int) -> dict[str, Any]:
+def _origin(history: JobResults, version: int) -> stored.Origin:
     """Return what a version was made of."""
     row = history.row(version)
     if row is None:
@@ -371,13 +370,13 @@ def _origin(history: JobResults, version: int) -> dict[str, Any]:
     rows = history.after(max(0, version - VERSIONS_COUNTED), min(version, VERSIONS_COUNTED))
     shares = rules.contributors(rows)
     cost = history.costs([version]).get(version)
-    return {
-        "privacy": cost and asdict(cost),
-        "package": row["package"],
-        "parameters": row["parameters"] or {},
-        "contributors": dict(list(shares.items())[:CONTRIBUTORS_MAX]),
-        "num_contributors": len(shares),
-    }
+    return stored.Origin(
+        privacy=asdict(cost) if cost else None,
+        package=row["package"],
+        parameters=row["parameters"] or {},
+        contributors=dict(list(shares.items())[:CONTRIBUTORS_MAX]),
+        num_contributors=len(shares),
+    )
 
 
 @router.get("/releases/{name}", dependencies=READ)
@@ -409,7 +408,7 @@ def _as_shadow(row: ReleaseVerdict) -> dict[str, Any]:
     if (paired := Paired.from_bytes(row.paired)) is None:
         return {"change": None}
     change = None if paired.has_failed else paired.share(paired.value - paired.active)
-    return {"change": change, "reports": paired.pairs if row.state == SHADOW else row.reports}
+    return {"change": change, "reports": paired.pairs if row.state == Phase.SHADOW else row.reports}
 
 
 def _recent(row: ReleaseVerdict) -> RecentShown | None:
@@ -426,7 +425,7 @@ def sign_release(
     """Give a release its publisher's signature, with which it begins, or waits for approval."""
     with plane.change(caller.name) as change:
         release = change.find(Release, name)
-        signed = _signed(release, body, is_shadow=release.origin.get("is_shadow", False))
+        signed = _signed(release, body, is_shadow=release.origin.is_shadow)
         rules.sign(change, release, signed, needs_approval=plane.needs_second_approval)
     return _story(plane, release)
 
@@ -492,7 +491,7 @@ def take_back_release(
 def _standing(transaction: Transaction, release: Release) -> dict[str, Any]:
     shown = verdicts.tally(transaction, release)
     silent = release.num_vehicles - sum(shown["vehicles"].values())
-    if release.state in (SHADOW, *OFFERED) and silent > 0:
+    if release.state in (Phase.SHADOW, *OFFERED) and silent > 0:
         shown["vehicles"] = {"offered": silent} | shown["vehicles"]
     return shown | {"field": status_of(release)}
 
@@ -500,25 +499,26 @@ def _standing(transaction: Transaction, release: Release) -> dict[str, Any]:
 def _story(plane: ControlPlane, release: Release) -> ReleaseStory:
     frame, origin = release.frame or release.shadow_frame, release.origin
     signed = None if frame is None else unpack_as(SignedRelease, frame)
-    current = origin.get("current") or {}
-    worse = list(worse_groups(origin["groups"], current.get("groups", {}), origin.get("headline")))
+    current = origin.current.groups if origin.current else {}
+    worse = list(worse_groups(origin.groups, current, origin.headline))
     with plane.database.read() as transaction:
-        is_open = release.state == "rolling_out"
+        is_open = release.state == Phase.ROLLING_OUT
         step = rules.next_step(transaction, release, plane.now()) if is_open else None
         fallback, is_bare = fallback_text(transaction, release)
         warnings = [
-            *origin.get("doubts", ()),
+            *origin.doubts,
             *cautions.of_groups(origin, worse),
             *cautions.warnings(transaction, release),
         ]
-        is_back = release.state == "taken_back" and release.tally is None
+        is_back = release.state == Phase.TAKEN_BACK and release.tally is None
         return ReleaseStory.of(
             release,
             publisher=None if signed is None else signed.publisher,
+            origin=release.origin_json,
             input=rules.input_of(release),
             waiting_for="" if step is None or step.ends_stage else step.reason,
             is_stalled=step is not None and step.is_stalled,
-            warnings=warnings + [fallback] * (is_bare and release.state in rules.UNDER_WAY),
+            warnings=warnings + [fallback] * (is_bare and release.state in UNDER_WAY),
             fallback=fallback,
             aftermath=aftermath(transaction, release) if is_back else "",
             shadow=shadows.status_of(transaction, release),

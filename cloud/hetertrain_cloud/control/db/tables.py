@@ -35,7 +35,9 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.orm import Session as Transaction
 from sqlalchemy.types import TypeDecorator
 
+from hetertrain.ota.lifecycle import Phase
 from hetertrain_cloud.control.db.json_values import mended
+from hetertrain_cloud.control.db.origin import Origin
 
 NAME_CHARACTERS_MAX = 64
 FIRST_DIGEST = "0" * 64
@@ -81,6 +83,18 @@ class MendedJson(TypeDecorator[Json]):
         """Read it ``mended``."""
         del dialect
         return mended(value)
+
+
+class PhaseText(TypeDecorator[Phase]):
+    """A release's phase, stored as its value."""
+
+    impl = String(24)
+    cache_ok = True
+
+    def process_result_value(self, value: str | None, dialect: Dialect) -> Phase | None:
+        """Read it as a ``Phase``."""
+        del dialect
+        return None if value is None else Phase(value)
 
 
 class Table(DeclarativeBase):
@@ -442,7 +456,7 @@ class Release(Table):
     watch: Mapped[str] = mapped_column(Text)
     reports_min: Mapped[int] = mapped_column()
     vehicles_min: Mapped[int] = mapped_column()
-    state: Mapped[str] = mapped_column(String(24))
+    state: Mapped[Phase] = mapped_column(PhaseText)
     state_at: Mapped[datetime] = mapped_column(UtcTime)
     reason: Mapped[str] = mapped_column(Text, default="")
     created_by: Mapped[str] = mapped_column(_NAME)
@@ -458,8 +472,8 @@ class Release(Table):
     """The same with the signature that allows a shadow."""
     facts: Mapped[list[str] | None] = mapped_column(JSON(none_as_null=True), deferred=True)
     """What the manifest's ``facts`` seals (``control.ota.facts``); None: it seals none."""
-    origin: Mapped[Json] = mapped_column(JSON)
-    """What the version was made of, as it was known when the release was created."""
+    origin_json: Mapped[Json] = mapped_column("origin", JSON)
+    """``origin`` as it is stored, for code that handles the whole document."""
     stages: Mapped[list[Any]] = mapped_column(JSON, default=list)
     """How each stage ended."""
     revision: Mapped[int] = mapped_column(default=1)
@@ -467,6 +481,15 @@ class Release(Table):
     """Set: it is retired, and these counts remain of its verdicts."""
     field: Mapped[Json | None] = mapped_column(JSON(none_as_null=True))
     """Its ``control.ota.field.FieldStatus``; None: it has none yet."""
+
+    @property
+    def origin(self) -> Origin:
+        """What the version was made of. This is a copy, so a change must be assigned."""
+        return Origin.model_validate(self.origin_json)
+
+    @origin.setter
+    def origin(self, origin: Origin) -> None:
+        self.origin_json = origin.as_json()
 
     @property
     def is_signed(self) -> bool:

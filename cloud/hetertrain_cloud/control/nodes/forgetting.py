@@ -93,10 +93,12 @@ def _erase_groups(transaction: Transaction, labels: set[str]) -> None:
     for row in transaction.scalars(select(VersionGroups)):
         row.groups = without(row.groups)
     for release in transaction.scalars(select(Release).order_by(Release.name).with_for_update()):
-        origin = release.origin | {"groups": without(release.origin.get("groups", {}))}
-        for key in filter(origin.get, ("current", "shadow")):
-            origin[key] = origin[key] | {"groups": without(origin[key]["groups"])}
-        release.origin = origin
+        origin = release.origin
+        if current := origin.current:
+            origin = origin.changed(current=current.changed(groups=without(current.groups)))
+        if shadow := origin.shadow:
+            origin = origin.changed(shadow=shadow | {"groups": without(shadow["groups"])})
+        release.origin = origin.changed(groups=without(origin.groups))
         release.facts = release.facts and facts.erase(release.facts, facts.GROUP, labels)
     field.forget_labels(transaction, labels)
 
@@ -115,7 +117,7 @@ def erase_mentions(transaction: Transaction, name: str) -> None:
         said_by_it = release.reason.partition(f"; {name}: ")
         reason = f"{said_by_it[0]}; {alias}: {ERASED}" if said_by_it[1] else release.reason
         release.reason = in_text(reason, name, alias)
-        release.origin = in_record(release.origin, name, alias)
+        release.origin_json = in_record(release.origin_json, name, alias)
         release.facts = release.facts and facts.erase(release.facts, facts.CONTRIBUTOR, {name})
         field.forget_vehicle(release, name)
     # A verdict still counts: else forgetting a vehicle could let a bad release go on.

@@ -8,14 +8,15 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.export import GRAPH
+from hetertrain.ota.lifecycle import ENDED, UNDER_WAY
 from hetertrain.ota.release import LACKS_SIGNAL, Manifest, WatchRule, is_portable_watch
-from hetertrain.ota.rollout import OFFERED, UNDISCLOSED, measured_vehicles
+from hetertrain.ota.rollout import UNDISCLOSED, measured_vehicles
 from hetertrain.signals.declaration import TARGET_METRICS, SignalInput
 from hetertrain.text import first_of
+from hetertrain_cloud.control.db.origin import Origin
 from hetertrain_cloud.control.db.problems import many
-from hetertrain_cloud.control.db.tables import Json, Release, ReleaseVerdict
+from hetertrain_cloud.control.db.tables import Release, ReleaseVerdict
 from hetertrain_cloud.control.ota.releases import (
-    UNDER_WAY,
     active_vehicles,
     earlier_records,
     eligible_labels,
@@ -33,8 +34,8 @@ UNREADABLE = (
 
 def warnings(transaction: Transaction, release: Release) -> list[str]:
     """Say where a release is less protected than its creator may think."""
-    found = [UNWATCHED] if not release.watch and release.state in (*UNDER_WAY, *OFFERED) else []
-    if release.state in (*UNDER_WAY, *OFFERED) and release.tally is None:
+    found = [UNWATCHED] if not release.watch and release.state not in ENDED else []
+    if release.state not in ENDED and release.tally is None:
         found += _beyond_job(transaction, release)
         if (declared := input_of(release)) is not None:
             found += _beyond_predictions(release, declared) + _held_back(transaction, release)
@@ -59,12 +60,12 @@ def warnings(transaction: Transaction, release: Release) -> list[str]:
     return found
 
 
-def of_groups(origin: Json, worse: Sequence[tuple[str, float, float]]) -> list[str]:
+def of_groups(origin: Origin, worse: Sequence[tuple[str, float, float]]) -> list[str]:
     """Name the groups that are ``worse`` than with the released model, given both values."""
-    if not worse:
+    if not (worse and origin.headline and origin.current):
         return []
     named = [f"{label} ({new:.4g} instead of {old:.4g})" for label, new, old in worse]
-    metric, other = origin["headline"]["name"], origin["current"]["release"]
+    metric, other = origin.headline.name, origin.current.release
     return [f"its {metric} is worse than that of {other} where {first_of(named, GROUPS_SHOWN)}"]
 
 
@@ -89,7 +90,7 @@ def _beyond_predictions(release: Release, declared: SignalInput) -> list[str]:
     if GRAPH not in Manifest.model_validate_json(release.manifest).files:
         return [f"it has no {GRAPH}, so hetertrain.predictions cannot run it"]
     reported = () if declared.target is None else TARGET_METRICS
-    if release.origin.get("is_shadow") and release.frame is None and not reported:
+    if release.origin.is_shadow and release.frame is None and not reported:
         return [
             "its task declares no target, so hetertrain.predictions does not run the shadow: the "
             "application must, through Released.shadow"
@@ -145,6 +146,6 @@ def _undisclosed(transaction: Transaction, release: Release, nodes: set[str]) ->
     query = select(ReleaseVerdict.node).where(ReleaseVerdict.state == UNDISCLOSED).distinct()
     if num := len(nodes.intersection(transaction.scalars(query))):
         return f"{num} of its {many(len(nodes), 'vehicle')} disclosed no verdict on a release"
-    if release.origin.get("privacy"):
+    if release.origin.privacy:
         return "vehicles that have pinned a key holder disclose no verdict without share_verdicts"
     return ""

@@ -7,15 +7,11 @@ from collections import Counter, defaultdict
 from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
+from hetertrain.ota.lifecycle import ENDED, Phase
 from hetertrain.ota.rollout import PRESENT, UNDISCLOSED
 from hetertrain_cloud.control.db.problems import many
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
-from hetertrain_cloud.control.ota.releases import (
-    IS_VEHICLE,
-    UNDER_WAY,
-    active_vehicles,
-    rollout_of,
-)
+from hetertrain_cloud.control.ota.releases import IS_VEHICLE, active_vehicles, rollout_of
 
 
 def fallback_text(transaction: Transaction, release: Release) -> tuple[str, bool]:
@@ -23,12 +19,12 @@ def fallback_text(transaction: Transaction, release: Release) -> tuple[str, bool
 
     The text is empty if the release has ended, or has no vehicles.
     """
-    if release.state not in (*UNDER_WAY, "complete") or release.tally is not None:
+    if release.state in ENDED or release.tally is not None:
         return "", False
     query = select(Release).where(
         Release.model == release.model,
         Release.number != release.number,
-        Release.state == "complete",
+        Release.state == Phase.COMPLETE,
         Release.tally.is_(None),
     )
     others = [rollout_of(row) for row in transaction.scalars(query.order_by(Release.number.desc()))]

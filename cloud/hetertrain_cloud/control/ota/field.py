@@ -18,8 +18,9 @@ from sqlalchemy import delete, select
 from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.ota.field_error import FieldVerdict, Window, judge_field, summarise
+from hetertrain.ota.lifecycle import ENDED, OFFERED, Phase
 from hetertrain.ota.release import WatchRule
-from hetertrain.ota.rollout import OFFERED, Fleet, Record, Rollout, fresh_windows, without_fallback
+from hetertrain.ota.rollout import Fleet, Record, Rollout, fresh_windows, without_fallback
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.fields import Body
 from hetertrain_cloud.control.db.tables import FieldSample, Release
@@ -75,7 +76,7 @@ class FieldStatus(GroupFigures):
 def status_of(release: Release) -> FieldStatus:
     """Return a release's stored status."""
     status = FieldStatus.model_validate(release.field or {}, strict=False)
-    if release.state in ("taken_back", "failed"):  # The leader may not have noticed yet.
+    if release.state in ENDED:  # The leader may not have noticed yet.
         return FieldStatus(state="ended", metric=status.metric, has_decayed=status.has_decayed)
     return status
 
@@ -116,7 +117,7 @@ def assess(
     rule = WatchRule.parse(rollout.watch) if rollout.watch else None
     reported = (name for each in records.values() for name in each.metrics)
     metric, sign = (rule.metric, rule.sign) if rule else (before.metric or next(reported, ""), "")
-    is_replaced = any(each.job == rollout.job and each.state == "complete" for each in later)
+    is_replaced = any(each.job == rollout.job and each.state == Phase.COMPLETE for each in later)
     own = without_fallback(rollout, later, fleet) if rollout.state in OFFERED else []
     if rollout.state not in OFFERED or (is_replaced and not own):
         return FieldStatus(state="ended", metric=metric, has_decayed=before.has_decayed)

@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.results.comparison import Gain, gain_between, gain_over
 from hetertrain.core.results.evaluation import Headline, Result
+from hetertrain.ota.lifecycle import UNDER_WAY, Phase
 from hetertrain_cloud.control.db.problems import ProblemError, conflict, time_text
 from hetertrain_cloud.control.db.tables import Job, Node, Release
 from hetertrain_cloud.control.ota import releases as rules
@@ -43,7 +44,7 @@ def check_none_under_way(plane: ControlPlane, job: Job, model: str | None = None
     """
     with plane.database.read() as transaction:
         for release in line_of(transaction, model or job.name):
-            if release.state not in rules.UNDER_WAY:
+            if release.state not in UNDER_WAY:
                 continue
             if why := _why_stuck(transaction, release, plane.now()):
                 raise conflict("release_stuck", f"{release.name} {why}, or take it back")
@@ -52,9 +53,9 @@ def check_none_under_way(plane: ControlPlane, job: Job, model: str | None = None
 
 
 def _why_stuck(transaction: Transaction, release: Release, now: datetime) -> str:
-    if release.state == "unsigned" and now - release.state_at > UNSIGNED:
+    if release.state == Phase.UNSIGNED and now - release.state_at > UNSIGNED:
         return f"was never signed: run hetertrain release sign {release.name}"
-    if release.state == "rolling_out":
+    if release.state == Phase.ROLLING_OUT:
         step = rules.next_step(transaction, release, now)
         return f"is stalled ({step.reason}): see to its vehicles" if step.is_stalled else ""
     return ""
@@ -90,7 +91,7 @@ def check_better(
         text = f"the best version, {version}, is released already, as {covering[0].name}"
         raise conflict("already_released", text)
     last = next((each for each in releases if each.version == version), None)
-    if last is not None and last.state == "failed" and not wanted.other_interface:
+    if last is not None and last.state == Phase.FAILED and not wanted.other_interface:
         text = f"version {version} could not be exported for {last.name}: {last.reason}"
         raise conflict("export_failed", text)
     _check_take_backs([each for each in line if each in releases], labels)
@@ -127,16 +128,16 @@ def _against_other_job(
     0's weights than the release does, and the data may have changed since the release's figure.
     """
     name, found = headline.name, list[tuple[Gain, str]]()
-    signed, record = release.origin.get("evaluation") or {}, evidence.record
-    old = signed.get("figures", {}).get(name)
-    if old and record and name in release.origin["metrics"] and not old.get("private"):
+    signed, record = release.origin.evaluation, evidence.record
+    old = signed.figures.get(name) if signed else None
+    if signed and old and record and name in release.origin.metrics and not old.private:
         new = record.summary.figures[name]
-        basis = signed["source"], old["nodes"], old["examples"]
+        basis = signed.source, old.nodes, old.examples
         if basis == (record.source, new.nodes, new.examples) and not job.specification.get(
             "privacy"
         ):
-            gain = Gain(gain_between(headline, new.mean, old["mean"]), new.nodes)
-            basis_text = f"by that release's own figure ({old['basis']})"
+            gain = Gain(gain_between(headline, new.mean, old.mean), new.nodes)
+            basis_text = f"by that release's own figure ({old.basis})"
             found.append((gain, verdict_text(name, gain, release.name, basis_text)))
     if stands_for(job, release):
         try:
@@ -169,7 +170,7 @@ def _check_take_backs(releases: Sequence[Release], labels: Mapping[str, str]) ->
     Each new best version would otherwise be downloaded by the fleet, and fail in the same way.
     """
     signed = [each for each in releases if each.is_signed and each.labels == labels]
-    back = [each for each in signed[:TAKE_BACKS_MAX] if each.state == "taken_back"]
+    back = [each for each in signed[:TAKE_BACKS_MAX] if each.state == Phase.TAKEN_BACK]
     if len(back) == TAKE_BACKS_MAX:
         names = " and ".join(each.name for each in reversed(back))
         text = f"{names} were taken back: remove the cause, and release once without --if-better"
@@ -216,7 +217,7 @@ def _gain(
     waited_seconds = now - max(release.state_at.timestamp(), _made_at(history, version))
     if comparison is None or ours is None or theirs is None:
         raise _not_compared(job, pair, waited_seconds)
-    if theirs.digest != release.origin["digest"] and not stands_for(job, release):
+    if theirs.digest != release.origin.digest and not stands_for(job, release):
         text = f"the job no longer has the exact model of {release.name}. {BY_HAND}"
         raise conflict("not_comparable", text)
     if (age := now - comparison.at) > STALE_SECONDS:

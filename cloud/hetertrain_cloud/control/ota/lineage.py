@@ -17,8 +17,8 @@ from hetertrain.core.layout import Role
 from hetertrain.errors import HetertrainError, StoreError
 from hetertrain.export import WEIGHTS
 from hetertrain.logging import get_logger
+from hetertrain.ota.lifecycle import OFFERED
 from hetertrain.ota.release import Manifest
-from hetertrain.ota.rollout import OFFERED
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.store.file_store import FileStore
 

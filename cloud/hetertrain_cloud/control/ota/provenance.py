@@ -26,8 +26,8 @@ def facts_of(plane: ControlPlane, job: Job, name: str) -> Facts:
         release = transaction.get_one(Release, name)
     origin, history = release.origin, plane.history(job.name)
     code = code_at(history, release.version).code
-    package = plane.files.fetch(origin["package"]) if origin["package"] else None
-    shares, counted = origin["contributors"], None
+    package = plane.files.fetch(origin.package) if origin.package else None
+    shares, counted = origin.contributors, None
     if not job.specification.get("privacy"):
         records = (
             each for each in code_records(history) if each.code.generation == code.generation
@@ -41,12 +41,16 @@ def facts_of(plane: ControlPlane, job: Job, name: str) -> Facts:
         "task": job.task_of(code.number),
         "code": package and PackageFile.read(package).archive_digest,
         "counted": counted,
-        **{key: origin.get(key) for key in ("digest", "parameters", "parent", "data", "privacy")},
+        "digest": origin.digest,
+        "parameters": origin.parameters,
+        "parent": origin.parent,
+        "data": origin.data,
+        "privacy": origin.privacy,
     }
     # A group's problems name vehicles, which could then not be erased.
     groups = {
         label: {key: value for key, value in group.items() if key != "problems"}
-        for label, group in origin["groups"].items()
+        for label, group in origin.groups.items()
     }
     return {ABOUT: about, GROUP: groups, CONTRIBUTOR: shares}
 

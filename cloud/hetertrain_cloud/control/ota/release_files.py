@@ -15,11 +15,13 @@ from sqlalchemy.exc import SQLAlchemyError
 from hetertrain.errors import HetertrainError, TaskError
 from hetertrain.export import WEIGHTS
 from hetertrain.logging import get_logger
+from hetertrain.ota.lifecycle import Phase
 from hetertrain.ota.release import Basis, Manifest, NoisyBasis, ReleaseFile
 from hetertrain.ota.task_process import export_task
 from hetertrain.ota.ways import Way
 from hetertrain.signals.declaration import SignalInput
 from hetertrain.text import first_of
+from hetertrain_cloud.control.db.origin import Figure
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job, Json, Release, number_after
 from hetertrain_cloud.control.ota import facts
@@ -36,14 +38,12 @@ from hetertrain_cloud.control.training.models import model_file
 from hetertrain_cloud.store.code_record import code_at
 from hetertrain_cloud.store.file_store import FileStore, FolderStore
 
-EARLIER = {"complete": 5, "taken_back": 1}
+EARLIER = {Phase.COMPLETE: 5, Phase.TAKEN_BACK: 1}
 """By state, the releases to which a new one has differences: vehicles may have missed some."""
 CODE = "code"
 Packed = list[Way]
 ATTEMPTS_MAX = 2
 """When memory runs out, a container's processes are all killed, the control plane too."""
-_EXPORTERS = "exporters"
-"""In a release's origin: the control planes that began its export, and were not heard of again."""
 SIGNAL_SECONDS = 0.5
 """A signal to all our processes may end the export this long before the control plane stops."""
 
@@ -60,7 +60,9 @@ class _Told:
 def export_next(plane: ControlPlane) -> bool:
     """Export the release that has waited longest, in seconds to minutes; False: none waits."""
     with plane.database.read() as transaction:
-        waiting = select(Release).where(Release.state == "exporting").order_by(Release.created_at)
+        waiting = (
+            select(Release).where(Release.state == Phase.EXPORTING).order_by(Release.created_at)
+        )
         release = transaction.scalars(waiting).first()
         if release is None:
             return False
@@ -86,7 +88,7 @@ def _begin_attempt(plane: ControlPlane, name: str) -> bool:
     """Record an attempt, or fail the release after too many; return whether to export."""
     with plane.change("exporter") as change:
         release = change.find(Release, name)
-        if release.state != "exporting" or plane.stopping.is_set():
+        if release.state != Phase.EXPORTING or plane.stopping.is_set():
             return False
         lost = _other_exporters(plane, release)
         if len(lost) >= ATTEMPTS_MAX:
@@ -96,20 +98,20 @@ def _begin_attempt(plane: ControlPlane, name: str) -> bool:
             )
             end_export(change, name, "", (), failure)
             return False
-        release.origin = release.origin | {_EXPORTERS: [*lost, plane.leadership.name]}
+        release.origin = release.origin.changed(exporters=[*lost, plane.leadership.name])
     return True
 
 
 def withdraw_attempts(plane: ControlPlane) -> None:
     """Record that no export has killed this control plane; it need not lead any more."""
     with plane.database.begin() as transaction:
-        waiting = select(Release).where(Release.state == "exporting").order_by(Release.name)
+        waiting = select(Release).where(Release.state == Phase.EXPORTING).order_by(Release.name)
         for release in transaction.scalars(waiting.with_for_update()):
-            release.origin = release.origin | {_EXPORTERS: _other_exporters(plane, release)}
+            release.origin = release.origin.changed(exporters=_other_exporters(plane, release))
 
 
 def _other_exporters(plane: ControlPlane, release: Release) -> list[str]:
-    return [name for name in release.origin.get(_EXPORTERS, ()) if name != plane.leadership.name]
+    return [name for name in release.origin.exporters if name != plane.leadership.name]
 
 
 def _attempt(
@@ -131,6 +133,8 @@ def _attempt(
         serial = Manifest.model_validate_json(last).serial if last else 0
         made_of = facts_of(plane, job, release.name)
         sealed, code = facts.seal(made_of), made_of[facts.ABOUT]["code"]
+        origin = release.origin
+        figures = origin.evaluation.figures if origin.evaluation else {}
         manifest = Manifest(
             job=release.model,
             trained_by=release.job if release.job != release.model else "",
@@ -141,16 +145,11 @@ def _attempt(
             files=packing.files,
             watch=release.watch,
             reports=release.reports_min,
-            metrics=release.origin["metrics"],
-            basis={
-                name: _basis(figure)
-                for name, figure in (release.origin.get("evaluation") or {})
-                .get("figures", {})
-                .items()
-            },
-            headline=release.origin.get("headline"),
-            caveat=release.origin.get("caveat", ""),
-            parameters=release.origin["parameters"],
+            metrics=origin.metrics,
+            basis={name: _basis(figure) for name, figure in figures.items()},
+            headline=origin.headline.as_json() if origin.headline else None,
+            caveat=origin.caveat,
+            parameters=origin.parameters,
             input=told.input,
             runtime=told.runtime,
         ).text()
@@ -187,10 +186,10 @@ def _check_interface(
         if not (found := [*of_signals, *file_differences(exported, manifest, plane.files)]):
             continue
         text = f"its interface differs from that of {old.name}: {first_of(found, 4)}"
-        if of_signals and release.origin.get("is_shadow"):
+        if of_signals and release.origin.is_shadow:
             advice = "A shadow must run on the same windows, so leave out --shadow"
             raise conflict("other_interface", f"{text}. {advice}")
-        if old.job != release.job and not release.origin.get("other_interface"):
+        if old.job != release.job and not release.origin.other_interface:
             advice = "If applications can run both, give --other-interface"
             raise conflict("other_interface", f"{text}. {advice}")
         warnings.append(text)
@@ -207,16 +206,16 @@ def _remedy(plane: ControlPlane, job: Job, version: int) -> str:
     )
 
 
-def _basis(figure: Json) -> Basis:
-    basis = Basis(nodes=figure["nodes"], examples=figure["examples"], text=figure["basis"])
-    if (private := figure.get("private")) is None:
+def _basis(figure: Figure) -> Basis:
+    basis = Basis(nodes=figure.nodes, examples=figure.examples, text=figure.basis)
+    if (private := figure.private) is None:
         return basis
-    mean = private["mean"]
+    mean = private.mean
     return NoisyBasis(
         **dict(basis),
-        interval=(mean["low"], mean["high"]),
-        bounds=(private["low"], private["high"]),
-        is_swamped=mean["is_swamped"],
+        interval=(mean.low, mean.high),
+        bounds=(private.low, private.high),
+        is_swamped=mean.is_swamped,
     )
 
 
@@ -232,7 +231,7 @@ def _export(
     """
     weights = model_file(plane.models(job.name), release.version)
     task = job.task_of(code_at(plane.history(job.name), release.version).code.number)
-    package = release.origin["package"]
+    package = release.origin.package
     if task is None:
         (folder / "exported").mkdir()  # ``Packing`` works beside it.
         shutil.copyfile(weights, folder / "exported" / WEIGHTS)
@@ -247,14 +246,14 @@ def _export(
     # release has them.
     origin = release.origin
     by_default = "nodes" if job.specification.get("initial_model") else "cloud"
-    is_on_nodes = (origin.get("evaluation") or {}).get("source", by_default) == "nodes"
-    is_private = bool((origin.get("evaluation") or {}).get("question"))
-    refuses = is_on_nodes and not is_private and not origin.get("without_metrics")
+    is_on_nodes = (origin.evaluation.source if origin.evaluation else by_default) == "nodes"
+    is_private = bool(origin.evaluation and origin.evaluation.question)
+    refuses = is_on_nodes and not is_private and not origin.without_metrics
     return export_task(
         code,
         folder / "scratch",
         task,
-        origin["parameters"],
+        origin.parameters,
         weights,
         refuses_personal=refuses,
         on_input=partial(setattr, told, "input"),

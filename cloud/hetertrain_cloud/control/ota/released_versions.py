@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from sqlalchemy import select
 from sqlalchemy.orm import Session as Transaction
 
-from hetertrain.ota.rollout import OFFERED
+from hetertrain.ota.lifecycle import ENDED, OFFERED, Phase
 from hetertrain_cloud.control.db.database import Database
 from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.ota.field import decayed_jobs
@@ -59,7 +59,7 @@ def in_use(releases: Sequence[Release], labels: Mapping[str, str] | None = None)
         if any(wanted.get(key, value) != value for key, value in release.labels.items()):
             continue
         reached = (wanted | release.labels).items()
-        later = (new for new in found if new.state == "complete" and new.model == release.model)
+        later = (new for new in found if new.state == Phase.COMPLETE and new.model == release.model)
         if not any(new.labels.items() <= reached for new in later):
             found.append(release)
     return found
@@ -74,7 +74,7 @@ def taken_back(releases: Sequence[Release]) -> dict[int, Release]:
         releases: those of one job, the newest first.
     """
     newest = {each.version: each for each in releases[::-1] if each.is_signed}
-    return {version: each for version, each in newest.items() if each.state == "taken_back"}
+    return {version: each for version, each in newest.items() if each.state == Phase.TAKEN_BACK}
 
 
 def taken_back_versions(database: Database, job: Job) -> set[int]:
@@ -86,7 +86,7 @@ def taken_back_versions(database: Database, job: Job) -> set[int]:
 def released_versions(transaction: Transaction, job: Job) -> ReleasedVersions:
     """Return what a job's aggregator must know of its releases."""
     releases = releases_of(transaction, job)
-    alive = (r for r in releases if r.state not in ("taken_back", "failed") and r.tally is None)
+    alive = (r for r in releases if r.state not in ENDED and r.tally is None)
     decayed_at = decayed_jobs(transaction).get(job.name)
     used, parent = [each.version for each in in_use_of(transaction, releases)], parent_of(job)
     if parent is not None:  # Version 0 is then compared in place of the release that it came from.

@@ -1,13 +1,7 @@
 """Releases: versions of jobs' models on their way to work in vehicles, stage by stage.
 
-::
-
-    exporting -> unsigned -> [waiting_for_approval] -> rolling_out -> complete
-        '-> failed                ^       '-> shadow        '-----------'-> taken_back
-                                  '-------------'
-
-A shadow is signed and approved twice: to run beside the active model, and for its promotion.
-Here are the changes that people make. From ``rolling_out`` on, ``ota.rollout`` decides.
+``ota.lifecycle`` lists their phases. Here are the changes that people make.
+From ``rolling_out`` on, ``ota.rollout`` decides.
 """
 
 from __future__ import annotations
@@ -25,33 +19,20 @@ from sqlalchemy.orm import Session as Transaction
 
 from hetertrain.core.frames import pack
 from hetertrain.moved import forward_names
+from hetertrain.ota.lifecycle import ENDED, UNDER_WAY, Cause, Phase, after
 from hetertrain.ota.messages import Release as SignedRelease
-from hetertrain.ota.release import (
-    SHADOW,
-    WATCH_CHARACTERS_MAX,
-    Manifest,
-    portable_watch,
-)
-from hetertrain.ota.rollout import (
-    OFFERED,
-    Fleet,
-    Record,
-    Rollout,
-    Step,
-    fill_stage,
-    measured_vehicles,
-    step,
-)
+from hetertrain.ota.release import WATCH_CHARACTERS_MAX, Manifest, portable_watch
+from hetertrain.ota.rollout import Fleet, Record, Rollout, Step, fill_stage, measured_vehicles, step
 from hetertrain.signals.declaration import SignalInput
 from hetertrain_cloud.control.db.audit import Change
 from hetertrain_cloud.control.db.fields import Body, Labels, Name
+from hetertrain_cloud.control.db.origin import Origin, Promotion
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job, Json, Node, Release, ReleaseVerdict
 from hetertrain_cloud.control.ota import verdicts
 from hetertrain_cloud.control.training.groups import valid_worst
 
 LATER_SHARES = (0.25, 1.0)
-UNDER_WAY = ("exporting", "unsigned", "waiting_for_approval", SHADOW, "rolling_out")
 IS_VEHICLE = (Node.state == "active") & (Node.role == "vehicle")
 
 
@@ -123,7 +104,7 @@ class NewRelease(Body):
     )
 
 
-def create(change: Change, wanted: NewRelease, version: int, origin: Json) -> Release:
+def create(change: Change, wanted: NewRelease, version: int, origin: Origin) -> Release:
     """Add a release, which is exported next.
 
     Raises:
@@ -133,7 +114,7 @@ def create(change: Change, wanted: NewRelease, version: int, origin: Json) -> Re
     mine = Release.model == model
     query = select(Release).where(mine, Release.state.in_(UNDER_WAY))
     if other := change.transaction.scalars(query).first():
-        remedy = "promote it" if other.state == SHADOW else "wait for it to finish"
+        remedy = "promote it" if other.state == Phase.SHADOW else "wait for it to finish"
         raise conflict("release_under_way", f"{other.name} is under way: {remedy}, or take it back")
     number = 1 + (change.transaction.scalar(select(func.max(Release.number)).where(mine)) or 0)
     release = Release(
@@ -147,7 +128,7 @@ def create(change: Change, wanted: NewRelease, version: int, origin: Json) -> Re
         watch=wanted.watch,
         reports_min=wanted.reports,
         vehicles_min=wanted.vehicles,
-        state="exporting",
+        state=Phase.EXPORTING,
         state_at=change.now,
         created_by=change.actor,
         created_at=change.now,
@@ -193,15 +174,14 @@ def end_export(
     manifest seals. The export adds the digest of the ``code``, and its ``doubts``, to the origin.
     """
     release = change.find(Release, name)
-    if release.state != "exporting":
+    if release.state != Phase.EXPORTING:
         return  # It was taken back meanwhile.
     with change.to(release, "release_failed" if failure else "release_exported"):
         release.manifest, release.packed = manifest, [list(each) for each in packed]
-        doubts = [*release.origin.get("doubts", ()), *doubts]
-        found = {"downloads": list(downloads), "code": code, "doubts": doubts}
-        release.origin = release.origin | found
+        doubts = [*release.origin.doubts, *doubts]
+        release.origin = release.origin.changed(downloads=downloads, code=code, doubts=doubts)
         release.facts = facts
-        _set_state(change, release, "failed" if failure else "unsigned", failure)
+        _transition(change, release, Cause.EXPORT_FAILED if failure else Cause.EXPORTED, failure)
 
 
 def sign(change: Change, release: Release, signed: SignedRelease, *, needs_approval: bool) -> None:
@@ -210,10 +190,10 @@ def sign(change: Change, release: Release, signed: SignedRelease, *, needs_appro
     Raises:
         ProblemError: 409, it is not to be signed now.
     """
-    if release.state != "unsigned":
+    if release.state != Phase.UNSIGNED:
         raise conflict("release_not_unsigned", f"{release.name} is {release.state}")
     with change.to(release, "release_signed", publisher=signed.publisher):
-        if release.origin.get("is_shadow"):
+        if release.origin.is_shadow:
             release.shadow_frame = pack(signed)
         else:
             release.frame = pack(signed)
@@ -242,16 +222,16 @@ def promote(
     Raises:
         ProblemError: 409, it is no shadow.
     """
-    if release.state != SHADOW:
+    if release.state != Phase.SHADOW:
         raise conflict("release_not_shadow", f"{release.name} is {release.state}, and no shadow")
     with change.to(release, "release_promoted", publisher=signed.publisher):
-        promotion = {
-            "by": change.actor,
-            "at": change.now.isoformat(),
-            "shadow_approved_by": release.approved_by,
-            "share": release.shares[0] if share is None else share,
-        }
-        release.origin = release.origin | {"promotion": promotion, "shadow": comparison}
+        promotion = Promotion(
+            by=change.actor,
+            at=change.now.isoformat(),
+            shadow_approved_by=release.approved_by,
+            share=release.shares[0] if share is None else share,
+        )
+        release.origin = release.origin.changed(promotion=promotion, shadow=comparison)
         release.frame, release.approved_by = pack(signed), None
         _begin(change, release, needs_approval=needs_approval)
 
@@ -262,10 +242,10 @@ def approve(change: Change, release: Release) -> None:
     Raises:
         ProblemError: 409, it waits for no approval, or for another person's.
     """
-    if release.state != "waiting_for_approval":
+    if release.state != Phase.WAITING_FOR_APPROVAL:
         raise conflict("release_not_waiting", f"{release.name} is not awaiting approval")
-    promotion = release.origin.get("promotion")
-    if change.actor == (promotion["by"] if promotion else release.created_by):
+    promotion = release.origin.promotion
+    if change.actor == (promotion.by if promotion else release.created_by):
         done = "promoted" if promotion else "created"
         text = f"{change.actor} has {done} {release.name}: somebody else must approve it"
         raise conflict("same_person", text)
@@ -280,25 +260,29 @@ def take_back(change: Change, release: Release, reason: str) -> None:
     Raises:
         ProblemError: 409, it has ended.
     """
-    if release.state not in (*UNDER_WAY, *OFFERED):
+    if release.state in ENDED:
         raise conflict("release_ended", f"{release.name} is {release.state}")
     with change.to(release, "release_taken_back"):
-        _set_state(change, release, "taken_back", reason)
+        _transition(change, release, Cause.TAKEN_BACK, reason)
 
 
-def _set_state(change: Change, release: Release, state: str, reason: str = "") -> None:
-    release.state, release.state_at, release.reason = state, change.now, reason
+def _transition(change: Change, release: Release, cause: Cause, reason: str = "") -> None:
+    """Take a transition. Nothing else changes a release's phase."""
+    release.state = after(release.state, cause)
+    release.state_at, release.reason = change.now, reason
 
 
 def _begin(change: Change, release: Release, *, needs_approval: bool = False) -> None:
     if needs_approval:
-        _set_state(change, release, "waiting_for_approval")
+        _transition(change, release, Cause.APPROVAL_REQUESTED)
         return
-    if promotion := release.origin.get("promotion"):
+    if promotion := release.origin.promotion:
         # The shadow may have reached more vehicles than the first stage has.
-        release.shares, release.place_max = _shares(promotion["share"]), -1
+        release.shares, release.place_max = _shares(promotion.share), -1
     _place(release, fill_stage(rollout_of(release), active_vehicles(change.transaction)))
-    _set_state(change, release, SHADOW if release.frame is None else "rolling_out")
+    _transition(
+        change, release, Cause.SHADOW_BEGUN if release.frame is None else Cause.ROLLOUT_BEGUN
+    )
 
 
 def _place(release: Release, rollout: Rollout) -> None:
@@ -314,7 +298,7 @@ def active_vehicles(transaction: Transaction) -> Fleet:
 
 def rollout_of(release: Release) -> Rollout:
     """Return a release as the state machine knows it."""
-    awaits_promotion = release.state == "waiting_for_approval" and "promotion" in release.origin
+    awaits_promotion = release.state == Phase.WAITING_FOR_APPROVAL and release.origin.promotion
     judged = (each["good"] + each["worse"] - each.get("unchecked", 0) for each in release.stages)
     return Rollout(
         name=release.name,
@@ -324,7 +308,7 @@ def rollout_of(release: Release) -> Rollout:
         labels=release.labels,
         shares=release.shares,
         vehicles_min=release.vehicles_min,
-        state=SHADOW if awaits_promotion else release.state,
+        state=Phase.SHADOW if awaits_promotion else release.state,
         since=release.state_at.timestamp(),
         stage=release.stage,
         place_max=release.place_max,
@@ -368,12 +352,13 @@ def apply(change: Change, release: Release, decided: Step) -> None:
     ended = {"share": release.shares[release.stage], "num_vehicles": release.num_vehicles}
     at = {"ended_at": change.now.isoformat()}
     release.stages = [*release.stages, ended | at | verdicts.tally(change.transaction, release)]
-    if decided.rollout.state == "taken_back":
+    if decided.rollout.state == Phase.TAKEN_BACK:
         take_back(change, release, decided.reason.replace("\0", " "))
         return
     with change.to(release, "release_advanced"):
         _place(release, decided.rollout)
-        _set_state(change, release, decided.rollout.state)
+        is_last = decided.rollout.state == Phase.COMPLETE
+        _transition(change, release, Cause.LAST_STAGE_ENDED if is_last else Cause.STAGE_ENDED)
 
 
 def input_of(release: Release) -> SignalInput | None:
@@ -389,8 +374,8 @@ def files_in_use(releases: Iterable[Release]) -> set[str]:
     return {
         file
         for release in releases
-        if release.state in (*UNDER_WAY, *OFFERED) and release.tally is None
-        for each in (*release.packed, [release.origin.get("package")])
+        if release.state not in ENDED and release.tally is None
+        for each in (*release.packed, [release.origin.package])
         for file in each
         if file is not None
     }

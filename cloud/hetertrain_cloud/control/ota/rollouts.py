@@ -13,7 +13,7 @@ from math import inf
 from sqlalchemy import delete, select
 
 from hetertrain.ota import rollout as machine
-from hetertrain.ota.release import SHADOW
+from hetertrain.ota.lifecycle import OFFERED, Phase
 from hetertrain.ota.release_order import VehicleOrder, frames_of, order_for
 from hetertrain.ota.rollout import Labels, Record, Rollout
 from hetertrain_cloud.control.db.tables import Node, Release, ReleaseVerdict
@@ -23,7 +23,7 @@ from hetertrain_cloud.control.plane import BATCH, ControlPlane
 ACTOR = "control plane"
 _FOR_USE, _AS_SHADOW = Release.frame.is_not(None), Release.shadow_frame.is_not(None)
 IS_SIGNED = (
-    (_FOR_USE | _AS_SHADOW) & Release.state.in_((SHADOW, *machine.OFFERED, "taken_back"))
+    (_FOR_USE | _AS_SHADOW) & Release.state.in_((Phase.SHADOW, *OFFERED, Phase.TAKEN_BACK))
 ) | (_FOR_USE & _AS_SHADOW)
 """A shadow keeps running while its promotion waits for approval."""
 ASSESS_SECONDS = 600.0
@@ -105,7 +105,7 @@ class Rollouts:
             return
         for place, rollout in enumerate(newest_first):
             before = self._fields[rollout.name]
-            if not rollout.is_retired and rollout.state != SHADOW:
+            if not rollout.is_retired and rollout.state != Phase.SHADOW:
                 later, own = newest_first[:place], records[rollout.digest]
                 self._keep(rollout, field.assess(rollout, later, fleet(), own, before, now))
         self._assessed_at, self._has_news, self._why_kept = now.timestamp(), False, {}
@@ -120,7 +120,7 @@ class Rollouts:
         self, rollout: Rollout, fleet: Callable[[], machine.Fleet], records: Mapping[str, Record]
     ) -> None:
         status = self._fields[rollout.name]
-        is_doubtful = status.state == "uncertain" and rollout.state == "complete"
+        is_doubtful = status.state == "uncertain" and rollout.state == Phase.COMPLETE
         has_decayed = status.has_decayed or is_doubtful
 
         def why_keep() -> str:
@@ -131,7 +131,7 @@ class Rollouts:
                 self._why_kept[rollout.name] = why
             return self._why_kept[rollout.name]
 
-        vehicles = fleet() if rollout.state in (SHADOW, "rolling_out") else {}
+        vehicles = fleet() if rollout.state in (Phase.SHADOW, Phase.ROLLING_OUT) else {}
         measured = machine.measured_vehicles(rollout, self._earlier(rollout)) if vehicles else ()
         now = self._plane.now().timestamp()
         step = machine.step(rollout, vehicles, records, now, why_keep, measured)

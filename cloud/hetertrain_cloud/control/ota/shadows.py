@@ -52,7 +52,7 @@ class ShadowStatus(DifferenceShown):
 
 def status_of(transaction: Transaction, release: Release) -> ShadowStatus | None:
     """Return a release's comparison; None if it has never been a shadow."""
-    if (kept := release.origin.get("shadow")) is not None:
+    if (kept := release.origin.shadow) is not None:
         return ShadowStatus.model_validate(kept)
     if release.shadow_frame is None:
         return None
@@ -65,9 +65,9 @@ def status_of(transaction: Transaction, release: Release) -> ShadowStatus | None
     else:  # Applications may differ in their first metric; a gateway names none.
         metric = next((name for row in rows for name in row.metrics), "")
         rows = [row for row in rows if next(iter(row.metrics), metric) == metric]
-        worse, headline = int(denotes_error(metric)), release.origin.get("headline")
-        if headline and headline["name"] == metric:
-            worse = -1 if headline["direction"] == "max" else 1
+        worse, headline = int(denotes_error(metric)), release.origin.headline
+        if headline and headline.name == metric:
+            worse = -1 if headline.direction == "max" else 1
     found = {row.node: paired for row in rows if (paired := Paired.from_bytes(row.paired))}
     groups = {label: _shown(own, worse) for label, own in by_label(found, fleet).items()}
     return ShadowStatus(**dict(_shown(found.values(), worse)), metric=metric, groups=groups)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from sqlalchemy import select
 
 from hetertrain.text import suggestion
+from hetertrain_cloud.control.db.origin import Current
 from hetertrain_cloud.control.db.problems import conflict
-from hetertrain_cloud.control.db.tables import Job, Json, Release
+from hetertrain_cloud.control.db.tables import Job, Release
 from hetertrain_cloud.control.ota.lineage import line_of, parent_of, successor_advice
 from hetertrain_cloud.control.ota.released_versions import in_use, releases_of, stands_for
 from hetertrain_cloud.control.ota.releases import NewRelease, labels_for
@@ -17,7 +18,7 @@ from hetertrain_cloud.store.code_record import code_at
 
 def succession_of(
     plane: ControlPlane, job: Job, wanted: NewRelease, version: int
-) -> tuple[Json, list[str]]:
+) -> tuple[Current | None, str | None, list[str]]:
     """Return ``current`` and ``parent`` for a new release's origin, and warnings about its name.
 
     ``current`` has the replaced model's newest results by label, if the job evaluates that model.
@@ -37,21 +38,21 @@ def succession_of(
     warnings = [] if replaced else successor_advice(job.name, parent, model)
     if model != job.name and model not in names:
         warnings.append(f"it is the first release under the name {model}{suggestion(model, names)}")
-    origin: Json = {"current": None, "parent": parent and parent["release"]}
+    parent_name = parent["release"] if parent else None
     if replaced is None:
         if wanted.shadow:
             text = f"a shadow runs beside a release of the same name, and {model} has none in use"
             raise conflict(
                 "nothing_to_shadow", f"{text}: name one with --as, or leave out --shadow"
             )
-        return origin, warnings
+        return None, parent_name, warnings
     if replaced.job != job.name and any(each in own and each.is_signed for each in line):
         warnings.append(f"it replaces {replaced.name}, which the job {replaced.job} has trained")
     rival = replaced.version if replaced in own else 0 if stands_for(job, replaced) else None
     groups = {} if rival is None else read_groups(plane.database, history, job.name, rival)
     if not any(each["metrics"] for each in groups.values()):
-        groups = replaced.origin["groups"]
+        groups = replaced.origin.groups
     elif replaced not in own:  # Changed code may make other use of version 0's weights.
-        signed = replaced.origin["groups"].items()
+        signed = replaced.origin.groups.items()
         groups |= {n: g for n, g in signed if n in groups and g.get("basis") == groups[n]["basis"]}
-    return origin | {"current": {"release": replaced.name, "groups": groups}}, warnings
+    return Current(release=replaced.name, groups=groups), parent_name, warnings

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -20,6 +20,7 @@ from hetertrain.core.results.sample import place_of
 from hetertrain.core.rules.comparison import Comparison, holds, split_ending
 from hetertrain.ota.release import WatchRule
 from hetertrain_cloud.control.db.database import Database
+from hetertrain_cloud.control.db.origin import Headline
 from hetertrain_cloud.control.db.problems import conflict
 from hetertrain_cloud.control.db.tables import Job, Node, VersionGroups
 from hetertrain_cloud.store.history import JobHistory
@@ -114,14 +115,14 @@ def valid_worst(rule: str) -> str:
 
 
 def worse_groups(
-    groups: Groups, current: Groups, headline: Mapping[str, Any] | None
+    groups: Groups, current: Groups, headline: Headline | None
 ) -> Iterator[tuple[str, float, float]]:
     """Yield each label whose headline metric is worse than in ``current``, with both values. A
     difference that four significant digits do not show is none.
     """
     if headline is None:
         return
-    name, sign = headline["name"], -1 if headline["direction"] == "max" else 1
+    name, sign = headline.name, -1 if headline.direction == "max" else 1
     for label, group in groups.items():
         new, old = group["metrics"].get(name), _value(current, label, name)
         if None not in (new, old) and sign * (new - old) > 0 and f"{new:.4g}" != f"{old:.4g}":

@@ -161,7 +161,7 @@ def test_a_forgotten_vehicle_is_only_where_the_manual_says(bench):
     assert client.post("/api/v1/jobs/fleet/exclude", json={"nodes": [CAR]}).is_success
     with plane.change("test") as change:
         release, group = change.find(Release, "slope-1"), {"nodes": 1, "problems": {CAR: WORDS}}
-        release.origin = release.origin | {
+        release.origin_json = release.origin_json | {
             "contributors": {CAR: 0.5, "car-0": 0.5},
             "groups": {f"owner={OWNER}": group, "region=north": group},
             "doubts": [f"{CAR} dominates the mean"],
@@ -200,7 +200,7 @@ def test_a_forgotten_vehicle_is_only_where_the_manual_says(bench):
     with plane.database.read() as transaction:
         assert enrolment.locked_out(transaction) == [CAR]
         assert len(enrolment.revoked_certificates(transaction, plane.now())) == 1
-        assert list(transaction.get(Release, "slope-1").origin["groups"]) == ["region=north"]
+        assert list(transaction.get(Release, "slope-1").origin.groups) == ["region=north"]
     cloud.rollouts.reload()
     cloud.say(1, 0, state="taken_back", is_good=False)
     cloud.rollouts.advance()

@@ -173,7 +173,7 @@ def test_the_command_and_the_page_say_what_they_leave_out(cloud, monkeypatch, ca
     assert "2 of 4 samples" in run_command(cloud, monkeypatch, capsys, "release field", "slope-1")
     with cloud.bench.plane.database.begin() as transaction:
         release = transaction.get_one(Release, "slope-1")
-        release.origin = release.origin | {"contributors": {"car-0": 0.5}, "num_contributors": 7}
+        release.origin = release.origin.changed(contributors={"car-0": 0.5}, num_contributors=7)
     monkeypatch.setattr(field_card, "LINES_MAX", 1)
 
     async def by_region(page):

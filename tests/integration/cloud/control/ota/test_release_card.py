@@ -52,7 +52,7 @@ def test_a_card_has_all_contributors_and_the_code_after_the_job_is_deleted(
     assert r"| note=a\|b \<i\>\[c\](d) |" in (tmp_path / "out" / "fleet-1.md").read_text()
     with bench.plane.database.read() as transaction:
         release = transaction.get_one(Release, "fleet-1")
-        assert release.origin["package"] in files_in_use([release])
+        assert release.origin.package in files_in_use([release])
     assert bench.client("viewer").get(f"{PATH}/fleet-1/code").status_code == 403
 
 

@@ -45,6 +45,6 @@ def test_a_release_never_spreads_further_without_a_verdict(cloud):
 def test_the_first_staged_release_of_a_private_job_warns(cloud, share):
     with cloud.bench.plane.change("test") as change:
         wanted = releases.NewRelease(job="slope", watch="error <= 1 for 5s", share=share)
-        row = releases.create(change, wanted, 1, ORIGIN | {"privacy": {"epsilon": 1.0}})
+        row = releases.create(change, wanted, 1, ORIGIN.changed(privacy={"epsilon": 1.0}))
         found = releases.warnings(change.transaction, row)
     assert ["disclose no verdict" in text for text in found] == [True] * (share < 1)

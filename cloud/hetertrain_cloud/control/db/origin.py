@@ -1,0 +1,124 @@
+"""A release's origin: what its version was made of, and what its export and promotion have added.
+
+It is stored as one JSON document, whose fields the API's schema describes. A field that an earlier
+version did not write reads as its default, and stays absent when the document is written back.
+Keys that are not declared here are kept.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Self
+
+from pydantic import BaseModel, ConfigDict
+
+Groups = dict[str, dict[str, Any]]
+"""What nodes have measured, by label (``control.training.groups``)."""
+
+
+class Document(BaseModel):
+    """A JSON object that neither gains nor loses keys between reading and writing."""
+
+    model_config = ConfigDict(extra="allow", frozen=True, hide_input_in_errors=True)
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the keys that were read or set."""
+        return self.model_dump(exclude_unset=True)
+
+    def changed(self, **fields: object) -> Self:
+        """Return a validated copy with other values in some declared fields."""
+        assert fields.keys() <= type(self).model_fields.keys(), "only declared fields change"
+        return self.model_validate(self.as_json() | fields)
+
+
+class Headline(Document):
+    """The metric that picked the job's best version."""
+
+    name: str
+    direction: str
+
+
+class Estimate(Document):
+    """The 95 % confidence interval of a noisy mean."""
+
+    low: float
+    high: float
+    is_swamped: bool
+
+
+class PrivateFigure(Document):
+    """A metric of a private evaluation. Each vehicle's value was clamped to the two bounds."""
+
+    low: float
+    high: float
+    mean: Estimate
+
+
+class Figure(Document):
+    """One metric, and the data on which it was measured."""
+
+    mean: float
+    nodes: int
+    examples: int
+    basis: str
+    private: PrivateFigure | None = None
+
+
+class Evaluation(Document):
+    """The evaluation from which the release has its metrics."""
+
+    source: str
+    figures: dict[str, Figure] = {}
+    question: str | None = None
+    """Only a private evaluation has one."""
+
+
+class Current(Document):
+    """The release that this one was to replace when it was created."""
+
+    release: str
+    groups: Groups
+
+
+class Promotion(Document):
+    """Who promoted a shadow, and to which share of the vehicles."""
+
+    by: str
+    at: str
+    shadow_approved_by: str | None
+    share: float
+
+
+class Origin(Document):
+    """What is recorded about the making of a release."""
+
+    digest: str = ""
+    package: str | None = None
+    parent: str | None = None
+    parameters: dict[str, bool | int | float | str] = {}
+    contributors: dict[str, float] = {}
+    num_contributors: int = 0
+    data: dict[str, Any] | None = None
+    """A ``RecordingSpan``. Like ``privacy``, it is sealed into the release's facts unchanged."""
+    privacy: dict[str, Any] | None = None
+
+    metrics: dict[str, float] = {}
+    groups: Groups = {}
+    headline: Headline | None = None
+    evaluation: Evaluation | None = None
+    current: Current | None = None
+    caveat: str = ""
+    doubts: list[str] = []
+    improvement: str = ""
+
+    is_shadow: bool = False
+    other_interface: bool = False
+    without_metrics: bool = False
+
+    exporters: list[str] = []
+    """The control planes that began the export, and were not heard of again."""
+    code: str | None = None
+    downloads: list[dict[str, Any]] = []
+
+    promotion: Promotion | None = None
+    shadow: dict[str, Any] | None = None
+    """The comparison at the promotion, which ``control.ota.shadows.ShadowStatus`` parses."""
